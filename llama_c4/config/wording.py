@@ -15,6 +15,9 @@ MISSING = "–"
 """Where there is no value."""
 _CONTROLS = {"\r": "CARRIAGE RETURN"}
 _PLAIN = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
+# An underscore between two letters or digits cannot start emphasis, so names such as weight_decay stay readable.
+_MARKDOWN = re.compile(r"[\\`*\[\]<>|~&$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=](?![\w.])")
+_LIST_NUMBER = re.compile(r"^(\d+)([.)])(?= |$)")
 
 
 def counted(number: int, noun: str) -> str:
@@ -68,6 +71,12 @@ def odd_characters(text: str) -> dict[str, str]:
 def visible(text: str) -> str:
     """Text with the names of its odd characters in their places: `0.1<NO-BREAK SPACE>`."""
     return text.translate({ord(c): f"<{name}>" for c, name in odd_characters(text).items()})
+
+
+def escape_markdown(text: str) -> str:
+    """Escape text so that GitHub-flavored Markdown renders it literally, on one line."""
+    escaped = _MARKDOWN.sub(r"\\\g<0>", " ".join(text.split()))
+    return _LIST_NUMBER.sub(r"\1\\\2", escaped)
 
 
 def typed(value: Any) -> str:
