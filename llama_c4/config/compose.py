@@ -161,6 +161,16 @@ def widen_of(overrides: Sequence[str]) -> object:
     return _files_of(overrides).widen
 
 
+def read_hydra_settings(overrides: Sequence[str]) -> Tree:
+    """Return the `hydra.*` settings that the selected config files change, by dotted key."""
+    defaults = flat(_composed((), NO_FILES).hydra, "hydra.")
+    return {
+        key: value
+        for key, value in flat(_files_of(overrides).hydra, "hydra.").items()
+        if value != defaults.get(key) and not key.startswith(("hydra.runtime.", "hydra.overrides."))
+    }
+
+
 def _files_of(overrides: Sequence[str]) -> Composed:
     request = read_overrides(overrides)
     return _composed(tuple(choice.for_hydra for choice in request.choices.values()), own_files(request.folders))
@@ -248,6 +258,7 @@ class Composed(NamedTuple):
         tree: Resolved; never changed.
         choices: Group → choice.
         widen: As a sweep's file says it, unchecked; None where none does.
+        hydra: Hydra's own node, unresolved.
     """
 
     config: bytes
@@ -255,6 +266,7 @@ class Composed(NamedTuple):
     choices: Mapping[str, str]
     widen: object
     beside_cache: frozenset[str]
+    hydra: Tree
 
 
 @cache
@@ -263,9 +275,10 @@ def _composed(choices: tuple[str, ...], own: OwnFiles = NO_FILES) -> Composed:
     with noting_cache() as beside_cache:
         config = _hydra_compose(choices, own)
     OmegaConf.set_struct(config, False)
-    chosen = {str(group): str(choice) for group, choice in config.pop("hydra").runtime.choices.items()}
+    hydra = cast("Tree", OmegaConf.to_container(config.pop("hydra")))
+    chosen = {str(group): str(choice) for group, choice in hydra["runtime"]["choices"].items()}
     widen = config.pop(WIDEN, None)
-    return Composed(pickle.dumps(config), _resolve(config)[0], chosen, widen, frozenset(beside_cache))
+    return Composed(pickle.dumps(config), _resolve(config)[0], chosen, widen, frozenset(beside_cache), hydra)
 
 
 def _hydra_compose(choices: Sequence[str], own: OwnFiles) -> DictConfig:

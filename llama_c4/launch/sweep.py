@@ -23,6 +23,7 @@ from llama_c4.config.wording import counted
 from llama_c4.launch.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.forecast import open_data
+from llama_c4.launch.hydra_settings import warn_about_directories
 from llama_c4.launch.settings import LaunchConfig, launch_of_words, split_launch
 from llama_c4.launch.widen import Widening, split_widen, widening_of, wider
 from llama_c4.run.estimate import check_job
@@ -71,6 +72,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
     if words and launcher not in CLUSTERS:
         ways = " or ".join(f"hydra/launcher={name}" for name in CLUSTERS)
         raise ConfigError(f"{words[0]}: means nothing to the launcher {launcher}; add {ways}, or leave it out")
+    warn_about_directories(job.overrides for job in jobs)
     launch = launch_of_words(launcher, words) if launcher in CLUSTERS else None
     return Sweep(launcher, launch, jobs, overrides, widening_of(widen, jobs))
 
@@ -158,6 +160,8 @@ def _run_one_by_one(
         # Hydra always writes a multirun.yaml; the run folders hold all that matters, so it goes where it is removed.
         # The axes of sweep=NAME are in the request, and its file may name another launcher.
         own = [f"hydra.sweep.dir='{scratch}'", "hydra.sweeper.params=null", "hydra/launcher=basic"]
+        # A job that ran inside the temporary directory would lose everything it wrote to relative paths.
+        own.append("hydra.job.chdir=false")
         for request in map(read_overrides, sweeps):
             run_hydra(["--multirun", *request.for_hydra, *own], run_job, folders=request.folders)
     return (1 if failed else 0), failed
