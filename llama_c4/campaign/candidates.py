@@ -7,7 +7,7 @@ faulty configuration, and none depends on what the YAML files say by the time it
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
@@ -25,6 +25,9 @@ from llama_c4.config.overrides import read_overrides
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_faults
+from llama_c4.launch.hydra_settings import check_launcher_settings
+from llama_c4.launch.settings import warn_about_idle_gpus
+from llama_c4.launch.stages import Stage
 from llama_c4.run.estimate import check_job
 
 
@@ -68,6 +71,14 @@ def all_candidates(definition: CampaignDefinition, folder: Path) -> dict[str, li
     if faults:
         raise ConfigError(*faults)
     return found
+
+
+def check_resources(candidates: Mapping[str, Sequence[CandidateRun]], stages: Sequence[Stage], *, on: str) -> None:
+    """Reject launcher settings that would be dropped (ConfigError) and warn about GPUs that would stay idle."""
+    for stage in stages:
+        if runs := candidates.get(stage.name):
+            check_launcher_settings(on, runs[0].overrides, (run.overrides for run in runs))
+            warn_about_idle_gpus(stage.resources, [run.config for run in runs])
 
 
 def candidates_of(definition: CampaignDefinition, stage: str, folder: Path) -> list[CandidateRun]:

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from llama_c4.campaign.candidates import CandidateRun, all_candidates
+from llama_c4.campaign.candidates import CandidateRun, all_candidates, check_resources
 from llama_c4.campaign.definition import CampaignDefinition, open_definition
 from llama_c4.campaign.driver import Campaign, open_campaign, set_up, stages_of, submit
 from llama_c4.campaign.race import race_lines
@@ -55,6 +55,7 @@ def run_campaign(
     candidates = all_candidates(definition, folder)
     num_jobs = {stage: definition.num_slots(stage) for stage in definition.stages}
     stages = stages_of(definition, on=on)
+    check_resources(candidates, stages, on=on)
     device = expected_device(is_here=cluster.is_here, gpus=stages[0].resources.gpus)
     expected = forecasts(num_jobs, candidates, given=rates_of(rates), known=known_rates(outputs), device=device)
     print(f"campaign {definition.name} in {folder}, on {on}\n{forecast_table(expected)}", flush=True)

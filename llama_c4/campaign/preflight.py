@@ -14,7 +14,7 @@ from pathlib import Path
 from llama_c4.benchmark.protocol import Protocol
 from llama_c4.benchmark.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
 from llama_c4.benchmark.tuner import run_candidate
-from llama_c4.campaign.candidates import all_candidates
+from llama_c4.campaign.candidates import all_candidates, check_resources
 from llama_c4.campaign.definition import open_definition
 from llama_c4.campaign.driver import stages_of
 from llama_c4.config.compose import compose_config
@@ -158,12 +158,15 @@ def _sweep(overrides: Sequence[str]) -> Intent:
 
 def _campaign(file: Path, own: Sequence[str], cluster: str) -> Intent:
     definition, outputs = open_definition(file, own), Path("outputs")
+    candidates = all_candidates(definition, outputs / "campaigns" / definition.name)
+    stages = stages_of(definition, on=cluster)
+    check_resources(candidates, stages, on=cluster)
     return Intent(
-        runs=all_candidates(definition, outputs / "campaigns" / definition.name),
+        runs=candidates,
         num_jobs={stage: definition.num_slots(stage) for stage in definition.stages},
         outputs=outputs,
         cluster=cluster,
-        stages=stages_of(definition, on=cluster),
+        stages=stages,
     )
 
 

@@ -18,6 +18,8 @@ from llama_c4.config.rules import MAX_NAME_BYTES
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.wording import show
 
+LAUNCHER_ALIASES = {"submitit_slurm": "slurm", "submitit_local": "local"}
+
 
 @dataclasses.dataclass(frozen=True)
 class Job:
@@ -36,13 +38,14 @@ def split_launcher(overrides: Sequence[str], *, known: Collection[str]) -> tuple
         ConfigError: There is none of that name, or it is typed as a key.
     """
     head = "hydra/launcher="
-    if keys := [word for word in overrides if word.startswith(("launcher=", "hydra.launcher="))]:
+    if keys := [word for word in overrides if word.lstrip("+").startswith(("launcher=", "hydra.launcher="))]:
         raise ConfigError(f"{keys[0]}: a launcher is chosen like a group; type {head}{keys[0].partition('=')[2]}")
-    names = [word.removeprefix(head) for word in overrides if word.startswith(head)]
+    choices = [word for word in overrides if word.lstrip("+").startswith(head)]
+    names = [LAUNCHER_ALIASES.get(name, name) for name in (word.partition("=")[2] for word in choices)]
     unknown = [name for name in names if name not in known]
     if unknown:
         raise ConfigError(f"{head}{unknown[0]}: there is no such launcher; choose one of {', '.join(known)}")
-    return names[-1] if names else None, [word for word in overrides if not word.startswith(head)]
+    return names[-1] if names else None, [word for word in overrides if word not in choices]
 
 
 def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object] = lambda config: None) -> list[Job]:

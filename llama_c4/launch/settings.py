@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Literal
 
 from llama_c4.config.conf_files import LAUNCH, conf_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import frozen, observation
+from llama_c4.config.schema import RunConfig, frozen, observation
 from llama_c4.config.side_group import SideGroup
 from llama_c4.config.yaml_text import read_tree
 
@@ -26,7 +27,7 @@ class LaunchConfig:
     constraint: str | None = observation(min_length=1)
     """Features that a node must have, as sbatch takes them."""
     gpus: int | None = observation(ge=0)
-    """Devices of a job."""
+    """GPUs reserved for a job. Training uses `runtime.processes` of them."""
     cpus: int | None = observation(gt=0)
     """Cores of a job; null takes its GPUs' share of them."""
     mem: str | None = observation(pattern=r"^[0-9]+[KMGT]?$")
@@ -100,6 +101,21 @@ def launch_of_settings(cluster: str, settings: Mapping[str, Any], *, key: str) -
     if unknown:
         raise ConfigError(*unknown)
     return GROUP.of_settings(settings, _defaults(cluster), key=key)
+
+
+def warn_about_idle_gpus(launch: LaunchConfig, runs: Sequence[RunConfig] = ()) -> None:
+    """Warn if jobs reserve more GPUs than they use.
+
+    Args:
+        launch: The jobs' resources.
+        runs: The runs they train; empty for analyses and evaluations, which use one GPU.
+    """
+    used = min((run.runtime.processes for run in runs), default=1)
+    if (launch.gpus or 0) > used:
+        fix = f"Set launch.gpus={used}"
+        if runs and all(run.topology.name == "sync" for run in runs):
+            fix += f", or runtime.processes={launch.gpus} for data-parallel training"
+        print(f"warning: launch.gpus={launch.gpus}: a job uses only {used} of these GPUs. {fix}.", file=sys.stderr)
 
 
 @lru_cache(maxsize=8)

@@ -23,8 +23,8 @@ from llama_c4.config.wording import counted
 from llama_c4.launch.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.forecast import open_data
-from llama_c4.launch.hydra_settings import warn_about_directories
-from llama_c4.launch.settings import LaunchConfig, launch_of_words, split_launch
+from llama_c4.launch.hydra_settings import check_launcher_settings, warn_about_directories
+from llama_c4.launch.settings import LaunchConfig, launch_of_words, split_launch, warn_about_idle_gpus
 from llama_c4.launch.widen import Widening, split_widen, widening_of, wider
 from llama_c4.run.estimate import check_job
 from llama_c4.run.tokens import Prepared
@@ -72,8 +72,11 @@ def read_sweep(overrides: list[str]) -> Sweep:
     if words and launcher not in CLUSTERS:
         ways = " or ".join(f"hydra/launcher={name}" for name in CLUSTERS)
         raise ConfigError(f"{words[0]}: means nothing to the launcher {launcher}; add {ways}, or leave it out")
+    check_launcher_settings(launcher, overrides, (job.overrides for job in jobs))
     warn_about_directories(job.overrides for job in jobs)
     launch = launch_of_words(launcher, words) if launcher in CLUSTERS else None
+    if launch is not None:
+        warn_about_idle_gpus(launch, [job.config for job in jobs])
     return Sweep(launcher, launch, jobs, overrides, widening_of(widen, jobs))
 
 

@@ -25,7 +25,7 @@ from llama_c4.launch.clusters import cluster_named
 from llama_c4.launch.follow import follow, outcome
 from llama_c4.launch.job import function_named
 from llama_c4.launch.places import SlotPlace, make_folders
-from llama_c4.launch.settings import LaunchConfig
+from llama_c4.launch.settings import LaunchConfig, warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
 from llama_c4.runtime.durable import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.imports import importing_torch
@@ -76,6 +76,7 @@ def run_work(work: Mapping[str, Sequence[Unit]], *, num_jobs: int, on: str, laun
         Stage(name=name, num_slots=len(plans[name]), call=CALL, after=tuple(names[:i][-1:]), resources=launch)
         for i, name in enumerate(names)
     ]
+    warn_about_idle_gpus(launch)
     if refused := cluster.refusals(stages):
         raise ConfigError(*refused)
     digest = hashlib.sha256(json.dumps(plans).encode()).hexdigest()
