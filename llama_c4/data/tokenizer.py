@@ -14,6 +14,7 @@ from tokenizers import decoders, models, pre_tokenizers, trainers
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TOKENIZER, Tokens
+from llama_c4.data.detokenize import stream_text
 from llama_c4.data.document_encoder import AMBIGUOUS, DocumentEncoder, EncoderSettings
 from llama_c4.data.text_pieces import MAX_PIECE_LENGTH
 from llama_c4.data.tokenizer_json import (
@@ -106,16 +107,8 @@ class Tokenizer:
         return self._library.decode([int(token) for token in tokens], skip_special_tokens=True)
 
     def pieces(self, tokens: Iterable[int], *, behind: Sequence[int] = ()) -> Iterator[str]:
-        """The text of tokens as they come, each character when it is whole.
-
-        Args:
-            tokens: The ids.
-            behind: Those of the text before, which decide whether a word begins with a space.
-        """
-        stream = decoders.DecodeStream(ids=list(behind), skip_special_tokens=True)
-        for token in tokens:
-            if piece := stream.step(self._library, token):
-                yield piece
+        """Yield the text of `tokens`, which follow the prompt `behind`; see `stream_text`."""
+        return stream_text(self._library, tokens, behind)
 
     def check_vocabulary(self, vocab_size: int) -> None:
         """Raise DataError unless the model has exactly this tokenizer's vocabulary."""

@@ -121,6 +121,7 @@ class Run:
         self.plan, self.cache, self.runtime, self.stop = shared.plan, shared.cache, shared.runtime, shared.stop
         self.stream, self.engine, self.validator = stream, engine, shared.validator
         self.progress, self.recorder = Progress(), recorder
+        self._is_finished = False
         if recorder is not None:
             cast("SyncEngine", engine).observer = recorder
         self.environment = environment(self.runtime)
@@ -298,17 +299,20 @@ class Run:
         self._tell_shares()
         self.folder.write_result(to_strict(self._result(record)))
         self._status("finished")
+        self._is_finished = True
         self.store.finish()
         self._write_samples()  # last: a kill in here must not cost the evaluation
         return 0
 
     def _write_samples(self) -> None:
-        """Let the model write; no run fails for it."""
+        """Generate text samples. They are optional, so an error is only logged."""
         try:
             model, place = lambda: cast("LanguageModel", self.engine.evaluation_model()), self.folder.path
             write_samples(self.config, self.shared, model, place, update=self.progress.update)
-        except (UserError, TrainingError) as error:
-            self.logger.message(f"the model wrote no samples: {error}")
+        except (KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:  # a panic in the tokenizer's Rust code is not an Exception
+            self.logger.message(f"warning: no text samples were generated: {type(error).__name__}: {error}")
 
     def _tell_shares(self) -> None:
         """How much was measured, and how much of the run's time each statistic took."""
@@ -345,6 +349,8 @@ class Run:
 
     def tell_failure(self, error: BaseException) -> None:
         """Write into the folder why the run ended early; the terminal gets it from whoever catches the error."""
+        if self._is_finished:
+            return
         if isinstance(error, TrainingError):
             self._status("diverged" if isinstance(error, DivergedError) else "failed", str(error))
             self._log.message(str(error))
