@@ -28,6 +28,7 @@ from llama_c4.config.fields import fields_of, leaves, nullable_branches, setting
 from llama_c4.config.overrides import read_overrides, suggest_keys
 from llama_c4.config.own_folders import CONFIG_DIR
 from llama_c4.config.schema import STRICT, Seed
+from llama_c4.config.sweep_limit import check_sweep_size
 from llama_c4.config.wording import show, visible
 from llama_c4.config.yaml_text import read_tree
 from llama_c4.evidence.difference import TIE
@@ -248,7 +249,7 @@ def open_definition(place: Path, own: Sequence[str] = ()) -> CampaignDefinition:
     request = read_overrides(own)
     if request.faults:
         raise ConfigError(*request.faults)
-    definition = load_definition(find_definition(place, request.folders))
+    definition = load_definition(find_definition(place, request.folders), check_size=True)
     words = (f"{CONFIG_DIR}={folder}" for folder in request.folders)
     return dataclasses.replace(cast("Any", definition), overrides=(*words, *definition.overrides))
 
@@ -264,25 +265,40 @@ def find_definition(place: Path, folders: Sequence[Path] = ()) -> Path:
     return found
 
 
-def load_definition(path: Path) -> CampaignDefinition:
+def load_definition(path: Path, *, check_size: bool = False) -> CampaignDefinition:
     """A campaign file, checked but for the configurations of its runs.
 
+    Args:
+        check_size: Apply the job limit. A campaign that was already submitted must open whatever its size.
     Raises:
         ConfigError: With every fault, each with its dotted key.
     """
-    return parse_definition(read_tree(path, way=_WAY), source=path)
+    return parse_definition(read_tree(path, way=_WAY), source=path, check_size=check_size)
 
 
-def parse_definition(tree: Mapping[str, Any], *, source: Path) -> CampaignDefinition:
+def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool = False) -> CampaignDefinition:
     """The same from nested values. Raises ConfigError with every fault."""
     try:
         definition = _adapter().validate_json(json.dumps(tree))
     except ValidationError as error:
         raise ConfigError(*(f"{source}: {_fault(e)}" for e in error.errors(include_url=False))) from error
+    if check_size:
+        _check_size(definition, source)
     faults = list(_faults(definition))
     if faults:
         raise ConfigError(*(f"{source}: {fault}" for fault in dict.fromkeys(faults)))
     return definition
+
+
+def _check_size(campaign: CampaignDefinition, source: Path) -> None:
+    """Count each stage's candidate runs without listing them, and apply the job limit."""
+    axis_sizes: dict[str, int] = {}
+    for name, stage in campaign.stages.items():
+        axis_sizes |= {key: len(values) for key, values in stage.axes.items()}
+        race_seeds = (stage.promote.seeds or ()) if stage.promote else ()
+        num_seeds = max(1, len(stage.seeds or campaign.seeds or ()), *race_seeds)
+        num_recipes = math.prod(axis_sizes[key] for key in campaign.recipe_keys(name))
+        check_sweep_size(num_recipes * num_seeds, f"{source}: stages.{name}")
 
 
 def changes(former: CampaignDefinition, now: CampaignDefinition) -> list[str]:

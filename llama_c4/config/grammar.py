@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
+from fractions import Fraction
 from itertools import product
 from typing import Any
 
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override as ParsedOverride
+from hydra.core.override_parser.types import RangeSweep
 from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
@@ -18,6 +21,7 @@ from llama_c4.config.fields import is_text_key
 from llama_c4.config.hydra_files import hydra_started
 from llama_c4.config.overrides import Override, read_overrides, sweep_fault
 from llama_c4.config.own_folders import split_folders
+from llama_c4.config.sweep_limit import check_sweep_size
 
 
 def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
@@ -26,7 +30,7 @@ def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
     Commas inside brackets or quotes do not sweep. Hydra's own settings belong to no job. Each override is in Hydra's
     grammar, the same text that Hydra's basic sweeper gives the job.
     Raises:
-        ConfigError: An override that cannot be read, or a sweep that has no list of values.
+        ConfigError: An override that cannot be read, or a sweep that has no list of values or too many jobs.
     """
     request = read_overrides(overrides)
     faults: list[str] = list(request.faults)
@@ -40,6 +44,8 @@ def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
                 faults += error.faults
     if faults:
         raise ConfigError(*faults)
+    swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
+    check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
     return [[*split_folders(overrides)[0], *job] for job in product(*axes)]
 
 
@@ -67,6 +73,9 @@ def _axis(parsed: ParsedOverride, override: Override) -> list[str]:
     if not parsed.is_discrete_sweep():
         raise ConfigError(f"{override.text}: has no list of values; type them with commas: {way}")
     try:
+        if isinstance(sweep := parsed.value(), RangeSweep) and sweep.step:  # may be too long to list
+            start, stop, step = (Fraction(str(number)) for number in (sweep.start, sweep.stop, sweep.step))
+            check_sweep_size(math.ceil((stop - start) / step), override.text)
         axis = [f"{key}={value}" for value in parsed.sweep_string_iterator()]
     except (HydraException, ValueError, TypeError) as error:
         raise ConfigError(f"{override.text}: cannot be listed ({error}); type the values with commas: {way}") from error

@@ -150,7 +150,7 @@ def _run_one_by_one(
 
     def run_job(_: object) -> None:
         job = next(waiting)
-        print(f"job {job.number} of {len(jobs)}: {job.label}", flush=True)
+        print(f"[{job.number + 1}/{len(jobs)}] job {job.number}: {job.label}", flush=True)
         code, reason = _run_job(train, job.config, works[job.number])
         if code in EXITS_OF_STOPPED:
             print(f"job {job.number} was stopped, and with it the sweep; the same command goes on", file=sys.stderr)

@@ -84,6 +84,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "runtime/imports.py",
         "runtime/launched.py",
         "commands/completion.py",
+        "config/sweep_limit.py",
     } | {f for f in users if f.startswith(("benchmark/", "launch/"))}
 
 
