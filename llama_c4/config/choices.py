@@ -34,7 +34,7 @@ def fault_of_choice(choice: Override, folders: Sequence[Path] = ()) -> str | Non
     if value in names:
         return None
     name = value.removesuffix(".yaml")
-    if (stem := name.rpartition("/")[2]) in names:
+    if (stem := name if name in names else name.rpartition("/")[2]) in names:
         return f"{group}={value}: a choice is named without folder and ending; type {group}={stem}"
     if campaign := _campaign(group, stem, folders):
         return f"{group}={value}: {campaign}"

@@ -239,13 +239,13 @@ def _axes_of(request: Request) -> dict[str, str]:
     if choice is None or fault_of_choice(choice, request.folders) is not None:
         return {}
     typed = {*request.values, *request.displaced, *request.choices}
-    axes = _sweep_axes(choice.value.strip(), own_files(request.folders))
+    axes = _sweep_axes(choice.for_hydra, own_files(request.folders))
     return {key: value for key, value in axes.items() if key not in typed}
 
 
 @cache
-def _sweep_axes(name: str, own: OwnFiles) -> dict[str, str]:
-    params = _hydra_compose([f"sweep={name}"], own).hydra.sweeper.params or {}
+def _sweep_axes(choice: str, own: OwnFiles) -> dict[str, str]:
+    params = _hydra_compose([choice], own).hydra.sweeper.params or {}
     return {str(key): str(value) for key, value in params.items()}
 
 

@@ -88,8 +88,10 @@ def group_choices() -> dict[str, tuple[str, ...]]:
 
 
 def choices_of(group: str, own_folders: Iterable[Path]) -> tuple[str, ...]:
-    """The choices of a group, behind the project's those in a user's own folders."""
-    own = [path.stem for folder in own_folders for path in sorted((folder / group).glob("*")) if is_choice(path)]
+    """List a group's built-in choices, then the user's, including those in subfolders (`lr/high`)."""
+    roots = [folder / group for folder in own_folders]
+    files = [path.relative_to(root) for root in roots for path in sorted(root.rglob("*.yaml"))]
+    own = [path.with_suffix("").as_posix() for path in files if not any(part[0] in "_." for part in path.parts)]
     return tuple(dict.fromkeys((*group_choices()[group], *own)))
 
 

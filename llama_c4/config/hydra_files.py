@@ -14,6 +14,7 @@ import hydra
 from hydra.core.config_search_path import ConfigSearchPath, SearchPathQuery
 from hydra.core.object_type import ObjectType
 from hydra.core.plugins import Plugins
+from hydra.core.singleton import Singleton
 from hydra.plugins.config_source import ConfigResult, ConfigSource
 from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import DictConfig, OmegaConf
@@ -33,6 +34,8 @@ _PACKAGE = re.compile(r"\s*#\s*@package:?\s+(\S+)\s*")
 _CACHE = "data.cache_dir"
 _FOLLOWS = re.compile(r"\$\{(data|model)\.")
 """In the usual folders of caches, whose names follow from the settings that a cache would decide."""
+_APPLICATION_STATE = ("GlobalHydra", "JobRuntime", "VersionBase")
+"""The singletons that initializing Hydra changes."""
 _own: ContextVar[Sequence[Path]] = ContextVar("own", default=())
 _beside_cache: ContextVar[set[str] | None] = ContextVar("beside_cache", default=None)
 
@@ -71,7 +74,7 @@ class YamlFolder(ConfigSource):
         if not text.strip() or not isinstance(config, DictConfig):
             raise ConfigError(f"{path}: holds no settings; write KEY: VALUE")
         package = _package_in(text) or ("_global_" if config_path.split("/")[0] in EVERYWHERE else None)
-        group = config_path.rpartition("/")[0].replace("/", ".")
+        group = config_path.rpartition("/")[0].partition("/")[0]
         home = "" if package == "_global_" else f"{package or group}.".lstrip(".")
         tree: Any = OmegaConf.to_container(config, resolve=False)
         faults = [f"{key} stands there twice; leave one of them out" for key in nest(tree)]
@@ -166,6 +169,17 @@ def hydra_finds(folders: Sequence[Path]) -> Iterator[None]:
 
 @contextmanager
 def hydra_started(folders: Sequence[Path]) -> Iterator[None]:
-    """Hydra's functions can be called in here, over the project's files and those of a user's own folders."""
-    with hydra_finds(folders), hydra.initialize_config_dir(str(conf_dir()), **behaviour()):
-        yield
+    """Initialize Hydra with the built-in and the user's config folders, and restore the caller's Hydra afterwards."""
+    # Hydra has no public way to nest: Singleton.set_state would rediscover plugins and forget those registered by hand.
+    instances = Singleton._instances
+
+    def detach() -> dict[type, Any]:
+        return {cls: instances.pop(cls) for cls in list(instances) if cls.__name__ in _APPLICATION_STATE}
+
+    saved = detach()
+    try:
+        with hydra_finds(folders), hydra.initialize_config_dir(str(conf_dir()), **behaviour()):
+            yield
+    finally:
+        detach()
+        instances.update(saved)

@@ -37,6 +37,8 @@ HYDRAS_PLACES = ("hydra.job.chdir", "hydra.run.", "hydra.sweep.", "hydra.output_
 """Settings of Hydra for the folders of jobs."""
 _SPACED = re.compile(r"[^\0]*(?:(?:\0[=,]\0?|[=,]\0)(?![^\0]*=)[^\0]+)+")
 """Words, a NUL between two, that are one with spaces around `=` or `,`."""
+_NOT_TEXT = re.compile(r"(?<![^,(\s])([-+]?\.?\d[\d_.]*(e[-+]?\d+)?|true|false|inf|nan)(?![^,)\s])", re.IGNORECASE)
+"""A choice such as `1e-3`, which Hydra parses as a number or boolean unless it is quoted."""
 _KEY = re.compile(r"[A-Za-z_][\w-]*([./][\w-]+)*")
 
 
@@ -59,7 +61,9 @@ class Override:
     @property
     def for_hydra(self) -> str:
         """The override in Hydra's grammar: forced where it is a key, text in quotes."""
-        if self.is_group or self.is_hydra:
+        if self.is_group:
+            return f"{self.key}={_NOT_TEXT.sub(lambda match: repr(match[0]), self.value)}"
+        if self.is_hydra:
             return f"{self.key}={self.value}"
         is_text, lists = is_text_key(self.key), is_text_list(self.key)
         return f"++{self.key}={quote_text(self.value, lists=lists) if is_text else self.value}"
