@@ -29,7 +29,7 @@ from llama_c4.config.control import apply_control
 from llama_c4.config.described import CUT, described
 from llama_c4.config.dotted import at, flat, put
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import added_settings, leaf_of, leaves, nullable_branches
+from llama_c4.config.fields import added_settings, coerce_value, leaf_of, leaves, nullable_branches
 from llama_c4.config.grammar import parse_values, unreadable
 from llama_c4.config.hydra_files import hydra_started, noting_cache
 from llama_c4.config.overrides import Override, Request, read_overrides
@@ -337,7 +337,8 @@ def _resolve(config: DictConfig, prefix: str = "") -> tuple[Tree, dict[str, str]
                 followed = str(source[name]).strip("${}")
                 open_keys[key] = f"it follows from {followed}, which is null; set {followed}=VALUE"
             else:
-                tree[name] = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
+                plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
+                tree[name] = coerce_value(key, plain)
         except OmegaConfBaseException as error:
             open_keys[key] = _why_open(key, error)
     return tree, open_keys

@@ -73,6 +73,15 @@ class Leaf:
         """Whether the value may be a list in place of a single one: an entry for each worker of a packed run."""
         return not self.is_list and any(get_origin(t) is tuple for t in self.types)
 
+    def coerce(self, value: Any) -> Any:
+        """Convert integral floats such as 1e9, also in a list, if the setting takes integers but not floats."""
+        if isinstance(value, list):
+            return [self.coerce(entry) for entry in value]
+        # Above 2^53 a float may differ from the integer that was written.
+        if not isinstance(value, float) or not value.is_integer() or abs(value) >= 2**53:
+            return value
+        return int(value) if _number_types(self.info.annotation) == {int} else value
+
     @property
     def choices(self) -> list[str]:
         """The values that can be listed: of literals, of switches, and null where it is allowed."""
@@ -85,6 +94,17 @@ class Leaf:
             elif t is type(None):
                 words.append("null")
         return words
+
+
+def _number_types(annotation: Any) -> set[type]:
+    if annotation is int or annotation is float:
+        return {annotation}
+    return {number for argument in get_args(annotation) for number in _number_types(argument)}
+
+
+def coerce_value(key: str, value: Any) -> Any:
+    """Apply `Leaf.coerce` to the value of a dotted key; values of unknown keys are returned unchanged."""
+    return leaves()[key][0].coerce(value) if key in leaves() else value
 
 
 def members(annotation: Any) -> tuple[Any, ...]:

@@ -17,7 +17,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import is_text_key
+from llama_c4.config.fields import coerce_value, is_text_key
 from llama_c4.config.hydra_files import hydra_started
 from llama_c4.config.overrides import Override, read_overrides, sweep_fault
 from llama_c4.config.own_folders import split_folders
@@ -94,7 +94,7 @@ def parse_values(overrides: Iterable[Override], *, has_workers: bool = False) ->
                 faults.append(sweep_fault(override, has_workers=has_workers))
             else:
                 OmegaConf.create({"value": parsed.value()})
-                values[override.key] = parsed.value()
+                values[override.key] = coerce_value(override.key, parsed.value())
         except ConfigError as error:
             faults += error.faults
         except (OmegaConfBaseException, ValueError, RecursionError) as error:

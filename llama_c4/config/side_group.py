@@ -91,6 +91,7 @@ class SideGroup(Generic[C]):
         Raises:
             ConfigError: With every fault.
         """
+        settings = {name: self.leaves[name].coerce(value) for name, value in settings.items()}
         tree = {**dict.fromkeys(self.leaves), **defaults, **settings}
         told = {
             name: f"{key}.{name}=null: has to have a value; leave it out for {show(usual)}"

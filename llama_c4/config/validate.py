@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from fractions import Fraction
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -64,7 +65,7 @@ ELSEWHERE = {
     "launcher": "the jobs of a sweep have one, as -m hydra/launcher=slurm",
 }
 
-_LETTERS = {"K": 1e3, "M": 1e6, "G": 1e9, "B": 1e9, "T": 1e12}
+_LETTERS = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
 _IN_QUOTES = re.compile(r"[-+]?[0-9.]+([eE][-+]?[0-9]+)?|true|false|null|\s.*|.*\s|", re.IGNORECASE | re.DOTALL)
 """Text of a YAML file that would be something else without quotes."""
 
@@ -257,10 +258,10 @@ def _keys_under(key: str, value: Any, typed: Mapping[str, str]) -> Iterator[str]
 
 def way_out(leaf: Leaf, value: Any, *, is_typed: bool = False) -> str:
     """What to do about a value that a setting cannot have."""
-    if int in leaf.types and (short := re.fullmatch(r"(\d+\.?\d*)([KMGBT])", str(value), re.IGNORECASE)):
-        value = float(short[1]) * _LETTERS[short[2].upper()]
+    if int in leaf.types and (short := re.fullmatch(r"(\d{1,18}(?:\.\d{0,18})?)([KMGBT])", str(value), re.IGNORECASE)):
+        value = float(Fraction(short[1]) * _LETTERS[short[2].upper()])
     if isinstance(value, float) and value.is_integer() and int in leaf.types and abs(value) < 1e18:
-        return f"whole numbers are digits alone: set {leaf.key}={int(value)}"
+        return f"write it in digits: set {leaf.key}={int(value)}"
     if isinstance(value, str) and leaf.choices:
         near = get_close_matches(value, leaf.choices, n=1)
         if near:

@@ -40,3 +40,12 @@ def test_choices_may_be_in_subfolders_or_look_like_numbers(name, tmp_path):
 def test_a_file_in_a_subfolder_extends_a_choice_of_its_group(tmp_path):
     folder = write_config(tmp_path, "lr_schedule/paper/a", "defaults: [cosine, _self_]\nwarmup_fraction: 0.1")
     assert llama_c4.compose(folder, "lr_schedule=paper/a") == llama_c4.compose("lr_schedule.warmup_fraction=0.1")
+
+
+def test_integers_may_be_written_in_scientific_notation(tmp_path):
+    folder = write_config(tmp_path, "experiment/lab", "training: {total_tokens: 1e9}")
+    expected = repr(llama_c4.compose("training.total_tokens=1000000000"))
+    assert repr(llama_c4.compose("training.total_tokens=1e9")) == expected
+    assert repr(llama_c4.compose(folder, "experiment=lab")) == expected
+    with pytest.raises(ConfigError, match=r"total_tokens=1\.25e1"):
+        llama_c4.compose("training.total_tokens=1.25e1")
