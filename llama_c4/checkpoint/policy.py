@@ -15,9 +15,7 @@ def export_epochs(training: TrainingConfig, *, num_epochs: int) -> tuple[int, ..
         ConfigError: An epoch is listed that the run does not have.
     """
     if training.checkpoint_policy == "interval":
-        every = training.checkpoint_every_epochs
-        if every is None:
-            raise ConfigError("training.checkpoint_every_epochs is null; checkpoint_policy=interval needs a number")
+        every = training.checkpoint_every_epochs or 1
         return tuple(sorted({*range(every, num_epochs + 1, every), num_epochs}))
     if training.checkpoint_policy == "explicit":
         epochs = tuple(sorted(set(training.checkpoint_epochs or ())))

@@ -37,11 +37,11 @@ from llama_c4.config.wording import show
 from llama_c4.config.worker_rules import batch_size, evaluated_workers, lists_for_workers, mixing, worker_streams
 
 MAX_NAME_BYTES = 200
-# Keys that have a value with one value of another key alone, and an example of it.
+# Key → the setting and value that it depends on, and an example value if it is then required.
 ONLY_WITH = {
     "topology.matching_seed": ("topology.name", "random_matching", "NUMBER"),
     "topology.matrix_file": ("topology.name", "matrix", "FILE.json"),
-    "training.checkpoint_every_epochs": ("training.checkpoint_policy", "interval", "1"),
+    "training.checkpoint_every_epochs": ("training.checkpoint_policy", "interval", None),
     "training.checkpoint_epochs": ("training.checkpoint_policy", "explicit", "[1,2]"),
 }
 
@@ -68,7 +68,7 @@ def only_with(config: RunConfig) -> Iterator[str]:
     for key, (switch, owner, example) in ONLY_WITH.items():
         group, name = key.split(".")
         value, now = getattr(getattr(config, group), name, None), attrgetter(switch)(config)
-        if now == owner and value in (None, ()):
+        if now == owner and example is not None and value in (None, ()):
             yield f"{key}={show(value)}, and {switch}={now} needs a value; set {key}={example}"
         elif now != owner and value is not None:
             yield f"{key}={show(value)} has no effect with {switch}={now}; set {key}=null or {switch}={owner}"

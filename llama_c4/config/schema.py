@@ -694,7 +694,7 @@ class TrainingConfig:
     """Sequences of one forward-backward pass."""
     checkpoint_policy: Literal["final", "interval", "explicit", "none"] = observation()
     checkpoint_every_epochs: int | None = observation(gt=0)
-    """interval: epochs between two exports."""
+    """interval: epochs between two checkpoints; null saves every epoch."""
     checkpoint_epochs: tuple[PositiveInt, ...] | None = observation()
     """explicit: the epochs to export."""
     rescue: RescueConfig

@@ -36,6 +36,7 @@ def damage(path: Path) -> None:
     [
         ({"checkpoint_policy": "final"}, 40, ()),
         ({"checkpoint_policy": "none"}, 40, ()),
+        ({"checkpoint_policy": "interval"}, 4, (1, 2, 3, 4)),
         ({"checkpoint_policy": "interval", "checkpoint_every_epochs": 1}, 4, (1, 2, 3, 4)),
         ({"checkpoint_policy": "interval", "checkpoint_every_epochs": 7}, 40, (7, 14, 21, 28, 35, 40)),
         ({"checkpoint_policy": "interval", "checkpoint_every_epochs": 50}, 40, (40,)),

@@ -125,7 +125,6 @@ BREAKING: list[tuple[list[str], str]] = [
     ([*PACKED, "dynamics=basic"], "set dynamics=off, or choose topology=sync"),
     ([*PACKED, "dynamics.on_event=[line]"], "dynamics.line measure the updates of one model"),
     (["dynamics=archive"], "set dynamics.token_losses=null, or data.fixed_tokens=NUMBER"),
-    (["training.checkpoint_policy=interval"], "training.checkpoint_every_epochs=1"),
     (["training.checkpoint_policy=explicit"], "training.checkpoint_epochs=[1,2]"),
     (
         ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[]"],
@@ -251,6 +250,7 @@ SOUND = [
     [*PACKED, "topology.name=random_matching", "topology.matching_seed=0"],
     [*PACKED, "topology.name=matrix", "topology.matrix_file=w.json"],
     ["evaluation.per_worker=false"],
+    ["training.checkpoint_policy=interval"],
     ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=50"],
     ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[3,1,3]"],
     ["training.checkpoint_policy=none", "training.rescue.every_minutes=null"],

@@ -35,7 +35,6 @@ CONFIGURATIONS = {
     "two budgets": (["training.tokens_per_parameter=20"], "training.tokens_per_parameter"),
     "two warm-ups": (["lr_schedule.warmup_fraction=0.05"], "leave out all but one"),
     "batch of broken sequences": (["training.batch_tokens=130"], "training.batch_tokens"),
-    "interval without a number": (["training.checkpoint_policy=interval"], "training.checkpoint_every_epochs"),
     "number without interval": (["training.checkpoint_every_epochs=2"], "training.checkpoint_policy"),
     "epoch beyond the end": (
         ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[99]"],
