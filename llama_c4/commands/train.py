@@ -40,7 +40,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     shown = parser.add_argument_group("instead of training")
     shown.add_argument("--cfg", "-c", choices=["job", "hydra", "all"], help="print the configuration")
     shown.add_argument("--package", "-p", metavar="GROUP", help="with --cfg: this part of it, such as optim")
-    shown.add_argument("--resolve", action="store_true", help="with --cfg: values in the place of ${…}")
+    shown.add_argument("--resolve", action="store_true", help="with --cfg: resolve ${…} in Hydra's own settings too")
     shown.add_argument(
         "--info", "-i", nargs="?", const="all", metavar="WHAT", help="how Hydra composes it: defaults, searchpath, …"
     )
@@ -57,6 +57,8 @@ def run(args: Namespace) -> int:
             other = "-m makes many; leave it and the commas out, or type" if args.multirun else "--resume has its own;"
             ways = "llama-c4 preflight -m …" if args.multirun else f"read {args.resume}/config.yaml"
             raise ConfigError(f"{' '.join(flags)}: shows the configuration of one run, and {other} {ways}")
+        if args.cfg in ("job", "all") and args.info is None and _print_run_config(args):
+            return 0
         return _show(flags, args.rest)
     if args.resume is None:
         return (train_sweep if args.multirun else train_one)(args.rest)
@@ -168,6 +170,28 @@ def _hydra_flags(args: Namespace) -> list[str]:
     values = {"--cfg": args.cfg, "--package": args.package, "--info": args.info}
     given = [word for flag, value in values.items() if value is not None for word in (flag, value)]
     return [*given, *(["--resolve"] if args.resolve else [])]
+
+
+def _print_run_config(args: Namespace) -> bool:
+    """Print the configuration that would train, which includes settings derived after Hydra's composition.
+
+    Returns:
+        False if the request is for something that only Hydra has: a sweep file, or a package such as `hydra`.
+    """
+
+    from llama_c4.config.compose import compose_config, format_config, with_sweep_axes
+    from llama_c4.config.former import as_begun
+
+    if with_sweep_axes(args.rest) != args.rest:
+        return False
+    package = None if args.package == "_global_" else args.package
+    text = format_config(as_begun(compose_config(args.rest), args.rest), package)
+    if text is None:
+        return False
+    if args.cfg == "all" and package is None:
+        _show(["--cfg", "hydra", *(["--resolve"] if args.resolve else [])], args.rest)
+    print(text, end="")
+    return True
 
 
 def _show(flags: list[str], overrides: Sequence[str]) -> int:

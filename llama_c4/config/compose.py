@@ -36,6 +36,7 @@ from llama_c4.config.overrides import Override, Request, read_overrides
 from llama_c4.config.own_folders import NO_FILES, OwnFiles, own_files, split_folders
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validate import Tree, TreeCheck
+from llama_c4.config.wording import show
 from llama_c4.config.wording import typed as typed_value
 from llama_c4.config.workers import follow_batch
 from llama_c4.config.yaml_text import parse_tree, read_tree, write_tree
@@ -179,6 +180,20 @@ def _files_of(overrides: Sequence[str]) -> Composed:
 def to_yaml(config: RunConfig) -> str:
     """The whole configuration, resolved; `load_config` reads back exactly the same."""
     return write_tree(dataclasses.asdict(cast("Any", config)))
+
+
+def format_config(config: RunConfig, package: str | None = None) -> str | None:
+    """Format a configuration, or its part at a dotted key, as Hydra's `--cfg` does; None if the key does not exist."""
+    tree = dataclasses.asdict(cast("Any", config))
+    if package is None:
+        return OmegaConf.to_yaml(tree)
+    parent, _, name = package.rpartition(".")
+    if not isinstance(branch := at(tree, parent), dict) or name not in branch:
+        return None
+    value = branch[name]
+    return (
+        f"# @package {package}\n{OmegaConf.to_yaml(value)}" if isinstance(value, dict | tuple) else f"{show(value)}\n"
+    )
 
 
 def load_config(path: Path | str, overrides: Sequence[str] = ()) -> RunConfig:

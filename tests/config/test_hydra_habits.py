@@ -6,6 +6,8 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.utils import JobRuntime
 
 import llama_c4
+from llama_c4.commands.main import main
+from llama_c4.config.compose import parse_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import plan_sweep
 
@@ -49,3 +51,15 @@ def test_integers_may_be_written_in_scientific_notation(tmp_path):
     assert repr(llama_c4.compose(folder, "experiment=lab")) == expected
     with pytest.raises(ConfigError, match=r"total_tokens=1\.25e1"):
         llama_c4.compose("training.total_tokens=1.25e1")
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [["model=50m", "topology=packed4_awc"], ["experiment=full_batch", "control=fresh", "training.total_updates=10"]],
+)
+def test_cfg_prints_the_configuration_that_runs(overrides, capsys, tmp_path):
+    config = llama_c4.compose(*overrides)
+    assert main(["train", *overrides, "--cfg", "job", "--resolve"]) == 0
+    assert parse_config(capsys.readouterr().out, source=tmp_path) == config
+    assert main(["train", *overrides, "--cfg", "job", "--package", "training.micro_batch_size"]) == 0
+    assert int(capsys.readouterr().out) == config.training.micro_batch_size
