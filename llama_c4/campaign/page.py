@@ -37,7 +37,8 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     Args:
         out, formats: See `write_report`.
     Raises:
-        CheckpointError: The folder holds no campaign, or no run of it has started; or OUT is a folder.
+        CheckpointError: The folder holds no campaign, or no run of it has started.
+        ConfigError: `out` is a folder.
         TrainingError: They cannot be written.
     """
     campaign = open_campaign(folder)

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from importlib import resources
 from pathlib import Path
 
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.metrics import units
 from llama_c4.report.details import cards, look_key, run_details, runs_table, state_badge
 from llama_c4.report.dynamics_records import with_dynamics
@@ -99,9 +99,9 @@ def write_page(
 
 def _check_out(out: Path) -> None:
     if out.is_dir():
-        raise CheckpointError(f"{out} is a folder; name the HTML file to write, such as {out / 'report.html'}")
+        raise ConfigError(f"{out} is a folder; name the HTML file to write, such as {out / 'report.html'}")
     if out.suffix.lower() in PICTURES:
-        raise CheckpointError(
+        raise ConfigError(
             f"{out}: --out names a page, such as {out.with_suffix('.html')}; add --format pdf for figures beside it"
         )
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.report import figures
 from llama_c4.report.details import differing_settings
 from llama_c4.report.html import page, write_report
@@ -219,9 +219,9 @@ def test_a_folder_without_a_run_is_refused_by_name(tmp_path: Path) -> None:
 
 def test_a_folder_or_a_picture_in_the_place_of_the_page_is_refused_before_anything_is_drawn(tmp_path: Path) -> None:
     (tmp_path / "r.html").mkdir()
-    with pytest.raises(CheckpointError, match="is a folder; name the HTML file"):
+    with pytest.raises(ConfigError, match="is a folder; name the HTML file"):
         write_report([write_run(tmp_path, "run")], tmp_path / "r.html")
-    with pytest.raises(CheckpointError, match=r"lr\.pdf: --out names a page, such as .*lr\.html; add --format pdf"):
+    with pytest.raises(ConfigError, match=r"lr\.pdf: --out names a page, such as .*lr\.html; add --format pdf"):
         write_report([tmp_path / "run"], tmp_path / "lr.pdf")
     assert sorted(f.name for f in tmp_path.iterdir()) == ["r.html", "run"]
 
