@@ -76,7 +76,7 @@ def test_a_mistake_in_train_py_names_the_way_out(
         (["--help"], "train.py is powered by Hydra"),
         (["--info", "defaults"], "model/50m"),
         (["--info"], "Config search path"),
-        (["--version"], "llama-c4 0.1.0"),
+        (["--version"], "llama-c4 0.2.0"),
         (["-sc", "install=bash"], "complete -o nospace"),
     ],
 )
