@@ -24,14 +24,13 @@ def _batch(run: RunSummary) -> tuple[float, str] | None:
 
 def _line_probes(run: RunSummary) -> list[tuple[Layer, Curve]]:
     """The change of the loss along some updates."""
-    rows = [row for row in run.of_kind(DYNAMICS) if "line/changes" in row]
-    return [
-        (
-            Layer(DYNAMICS, "line/changes", width=1.8, label=f"update {row['update']}"),
-            Curve(np.concatenate(([0.0], row["line/points"])), np.concatenate(([0.0], row["line/changes"]))),
-        )
-        for row in rows
-    ]
+    curves = []
+    for row in thinned([row for row in run.of_kind(DYNAMICS) if "line/changes" in row]):
+        points, changes = np.append(row["line/points"], 0.0), np.append(row["line/changes"], 0.0)
+        order = points.argsort()  # points can be negative
+        layer = Layer(DYNAMICS, "line/changes", width=1.8, label=f"update {row['update']}")
+        curves.append((layer, Curve(points[order], changes[order])))
+    return curves
 
 
 def _densities(run: RunSummary) -> list[tuple[Layer, Curve]]:
@@ -65,9 +64,11 @@ DYNAMICS_PLOTS = (
         "negative ratio is negative curvature. Log axis.",
         (
             Layer(DYNAMICS, "secant/stability_ratio", label="along each update, u'Hu / (-2 g'u)"),
-            Layer(DYNAMICS, "line/stability_ratio", marker_size=6, label="the same at its start, by a line probe"),
+            Layer(DYNAMICS, "line/stability_ratio", marker_size=6, label="at the start of an update, by a line probe"),
             Layer(DYNAMICS, "sharpness/relative", marker_size=9, label="sharpness of the preconditioned Hessian"),
             Layer(DYNAMICS, "sharpness/norm", marker_size=9, label="sharpness under the norm of signs or of Muon"),
+            Layer(DYNAMICS, "adam_precond/over_threshold", marker_size=9, label="Adam-preconditioned, as published"),
+            Layer(DYNAMICS, "anvil_precond/over_threshold", marker_size=9, label="ANVIL-preconditioned, as published"),
         ),
         log=True,
         level=lambda run: (1.0, "edge of stability"),
@@ -122,12 +123,15 @@ DYNAMICS_PLOTS = (
     ),
     Plot(
         "published_sharpness",
-        "Sharpness as published",
+        "Sharpness by parameter group",
         "eigenvalue",
-        "Numbers of `sharp/*` in a run that others published, by their own names. Log axis.",
-        (),
+        "Largest Hessian eigenvalue within each parameter group, as published by nanogpt-fullbatch. Log axis.",
+        (
+            Layer(DYNAMICS, "sharp/anvil_lambda_max", marker_size=7, label="ANVIL matrices"),
+            Layer(DYNAMICS, "sharp/embed_lambda_max", marker_size=7, label="embeddings"),
+            Layer(DYNAMICS, "sharp/other_lambda_max", marker_size=7, label="other parameters"),
+        ),
         log=True,
-        layers_of=_by_kind("sharp/"),
         is_optional=True,
     ),
     Plot(
@@ -159,6 +163,17 @@ DYNAMICS_PLOTS = (
         (),
         from_zero=True,
         layers_of=_by_kind("spec/sv/update/effective_rank/"),
+        is_optional=True,
+    ),
+    Plot(
+        "update_energy_rank",
+        "Effective rank of the update, as published",
+        "effective rank of σ²",
+        "exp of the entropy of the squared singular values, averaged over the matrices of a bank. Not comparable with "
+        "the effective rank of the singular values themselves, which is larger.",
+        (),
+        from_zero=True,
+        layers_of=_by_kind("spec/sv/update/energy_rank/"),
         is_optional=True,
     ),
     Plot(

@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 import re
 import socket
-from collections.abc import Hashable, Iterator, Mapping
+import sys
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from pathlib import Path
@@ -21,6 +22,7 @@ from llama_c4.checkpoint.places import SUMS_FILE, state_files
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import added_settings, leaves, setting_of
 from llama_c4.metrics.records import Record
+from llama_c4.metrics.units import printable
 from llama_c4.report.published import as_run_folder, is_published
 from llama_c4.report.reading import read_json, read_lines, read_settings
 from llama_c4.runtime.lock import LOCK_FILE, is_locked
@@ -95,7 +97,7 @@ class RunSummary:
         if lost := len(self.diverged_workers):
             said = f"{said} ({lost} of {self.settings.get('topology.num_workers', '?')} workers diverged)"
         if said.split()[0] not in LIVE_STATES or self.has_process:
-            keeps_none = self.settings.get("training.checkpoint_policy") == "none"
+            keeps_none = self.settings.get("training.checkpoint_policy") == "none" or self.published is not None
             return said if said != "finished" or self.has_state or keeps_none else "finished (no state)"
         return "interrupted (no process)" if self.has_process is False else f"{said}?"
 
@@ -171,7 +173,7 @@ class RunSummary:
     @property
     def lr(self) -> float | list[float] | None:
         """Peak learning rate; a list where packed workers have one each."""
-        return self.settings.get("optim.lr")
+        return self.settings.get("optim.lr", self.status.get("lr"))
 
     @property
     def seed(self) -> int | list[int] | None:
@@ -254,6 +256,7 @@ def read_run(run_dir: Path) -> RunSummary:
         raise CheckpointError(f"{run_dir} is not a run folder: it has no config.yaml; name one that a run has made")
     faults: list[str] = []
     status = read_json(run_dir / "status.json", faults)
+    faults += status.get("read_errors", ())
     evaluations = read_lines(run_dir / "evaluations.jsonl", faults)
     return RunSummary(
         path=run_dir.resolve(),
@@ -282,7 +285,22 @@ def scan(folder: Path) -> list[RunSummary]:
     """
     if not folder.is_dir():
         raise CheckpointError(f"{folder} is not a folder; name the folder that holds run folders (run.output_dir)")
-    return [read_run(place) for place in _runs_of_jobs(folder) or run_folders(folder)]
+    runs = [read_run(place) for place in _runs_of_jobs(folder) or run_folders(folder)]
+    _warn_about_foreign_runs(runs)
+    return runs
+
+
+def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
+    """Print what was skipped in other programs' runs, and each distinct set of assumed conventions once."""
+    names_by_assumptions: dict[str, list[str]] = {}
+    for run in runs:
+        for error in run.status.get("read_errors", ()):
+            print(printable(f"warning: skipped {error}"), file=sys.stderr)
+        if assumptions := run.status.get("assumptions"):
+            names_by_assumptions.setdefault(assumptions, []).append(run.name)
+    for assumptions, (first, *others) in names_by_assumptions.items():
+        names = f"{first} and {len(others)} more" if others else first
+        print(printable(f"warning: {names}: unknown log format. Assumed: {assumptions}"), file=sys.stderr)
 
 
 def _runs_of_jobs(folder: Path) -> list[Path]:

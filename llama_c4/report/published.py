@@ -1,20 +1,17 @@
 """A run in the published layout (`checkpoint/published.py`), opened as a run folder of links.
 
-Whatever reads runs reads this folder and keeps there what it finds out; the published one is never written. Of another
-program's run the settings have that program's names, and the records ours (`metrics/foreign.py`). Needs no torch.
+Commands read this folder and store their results in it; the published folder is never written. Runs of other programs
+are translated by the readers in `foreign/`. Does not import torch.
 """
 
 from __future__ import annotations
 
 import hashlib
-import json
 import os
-import re
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from llama_c4.checkpoint.places import (
     ANALYSIS_FOLDER,
@@ -32,24 +29,28 @@ from llama_c4.checkpoint.places import (
     final_path,
     steps_in,
 )
-from llama_c4.config.dotted import flat
 from llama_c4.config.errors import TrainingError
-from llama_c4.metrics.foreign import batch_of, dynamics_records, metrics_records, unknown_fields
+from llama_c4.config.yaml_text import write_tree
 from llama_c4.metrics.records import to_line
+from llama_c4.report.foreign.files import ENVIRONMENT_FILE, RECORDS_FILE, RESULT_FILE, SETTINGS_FILE, RunFiles
+from llama_c4.report.foreign.formats import read_foreign_run
+from llama_c4.report.foreign.tiny_llm import RESOLVED_FILE
 from llama_c4.report.reading import read_json
 from llama_c4.runtime.durable import json_text, write_failure
 
 VIEWS = Path("outputs", "caches", "published")
-RECORDS_FILE, SETTINGS_FILE, RESULT_FILE = "metrics.jsonl", "config.json", "result.json"
-
-_BATCH_FOLDER = re.compile(r"batch_(\d+)([KM]?)")
-_BATCH_KEYS = ("batch_tokens", "tokens_per_step", "tokens_per_update", "tokens_per_batch")
+_MAX_ERRORS = 5
 
 
 def is_published(folder: Path) -> bool:
-    """Whether a folder is a run in the published layout; it may have its records or its weights alone."""
-    if (folder / STATUS_FILE).exists() or ((folder / CONFIG_FILE).exists() and not (folder / SETTINGS_FILE).exists()):
+    """Check whether a folder is a dataset export of a run, or a run of another program; it may be incomplete."""
+    has_status = (folder / STATUS_FILE).is_file()
+    if (folder / CONFIG_FILE).exists() and (has_status or not (folder / SETTINGS_FILE).exists()):
         return False
+    if has_status and {"state", "run_id"} <= read_json(folder / STATUS_FILE, []).keys():
+        return False  # our own run folder, which has lost its configuration
+    if (folder / RESOLVED_FILE).is_file() and (has_status or (folder / RESULT_FILE).is_file()):
+        return True
     return (folder / RECORDS_FILE).is_file() or any((folder / EXPORT_FOLDER).glob(f"step_*/{WEIGHTS_FILE}"))
 
 
@@ -84,15 +85,16 @@ def link_run(published: Path, folder: Path) -> None:
     Raises:
         OSError: As the system reports it.
     """
-    told, links = "", _places(published)
-    if is_foreign(published):
-        told, links = _translate(published, folder), _of_steps(published, UPDATES_FOLDER)
+    links = _of_steps(published, UPDATES_FOLDER) if is_foreign(published) else _places(published)
     for place, file in links:
         (folder / place).parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):
             (folder / place).symlink_to(file)
+    if is_foreign(published):
+        _translate(published, folder)
+        return
     result = read_json(published / RESULT_FILE, [])
-    status = {"state": result.get("status", "published"), "run_id": result.get("run_id", folder.name), "message": told}
+    status = {"state": result.get("status", "published"), "run_id": result.get("run_id", folder.name), "message": ""}
     _put(folder / STATUS_FILE, json_text(status).encode(), like=published)
 
 
@@ -128,52 +130,35 @@ def _put(file: Path, content: bytes, *, like: Path) -> None:
     side.replace(file)
 
 
-# --- runs of other programs -------------------------------------------------------------------------------------------
-
-
-def _translate(published: Path, folder: Path) -> str:
-    """Write the settings and records of another program's run; returns what a user should know."""
-    faults: list[str] = []
-    settings = dict(read_json(published / SETTINGS_FILE, faults))
-    metrics, scalars = (_rows(published / name, faults) for name in (RECORDS_FILE, SCALARS_FILE))
-    batch = batch_of(metrics) or _batch(published, flat(settings))
-    settings["folder"] = "/".join(published.parts[-2:])  # tells runs apart that have no other settings
-    _put(folder / CONFIG_FILE, json_text(settings).encode(), like=published)
+def _translate(published: Path, folder: Path) -> None:
+    """Write the files of a run folder from another program's run."""
+    files = RunFiles(published)
+    run = read_foreign_run(files)
+    settings = dict(run.settings)
+    if "runtime.seed" not in settings or all(key.startswith(("run.", "runtime.")) for key in settings):
+        # Grouping runs needs both a seed and a recipe. Without them, each folder is its own recipe.
+        settings["folder"] = "/".join(published.parts[-2:])
+    errors = list(dict.fromkeys(files.errors))
+    if len(errors) > _MAX_ERRORS:
+        errors[_MAX_ERRORS:] = [f"{published}: {len(errors) - _MAX_ERRORS} more errors"]
+    assumed = "; ".join(run.assumptions)
+    status = {
+        "state": run.state,
+        "run_id": folder.name,
+        "message": f"{run.message}. Assumed: {assumed}" if assumed else run.message,
+        "lr": run.lr,
+        "total_targets": run.total_targets,
+        "assumptions": assumed,
+        "read_errors": errors,
+    }
+    final = next((record for record in run.records if record["kind"] == "final_validation"), None)
+    result = {} if final is None else {**final, **run.totals, "status": run.state}
+    _put(folder / CONFIG_FILE, write_tree(settings).encode(), like=published)
     for name, records in (
-        (RECORDS_FILE, metrics_records(metrics, batch)),
-        (SCALARS_FILE, dynamics_records(scalars, batch)),
+        (RECORDS_FILE, run.records),
+        (SCALARS_FILE, run.dynamics),
+        (ENVIRONMENT_FILE, [run.environment]),
+        (RESULT_FILE, [result]),
+        (STATUS_FILE, [status]),
     ):
         _put(folder / name, b"".join(map(to_line, records)), like=published)
-    if batch is None:
-        faults.append("nothing tells how many tokens an update takes, and figures have them on their axis")
-    if unknown := unknown_fields(metrics):
-        faults.append(f"not read: {', '.join(unknown)}")
-    return "; ".join(["by another program", *faults])
-
-
-def _rows(path: Path, faults: list[str]) -> list[dict[str, Any]]:
-    """The objects of a JSONL file, bare NaN among them."""
-    rows = []
-    for number, line in enumerate(path.read_bytes().splitlines() if path.is_file() else (), start=1):
-        try:
-            rows.append(dict(json.loads(line)))
-        except (ValueError, TypeError):
-            faults.append(f"{path.name}: line {number} is no JSON object")
-    return rows
-
-
-def _batch(published: Path, settings: dict[str, Any]) -> int | None:
-    """Targets of an update: by a setting, the name of a folder, or the set of which a full batch takes all."""
-    for key, value in settings.items():
-        if key.rpartition(".")[2] in _BATCH_KEYS and isinstance(value, int):
-            return value
-    for name in reversed(published.parts):
-        if found := _BATCH_FOLDER.fullmatch(name):
-            return int(found[1]) * {"": 1, "K": 10**3, "M": 10**6}[found[2]]
-    tokens = published.parent / "dataset" / "train_tokens.npy"
-    if published.name != "full_batch" or not tokens.is_file():
-        return None
-    import numpy as np  # takes a while, which a plain list should not pay
-
-    rows, length = np.load(tokens, mmap_mode="r").shape
-    return int(rows * (length - 1))

@@ -18,8 +18,9 @@ from llama_c4.checkpoint.places import (
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.identity import run_folder
+from llama_c4.report.foreign.files import RECORDS_FILE
 from llama_c4.report.ledger import run_folders
-from llama_c4.report.published import RECORDS_FILE, as_run_folder, is_foreign, is_published, link_run
+from llama_c4.report.published import as_run_folder, is_foreign, is_published, link_run
 from llama_c4.run.tokens import is_finished
 from llama_c4.runtime.durable import new_folder, write_failure
 

@@ -188,7 +188,8 @@ def write_dynamics(folder: Path, *, updates: int = UPDATES) -> None:
             "gns/b_simple_of_set": 300.0 * update,
             "cos/grad_prevgrad": math.cos(update),
             "cos/update_prevupdate": 0.9,
-            "sharp/largest": 2.0 * update,
+            "sharp/anvil_lambda_max": 2.0 * update,
+            "spec/sv/update/energy_rank/qk_bank": 3.0 * update,
             **{f"spec/sv/weight/largest/{kind}": 1.0 + at + update / 100 for at, kind in enumerate(KINDS)},
             **{f"spec/sv/update/effective_rank/{kind}": 20.0 + at for at, kind in enumerate(KINDS)},
         }

@@ -73,7 +73,7 @@ def test_the_records_of_another_program_have_our_words_and_counters() -> None:
         "loss": 10.0,
     }
     assert run.final_loss == 9.0 and run.state == "published"
-    assert run.status["message"] == "by another program; not read: step_time"
+    assert "step_time" in run.status["message"]
 
 
 def test_statistics_and_settings_of_another_program_are_read() -> None:
@@ -84,7 +84,7 @@ def test_statistics_and_settings_of_another_program_are_read() -> None:
     (place / "dynamics" / "scalars.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     run = with_dynamics(read_run(place))
     (row,) = run.of_kind("dynamics")
-    assert (row["update"], row["targets"], row["gns/b_simple_of_set"]) == (1, 0, 5.0)
+    assert (row["update"], row["targets"], row["gns/b_simple"]) == (1, 0, 5.0)
     assert math.isnan(row["cos/grad_prevgrad"]) and not run.faults
     assert run.settings["optimizer.lr_multiplier"] == 1.2 and run.targets == STEPS * 1000
 
@@ -95,7 +95,7 @@ def test_a_full_batch_takes_all_tokens_of_the_set_beside_it() -> None:
     np.save(place.parent / "dataset" / "train_tokens.npy", np.zeros((3, 9), dtype=np.uint16))
     assert read_run(place).targets == STEPS * 24
     elsewhere = read_run(write_foreign(Path("theirs", "small_batch_control")))
-    assert elsewhere.targets is None and "how many tokens an update takes" in elsewhere.status["message"]
+    assert elsewhere.targets is None and "batch_tokens" in elsewhere.status["message"]
 
 
 def test_a_published_collection_is_listed_by_path_and_reported(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,1 @@
+"""Readers for run folders that other programs wrote: one module per format, chosen by `formats.read_foreign_run`."""
