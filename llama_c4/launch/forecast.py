@@ -200,6 +200,8 @@ def known_rates(place: Path) -> Rates:
         return {}
     rates: dict[tuple[int, int], list[float]] = {}
     for run in runs:
+        if run.published is not None:  # measured on someone else's hardware
+            continue
         if run.state.startswith("finished") and run.rate is not None and run.num_parameters is not None:
             rates.setdefault((run.num_parameters, _workers(run)), []).append(run.rate)
     return rates

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from llama_c4.launch.forecast import known_rates
 from llama_c4.report.dynamics_records import with_dynamics
 from llama_c4.report.foreign.nanogpt_dynamics import NAMES, translate_statistics
 from llama_c4.report.ledger import RunSummary, read_run, scan
@@ -217,6 +218,11 @@ def test_unknown_format_keeps_other_splits_out_of_the_training_loss() -> None:
 @pytest.mark.parametrize(("max_steps", "loss"), [(10, 4.2), (20, None)])
 def test_unknown_format_has_a_final_loss_only_at_its_budget(max_steps: int, loss: float | None) -> None:
     assert read_run(write_folder("run", GENERIC_ROWS, config={"max_steps": max_steps})).final_loss == loss
+
+
+def test_published_throughput_does_not_enter_forecasts() -> None:
+    write_folder("runs/a", TINY_LLM_ROWS, status={"status": "complete", "parameters": 50})
+    assert known_rates(Path("runs")) == {}
 
 
 def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
