@@ -26,10 +26,12 @@ from llama_c4.report.lines import Line, lines_of
 from llama_c4.report.markup import Markup
 from llama_c4.report.palette import LIGHT
 from llama_c4.report.pen import Pen
-from llama_c4.report.plot import PAPER, POINTS_PER_INCH, WIDE, Layout, Plot
+from llama_c4.report.plot import PAPER, POINTS_PER_INCH, TARGETS, WIDE, Layout, Plot
 
 MIN_POINTS, ALL_POINTS = 150, 6000
 """Points of a curve at least, and of a figure with many, about."""
+MAX_LINEAR_BUDGET_RATIO = 30
+"""Above this ratio of training budgets, a linear x axis would squeeze the short runs into its left edge."""
 PNG_DPI = 2 * POINTS_PER_INCH
 FORMATS = ("png", "svg", "pdf")
 _DATES = {
@@ -170,8 +172,14 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     for floor in plot.floors(lines):
         pen.floor(*floor)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
+    budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
+    has_wide_range = bool(budgets) and max(budgets) > MAX_LINEAR_BUDGET_RATIO * min(budgets)
+    if plot.x_label == TARGETS and has_wide_range and len({one.look for one in drawn if one.curve.x.any()}) > 1:
+        axes.set_xscale("log", nonpositive="mask")
+        axes.set_xlabel(f"{TARGETS} (log scale)")
+    else:
+        axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE else 5))
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: units.tick(value)))
-    axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE else 5))
     if plot.from_zero:
         axes.set_ylim(bottom=0)
     _label_y(axes, log=plot.log)

@@ -15,14 +15,23 @@ from hypothesis import strategies as st
 
 from llama_c4.launch.forecast import known_rates
 from llama_c4.report.dynamics_records import with_dynamics
+from llama_c4.report.figures import svg
 from llama_c4.report.foreign.nanogpt_dynamics import NAMES, translate_statistics
 from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.plots import wanted_plots
+from llama_c4.report.plot import WIDE
+from llama_c4.report.plots import PLOTS, wanted_plots
 from llama_c4.report.recipes import recipes
 
 NANOGPT_CONFIG = {
-    "mode": "full", "batch_tokens": 0, "minibatch_source": "stream", "micro_tokens": 10,
-    "steps": 3, "anvil_lr": 0.02, "lr_mul": 1.5, "seed": 7, "out_dir": "runs/a",
+    "mode": "full",
+    "batch_tokens": 0,
+    "minibatch_source": "stream",
+    "micro_tokens": 10,
+    "steps": 3,
+    "anvil_lr": 0.02,
+    "lr_mul": 1.5,
+    "seed": 7,
+    "out_dir": "runs/a",
 }
 STEP = {"tokens": 80, "t_grad": 1.5, "t_opt": 0.5, "lr_mul": 0.5}
 NANOGPT_ROWS: list[dict[str, Any]] = [
@@ -223,6 +232,13 @@ def test_unknown_format_has_a_final_loss_only_at_its_budget(max_steps: int, loss
 def test_published_throughput_does_not_enter_forecasts() -> None:
     write_folder("runs/a", TINY_LLM_ROWS, status={"status": "complete", "parameters": 50})
     assert known_rates(Path("runs")) == {}
+
+
+@pytest.mark.parametrize(("batch_tokens", "is_log"), [(10, False), (1000, True)])
+def test_very_different_budgets_share_a_logarithmic_x_axis(batch_tokens: int, is_log: bool) -> None:
+    for size in (1, batch_tokens):
+        write_folder(f"runs/{size}", GENERIC_ROWS, config={"batch_tokens": size, "max_steps": 10})
+    assert ("log scale" in svg(PLOTS[0], scan(Path("runs")), WIDE)) == is_log
 
 
 def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
