@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, final
@@ -98,11 +98,17 @@ class FixedSet:
 def make_fixed_set(folder: Path, cache: TokenCache, rule: SetRule) -> str:
     """Write the set of a rule, or check every byte of the one that is there; returns its digest.
 
+    A set published by nanogpt-fullbatch is compared with the set of the rule, and its checksum is the digest. Its
+    dataset_info.json is enough for that; the arrays are compared too if they were downloaded.
+
     Raises:
         DataError: As `write_fixed_set`; or the folder holds another set, or a damaged one.
     """
     if not folder.exists():
         return write_fixed_set(folder, cache, rule)
+    if (checksum := _published_checksum(folder)) is not None:
+        _compare_with_published(folder, cache, rule, checksum)
+        return str(checksum)
     info = open_fixed_set(folder, verify=True).info
     wanted = _described(cache, rule)
     if odd := [key for key in wanted if info.get(key) != wanted[key]]:
@@ -124,12 +130,7 @@ def write_fixed_set(folder: Path, cache: TokenCache, rule: SetRule) -> str:
         DataError: The folder exists, or the cache has fewer blocks.
         TrainingError: The folder cannot be written.
     """
-    available = cache.train.num_blocks(rule.context_length)
-    if rule.num_rows > available:
-        most = f"set data.fixed_tokens={available * rule.context_length} or less, or prepare a larger cache"
-        raise DataError(
-            f"{cache.path}: has {available} blocks of {rule.context_length} targets, not {rule.num_rows}; {most}"
-        )
+    _check_capacity(cache, rule)
     try:
         with new_folder(folder) as side:
             ends, checksum = _write_tokens(side / TOKENS, cache, rule)
@@ -155,7 +156,7 @@ def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
 
     Args:
         folder: Holds the three files.
-        verify: Hash the arrays; a set that another program wrote has no checksums that are known here.
+        verify: Check the arrays against their SHA-256 digests or, for a published set, the tokens against `checksum`.
     Raises:
         DataError: A file is missing or damaged, or is not what the layout says.
     """
@@ -167,19 +168,23 @@ def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
     if info.get("format") == FORMAT:
         _check(folder, info, verify=verify)
     elif verify:
-        raise DataError(f"{folder / INFO}: was not written by this program, whose checksums alone can be verified")
+        if (checksum := _published_checksum(folder)) is None:
+            raise DataError(f"{folder / INFO}: checksum={info.get('checksum')!r}: expected an integer to verify")
+        _verify_tokens(folder, checksum)
     return FixedSet(tokens, ends, info)
 
 
 def check_segments(folder: Path, model: ModelConfig) -> None:
-    """Check that the segments of a set are those that a model finds in its tokens.
+    """Check that the segments of a set are those that a model finds in its tokens, and a published checksum.
 
     Args:
-        folder: Holds the arrays; without the one of the segments there is nothing to check.
+        folder: Holds the arrays; a missing array is not checked.
         model: One that attends across documents takes any set.
     Raises:
         DataError: They are others, or the arrays cannot be read.
     """
+    if (folder / TOKENS).exists() and (checksum := _published_checksum(folder)) is not None:
+        _verify_tokens(folder, checksum)
     if document_token(model) is None or not (folder / SEGMENT_ENDS).exists():
         return
     try:
@@ -197,6 +202,61 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
                     f"model.segment_cap={model.segment_cap} finds by token {document_token(model)}; set the model with "
                     "which the set was made, or remove this file"
                 )
+
+
+def _check_capacity(cache: TokenCache, rule: SetRule) -> None:
+    available = cache.train.num_blocks(rule.context_length)
+    if rule.num_rows > available:
+        most = f"set data.fixed_tokens={available * rule.context_length} or less, or prepare a larger cache"
+        raise DataError(
+            f"{cache.path}: has {available} blocks of {rule.context_length} targets, not {rule.num_rows}; {most}"
+        )
+
+
+def _checksum(chunks: Iterable[np.ndarray], *, first_row: int = 0) -> int:
+    """Compute Σ_k (k + 1) · Σ inputs of row k, exactly, over consecutive chunks of rows [n, T + 1]."""
+    sums = (total for rows in chunks for total in rows[:, :-1].sum(axis=1, dtype=np.int64).tolist())
+    return sum(number * total for number, total in enumerate(sums, start=first_row + 1))
+
+
+def _published_checksum(folder: Path) -> int | None:
+    """Read the checksum of a set that another program wrote; None for any other folder."""
+    if not (folder / INFO).is_file():
+        return None
+    try:
+        info = dict(json.loads((folder / INFO).read_bytes()))
+    except (OSError, ValueError, TypeError) as error:
+        raise DataError(f"{folder / INFO}: expected a JSON object ({error}); restore or remove the file") from error
+    checksum = info.get("checksum")
+    return checksum if info.get("format") != FORMAT and isinstance(checksum, int) else None
+
+
+def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
+    """Check the tokens of a published set against its checksum, and return them, [M, T + 1]."""
+    try:
+        tokens: np.ndarray = np.load(folder / TOKENS, mmap_mode="r", allow_pickle=False)
+        checksum = _checksum([tokens])
+    except (OSError, ValueError, EOFError, IndexError) as error:
+        raise DataError(f"{folder / TOKENS}: cannot be read as rows of tokens ({error}); download it again") from error
+    if checksum != expected:
+        raise DataError(f"{folder / TOKENS}: has checksum {checksum}, but {INFO} has {expected}; download it again")
+    return tokens
+
+
+def _compare_with_published(folder: Path, cache: TokenCache, rule: SetRule, expected: int) -> None:
+    """Raise DataError unless the cache holds the tokens of a published set."""
+    _check_capacity(cache, rule)
+    hint = "use the published data.files, data.fixed_tokens, data.longest_document and model.context_length"
+    if (checksum := _checksum(_rows(cache, rule))) != expected:
+        raise DataError(f"{folder / INFO}: checksum={expected}, but the set packed here has {checksum}; {hint}")
+    if not (folder / TOKENS).exists():
+        return
+    # The checksum ignores the order within a row, and a row's last target.
+    tokens, first = _verify_tokens(folder, expected), 0
+    for rows in _rows(cache, rule):
+        if not np.array_equal(rows, tokens[first : first + len(rows)]):
+            raise DataError(f"{folder / TOKENS}: has the checksum of the set packed here, but other tokens; {hint}")
+        first += len(rows)
 
 
 def _arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
@@ -256,8 +316,7 @@ def _write_tokens(path: Path, cache: TokenCache, rule: SetRule) -> tuple[list[np
         np.lib.format.write_array_header_1_0(file, {"descr": "<u2", "fortran_order": False, "shape": shape})
         for rows in _rows(cache, rule):
             file.write(rows.astype("<u2").tobytes())
-            numbers = np.arange(len(ends), len(ends) + len(rows)) + 1
-            checksum += int(numbers @ rows[:, :-1].sum(axis=1, dtype=np.int64))
+            checksum += _checksum([rows], first_row=len(ends))
             ends += _ends_of(rows, rule)
     return ends, checksum
 

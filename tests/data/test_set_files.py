@@ -9,10 +9,18 @@ import numpy as np
 import pytest
 import torch
 
+from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.blocks import KeptBlocks, read_blocks
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.set_files import SetRule, make_fixed_set, open_fixed_set, segment_ends, write_fixed_set
+from llama_c4.data.set_files import (
+    SetRule,
+    check_segments,
+    make_fixed_set,
+    open_fixed_set,
+    segment_ends,
+    write_fixed_set,
+)
 from llama_c4.model.visibility import follows, segment_begins
 from tests.data.small_cache import small_tokens, write_cache
 
@@ -82,7 +90,7 @@ def test_a_published_set_is_read_without_our_checksums(tmp_path: Path) -> None:
     (tmp_path / "dataset_info.json").write_text(json.dumps({"source": "somewhere", "checksum": "other"}))
     found = open_fixed_set(tmp_path)
     assert found.blocks(4)[:3].tolist() == [[0, 1, 2, 3, 4], [4, 5, 6, 7, 8], [8, 9, 10, 11, 12]]
-    with pytest.raises(DataError, match="was not written by this program"):
+    with pytest.raises(DataError, match="checksum='other'"):
         open_fixed_set(tmp_path, verify=True)
     np.save(tmp_path / "train_tokens.npy", rows.astype(np.int32))
     with pytest.raises(DataError, match="holds int32"):
@@ -92,3 +100,30 @@ def test_a_published_set_is_read_without_our_checksums(tmp_path: Path) -> None:
         with pytest.raises(DataError, match="is no fixed set that can be read"):
             open_fixed_set(tmp_path)
         np.save(tmp_path / "train_tokens.npy", rows)
+
+
+def test_published_checksum_is_verified_and_compared_with_the_cache(cache: TokenCache, tmp_path: Path) -> None:
+    folder = tmp_path / "set"
+    write_fixed_set(folder, cache, RULE)
+    rows = np.load(folder / "train_tokens.npy")
+    checksum = sum((k + 1) * sum(row[:-1]) for k, row in enumerate(rows.tolist()))
+    (folder / "dataset_info.json").write_text(json.dumps({"num_microbatches": 15, "checksum": checksum}))
+    open_fixed_set(folder, verify=True)
+    assert make_fixed_set(folder, cache, RULE) == str(checksum)
+
+    rows[:, [0, 1]] = rows[:, [1, 0]]  # keeps the checksum
+    np.save(folder / "train_tokens.npy", rows)
+    with pytest.raises(DataError, match=r"train_tokens\.npy"):
+        make_fixed_set(folder, cache, RULE)
+
+    rows[2, 0] += 1
+    np.save(folder / "train_tokens.npy", rows)
+    with pytest.raises(DataError, match=f"{checksum + 3}.*{checksum}"):
+        open_fixed_set(folder, verify=True)
+    with pytest.raises(DataError, match=f"{checksum + 3}.*{checksum}"):
+        check_segments(folder, compose_config(["model=tiny"]).model)
+
+    (folder / "train_tokens.npy").unlink()
+    assert make_fixed_set(folder, cache, RULE) == str(checksum)
+    with pytest.raises(DataError, match=f"checksum={checksum}"):
+        make_fixed_set(folder, write_cache(tmp_path / "other", train=small_tokens(200, seed=9)), RULE)
