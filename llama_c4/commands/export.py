@@ -48,7 +48,7 @@ def run(args: Namespace) -> int:
     from llama_c4.run.publish import run_publication
     from llama_c4.run.published import opened
 
-    return run_publication(opened(args.path), args.to)
+    return run_publication(opened(args.path, at="all"), args.to)
 
 
 def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update: int | None) -> int:
@@ -59,10 +59,12 @@ def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update
             tokenizer is wanted and the cache in place is another one.
         DataError: The tokenizer is wanted and the cache is gone or has none.
     """
-    path = checked_state(path, worker)
     if update is not None and update < 0:
         way = "0 is the initial weights; without --update it is the furthest state"
         raise ConfigError(f"--update {update}: updates are counted from the beginning, {way}")
+    from llama_c4.run.published import opened_weights
+
+    path = checked_state(opened_weights(path, rebuild=update), worker)
     with importing_torch():
         from llama_c4.checkpoint.convert import export_hugging_face
         from llama_c4.checkpoint.rebuild import weights_after

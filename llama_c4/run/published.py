@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Collection
 from pathlib import Path
+from typing import Literal
 
 from llama_c4.checkpoint.places import (
     CONFIG_FILE,
     EXPORT_FOLDER,
     SCALARS_FILE,
     STEP_NAME,
+    UPDATES_FOLDER,
     WEIGHTS_FILE,
     final_path,
     state_files,
@@ -24,47 +27,82 @@ from llama_c4.report.published import as_run_folder, is_foreign, is_published, l
 from llama_c4.run.tokens import is_finished
 from llama_c4.runtime.durable import new_folder, write_failure
 
+Updates = Collection[int] | Literal["all"] | None
+"""The checkpoints that a command will read, by their update counts; None is the latest."""
 
-def opened(path: Path) -> Path:
-    """The run folder of links to a published run, or the state in it that belongs to a checkpoint; any other path as it
-    is.
+
+def opened(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
+    """Resolve a published run to its run folder of links, or a checkpoint in it to a checkpoint file.
+
+    Other paths are returned unchanged. Weights that were published without a checkpoint of ours are converted, which
+    copies them, so only the requested ones are.
 
     Args:
-        path: That of a published run, of a folder that holds one, or of a checkpoint or a file in it.
+        path: A published run, a folder that holds exactly one, or a checkpoint in it.
+        at: The checkpoints needed, if `path` is a run.
+        rebuild: Instead of `at`, an update whose weights will be rebuilt from a checkpoint and stored updates.
     Raises:
-        CheckpointError: The folder holds several.
+        CheckpointError: The folder holds several runs, or a requested checkpoint is missing or corrupt.
         TrainingError: The run folder cannot be written.
     """
-    run = next((place for place in (path, *list(path.absolute().parents)[:4]) if is_published(place)), None)
-    if run is None:
-        run = _only_run(path)
+    run, step = _locate(path)
     if run is None:
         return path
     view = as_run_folder(run)
-    weights = {step: folder / WEIGHTS_FILE for folder, step in steps_in(run / EXPORT_FOLDER)}
-    alone = {s: file for s, file in weights.items() if file.is_file() and not _holds(view / final_path(s), file)}
-    if alone:
+    weights = {n: file for folder, n in steps_in(run / EXPORT_FOLDER) if (file := folder / WEIGHTS_FILE).is_file()}
+    _remove_stale_conversions(view, weights)
+    available = [n for _, n in steps_in(run / EXPORT_FOLDER) if n in weights or (view / final_path(n)).exists()]
+    needed = _select_checkpoints(run, available, at if step is None else [step], rebuild) if available else []
+    if unconverted := {n: weights[n] for n in needed if not (view / final_path(n)).exists()}:
         from llama_c4.run.published_weights import write_states
 
-        write_states(alone, view, of=None if is_foreign(run) else run)
-    step = next((found for part in path.absolute().parts[::-1] if (found := STEP_NAME.fullmatch(part))), None)
-    if step is None or run == path:
-        return view
-    return view / final_path(int(step[1]))
+        write_states(unconverted, view, published=run)
+    return view if step is None else view / final_path(step)
 
 
-def _holds(state: Path, weights: Path) -> bool:
-    """Whether a state was published itself, or made of these weights, whose time it has then."""
-    return state.is_symlink() or (state.exists() and state.stat().st_mtime_ns == weights.stat().st_mtime_ns)
+def _locate(path: Path) -> tuple[Path | None, int | None]:
+    """Find the published run that a path names, and the checkpoint's step if it names one."""
+    if is_published(path):
+        return path, None
+    absolute = path.absolute()
+    for folder in (absolute, *absolute.parents[:3]):
+        if folder.name == EXPORT_FOLDER and is_published(folder.parent):
+            names = map(STEP_NAME.fullmatch, absolute.relative_to(folder).parts)
+            return folder.parent, next((int(name[1]) for name in names if name), None)
+    return _only_run(path), None
 
 
-def opened_weights(path: Path) -> Path:
-    """As `opened`, for those who read weights.
+def _remove_stale_conversions(view: Path, weights: dict[int, Path]) -> None:
+    """Delete converted checkpoints whose source has changed or is gone; a conversion keeps its source's mtime."""
+    sources = {view / final_path(step): file.stat().st_mtime_ns for step, file in weights.items()}
+    for file in state_files(view):
+        if not file.is_symlink() and file.stat().st_mtime_ns != sources.get(file):
+            file.unlink(missing_ok=True)
+
+
+def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: int | None) -> list[int]:
+    stored = {step for _, step in steps_in(run / UPDATES_FOLDER)}
+    if rebuild is not None:
+        reachable = [n for n in available if all(t in stored for t in range(min(n, rebuild), max(n, rebuild)))]
+        return [min(reachable or available, key=lambda step: abs(step - rebuild))]
+    if at is None:
+        return [max(available)]
+    if isinstance(at, str):
+        return available
+    if missing := [step for step in at if step not in available]:
+        listed = ", ".join(map(str, available))
+        raise CheckpointError(f"{run}: no checkpoint after update {missing[0]}; choose from {listed}")
+    # A line probe needs the next update. If that is not stored, it is the difference from the next checkpoint.
+    return [*at, *(step + 1 for step in at if step + 1 in available and step not in stored)]
+
+
+def opened_weights(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
+    """Resolve a path like `opened`, for a command that reads weights.
 
     Raises:
-        CheckpointError: The run has none.
+        CheckpointError: The published run has no weights.
     """
-    place = opened(path)
+    place = opened(path, at=at, rebuild=rebuild)
     if place != path and place.is_dir() and not state_files(place):
         raise CheckpointError(f"{path}: a published run without weights; `llama-c4 report` shows its records")
     return place

@@ -22,6 +22,9 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity, settings_of_kind
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.model.speedrun_layout import parameter_shapes
+from llama_c4.report.foreign.files import RunFiles
+from llama_c4.report.foreign.nanogpt_fullbatch import check_architecture
+from llama_c4.report.published import is_foreign
 from llama_c4.run.estimate import plan_of
 
 THEIRS = ["experiment=speedrun_full_batch"]
@@ -30,19 +33,22 @@ _COPY = "embed"
 """A tensor that `lm_head` holds too."""
 
 
-def write_states(files: Mapping[int, Path], run_dir: Path, *, of: Path | None) -> None:
+def write_states(files: Mapping[int, Path], run_dir: Path, *, published: Path) -> None:
     """Make a state of every file of weights, without an optimizer and as old as the file.
 
     Args:
         files: Updates made before → file.
         run_dir: Where the states go.
-        of: The configuration of the run; None for another program's, which trained the speedrun model.
+        published: The published run. Another program's run must have trained the speedrun model.
     Raises:
         CheckpointError: A file is damaged, or holds another model.
         TrainingError: A state cannot be written.
     """
-    config = compose_config(THEIRS) if of is None else load_config(of)
-    read = read_their_weights if of is None else read_weights_file
+    foreign = is_foreign(published)
+    if foreign:
+        check_architecture(RunFiles(published))
+    config = compose_config(THEIRS) if foreign else load_config(published)
+    read = read_their_weights if foreign else read_weights_file
     header = _header(config).to_json()
     for update, file in files.items():
         changed = file.stat().st_mtime_ns

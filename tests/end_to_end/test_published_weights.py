@@ -68,6 +68,34 @@ def test_weights_that_are_published_anew_take_the_place_of_the_former(weights: d
     assert torch.equal(load(file.parent, device="cpu").model.state_dict()["scalars"], weights["scalars"] * 3)
 
 
+def converted_steps() -> list[int]:
+    return sorted(int(path.stem[-8:]) for path in Path("outputs").rglob("*.pt"))
+
+
+def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) -> None:
+    with pytest.raises(CheckpointError, match=r"update 7.*5, 10"):
+        opened(Path("theirs"), at=[7])
+    opened(Path("theirs/full_batch/checkpoints/step_000005/model.safetensors"))
+    assert converted_steps() == [5]
+    opened(Path("theirs"))
+    assert converted_steps() == [5, 10]
+    Path("theirs/full_batch/checkpoints/step_000010/model.safetensors").unlink()
+    opened(Path("theirs"), at="all")
+    assert converted_steps() == [5]
+
+
+def test_a_path_outside_the_checkpoints_is_not_the_published_run(weights: dict[str, Tensor]) -> None:
+    own = Path("theirs/full_batch/outputs/demo")
+    own.mkdir(parents=True)
+    assert opened(own) == own
+
+
+def test_weights_with_another_forward_pass_are_rejected(weights: dict[str, Tensor]) -> None:
+    Path("theirs/full_batch/config.json").write_text('{"tied_embed": false}')
+    with pytest.raises(CheckpointError, match="tied_embed=False"):
+        load("theirs")
+
+
 def test_a_published_update_leads_on_from_its_checkpoint(weights: dict[str, Tensor]) -> None:
     change = {name: torch.randn_like(tensor) for name, tensor in weights.items() if name != "value_embeds"}
     stored = {name.removesuffix(".weight"): tensor for name, tensor in published_form(change).items()}
@@ -81,7 +109,7 @@ def test_a_published_update_leads_on_from_its_checkpoint(weights: dict[str, Tens
 def test_another_model_is_refused_by_its_first_difference(
     weights: dict[str, Tensor], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    file = Path("theirs/full_batch/checkpoints/step_000005/model.safetensors")
+    file = Path("theirs/full_batch/checkpoints/step_000010/model.safetensors")
     for change, reason in (
         ({"mudd_b2": torch.zeros(3)}, "mudd_b2 is [3], not [2, 14]"),
         ({"ngrams": torch.zeros(3)}, "with ngrams"),

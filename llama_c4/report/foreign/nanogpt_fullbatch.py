@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from llama_c4.config.errors import CheckpointError
 from llama_c4.metrics.records import perplexity
 from llama_c4.report.foreign.files import Row, RunFiles
 from llama_c4.report.foreign.nanogpt_dynamics import read_dynamics
@@ -26,6 +27,17 @@ _NOT_RECIPE = (
     *("out_dir", "*_glob", "*_every", "val_at_start", "canon_mask", "save_final", "compile", "train_eval_tokens"),
     *("ckpt_*", "resume", "stop_after_steps", "partial_*", "halt_*", "dyn", "dyn_*"),
 )
+_ARCHITECTURE = {
+    "tied_embed": True,
+    "ngram": False,
+    "bos_id": 50256,
+    "attn_cap": 2560,
+    "ws_short": 5,
+    "ws_long": 11,
+    "yarn_short_chain": "1,3,5",
+    "yarn_long_chain": "3,7,11",
+}
+"""Settings that change the forward pass but may not show in the weights' shapes, as `model=speedrun` has them."""
 _EVALUATIONS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
 
@@ -34,6 +46,16 @@ def matches(files: RunFiles) -> bool:
     """Recognize the format by its configuration or, in a partial download, by its metrics."""
     signatures = ({"anvil_lr", "micro_tokens", "minibatch_source"}, {"train_loss", "t_grad", "lr_mul"})
     return any(keys <= row.values.keys() for row in (files.config, *files.metrics) for keys in signatures)
+
+
+def check_architecture(files: RunFiles) -> None:
+    """Raise CheckpointError if the run's weights would give other outputs in `model=speedrun`."""
+    for key, expected in _ARCHITECTURE.items():
+        if (value := files.config.values.get(key, expected)) != expected:
+            raise CheckpointError(
+                f"{files.config.source}: {key}={value}: weights can be loaded only with {key}={expected}, as in "
+                "model=speedrun. `llama-c4 report` still shows the run's metrics."
+            )
 
 
 def read(files: RunFiles) -> ForeignRun:
