@@ -61,13 +61,14 @@ def complete(prefix: str, **_: object) -> list[str]:
 def run(args: Namespace) -> int:
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
     from llama_c4.launch.settings import split_launch
+    from llama_c4.run.published import opened_weights
 
     paths, rest = split_states(args)
     about_jobs, rest = split_launch(rest)
     words, overrides = GROUP.split(rest)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
     settings, at, launch = analysis_of_words(words), parse_at(args.at), cluster_settings(args, about_jobs)
-    paths = [checked_state(path, args.worker) for path in paths]
+    paths = [checked_state(opened_weights(path, at=at), args.worker) for path in paths]
     if launch is not None:
         return _run_on_cluster(paths, settings, overrides, args, at=at, launch=launch)
     with importing_torch():

@@ -84,6 +84,11 @@ def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) ->
     assert converted_steps() == [5]
 
 
+def test_analyse_converts_the_checkpoint_that_it_is_asked_for(weights: dict[str, Tensor]) -> None:
+    assert main(["analyse", "theirs", "--at", "5"]) == 2  # stops at the missing token cache
+    assert converted_steps() == [5]
+
+
 def test_a_path_outside_the_checkpoints_is_not_the_published_run(weights: dict[str, Tensor]) -> None:
     own = Path("theirs/full_batch/outputs/demo")
     own.mkdir(parents=True)
