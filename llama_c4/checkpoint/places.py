@@ -15,6 +15,7 @@ WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.yaml"
 STATUS_FILE = "status.json"
 STATE_FILE = "state.pt"
+TOKENIZER_FILE, TOKENIZER_INFO_FILE = "tokenizer.json", "tokenizer_info.json"
 
 SCALARS_FILE = Path("dynamics", "scalars.jsonl")
 UNITS_FILE = Path("dynamics", "units.json")

@@ -23,6 +23,8 @@ from llama_c4.checkpoint.places import (
     STATE_FILE,
     STATUS_FILE,
     STEP_FOLDERS,
+    TOKENIZER_FILE,
+    TOKENIZER_INFO_FILE,
     UNITS_FILE,
     UPDATES_FOLDER,
     WEIGHTS_FILE,
@@ -86,7 +88,8 @@ def link_run(published: Path, folder: Path) -> None:
         OSError: As the system reports it.
     """
     links = _of_steps(published, UPDATES_FOLDER) if is_foreign(published) else _places(published)
-    for place, file in links:
+    tokenizer = [Path(name) for name in (TOKENIZER_FILE, TOKENIZER_INFO_FILE) if (published / name).is_file()]
+    for place, file in (*links, *((name, published / name) for name in tokenizer)):
         (folder / place).parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):
             (folder / place).symlink_to(file)

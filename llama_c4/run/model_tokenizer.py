@@ -1,0 +1,85 @@
+"""Find the tokenizer of a trained model, and store it with a dataset export."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from llama_c4.checkpoint.places import TOKENIZER_FILE, TOKENIZER_INFO_FILE, run_folder_of
+from llama_c4.checkpoint.weights import StoredWeights, Weights
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
+from llama_c4.data.hub import download_tokenizer
+from llama_c4.data.tokenizer import Tokenizer, kept_tokenizer, read_tokenizer
+from llama_c4.data.tokenizer_json import as_utf8, parse, vocabulary_of
+from llama_c4.report.reading import read_json
+from llama_c4.run.build import trained_cache_of
+from llama_c4.runtime.durable import json_text
+
+GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
+GPT2_END_OF_TEXT = 50256
+
+
+def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
+    """Load the tokenizer that was exported with the weights, or else the tokenizer of the token cache.
+
+    Token files come without a tokenizer. For them, a tokenizer.json in the run folder is used, or GPT-2's is downloaded
+    if documents begin with GPT-2's end-of-text token.
+
+    Raises:
+        DataError: The model was not trained on text, or its tokenizer is missing or corrupt.
+        CheckpointError: The token cache is not the one that the model was trained on.
+    """
+    data = config.data
+    identity, folder = None, weights.path if weights.path.is_dir() else weights.path.parent
+    if isinstance(weights, StoredWeights):
+        identity, folder = weights.header.cache_identity, run_folder_of(weights.path) or folder
+    if (folder / TOKENIZER_INFO_FILE).is_file():
+        return _read_exported(folder)
+    if isinstance(data, TokenFilesConfig):
+        return _load_for_token_files(data, folder / TOKENIZER_FILE, vocab_size=config.model.vocab_size)
+    if not isinstance(data, TextConfig):
+        raise DataError(f"{weights.path}: was trained on data={data.name}, which has no text; use a run on text")
+    if identity is None and (folder / TOKENIZER_FILE).is_file():
+        return read_tokenizer(folder, eos_token=data.eos_token)
+    cache = trained_cache_of(config, identity, state=weights.path)
+    return kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+
+
+def tokenizer_files(tokenizer: Tokenizer) -> dict[str, bytes]:
+    """Serialize a tokenizer so that `find_tokenizer` restores exactly its encoding: file name → content."""
+    whole = tokenizer.is_whole is not False
+    info = {"fingerprint": tokenizer.fingerprint, "eos_token": tokenizer.eos_token, "whole": whole}
+    return {TOKENIZER_FILE: tokenizer.data, TOKENIZER_INFO_FILE: json_text(info).encode()}
+
+
+def _read_exported(folder: Path) -> Tokenizer:
+    path = (folder / TOKENIZER_INFO_FILE).resolve()
+    info = read_json(path, [])
+    if {"fingerprint", "eos_token", "whole"} <= info.keys() and (folder / TOKENIZER_FILE).is_file():
+        tokenizer = read_tokenizer(folder, eos_token=str(info["eos_token"]), whole=bool(info["whole"]))
+        if tokenizer.fingerprint == info["fingerprint"]:
+            return tokenizer
+    raise DataError(f"{path}: does not match a {TOKENIZER_FILE} next to it; copy or download both files again")
+
+
+def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int) -> Tokenizer:
+    if file.is_file():
+        content, name = file.read_bytes(), str(file)
+    elif data.document_begin == GPT2_END_OF_TEXT:
+        try:
+            content, name = download_tokenizer(GPT2, GPT2_REVISION)[0], GPT2
+        except DataError as error:
+            reason = type(error.__cause__ or error).__name__
+            raise DataError(f"{GPT2}: cannot download its {TOKENIZER_FILE} ({reason}); copy it to {file}") from error
+    else:
+        raise DataError(
+            f"data.document_begin={data.document_begin}: these token files are not GPT-2's ({GPT2_END_OF_TEXT}), so "
+            f"their tokenizer is unknown; copy its {TOKENIZER_FILE} to {file}"
+        )
+    tokens = {index: token for token, index in vocabulary_of(parse(as_utf8(content), name), name).items()}
+    if data.document_begin not in tokens or len(tokens) > vocab_size:
+        raise DataError(
+            f"{name}: has {len(tokens)} entries; expected at most model.vocab_size={vocab_size}, including "
+            f"data.document_begin={data.document_begin}. Copy the tokenizer of the token files to {file}"
+        )
+    return Tokenizer(content, eos_token=tokens[data.document_begin], name=name)
