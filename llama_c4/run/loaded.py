@@ -13,17 +13,18 @@ from llama_c4.checkpoint.places import WEIGHTS_FILE, config_beside, lone_weights
 from llama_c4.checkpoint.weights import StoredWeights, Weights, load_weights
 from llama_c4.config.command import override
 from llama_c4.config.compose import load_config, parse_config
-from llama_c4.config.errors import CheckpointError, ConfigError, DataError
-from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import check_is_one_model
-from llama_c4.data.cache import TOKENIZER, TokenCache
-from llama_c4.data.tokenizer import Tokenizer, kept_tokenizer, read_tokenizer
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.tokenizer import Tokenizer
 from llama_c4.evaluation.text import continuation, text_loss
 from llama_c4.metrics.records import FIELDS
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.report.reading import read_lines
 from llama_c4.run.build import model_of, trained_cache_of
+from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.published import opened_weights
 from llama_c4.runtime.context import Runtime, build_runtime
 
@@ -80,13 +81,7 @@ class LoadedRun:
             DataError: The model was trained on no text, or the token cache, which holds the tokenizer, is gone.
             CheckpointError: Another cache lies there.
         """
-        data = self.config.data
-        if not isinstance(data, TextConfig):
-            what = "tokenizer" if isinstance(data, TokenFilesConfig) else "text"
-            raise DataError(f"{self.path}: was trained on data={data.name}, which has no {what}; take a run on text")
-        if self.state is None and (self.path.parent / TOKENIZER).is_file():
-            return read_tokenizer(self.path.parent, eos_token=data.eos_token)
-        return kept_tokenizer(self.cache.path, self.cache.manifest["tokenizer"])
+        return find_tokenizer(self.config, self.weights)
 
     def generate(
         self,
