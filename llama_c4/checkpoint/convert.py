@@ -1,4 +1,4 @@
-"""Weights to the folder format of Hugging Face's Llama, without importing transformers.
+"""Weights to the folder format of Hugging Face's Llama or to plain safetensors, without importing transformers.
 
 Both sides use the half-split rotary layout, so every matrix is copied as it is. A folder holds config.json,
 model.safetensors, generation_config.json and, when given, the tokenizer and the configuration of the run.
@@ -7,7 +7,8 @@ model.safetensors, generation_config.json and, when given, the tokenizer and the
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -44,7 +45,7 @@ def export_hugging_face(
     config: LlamaConfig,
     folder: Path,
     *,
-    tokenizer_json: Path | None = None,
+    tokenizer_json: bytes | None = None,
     eos_token: str | None = None,
     eos_id: int | None = None,
     run_config: str | None = None,
@@ -64,27 +65,48 @@ def export_hugging_face(
     """
     if beyond := beyond_transformers(config):
         raise CheckpointError(
-            f"{folder}: transformers' Llama has no {' and no '.join(beyond)}, so its logits would differ; the weights "
-            "alone are in the run's states and exports"
+            f"{folder}: transformers' Llama has no {' and no '.join(beyond)}, so its logits would differ; "
+            "use --as safetensors"
         )
     names = their_names(config)
     _check_state(state, config, names, source="the state to export")
     dtype = str(state["embedding.weight"].dtype).removeprefix("torch.")
     tensors = {theirs: state[ours].detach().cpu().contiguous() for ours, theirs in names.items()}
+    with _export_folder(Path(folder)) as side:
+        save_file(tensors, side / WEIGHTS, metadata={"format": "pt"})
+        _write_json(side / "config.json", their_config(config, dtype=dtype, eos_id=eos_id))
+        generation = {"bos_token_id": eos_id, "eos_token_id": eos_id, "max_length": config.context_length}
+        _write_json(side / "generation_config.json", generation)
+        if run_config is not None:
+            (side / CONFIG_FILE).write_text(run_config, encoding="utf-8")
+        if tokenizer_json is not None:
+            assert eos_token is not None and eos_id is not None
+            settings = for_transformers(parse(tokenizer_json, "tokenizer.json"), eos_token=eos_token, eos_id=eos_id)
+            (side / "tokenizer.json").write_text(json.dumps(settings, ensure_ascii=False), encoding="utf-8")
+            _write_json(side / "tokenizer_config.json", _tokenizer_config(config, eos_token))
+
+
+def export_safetensors(state: Mapping[str, Tensor], folder: Path, *, files: Mapping[str, bytes]) -> None:
+    """Atomically write a folder with model.safetensors, keeping the tensors' names, shapes and dtypes.
+
+    Args:
+        files: Name → content of further files, such as the configuration.
+    Raises:
+        CheckpointError: The folder exists.
+        TrainingError: The folder cannot be written.
+    """
+    tensors = {name: tensor.contiguous() for name, tensor in state.items()}
+    with _export_folder(folder) as side:
+        save_file(tensors, side / WEIGHTS, metadata={"format": "pt"})
+        for name, content in files.items():
+            (side / name).write_bytes(content)
+
+
+@contextmanager
+def _export_folder(folder: Path) -> Iterator[Path]:
     try:
-        with new_folder(Path(folder)) as side:
-            save_file(tensors, side / WEIGHTS, metadata={"format": "pt"})
-            _write_json(side / "config.json", their_config(config, dtype=dtype, eos_id=eos_id))
-            generation = {"bos_token_id": eos_id, "eos_token_id": eos_id, "max_length": config.context_length}
-            _write_json(side / "generation_config.json", generation)
-            if run_config is not None:
-                (side / CONFIG_FILE).write_text(run_config, encoding="utf-8")
-            if tokenizer_json is not None:
-                assert eos_token is not None and eos_id is not None
-                settings = parse(tokenizer_json.read_bytes(), str(tokenizer_json))
-                settings = for_transformers(settings, eos_token=eos_token, eos_id=eos_id)
-                (side / "tokenizer.json").write_text(json.dumps(settings, ensure_ascii=False), encoding="utf-8")
-                _write_json(side / "tokenizer_config.json", _tokenizer_config(config, eos_token))
+        with new_folder(folder) as side:
+            yield side
             for file in side.iterdir():
                 sync_file(file)
     except FileExistsError as error:

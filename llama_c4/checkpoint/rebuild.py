@@ -162,7 +162,8 @@ def _read_update(path: Path, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def _dtype_of(base: StoredWeights) -> torch.dtype:
-    return next(iter(base.weights.values())).dtype
+    """Return the least precise dtype of the weights: published checkpoints mix bfloat16 and float32."""
+    return max((tensor.dtype for tensor in base.weights.values()), key=_roundoff)
 
 
 def _roundoff(dtype: torch.dtype) -> float:

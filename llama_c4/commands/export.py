@@ -1,4 +1,4 @@
-"""`llama-c4 export`: weights of a state for Hugging Face's transformers, or runs as a data set."""
+"""`llama-c4 export`: write weights for transformers or as plain safetensors, or runs as a dataset."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ from llama_c4.runtime.imports import importing_torch
 def add_arguments(parser: ArgumentParser) -> None:
     add_state(parser)
     parser.add_argument(
-        "--to", type=Path, required=True, metavar="FOLDER", help="the folder to make; it must not exist"
+        "--to",
+        type=Path,
+        required=True,
+        metavar="FOLDER",
+        help="write to this new folder, or add a run to this dataset export",
     )
     parser.add_argument("--tokenizer", action="store_true", help="the tokenizer too")
     parser.add_argument(
@@ -28,19 +32,20 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--as",
         dest="form",
-        choices=["transformers", "dataset"],
-        default="transformers",
-        help="weights for transformers (default), or a data set to publish: a whole run with its fixed set, or the "
-        "tables of all runs in a folder",
+        choices=["transformers", "safetensors", "dataset"],
+        help="write weights for transformers (default for a Llama), plain safetensors (default for other models), or a "
+        "dataset to publish: a whole run with its fixed set, or tables of all runs in a folder",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
 
 
 def run(args: Namespace) -> int:
-    if args.form == "transformers":
-        return _export(args.path, args.to, tokenizer=args.tokenizer, worker=args.worker, update=args.update)
-    if odd := [f"--{name}" for name in ("tokenizer", "update", "worker") if getattr(args, name) not in (None, False)]:
+    if args.form != "dataset":
+        return _export(args.path, args.to, args.form, tokenizer=args.tokenizer, worker=args.worker, update=args.update)
+    if odd := [f"--{name}" for name in ("update", "worker") if getattr(args, name) is not None]:
         raise ConfigError(f"{', '.join(odd)}: means nothing with --as dataset, which takes the whole run; leave it out")
+    if args.tokenizer:
+        raise ConfigError("--tokenizer: --as dataset includes a run's tokenizer automatically; remove the option")
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
         from llama_c4.run.publish_study import publish_study
 
@@ -51,8 +56,8 @@ def run(args: Namespace) -> int:
     return run_publication(opened(args.path, at="all"), args.to)
 
 
-def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update: int | None) -> int:
-    """Write config.json, model.safetensors and, if asked for, the tokenizer of the run's cache.
+def _export(path: Path, to: Path, form: str | None, *, tokenizer: bool, worker: int | None, update: int | None) -> int:
+    """Write model.safetensors, the configuration and, on request, the tokenizer.
 
     Raises:
         CheckpointError: No such state or worker, no worker where they are independent, or the folder exists; the
@@ -66,13 +71,14 @@ def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update
 
     path = checked_state(opened_weights(path, rebuild=update), worker)
     with importing_torch():
-        from llama_c4.checkpoint.convert import export_hugging_face
+        from llama_c4.checkpoint.convert import export_hugging_face, export_safetensors
+        from llama_c4.checkpoint.places import CONFIG_FILE
         from llama_c4.checkpoint.rebuild import weights_after
         from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config
+        from llama_c4.config.schema import LlamaConfig, MarkovConfig
         from llama_c4.config.workers import check_is_one_model
-        from llama_c4.data.tokenizer import kept_tokenizer
-        from llama_c4.run.build import trained_cache_of
+        from llama_c4.run.model_tokenizer import find_tokenizer, tokenizer_files
 
     if update is None:
         stored = load_weights(path)
@@ -83,28 +89,28 @@ def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update
         print(f"{fault}; passed over", file=sys.stderr)
     config = parse_config(stored.header.config, source=stored.path)
     check_is_one_model(config.topology, worker, place=stored.path)
-    tokenizer_json, eos_token, eos_id = None, None, None
-    if tokenizer:
-        cache = trained_cache_of(config, stored.header.cache_identity, state=stored.path)
-        tokenizer_json = cache.path / "tokenizer.json"
-        if not tokenizer_json.exists():
-            raise DataError(f"{cache.path}: has no tokenizer (data={config.data.name}); leave --tokenizer out")
-        kept = kept_tokenizer(cache.path, cache.manifest["tokenizer"])
-        eos_token, eos_id = kept.eos_token, kept.eos_id
-        if kept.is_whole is False:
+    if tokenizer and isinstance(config.data, MarkovConfig):
+        raise DataError(f"data={config.data.name}: has no tokenizer; leave --tokenizer out")
+    kept = find_tokenizer(config, stored) if tokenizer else None
+    form = form or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
+    if form == "safetensors":
+        files = {CONFIG_FILE: stored.header.config.encode()} | (tokenizer_files(kept) if kept else {})
+        export_safetensors(stored.of(worker), to, files=files)
+    else:
+        if kept and kept.is_whole is False:
             print(
-                f"{cache.path}: was made without the added tokens of its tokenizer, so the model never saw them; "
-                "transformers uses them, for runs of spaces for example"
+                f"{config.data.cache_dir}: was made without the added tokens of its tokenizer, so the model never saw "
+                "them; transformers uses them, for runs of spaces for example"
             )
-    export_hugging_face(
-        dict(stored.of(worker)),
-        llama_only(config.model, "the format of transformers", way="`llama_c4.load` reads this one in Python"),
-        to,
-        tokenizer_json=tokenizer_json,
-        eos_token=eos_token,
-        eos_id=eos_id,
-        run_config=stored.header.config,
-    )
+        export_hugging_face(
+            dict(stored.of(worker)),
+            llama_only(config.model, "the format of transformers", way="use --as safetensors"),
+            to,
+            tokenizer_json=kept.data if kept else None,
+            eos_token=kept.eos_token if kept else None,
+            eos_id=kept.eos_id if kept else None,
+            run_config=stored.header.config,
+        )
     whose = f", worker {worker}" if worker is not None else ", mean of the workers" if stored.workers else ""
     print(f"wrote {to}: the weights of {stored.path} ({stored.position}{whose})")
     if update is not None and rebuilt.num_added:
@@ -114,7 +120,7 @@ def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update
         )
         if rebuilt.left_out:
             print(f"updates of {', '.join(rebuilt.left_out)} are not stored: as in that state")
-    if document_token(config.model) is not None:
+    if form == "transformers" and document_token(config.model) is not None:
         print(
             "it was trained on documents that do not see each other, and transformers does not part them: give it one"
         )
@@ -124,7 +130,7 @@ def _export(path: Path, to: Path, *, tokenizer: bool, worker: int | None, update
 COMMANDS = [
     Command(
         "export",
-        "write a checkpoint in the Hugging Face format",
+        "write weights for transformers or as safetensors, or runs as a dataset",
         [
             "llama-c4 export outputs/demo --to outputs/demo-hf --tokenizer",
             "llama-c4 export outputs/RUN --update 40 --to outputs/after-40",

@@ -92,7 +92,9 @@ def test_the_tokenizer_travels_with_the_weights(shared: Path, tmp_path: Path) ->
     model = odd_model(vocab_size=32_000, hidden_size=8, num_heads=2, intermediate_size=8)
     source = shared / "data" / "tokenizer" / "tokenizer.json"
     out = tmp_path / "out"
-    export_hugging_face(model.state_dict(), model.config, out, tokenizer_json=source, eos_token="</s>", eos_id=2)
+    export_hugging_face(
+        model.state_dict(), model.config, out, tokenizer_json=source.read_bytes(), eos_token="</s>", eos_id=2
+    )
     tokenizer = transformers.AutoTokenizer.from_pretrained(out)
     assert tokenizer.eos_token_id == 2
     assert tokenizer.model_max_length == 256
@@ -103,10 +105,9 @@ def test_the_tokenizer_travels_with_the_weights(shared: Path, tmp_path: Path) ->
 @pytest.mark.parametrize("form", FORMS)
 def test_an_exported_tokenizer_begins_texts_as_training_did_and_gives_its_ids(form: str, tmp_path: Path) -> None:
     content = FORMS[form]()
-    (tmp_path / "tokenizer.json").write_bytes(BOM_UTF8 + content)
     ours = Tokenizer(content, eos_token="</s>", name=form)
     model = odd_model(vocab_size=ours.vocab_size, hidden_size=8, num_heads=2, intermediate_size=8)
-    place = {"tokenizer_json": tmp_path / "tokenizer.json", "eos_token": "</s>", "eos_id": ours.eos_id}
+    place = {"tokenizer_json": BOM_UTF8 + content, "eos_token": "</s>", "eos_id": ours.eos_id}
     export_hugging_face(model.state_dict(), model.config, tmp_path / "out", **place)
     theirs = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
     text = "The  end of\n\n  it (was). " * 10
@@ -123,17 +124,14 @@ def test_an_existing_folder_is_not_overwritten(exported: tuple[Llama, Path]) -> 
     assert (folder / "model.safetensors").read_bytes() == before
 
 
-def test_a_failed_export_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_a_failed_export_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(path: Path) -> None:
+        raise OSError(28, "No space left on device")
+
     model = odd_model()
+    monkeypatch.setattr("llama_c4.checkpoint.convert.sync_file", fail)
     with pytest.raises(TrainingError, match="cannot be written"):
-        export_hugging_face(
-            model.state_dict(),
-            model.config,
-            tmp_path / "out",
-            tokenizer_json=tmp_path / "none.json",
-            eos_token="x",
-            eos_id=0,
-        )
+        export_hugging_face(model.state_dict(), model.config, tmp_path / "out")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -7,14 +7,16 @@ from pathlib import Path
 
 import pytest
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from llama_c4.checkpoint.rebuild import step_after
+from llama_c4.checkpoint.weights import Weights
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
-from llama_c4.config.errors import CheckpointError
-from llama_c4.run import published_weights
+from llama_c4.config.errors import CheckpointError, DataError
+from llama_c4.data.tokenizer import train_tokenizer
+from llama_c4.run import model_tokenizer, published_weights
 from llama_c4.run.build import model_of
 from llama_c4.run.loaded import load
 from llama_c4.run.published import opened
@@ -109,6 +111,43 @@ def test_a_published_update_leads_on_from_its_checkpoint(weights: dict[str, Tens
     found = step_after(opened(Path("theirs")), 5, weights)
     assert found.keys() == change.keys()
     assert all(torch.equal(found[name], tensor.bfloat16()) for name, tensor in change.items())
+
+
+def test_speedrun_weights_between_checkpoints_are_exported_as_safetensors(weights: dict[str, Tensor]) -> None:
+    (updates := Path("theirs/full_batch/updates")).mkdir()
+    for step in (5, 6, 7):  # checkpoint 10 is nearer to update 8, but no stored updates lead there
+        save_file({"scalars": torch.ones_like(weights["scalars"])}, updates / f"step_{step:06d}.safetensors")
+    assert main(["export", "theirs", "--update", "8", "--to", "out"]) == 0
+    exported = load_file("out/model.safetensors")
+    assert exported.keys() == weights.keys() and converted_steps() == [5]
+    assert torch.equal(exported["scalars"], weights["scalars"] + 3)
+    assert torch.equal(load("out", device="cpu").model.state_dict()["scalars"], exported["scalars"])
+    assert main(["export", "theirs", "--as", "transformers", "--to", "other"]) == 2
+
+
+def test_token_file_models_generate_with_a_tokenizer_in_the_run_folder(
+    weights: dict[str, Tensor], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    overrides = ["model=speedrun_tiny", "data=fineweb10b", "data.document_begin=0", "runtime=cpu"]
+    monkeypatch.setattr(published_weights, "THEIRS", overrides)
+    with pytest.raises(DataError, match=r"data\.document_begin=0"):
+        load("theirs", device="cpu").generate("A")
+    # The model's vocabulary is padded beyond the tokenizer's, as it is for GPT-2.
+    tokenizer = train_tokenizer(["A boat"], vocab_size=300, eos_token="<end>")
+    Path("theirs/full_batch/tokenizer.json").write_bytes(tokenizer.data)
+    assert main(["export", "theirs", "--tokenizer", "--to", "out"]) == 0
+    texts = {load(path, device="cpu").generate("A boat", tokens=3) for path in ("theirs", "out")}
+    assert len(texts) == 1
+
+
+def test_gpt2_tokens_use_the_tokenizer_from_the_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def unreachable(repository: str, revision: str) -> None:
+        raise DataError(repository)
+
+    monkeypatch.setattr(model_tokenizer, "download_tokenizer", unreachable)
+    lone = Weights(path=tmp_path / "model.safetensors", weights={}, workers={})
+    with pytest.raises(DataError, match=rf"openai-community/gpt2.*{tmp_path.name}/tokenizer\.json"):
+        model_tokenizer.find_tokenizer(compose_config(["experiment=speedrun"]), lone)
 
 
 def test_another_model_is_refused_by_its_first_difference(
