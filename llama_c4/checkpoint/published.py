@@ -1,6 +1,6 @@
 """The files of a run in the layout in which full-batch runs are published as data sets.
 
-    config.json, config.yaml, metrics.jsonl, result.json
+    config.json, config.yaml, metrics.jsonl, result.json, tokenizer.json, tokenizer_info.json
     dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz, dynamics/probe_set_DIGEST.safetensors
     micro_batches/step_000122.npz            loss and targets of every micro-batch
     gradients/step_000122.safetensors        gradient at the weights before the step
@@ -98,9 +98,11 @@ def _copy_state(stored: StoredWeights, source: BinaryIO, folder: Path) -> None:
 def write_sums(folder: Path) -> int:
     """Write SHA256SUMS over every file of a folder, as `sha256sum -c` reads it; returns their number."""
     files = sorted(path for path in folder.rglob("*") if path.is_file() and path.name != SUMS_FILE)
-    lines = []
-    for path in files:
-        with path.open("rb") as file:
-            lines.append(f"{hashlib.file_digest(file, 'sha256').hexdigest()}  {path.relative_to(folder).as_posix()}\n")
-    (folder / SUMS_FILE).write_text("".join(lines), encoding="utf-8")
+    (folder / SUMS_FILE).write_text("".join(checksum_line(path, folder) for path in files), encoding="utf-8")
     return len(files)
+
+
+def checksum_line(path: Path, root: Path) -> str:
+    """Compute a file's line in the SHA256SUMS of the folder `root`."""
+    with path.open("rb") as file:
+        return f"{hashlib.file_digest(file, 'sha256').hexdigest()}  {path.relative_to(root).as_posix()}\n"

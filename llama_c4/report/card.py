@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+import yaml
+
+from llama_c4.config.wording import escape_markdown
 from llama_c4.report.reading import read_lines
 
 LOSSES = {
@@ -19,6 +21,7 @@ LOSSES = {
 CONTENTS = {
     "dataset": "the fixed set: rows of tokens (inputs `row[:T]`, targets `row[1:]`), ends of attention segments",
     "RUN/config.json": "every setting; config.yaml is the same, to run it again",
+    "RUN/tokenizer.json": "the tokenizer, which `llama-c4 generate` uses",
     "RUN/metrics.jsonl": "losses, learning rate and gradient norm of the updates; validation",
     "RUN/dynamics/scalars.jsonl": "statistics of the dynamics, a row an update; beside it units and probe sets",
     "RUN/dynamics/arrays": "step t: arrays, by tensor and by micro-batch",
@@ -40,7 +43,7 @@ ANALYSES = {
     "curv/probe_grad": "g'Hg / |g|² along the gradient g",
 }
 """Numbers of an analysis → their meaning."""
-TAGS = "[language-modeling, training-dynamics, llama-c4]"
+TAGS = ["language-modeling", "training-dynamics", "llama-c4"]
 ROUNDING = {"bfloat16": "2^-8", "float32": "2^-24"}
 """Largest relative error of a stored entry."""
 
@@ -60,28 +63,43 @@ class Card:
     stored_dtype: str
 
 
+def card_header(title: str) -> str:
+    """Format the YAML front matter and the heading of a dataset card."""
+    metadata = yaml.safe_dump({"pretty_name": title, "tags": TAGS, "viewer": False}, allow_unicode=True)
+    return f"---\n{metadata}---\n\n# {escape_markdown(title)}\n"
+
+
 def write_card(folder: Path, card: Card) -> None:
-    """Write README.md for what lies in the folder."""
+    """Write README.md for a dataset export with its first run."""
+    parts = [
+        card_header(card.title),
+        "Training runs of llama_c4 with all their records, one section per run.\n",
+        "Steps count from 0. Records have `update`, which counts from 1: update u is step u - 1.\n",
+        "`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours, and the text's.\n",
+        run_section(folder, card),
+    ]
+    (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
+
+
+def run_section(folder: Path, card: Card) -> str:
+    """Describe one run of the dataset export in `folder`."""
     contents = [
         (f"`{place}`", what)
         for place, what in ((place.replace("RUN", card.run), what) for place, what in CONTENTS.items())
         if (folder / place).exists()
     ]
     parts = [
-        f"---\npretty_name: {json.dumps(card.title)}\ntags: {TAGS}\nviewer: false\n---\n",
-        f"# {card.title}\n\nOne training run of llama_c4 with all that it has recorded.\n",
-        _table(("setting", "value"), card.settings.items()),
+        f"## `{card.run}`\n\nRun: {escape_markdown(card.title)}\n",
+        _table(("setting", "value"), ((name, escape_markdown(value)) for name, value in card.settings.items())),
         _table(("loss, nats per target", "value", "after update"), _losses(folder / card.run / "metrics.jsonl")),
         _table(("place", "holds"), contents),
-        "Steps count from 0. Records have `update`, which counts from 1: update u is step u - 1.\n",
     ]
     if (folder / card.run / "updates").exists():
         parts.append(
             "Weights between two checkpoints: add the updates of the steps between them to the earlier one. Entries "
             f"are stored in {card.stored_dtype}, each rounded by at most {ROUNDING[card.stored_dtype]} of itself.\n"
         )
-    parts.append("`sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours, and the text's.\n")
-    (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
+    return "\n".join(parts)
 
 
 def write_card_of_analyses(folder: Path) -> None:

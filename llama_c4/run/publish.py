@@ -3,55 +3,106 @@
 from __future__ import annotations
 
 import dataclasses
+import math
+import shutil
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, cast
 
-from llama_c4.checkpoint.places import PUBLISHED_ANALYSES, state_files
-from llama_c4.checkpoint.published import copy_run, write_sums
+from llama_c4.checkpoint.places import PUBLISHED_ANALYSES, SUMS_FILE, TOKENIZER_FILE, state_files
+from llama_c4.checkpoint.published import checksum_line, copy_run, write_sums
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.conf_files import SHAPE, model_names
-from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.errors import CheckpointError, DataError, TrainingError
+from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
 from llama_c4.config.workers import check_is_one_model
-from llama_c4.data.set_files import SetRule, write_fixed_set
+from llama_c4.data.set_files import SetRule, make_fixed_set
 from llama_c4.model.accounting import num_parameters
-from llama_c4.report.card import Card, write_card, write_card_of_analyses
+from llama_c4.report.card import Card, run_section, write_card, write_card_of_analyses
+from llama_c4.report.ledger import run_folders
 from llama_c4.run.build import trained_cache_of
 from llama_c4.run.estimate import plan_of, takes_whole_set
-from llama_c4.runtime.durable import json_text, new_folder, sync_file, write_failure
+from llama_c4.run.model_tokenizer import find_tokenizer, tokenizer_files
+from llama_c4.runtime.durable import json_text, new_folder, replace_files, sync_file, write_failure
+from llama_c4.runtime.lock import LOCK_FILE, FolderLock
 
 
 def run_publication(run_dir: Path, to: Path) -> int:
-    """Write everything that a run has into a new folder, whole or not at all.
+    """Export everything that a run has recorded.
 
     Args:
         run_dir: The run folder; a run that is still going on is taken as far as it is.
-        to: The folder to make.
+        to: A new folder, or an earlier dataset export of a run, to which this run is added.
     Raises:
-        CheckpointError: No run there, one without a state, a damaged one, independent workers; the folder exists or
-            cannot be written.
-        DataError: The cache that the run was trained on is gone, and with it the fixed set.
+        CheckpointError: The run is missing or corrupt, or has no checkpoint, or its workers are independent; `to`
+            is another kind of folder, or already has this run's subfolder.
+        DataError: The token cache with the fixed set is gone, or `to` has another fixed set.
+        TrainingError: The export cannot be written.
     """
     if not (run_dir / "config.yaml").is_file() or not state_files(run_dir):
         raise CheckpointError(f"{run_dir}: is no run folder with a state; `llama-c4 runs` lists the runs")
     config = load_config(run_dir)
     check_is_one_model(config.topology, None, place=run_dir)
-    name = folder_name(config)
+    card = _card(run_dir, folder_name(config), config)
+    if (to / SUMS_FILE).is_file() and any(run_folders(to)):
+        with FolderLock(to):
+            try:
+                _add_run(run_dir, config, card, to)
+            except OSError as error:
+                raise TrainingError(write_failure(to, error, needed_bytes=0)) from error
+            finally:
+                (to / LOCK_FILE).unlink()  # it names this machine, and the folder will be published
+        return 0
     with new_publication(to, source=run_dir) as side:
-        if config.data.fixed_tokens is not None:
-            stored = load_weights(run_dir)
-            cache = trained_cache_of(config, stored.header.cache_identity, state=stored.path)
-            write_fixed_set(side / "dataset", cache, SetRule.of(config.model, fixed_tokens=config.data.fixed_tokens))
-        copy_run(run_dir, side / name)
-        settings = json_text(dataclasses.asdict(cast("Any", config)))
-        (side / name / "config.json").write_text(settings, encoding="utf-8")
-        write_card(side, _card(run_dir, name, config))
-        if (side / name / PUBLISHED_ANALYSES).exists():
-            write_card_of_analyses(side / name / PUBLISHED_ANALYSES)
+        _write_run(run_dir, config, side / card.run, fixed_set=side / "dataset")
+        write_card(side, card)
     return 0
+
+
+def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Path) -> None:
+    """Copy a run and its tokenizer to `folder`. Write its fixed set, or verify the set that is there."""
+    stored = load_weights(run_dir)
+    if config.data.fixed_tokens is not None:
+        cache = trained_cache_of(config, stored.header.cache_identity, state=stored.path)
+        make_fixed_set(fixed_set, cache, SetRule.of(config.model, fixed_tokens=config.data.fixed_tokens))
+    files = {"config.json": json_text(dataclasses.asdict(cast("Any", config))).encode()}
+    if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
+        try:
+            files |= tokenizer_files(find_tokenizer(config, stored))
+        except (DataError, CheckpointError) as error:
+            print(f"warning: exporting without a tokenizer, so recipients cannot generate: {error}", file=sys.stderr)
+    copy_run(run_dir, folder)
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
+    if (folder / PUBLISHED_ANALYSES).exists():
+        write_card_of_analyses(folder / PUBLISHED_ANALYSES)
+
+
+def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
+    """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums."""
+    if (to / card.run).exists():
+        raise CheckpointError(f"{to / card.run}: exists already and is not overwritten; choose another folder")
+    with TemporaryDirectory(prefix=".export-", dir=to) as temporary, ExitStack() as rollback:
+        staging, readme = Path(temporary), to / "README.md"
+        set_root = to if (to / "dataset").exists() else staging
+        _write_run(run_dir, config, staging / card.run, fixed_set=set_root / "dataset")
+        text = (readme.read_bytes() if readme.exists() else b"") + b"\n" + run_section(staging, card).encode()
+        (staging / readme.name).write_bytes(text)
+        sums = [line + b"\n" for line in (to / SUMS_FILE).read_bytes().splitlines() if line[66:] != b"README.md"]
+        for path in sorted(filter(Path.is_file, staging.rglob("*"))):
+            sync_file(path)
+            sums.append(checksum_line(path, staging).encode())
+        for name in ("dataset", card.run):
+            if (staging / name).exists():
+                (to / name).parent.mkdir(parents=True, exist_ok=True)
+                rollback.callback(shutil.rmtree, (staging / name).rename(to / name))
+        replace_files({readme: text, to / SUMS_FILE: b"".join(sums)})
+        rollback.pop_all()
+    print(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(sums)} files")
 
 
 @contextmanager
@@ -80,15 +131,24 @@ def new_publication(to: Path, *, source: Path) -> Iterator[Path]:
 
 
 def folder_name(config: RunConfig) -> str:
-    """The folder of the run, as published collections name theirs: one with another batch than its size's own is a rung
-    of a ladder."""
+    """Name the run's subfolder as the published collection does; a non-default batch size is a rung of a ladder."""
     batch, is_fresh = config.training.batch_tokens, config.data.fixed_tokens is None
     if takes_whole_set(config.data, config.training):
         return "full_batch"
-    size = model_names().get(tuple(getattr(config.model, field) for field in SHAPE))
-    if size is not None and batch != compose_config([f"model={size}"]).training.batch_tokens:
+    if batch != compose_config([f"model={_nearest_preset(config.model)}"]).training.batch_tokens:
         return f"batch_ladder/batch_{batch}/{'fresh_data' if is_fresh else 'fixed_set'}"
     return "fresh_data" if is_fresh else "small_batch_control"
+
+
+def _nearest_preset(model: ModelConfig) -> str:
+    """Find the `model=` choice of the same architecture with the most similar shape; a run does not store its own."""
+    distances = {
+        name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE, shape, strict=True))
+        for shape, name in model_names().items()
+    }
+    is_speedrun = isinstance(model, SpeedrunConfig)
+    candidates = [name for name in distances if name.startswith("speedrun") == is_speedrun or distances[name] == 0]
+    return min(candidates, key=distances.__getitem__)
 
 
 def _card(run_dir: Path, name: str, config: RunConfig) -> Card:

@@ -11,28 +11,21 @@ Weights are not in it: `llama-c4 export RUN --as dataset` publishes a run with i
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.config.wording import escape_markdown
 from llama_c4.metrics.records import to_line
-from llama_c4.report.card import TAGS
+from llama_c4.report.card import card_header
 from llama_c4.report.ledger import RunSummary, scan
 from llama_c4.report.recipes import recipe_rows
 from llama_c4.report.telling import differing
 from llama_c4.run.publish import new_publication
 
-README = """---
-pretty_name: {title}
-tags: {tags}
-viewer: false
----
-
-# {name}
-
+README = """{header}
 {count} training runs of llama_c4.
 
 | file | holds |
@@ -82,8 +75,8 @@ def publish_study(folder: Path, to: Path) -> int:
                 config.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(run.path / "config.yaml", config)
         title = folder.resolve().name
-        shown = ", ".join(f"`{key}`" for key in keys) or "their seeds and names alone"
-        card = README.format(title=json.dumps(title), tags=TAGS, name=title, count=f"{len(runs):,}", keys=shown)
+        shown = ", ".join(map(escape_markdown, keys)) or "their seeds and names alone"
+        card = README.format(header=card_header(title), count=f"{len(runs):,}", keys=shown)
         (side / "README.md").write_text(card, encoding="utf-8")
     return 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import html
 import json
 import shutil
 from pathlib import Path
@@ -12,12 +13,15 @@ import numpy as np
 import pytest
 import torch
 from huggingface_hub import DatasetCard
+from markdown_it import MarkdownIt
 from safetensors.torch import load_file
 
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.data.set_files import open_fixed_set
 from llama_c4.report.card import ANALYSES
+from llama_c4.run import publish
+from llama_c4.run.loaded import load
 from llama_c4.run.publish import folder_name
 from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.runs import assert_same, final_parts, records
@@ -185,10 +189,76 @@ def test_the_documented_curvature_of_a_checkpoint_is_that_of_its_loss(
         (["control=compute_matched", "training.batch_tokens=2048"], "batch_ladder/batch_2048/fixed_set"),
         (["control=fresh"], "batch_ladder/batch_32768/fresh_data"),
         (["control=fresh_1x"], "fresh_data"),
+        (["control=fresh_1x", "model.hidden_size=32"], "fresh_data"),
+        (["control=fresh", "model.hidden_size=32"], "batch_ladder/batch_32768/fresh_data"),
     ],
 )
 def test_the_folder_of_a_run_says_what_it_is(words: list[str], name: str) -> None:
     assert folder_name(compose_config(["experiment=full_batch", *words])) == name
+
+
+def checksums(folder: Path) -> dict[str, str]:
+    files = filter(Path.is_file, folder.rglob("*"))
+    return {str(file.relative_to(folder)): hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
+
+
+@pytest.mark.slow
+def test_rungs_of_a_custom_shape_are_added_to_one_tree(
+    published: Path, micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def export(name: str) -> int:
+        return main(["export", str(tmp_path / name), "--as", "dataset", "--to", str(tree)])
+
+    def fail(contents: object) -> None:
+        raise OSError(28, "No space left on device")
+
+    tree = shutil.copytree(published, tmp_path / "tree")
+    edited = (tree / "README.md").read_text() + "Licence: MIT\n"
+    (tree / "README.md").write_text(edited)
+    for name, batch, fixed in (("a", 112, 560), ("b", 224, 560), ("other_set", 160, 640)):
+        rung = [f"run.name={name}", f"training.batch_tokens={batch}", f"data.fixed_tokens={fixed}"]
+        assert main(["train", *micro_overrides(micro_cache, tmp_path), "training.total_tokens=560", *rung]) == 0
+    before = checksums(tree)
+    with monkeypatch.context() as patch:
+        patch.setattr(publish, "replace_files", fail)
+        assert export("a") == 1
+    assert export("other_set") == 2 and checksums(tree) == before
+
+    assert [export(name) for name in ("a", "b", "a")] == [0, 0, 2]
+    assert sorted(path.parent.name for path in tree.glob("batch_ladder/*/fixed_set")) == ["batch_112", "batch_224"]
+    expected = [f"{digest}  {name}" for name, digest in checksums(tree).items() if name != "SHA256SUMS"]
+    assert sorted((tree / "SHA256SUMS").read_text().splitlines()) == sorted(expected)
+    readme = (tree / "README.md").read_text()
+    assert readme.startswith(edited) and "batch_ladder/batch_224/fixed_set" in readme
+
+
+@pytest.mark.slow
+def test_the_recipient_generates_without_the_token_cache(
+    texts: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["prepare", *texts]) == main(["train", *texts]) == 0
+    expected = load("runs/micro").generate("The", tokens=8)
+    assert main(["export", "runs/micro", "--as", "dataset", "--to", "sent"]) == 0
+    shutil.rmtree("cache")
+    shutil.rmtree("corpus")
+    assert load("sent").generate("The", tokens=8) == expected
+    assert main(["export", "sent", "--tokenizer", "--to", "weights"]) == 0
+    assert main(["export", "runs/micro", "--as", "dataset", "--to", "late"]) == 0
+    assert "without a tokenizer" in capsys.readouterr().err
+    (tokenizer,) = Path("sent").rglob("tokenizer.json")
+    tokenizer.write_bytes(tokenizer.read_bytes() + b" ")
+    assert main(["generate", "sent"]) == 2
+
+
+@pytest.mark.parametrize("subfolder", ["", "run"], ids=["run", "study"])
+def test_names_render_literally_in_exported_cards(run: Path, tmp_path: Path, subfolder: str) -> None:
+    name = "<unk> 2*lr*wd [a](b) \N{ROCKET}"
+    shutil.copytree(run, tmp_path / name / subfolder)
+    assert main(["export", str(tmp_path / name), "--as", "dataset", "--to", str(tmp_path / "out")]) == 0
+    card = DatasetCard.load(tmp_path / "out" / "README.md")
+    rendered = MarkdownIt().render(card.text)
+    assert card.data.pretty_name == name and f"<h1>{html.escape(name)}</h1>" in rendered and "<unk>" not in rendered
 
 
 def test_what_cannot_be_published_is_refused(run: Path, published: Path, capsys: pytest.CaptureFixture[str]) -> None:
