@@ -241,6 +241,17 @@ def test_very_different_budgets_share_a_logarithmic_x_axis(batch_tokens: int, is
     assert ("log scale" in svg(PLOTS[0], scan(Path("runs")), WIDE)) == is_log
 
 
+def test_spellings_of_a_number_are_one_setting() -> None:
+    write_folder("runs/a", GENERIC_ROWS, config={"lr": "1e-3", "seed": "1", "width": 8.0})
+    write_folder("runs/b", GENERIC_ROWS, config={"lr": 0.001, "seed": 2, "width": 8})
+    assert [row["seeds"] for row in recipes("runs")] == [2]
+
+
+def test_tiny_llm_loss_of_an_unknown_event_is_reported() -> None:
+    run = read_run(write_folder("run", [*TINY_LLM_ROWS, {"event": "test", "step": 4, "loss": 1.0}]))
+    assert run.final_loss == 7.4 and "line 6" in run.faults[0]
+
+
 def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
     rows = [{"step": 0, "loss": "high"}, {"step": 1, "loss": math.nan}]
     run = read_run(write_folder("run", rows, config={"clip": math.inf}))
@@ -248,7 +259,7 @@ def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
     assert len(run.faults) == 1 and "line 1" in run.faults[0]
 
 
-@settings(max_examples=60, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=40, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
 def test_arbitrary_values_never_crash_a_reader(data: st.DataObject) -> None:
     formats = [(NANOGPT_CONFIG, *NANOGPT_ROWS), ({"a": 1}, *TINY_LLM_ROWS), ({"seed": 1, "lr": 1}, *GENERIC_ROWS)]

@@ -6,8 +6,9 @@ Unlike our own files, these may contain a bare NaN or Infinity and may lack the 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from llama_c4.report.reading import read_settings
 
 RECORDS_FILE, SETTINGS_FILE, RESULT_FILE = "metrics.jsonl", "config.json", "result.json"
 ENVIRONMENT_FILE = "environment.json"
+_NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,30})(\.[0-9]+)?([eE][-+]?[0-9]{1,2})?")
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,8 @@ class RunFiles:
 
     @cached_property
     def config(self) -> Row:
-        return self.read_json(SETTINGS_FILE)
+        row = self.read_json(SETTINGS_FILE)
+        return replace(row, values={key: _normalize_number(value) for key, value in row.values.items()})
 
     def read_json(self, name: Path | str) -> Row:
         """Read a JSON object; nested keys become dotted keys."""
@@ -111,9 +114,17 @@ class RunFiles:
     def _parse(self, text: str | bytes, source: str) -> Row:
         try:
             values = json.loads(text)
-        except (ValueError, RecursionError):
-            values = None
+        except (ValueError, RecursionError) as error:
+            self.errors.append(f"{source}: invalid JSON ({error})")
+            values = {}
         if not isinstance(values, dict):
-            self.errors.append(f"{source}: expected a JSON object")
+            self.errors.append(f"{source}: expected a JSON object, got {type(values).__name__}")
             values = {}
         return Row(flat(values), source, self.errors)
+
+
+def _normalize_number(value: Any) -> Any:
+    """Give equal settings one spelling. Writers that use PyYAML, for example, pass 1e-3 on as a string."""
+    if isinstance(value, str) and _NUMBER.fullmatch(value):
+        value = json.loads(value)
+    return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -83,7 +83,10 @@ def _read_records(rows: list[Row]) -> Iterator[dict[str, Any]]:
     for row in rows:
         counters = {ours: value for theirs, ours in _COUNTERS.items() if (value := row.integer(theirs)) is not None}
         fields = row.numbers(_FIELDS)
+        if "loss" not in row.values:
+            continue
         if row.values.get("event") not in _EVENTS or "update" not in counters or "loss" not in fields:
+            row.errors.append(f"{row.source}: expected a `step`, a `loss` and an `event` among {', '.join(_EVENTS)}")
             continue
         for theirs, ours in (("local_losses", "loss"), ("local_grad_norms", "grad_norm")):
             if isinstance(values := row.values.get(theirs), list):
