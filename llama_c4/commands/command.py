@@ -188,6 +188,9 @@ def checked_state(path: Path, worker: int | None) -> Path:
         return path
     from llama_c4.config import workers
     from llama_c4.config.compose import load_config
+    from llama_c4.config.yaml_text import read_tree
 
+    if "topology" not in read_tree(place / "config.yaml"):
+        return path  # another program's settings; the worker is checked when the weights are loaded
     workers.check_worker(load_config(place).topology, worker, place=path)
     return path

@@ -91,6 +91,18 @@ def test_analyse_converts_the_checkpoint_that_it_is_asked_for(weights: dict[str,
     assert converted_steps() == [5]
 
 
+@pytest.mark.parametrize(
+    ("arguments", "subject"),
+    [(["generate", "--worker", "1"], "worker"), (["evaluate"], "token cache"), (["analyse"], "token cache")],
+)
+def test_foreign_settings_are_not_parsed_as_our_configuration(
+    weights: dict[str, Tensor], arguments: list[str], subject: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("theirs/full_batch/config.json").write_text('{"seed": 0, "lr": 0.1, "out_dir": "x"}')
+    assert main([*arguments, "theirs"]) == 2
+    assert subject in capsys.readouterr().err
+
+
 def test_a_path_outside_the_checkpoints_is_not_the_published_run(weights: dict[str, Tensor]) -> None:
     own = Path("theirs/full_batch/outputs/demo")
     own.mkdir(parents=True)
