@@ -179,7 +179,7 @@ class TreeCheck:
         if at(self.tree, f"{group}.name") == "custom":
             argument = f"{group}.init_args.{key.removeprefix(f'{group}.')}"
             return f"{text}: there is no setting {key}; an argument of the class is {argument}, or leave it out"
-        if owners:
+        if owners and at(self.tree, f"{group}.name") is not None:
             names = " and ".join(", ".join(form[:3]) + (", …" if len(form) > 3 else "") for form in owners)
             ways = " or ".join(f"{group}={choice_for(group, form[0])}" for form in owners)
             way = f"choose the variant with {ways}, or leave the key out"

@@ -13,6 +13,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from llama_c4.config.compose import load_config
+from llama_c4.config.errors import ConfigError
 from llama_c4.launch.forecast import known_rates
 from llama_c4.report.dynamics_records import with_dynamics
 from llama_c4.report.figures import svg
@@ -250,6 +252,13 @@ def test_spellings_of_a_number_are_one_setting() -> None:
 def test_tiny_llm_loss_of_an_unknown_event_is_reported() -> None:
     run = read_run(write_folder("run", [*TINY_LLM_ROWS, {"event": "test", "step": 4, "loss": 1.0}]))
     assert run.final_loss == 7.4 and "line 6" in run.faults[0]
+
+
+def test_foreign_settings_are_rejected_as_a_configuration_without_a_crash() -> None:
+    # `response` and `trial` try to load them to suggest further runs.
+    run = read_run(write_folder("run", NANOGPT_ROWS, config=NANOGPT_CONFIG | {"vocab_size": 50257}))
+    with pytest.raises(ConfigError):
+        load_config(run.path)
 
 
 def test_corrupt_values_are_reported_by_line_and_nan_means_diverged() -> None:
