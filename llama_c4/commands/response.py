@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
+from llama_c4.commands.table_options import RUNS_OR_TABLE_HELP, add_table_options, load_table
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "run folders and folders that hold some, or one table with the columns recipe, seed, loss"
-    parser.add_argument("rest", nargs="+", metavar="RUNS", help=text)
+    parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
     text = "the setting, a positive number, such as optim.lr; of a table a word of its recipes, such as lr of lr=0.004"
     parser.add_argument("--over", required=True, metavar="KEY", help=text)
     add_judgement(parser)
+    add_table_options(parser)
 
 
 def run(args: Namespace) -> int:
@@ -23,12 +25,13 @@ def run(args: Namespace) -> int:
         CheckpointError, DataError: There are no losses that say something about it.
     """
     from llama_c4.report.ledger import scan
-    from llama_c4.report.loss_table import read_table
     from llama_c4.report.optima import optima, optima_of_table, record, told
 
     places = [run_path(word) for word in args.rest]
-    if len(places) == 1 and places[0].is_file():
-        found = optima_of_table(read_table(places[0]), args.over, tie=args.tie, noise=args.noise)
+    if table := load_table(args, places, over=args.over):
+        for warning in table.warnings:
+            print(f"warning: {warning}", file=sys.stderr)
+        found = optima_of_table(table, args.over, tie=args.tie, noise=args.noise)
     else:
         runs = {run.path: run for place in places for run in scan(place)}
         found = optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)

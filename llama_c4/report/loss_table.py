@@ -13,6 +13,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.wording import visible
 from llama_c4.evidence.noise import pooled_deviations
 from llama_c4.report.study import Draw, LossTable
+from llama_c4.report.table_options import TableOptions
 
 _DELIMITERS = "\t;,"
 _MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
@@ -20,7 +21,7 @@ _EXAMPLE = "recipe,seed,loss"
 _DIVERGED = {"nan", "inf", "+inf", "-inf", "infinity", "diverged"}
 
 
-def read_table(path: Path) -> LossTable:
+def read_table(path: Path, options: TableOptions | None = None, *, over: str | None = None) -> LossTable:
     """The losses of a table with a line for each run, or for each recipe with a number of `seeds`.
 
     Columns are separated by commas, semicolons or tabs and may stand in any order among others. A loss may have a
@@ -33,6 +34,14 @@ def read_table(path: Path) -> LossTable:
     rows = _rows(path)
     number, head = next(rows, (1, []))
     places = {name.strip().lower(): place for place, name in enumerate(head)}
+    options = options or TableOptions()
+    settings = [*options.recipe_column, *([over] if over and over.lower() in places else [])]
+    named = [("seed", options.seed_column), ("loss", options.loss_column), ("status", options.status_column)]
+    for role, name in [*named, *(("recipe", name) for name in settings)]:
+        if name and name.lower() not in places:
+            raise DataError(f"--{role}-column {name}: {path} has no such column; expected one of {', '.join(head)}")
+        if name:
+            places[role] = places[name.lower()]
     is_mean = "seed" not in places and "seeds" in places
     if missing := [name for name in ("recipe", "seeds" if is_mean else "seed", "loss") if name not in places]:
         found = ", ".join(visible(name.strip()) for name in head[:8]) or "nothing"
@@ -46,6 +55,7 @@ def read_table(path: Path) -> LossTable:
             raise DataError(f"{where}: {len(row)} cells under {len(head)} headings{way}")
         cells = {name: row[place].strip() for name, place in places.items()}
         recipe, loss = cells["recipe"], _loss(cells["loss"], where)
+        recipe = " ".join(f"{name}={cells[name.lower()]}" for name in dict.fromkeys(settings)) or recipe
         if not recipe:
             raise DataError(f"{where}: no recipe; give it a name")
         own = losses.setdefault(recipe, {})

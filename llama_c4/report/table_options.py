@@ -1,0 +1,24 @@
+"""Options of the loss table reader. `--help` imports this module, so it must stay free of heavy imports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+MAX_RUNS = 20_000
+
+
+@dataclass(frozen=True, kw_only=True)
+class TableOptions:
+    """Column names and the size limit of a loss table. Columns that are not named are detected.
+
+    Attributes:
+        recipe_column: Columns whose values together identify a recipe.
+        max_table_runs: Largest number of runs. A row that holds a mean counts as its number of seeds.
+    """
+
+    recipe_column: Sequence[str] = ()
+    seed_column: str | None = None
+    loss_column: str | None = None
+    status_column: str | None = None
+    max_table_runs: int = MAX_RUNS
