@@ -93,8 +93,13 @@ def by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
     return dict(zip(names, groups.values(), strict=True))
 
 
+def is_corpus_key(key: str) -> bool:
+    """Check whether a config key determines the text or vocabulary on which losses are measured."""
+    return key == "model.vocab_size" or (key.startswith("data.") and key not in _NO_CORPUS)
+
+
 def _corpus(run: RunSummary) -> dict[str, Any]:
-    kept = {key: value for key, value in run.settings.items() if key.startswith("data.") and key not in _NO_CORPUS}
+    kept = {key: value for key, value in run.settings.items() if key.startswith("data.") and is_corpus_key(key)}
     return kept | {"model.vocab_size": run.settings.get("model.vocab_size")}
 
 
