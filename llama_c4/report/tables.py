@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -17,7 +18,7 @@ from rich.text import Text
 from llama_c4.config.wording import counted
 from llama_c4.metrics import units
 from llama_c4.report.final_losses import recipes_of
-from llama_c4.report.ledger import RunSummary, scan
+from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary, scan
 from llama_c4.report.lines import by_corpus
 from llama_c4.report.telling import labels, without_digits
 
@@ -73,17 +74,21 @@ COLUMNS = (
     Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
     Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
 )
+HEADINGS = {*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"}
+"""Every heading that a listing can have; the loss table reader recognizes listings by them."""
+GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
+"""The seeds and identity digits that end a name from `config.identity.run_label`."""
 
 
 def columns_of(runs: Sequence[RunSummary]) -> list[Column]:
-    """The columns of a table of these runs; the last says in which settings those differ whose names only differ in the
-    digits of their recipe."""
+    """Build the columns; the last lists the settings that distinguish runs named alike but for seed and identity."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
-        groups.setdefault(without_digits(run.name), []).append(run)
+        groups.setdefault(without_digits(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
     differs: dict[Path, str] = {}
     for alike in groups.values():
-        found = labels([run.settings for run in alike])
+        in_name = (SEED, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in alike) else ()
+        found = labels([{key: value for key, value in run.settings.items() if key not in in_name} for run in alike])
         differs |= {run.path: label for run, label in zip(alike, found, strict=True)}
     is_needed = any(differs.values())
     shown = (lambda run: differs[run.path]) if is_needed else None
@@ -200,7 +205,14 @@ def _rivals(runs: Sequence[RunSummary]) -> int:
 
 def tab_separated(runs: Sequence[RunSummary]) -> str:
     """One line a run and one for the headings; numbers in full, nan and inf by these words, an empty cell for none."""
-    columns = columns_of(runs)
+    recipes = {run.path: recipe.label or recipe.runs[0].name for recipe in recipes_of(runs) for run in recipe.runs}
+    corpora = {run.path: name for name, group in by_corpus(runs).items() for run in group}
+    columns = [
+        *columns_of(runs),
+        Column("recipe", None, lambda run: recipes[run.path]),
+        Column("data seed", None, lambda run: run.settings.get(DATA_SEED)),
+        Column("corpus", None, lambda run: corpora[run.path]),
+    ]
     rows = [[column.heading for column in columns], *([_cell(column.value(run)) for column in columns] for run in runs)]
     return "".join("\t".join(row) + "\n" for row in rows)
 

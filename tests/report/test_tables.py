@@ -81,7 +81,7 @@ def test_runs_whose_names_differ_in_digits_alone_are_told_apart_by_their_setting
         LABEL + "89abcdef": "warmup_steps=20",
     }
     print_runs(tmp_path)
-    assert [line.split("\t")[-1] for line in capsys.readouterr().out.splitlines()[1:]] == [
+    assert [line.split("\t")[len(COLUMNS)] for line in capsys.readouterr().out.splitlines()[1:]] == [
         "warmup_steps=5",
         "warmup_steps=20",
         "",
@@ -163,7 +163,7 @@ def test_elsewhere_than_on_a_terminal_the_runs_are_tab_separated_in_full_precisi
 ) -> None:
     print_runs(outputs)
     head, *rows = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
-    assert head == [*(column.heading for column in COLUMNS), "differs in"]
+    assert head == [*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"]
     assert {len(row) for row in rows} == {len(head)}
     best = dict(zip(head, rows[0], strict=True))
     assert float(best["final loss"]) == healthy(120) + 0.06
@@ -196,7 +196,7 @@ def test_where_no_run_is_yet_people_are_told_so_and_programs_get_the_headings(
     monkeypatch.chdir(tmp_path)
     for folder in (tmp_path, Path("outputs")):  # the usual one need not be there
         print_runs(folder)
-        assert capsys.readouterr().out == "\t".join([*(c.heading for c in COLUMNS), "differs in"]) + "\n"
+        assert capsys.readouterr().out.removesuffix("\n").split("\t")[:-4] == [c.heading for c in COLUMNS]
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     print_runs(Path("outputs"))
     assert capsys.readouterr().out == "no runs in outputs yet; `llama-c4 train` makes the first\n"
