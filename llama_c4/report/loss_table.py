@@ -1,121 +1,104 @@
-"""Anybody's losses as a table: a text file with the columns recipe, seed and loss."""
+"""Read final losses from a table written by W&B, pandas, a spreadsheet or llama-c4. See docs/loss_tables.md."""
 
 from __future__ import annotations
 
-import codecs
-import csv
-import math
-import re
-from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.wording import visible
 from llama_c4.evidence.noise import pooled_deviations
+from llama_c4.report.lines import is_corpus_key
 from llama_c4.report.study import Draw, LossTable
+from llama_c4.report.table_columns import Columns, find_columns, is_known_column
+from llama_c4.report.table_file import Row, read_rows, size_error
 from llama_c4.report.table_options import TableOptions
-
-_DELIMITERS = "\t;,"
-_MARKS = ((codecs.BOM_UTF8, "utf-8-sig"), (codecs.BOM_UTF16_LE, "utf-16"), (codecs.BOM_UTF16_BE, "utf-16"))
-_EXAMPLE = "recipe,seed,loss"
-_DIVERGED = {"nan", "inf", "+inf", "-inf", "infinity", "diverged"}
+from llama_c4.report.table_recipes import identify_runs, normalize_number, read_column
+from llama_c4.report.table_rows import EMPTY, list_rows, parse_number, select_runs
 
 
 def read_table(path: Path, options: TableOptions | None = None, *, over: str | None = None) -> LossTable:
-    """The losses of a table with a line for each run, or for each recipe with a number of `seeds`.
+    """Read a table with one row per run, or one mean per recipe with its number of `seeds` and optional `sd`.
 
-    Columns are separated by commas, semicolons or tabs and may stand in any order among others. A loss may have a
-    decimal comma, and is `nan` where the run diverged. With `seeds` in the place of `seed`, losses are means over so
-    many; `sd`, where it is there, is their standard deviation and tells the noise.
+    Every non-empty row is either used or named in the result's warnings.
+
+    Args:
+        options: Column names and the size limit.
+        over: A hyperparameter. If it is a column, recipe names include it as `over=VALUE`.
 
     Raises:
-        DataError: It is no such table; the message names the line.
+        DataError: The table is malformed, ambiguous or too large, or has no completed run.
     """
-    rows = _rows(path)
-    number, head = next(rows, (1, []))
-    places = {name.strip().lower(): place for place, name in enumerate(head)}
     options = options or TableOptions()
-    settings = [*options.recipe_column, *([over] if over and over.lower() in places else [])]
-    named = [("seed", options.seed_column), ("loss", options.loss_column), ("status", options.status_column)]
-    for role, name in [*named, *(("recipe", name) for name in settings)]:
-        if name and name.lower() not in places:
-            raise DataError(f"--{role}-column {name}: {path} has no such column; expected one of {', '.join(head)}")
-        if name:
-            places[role] = places[name.lower()]
-    is_mean = "seed" not in places and "seeds" in places
-    if missing := [name for name in ("recipe", "seeds" if is_mean else "seed", "loss") if name not in places]:
-        found = ", ".join(visible(name.strip()) for name in head[:8]) or "nothing"
-        raise DataError(f"{path}, line {number}: no column {', '.join(missing)}; it has {found}; begin with {_EXAMPLE}")
-    losses: dict[str, dict[Draw, float]] = {}
-    scatter: list[tuple[float, float, int]] = []
-    for number, row in rows:
-        where = f"{path}, line {number}"
-        if len(row) != len(head):
-            way = "; numbers with a decimal comma need semicolons between the columns" if len(row) > len(head) else ""
-            raise DataError(f"{where}: {len(row)} cells under {len(head)} headings{way}")
-        cells = {name: row[place].strip() for name, place in places.items()}
-        recipe, loss = cells["recipe"], _loss(cells["loss"], where)
-        recipe = " ".join(f"{name}={cells[name.lower()]}" for name in dict.fromkeys(settings)) or recipe
-        if not recipe:
-            raise DataError(f"{where}: no recipe; give it a name")
-        own = losses.setdefault(recipe, {})
-        if is_mean:
-            if own:
-                raise DataError(f"{where}: recipe {recipe} has a mean already; give each line a recipe of its own")
-            seeds = _count(cells["seeds"], where)
-            own |= {Draw(str(seed), recipe): loss for seed in range(1, seeds + 1)}
-            if cells.get("sd"):
-                scatter.append((loss, _loss(cells["sd"], where), seeds))
-            continue
-        draw = Draw(cells["seed"])
-        if not draw.seed:
-            raise DataError(f"{where}: no seed; number the runs of a recipe")
-        if draw in own:
-            raise DataError(
-                f"{where}: recipe {recipe} has seed {draw.seed} already; write all settings that differ into recipe"
-            )
-        own[draw] = loss
-    if not losses:
-        raise DataError(f"{path}: has no line behind its headings")
-    return LossTable(losses, measured=path.name, noise=pooled_deviations(scatter), is_mean=is_mean)
-
-
-def _rows(path: Path) -> Iterator[tuple[int, Sequence[str]]]:
-    """(line, cells) of the lines that are not empty."""
-    data = path.read_bytes()
-    encoding = next((name for mark, name in _MARKS if data.startswith(mark)), "utf-8")
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
+    limit = options.max_table_runs
+    above, header, rows = read_rows(path, is_column=partial(is_known_column, options=options), max_rows=limit)
+    columns, warnings = find_columns(header.cells, options, over, f"{path}, line {header.line}")
+    if above:
+        warnings.append(f"skipped above the header: {list_rows(above, columns)}")
+    rows, values, skipped = select_runs(path, rows, columns)
+    if not rows:
         raise DataError(
-            f"{path}: is no text in UTF-8 or UTF-16 (byte {error.start}); save it as CSV in UTF-8"
-        ) from None
-    if "\0" in text:
-        raise DataError(f"{path}: is no text, but has zero bytes; save it as CSV in UTF-8")
-    lines = re.split("\r\n|\n|\r", text)
-    head = next((line for line in lines if line.strip()), "")
-    delimiter = next((mark for mark in _DELIMITERS if mark in head), ",")
-    reader = csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, skipinitialspace=True)
-    try:
-        for row in reader:
-            if any(cell.strip() for cell in row):
-                yield reader.line_num, row
-    except csv.Error as error:
-        raise DataError(f"{path}, line {reader.line_num}: {error}") from None
+            f"{path}: no completed run has a value in column {header.cells[columns.loss]!r}"
+            f"{''.join(f'; {reason}' for reason in skipped)}. Add runs, or choose another column with --loss-column."
+        )
+    if columns.is_native:
+        _check_one_corpus(path, rows, columns)
+    recipes, seeds, inferred = identify_runs(path, rows, columns, over=over, is_explicit=bool(options.recipe_column))
+
+    losses: dict[str, dict[Draw, float]] = {}
+    deviations: list[tuple[float, float, int]] = []
+    first_lines: dict[tuple[str, str], int] = {}
+    num_runs = 0
+    for row, recipe, seed, loss in zip(rows, recipes, seeds, values, strict=True):
+        where = f"{path}, line {row.line}"
+        if (first := first_lines.setdefault((recipe, seed), row.line)) != row.line:
+            repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first}"
+            if not columns.is_native or options.recipe_column or "recipe" not in header.cells:
+                raise DataError(
+                    f"{where}: {repeated}. Remove one row, or name the columns that distinguish them with "
+                    "--recipe-column and --seed-column."
+                )
+            skipped.append(f"skipped line {row.line}: {repeated}")  # such as one run at two thread counts
+            continue
+        if seed and columns.count is None:
+            losses.setdefault(recipe, {})[Draw(seed)] = loss
+            continue
+        count, sd = _read_count_and_sd(row, columns, where)
+        num_runs += count
+        if num_runs > limit:
+            raise size_error(f"{where}: seeds={count:g}", limit)
+        # Unknown seeds get draws of their own, so that they are never paired across recipes.
+        losses.setdefault(recipe, {}).update({Draw(str(number), recipe): loss for number in range(1, count + 1)})
+        if sd is not None:
+            deviations.append((loss, sd, count))
+    return LossTable(
+        losses,
+        measured=path.name,
+        noise=pooled_deviations(deviations),
+        is_mean=columns.count is not None,
+        warnings=[*warnings, *skipped, *inferred],
+    )
 
 
-def _loss(text: str, where: str) -> float:
-    """A number with a decimal point or comma; NaN of a run that diverged."""
-    if text.lower() in _DIVERGED:
-        return math.nan
-    try:
-        return float(text.replace(",", ".") if text.count(",") == 1 and "." not in text else text)
-    except ValueError:
-        said = visible(text) or "nothing"
-        raise DataError(f"{where}: the loss is {said}; type a number, or nan for a run that diverged") from None
+def _read_count_and_sd(row: Row, columns: Columns, where: str) -> tuple[int, float | None]:
+    """Read the number of seeds that a row averages, and their standard deviation if given."""
+    text = "1" if columns.count is None else row.cells[columns.count]
+    count = parse_number(normalize_number(text, has_decimal_comma="," in row.cells[columns.loss]))
+    if count is None or count < 1 or not count.is_integer():
+        raise DataError(f"{where}: seeds={text[:100]!r}: expected the number of averaged runs, an integer >= 1.")
+    text = "" if columns.sd is None else row.cells[columns.sd]
+    if text.lower() in (*EMPTY, "nan", "#div/0!"):  # what pandas and spreadsheets give for a single run
+        return int(count), None
+    if (sd := parse_number(text)) is None or sd < 0:
+        raise DataError(f"{where}: sd={text[:100]!r}: expected a standard deviation >= 0, or an empty cell.")
+    return int(count), sd
 
 
-def _count(text: str, where: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise DataError(f"{where}: seeds is {visible(text) or 'nothing'}; type how many runs the mean is of, from 1 on")
-    return int(text)
+def _check_one_corpus(path: Path, rows: list[Row], columns: Columns) -> None:
+    for index, name in enumerate(columns.header):
+        if name == "corpus" or is_corpus_key(name):
+            first, *others = dict.fromkeys(read_column(rows, index, name, has_decimal_comma=False))
+            if others:
+                raise DataError(
+                    f"{path}: runs differ in {name} ({first!r}, {others[0]!r}), so their validation losses are not "
+                    "comparable. Keep the rows of one corpus."
+                )
