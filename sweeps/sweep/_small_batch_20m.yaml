@@ -4,7 +4,7 @@
 # whole updates of 20 targets a parameter, up to three fewer than published.
 defaults:
   - override /model: 20m
-  - override /topology: packed4_awc
+  - override /topology: packed4_awc_reciprocal
 
 hydra:
   sweeper:

@@ -1,6 +1,6 @@
 # @package _global_
 # Which recipe for updates of 16 sequences of 512 targets? 6 x 5 x 7 = 210 runs; with _32, _64 and _128 (210 each) and
-# _unclipped of each (120) the published 1,320. Of the learning rates the lowest, the highest and the best are published.
+# _unclipped of each (120) the published 1,320.
 # The last beta2 halves in ten million targets. Published winner of three seeds: 0.002, 0.99 and 0.9999, 3.5708 nats.
 defaults:
   - _small_batch_20m

@@ -7,7 +7,9 @@ defaults:
 hydra:
   sweeper:
     params:
-      optim.beta2: 0.999,0.9999,0.99999,0.999999
+      optim.lr: 0.001,0.002,0.003,0.004,0.006
+      optim.beta1: 0.95,0.98,0.99,0.995
+      optim.beta2: 0.99,0.999,0.9999,0.99999,0.999999,0.99773127
 
 optim:
   grad_clip: null

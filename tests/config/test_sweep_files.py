@@ -131,6 +131,24 @@ def test_small_batches_have_the_published_updates_and_warm_up(configs_of: dict[s
         assert (plan.batch_blocks, config.lr_schedule.warmup_steps) == (sequences, warmup)
 
 
+@pytest.mark.parametrize(
+    ("batch", "lrs"),
+    {16: (0.25, 0.5, 1, 2, 3), 32: (0.5, 1, 2, 3, 4), 64: (1, 2, 3, 4, 6), 128: (2, 3, 4, 6, 8)}.items(),
+)
+def test_small_batches_have_the_published_topology_and_unclipped_grid(batch, lrs, words_of, configs_of) -> None:
+    name = f"small_batch_{batch}_unclipped_20m"
+    for config in (*configs_of[name], *configs_of[f"small_batch_{batch}_20m"]):
+        assert (config.topology.name, config.topology.num_workers) == ("reciprocal_exponential", 4)
+    axes = {
+        "optim.lr": [lr / 1000 for lr in lrs],
+        "optim.beta1": [0.95, 0.98, 0.99, 0.995],
+        "optim.beta2": [0.99, 0.999, 0.9999, 0.99999, 0.999999, 2 ** (-512 * batch / 1e7)],
+    }
+    jobs = [dict(override.lstrip("+").split("=") for override in job) for job in words_of[name]]
+    for key, values in axes.items():
+        assert sorted({float(job[key]) for job in jobs}) == pytest.approx(sorted(values), abs=1e-8)
+
+
 def test_the_adaptive_runs_are_two_graphs_with_and_without() -> None:
     found = [job.config.topology for job in plan_sweep(["+sweep=adaptive_consensus_20m_32k"])[::3]]
     assert all(isinstance(t, PackedConfig) for t in found)
