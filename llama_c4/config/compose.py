@@ -99,6 +99,8 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True) -> R
             faults.append(unreadable(request.values[key], error))
     tree, open_keys = _resolve(config)
     _expand_home(tree)
+    if at(tree, "optim.name") == "normuon":  # custom optimizer files may predate this key
+        tree["optim"].setdefault("decay_version", 2)
     if follows_cache:
         said = {*typed, *chosen} if "data.cache_dir" in typed else {*typed, *chosen, *composed.beside_cache}
         known = described(tree, said)

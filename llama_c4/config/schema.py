@@ -319,6 +319,8 @@ class ScheduledMomentumConfig(_MatrixConfig):
 @frozen
 class NorMuonConfig(_BesideAdamWConfig, ScheduledMomentumConfig):
     name: Literal["normuon"] = recipe()
+    decay_version: Literal[1, 2] = recipe(before=1)
+    """2 is the published weight decay, quadratic in the learning rate. 1 is linear, for runs that started with it."""
 
 
 @frozen

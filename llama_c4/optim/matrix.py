@@ -2,8 +2,8 @@
 
 An update of a matrix [rows, columns] is
 
-    x ← x − lr · gate · wd · x − η · direction                Muon, NorMuon
-    x ← x − η · (lr · gate · wd · x + direction)              ANVIL
+    x ← x − lr · gate · wd · x − η · direction                Muon
+    x ← x − η · (lr · gate · wd · x + direction)              NorMuon, ANVIL
 
 with η = lr · m · r, where r is sqrt(max(1, rows/columns)) (original) or 0.2 sqrt(max(rows, columns))
 (match_rms_adamw), and m the ratio of the matrix. A matrix with m = 0 never moves.

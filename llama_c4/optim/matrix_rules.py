@@ -85,11 +85,10 @@ class NorMuon:
     of the speedrun record.
     """
 
-    semantics = "normuon/1"
-    decays_by_length = False
-
     def __init__(self, config: NorMuonConfig) -> None:
         self._config = config
+        self.semantics = f"normuon/{config.decay_version}"
+        self.decays_by_length = config.decay_version == 2
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape), "lane_energy": _lanes(p, longer=True)}

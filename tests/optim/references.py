@@ -144,8 +144,9 @@ def normuon(name: str, x: Tensor, history: History, lrs: Sequence[float], optim:
         u = equalized(
             polar((1 - mu) * g + mu * m, POLAR_EXPRESS, 1.02, 1e-6), energies, optim.beta2, over_rows=over_rows
         )
-        u = u * multiplier(name, x, optim)
-        x = x - lr * (torch.where(u * x >= 0, optim.weight_decay * x, 0.0) + u)
+        eta = lr * multiplier(name, x, optim)
+        decay = optim.weight_decay * lr * (1 if optim.decay_version == 1 else eta)
+        x = x - torch.where(u * x >= 0, decay * x, 0.0) - eta * u
     return x
 
 

@@ -64,17 +64,28 @@ def test_a_ratio_makes_the_updates_of_down_projections_larger(name: str) -> None
 
 
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
-def test_the_earlier_rule_of_anvil_stays_and_takes_no_state_of_the_other(kernel: str) -> None:
-    optim, start = optim_of("anvil", "optim.version=2"), tiny_llama()
+@pytest.mark.parametrize(("rule", "key", "version"), [("anvil", "version", 2), ("normuon", "decay_version", 1)])
+def test_earlier_rules_remain_and_their_states_do_not_mix(kernel: str, rule: str, key: str, version: int) -> None:
+    optim, start = optim_of(rule, f"optim.{key}={version}"), tiny_llama()
     model = trained(optim, range(5), kernel=kernel)
     for name, p in model.named_parameters():
         history = [gradients_at(t, start)[name] for t in range(5)]
-        expected = REFERENCES["anvil"](name, start.get_parameter(name).detach(), history, LRS[:5], optim)
+        expected = REFERENCES[rule](name, start.get_parameter(name).detach(), history, LRS[:5], optim)
         torch.testing.assert_close(p.detach(), expected, rtol=1e-10, atol=1e-12)
-    earlier, published = (build_optimizer(o, model, kernel=kernel) for o in (optim, optim_of("anvil")))
+    earlier, published = (build_optimizer(o, model, kernel=kernel) for o in (optim, optim_of(rule)))
     earlier.step()
-    with pytest.raises(CheckpointError, match=r"'anvil/2'.*'anvil/3'"):
+    with pytest.raises(CheckpointError, match=f"'{rule}/{version}'.*'{rule}/{version + 1}'"):
         load_optimizer_state(published, model, optimizer_state(earlier, model))
+
+
+def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
+    model = tiny_llama()
+    weight = model.get_parameter("layers.0.attention.wq.weight")
+    before = weight.detach().clone()
+    for p in model.parameters():
+        p.grad = torch.zeros_like(p)
+    build_optimizer(optim_of("normuon", "optim.lr=0.023", "optim.weight_decay=1.2"), model, kernel="auto").step()
+    torch.testing.assert_close(weight.detach(), before * (1 - 0.0006348))
 
 
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
