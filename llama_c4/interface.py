@@ -10,6 +10,7 @@ from pathlib import Path
 from llama_c4.config.command import overrides_of
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, StoppedError
+from llama_c4.config.former import as_begun
 from llama_c4.config.identity import run_folder
 from llama_c4.config.own_folders import joined
 from llama_c4.config.schema import RunConfig
@@ -27,7 +28,8 @@ def compose(*words: str) -> RunConfig:
     """
     if not all(isinstance(word, str) for word in words):
         raise ConfigError("compose takes each word by itself: compose('model=50m', 'optim.lr=1e-3'), or compose(*LIST)")
-    return compose_config(joined(words))
+    overrides = joined(words)
+    return as_begun(compose_config(overrides), overrides)
 
 
 def _check_composed(call: str, config: object) -> None:
