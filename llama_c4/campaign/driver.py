@@ -18,6 +18,7 @@ from llama_c4.campaign.places import CLUSTER, DEFINITION
 from llama_c4.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.former import CORRECTIONS, with_defaults
 from llama_c4.config.identity import recipe_differences, recipe_identity
 from llama_c4.config.yaml_text import write_tree
 from llama_c4.launch.manifest import num_submitted
@@ -178,7 +179,9 @@ def _moved(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
     """Recipe settings that YAML files or code give otherwise than when the campaign was set up, each once."""
     told: dict[str, None] = {}
     for frozen, candidate in zip(read_candidates(folder, stage), runs, strict=True):
-        if frozen.recipe_identity != recipe_identity(candidate.config):
+        # Jobs read the frozen configurations, so a campaign keeps the defaults that it started with.
+        former = with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
+        if frozen.recipe_identity not in map(recipe_identity, (candidate.config, former)):
             found = recipe_differences(load_config(folder / frozen.config), candidate.config)
             told |= dict.fromkeys(f"stages.{stage}: {line}" for line in found)
     return list(told)

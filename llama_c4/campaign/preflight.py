@@ -19,6 +19,7 @@ from llama_c4.campaign.definition import open_definition
 from llama_c4.campaign.driver import stages_of
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.former import as_begun
 from llama_c4.config.identity import run_folder
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.schema import RunConfig
@@ -135,7 +136,7 @@ def run_preflight(
 
 
 def _run(overrides: Sequence[str]) -> Intent:
-    config = compose_config(overrides)
+    config = as_begun(compose_config(overrides), overrides)
     plan_of(config)
     check_optimizer(config.optim)
     job = Job(0, tuple(overrides), "run", config)

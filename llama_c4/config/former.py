@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import sys
+from collections.abc import Collection, Iterable, Sequence
+from pathlib import Path
 
 from llama_c4.config.compose import choices_of, compose_config, load_config
 from llama_c4.config.errors import ConfigError
@@ -26,27 +28,83 @@ FORMER = {
     "optim=anvil": ("optim.version=2",),
 }
 """What is chosen, also by another choice → what it set in version 0.1.0 and sets otherwise now."""
+_NORMUON = "optim.decay_version=1"
+_SMALL_BATCH = "topology=packed4_awc"
+CORRECTIONS = {_NORMUON: "optim.decay_version=2", _SMALL_BATCH: "topology=packed4_awc_reciprocal"}
+"""Override that restores an incorrect default of earlier releases → override for the published behavior."""
 
 
 def as_begun(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
-    """The configuration of a run, or the one that the same command had in version 0.1.0 if such a run is there.
+    """Return the configuration that an earlier release gave this command if that run exists, or else `config`."""
+    former = find_former_run(config, overrides)
+    warn_uncorrected(uncorrected_defaults(former, overrides) if former else ())
+    return former or config
 
-    A finished one does not count where it is to be run again (`run.on_finished=restart`).
+
+def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str = "") -> RunConfig | None:
+    """Find the configuration of a run that an earlier release started from the same overrides.
 
     Args:
-        config: As the overrides are composed today.
+        config: The overrides as composed today.
+        suffix: Text that a sweep may have appended to the generated run name.
     """
-    words = former_words(overrides)
-    if not words:
-        return config
-    try:
-        former = compose_config([*words, *overrides])
-        place = run_folder(former)
-        is_there = recipe_identity(load_config(place)) == recipe_identity(former)
-        is_finished = json.loads((place / "status.json").read_text())["state"] == "finished"
-    except (ConfigError, OSError, ValueError, KeyError):  # another run, or none: the folder is judged where it is taken
-        return config
-    return config if not is_there or (is_finished and config.run.on_finished == "restart") else former
+    recent = superseded_defaults(config, overrides)
+    for defaults in filter(None, dict.fromkeys([(*former_words(overrides), *recent), tuple(recent)])):
+        try:
+            former = compose_config([*defaults, *overrides])
+        except ConfigError:  # these overrides were invalid with the earlier defaults
+            continue
+        if former != config and has_run(former, suffix=suffix):
+            return former
+    return None
+
+
+def has_run(config: RunConfig, *, suffix: str = "") -> bool:
+    """Check whether a run of this recipe exists, other than a finished one that is to be restarted."""
+    folder = run_folder(config)
+    for path in {folder, folder if config.run.name else Path(f"{folder}{suffix}")}:
+        try:
+            is_finished = json.loads((path / "status.json").read_text())["state"] == "finished"
+            if recipe_identity(load_config(path)) == recipe_identity(config):
+                return not (is_finished and config.run.on_finished == "restart")
+        except (ConfigError, OSError, ValueError, KeyError):  # a corrupt folder is reported when it is claimed
+            continue
+    return False
+
+
+def superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
+    """List the keys of `CORRECTIONS` that apply to a command; overrides that the user gave take precedence."""
+    applies = {
+        _NORMUON: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
+        _SMALL_BATCH: choices_of(overrides)["topology"] == "packed4_awc_reciprocal",
+    }
+    given = {override.lstrip("+").partition("=")[0] for override in overrides}
+    return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in given]
+
+
+def uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
+    """List the superseded defaults that a resumed configuration still uses."""
+    is_used = {
+        _NORMUON: getattr(config.optim, "decay_version", None) == 1,
+        _SMALL_BATCH: config.topology.name == "one_peer_exponential",
+    }
+    return [default for default in superseded_defaults(config, overrides) if is_used[default]]
+
+
+def with_defaults(config: RunConfig, overrides: Sequence[str], defaults: Collection[str]) -> RunConfig:
+    """Compose a command with those of the given superseded defaults that apply to it."""
+    applied = [default for default in superseded_defaults(config, overrides) if default in defaults]
+    return compose_config([*applied, *overrides]) if applied else config
+
+
+def warn_uncorrected(defaults: Iterable[str]) -> None:
+    """Warn that superseded defaults stay in effect."""
+    for default in sorted(defaults):
+        print(
+            f"warning: keeping {default}, with which existing runs of this command started. It differs from the "
+            f"published method; add {CORRECTIONS[default]} to train new runs with the correction.",
+            file=sys.stderr,
+        )
 
 
 def former_words(overrides: Sequence[str]) -> list[str]:

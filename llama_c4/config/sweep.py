@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from llama_c4.config.compose import compose_config, with_sweep_axes
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.former import as_begun
+from llama_c4.config.former import find_former_run, has_run, uncorrected_defaults, warn_uncorrected, with_defaults
 from llama_c4.config.grammar import expand_sweep
 from llama_c4.config.identity import recipe_identity, run_folder, run_label, settings_of_kind
 from llama_c4.config.own_folders import split_folders
@@ -63,13 +63,29 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
     return plan_jobs(expand_sweep(with_sweep_axes(overrides)), check=check)
 
 
-def plan_jobs(expanded: list[list[str]], *, check: Callable[[RunConfig], object] = lambda config: None) -> list[Job]:
-    """The same of the overrides of every job, which have the same keys."""
+def plan_jobs(
+    expanded: list[list[str]],
+    *,
+    check: Callable[[RunConfig], object] = lambda config: None,
+    earlier: Sequence[Job] = (),
+) -> list[Job]:
+    """Plan jobs from their overrides, which have the same keys; see `plan_sweep`.
+
+    If an earlier release started the sweep with a default that has since been corrected, jobs that have not started
+    get that default too. The seeds of a recipe and the points of a grid then remain comparable.
+
+    Args:
+        earlier: Jobs of the same sweep that these jobs extend.
+    """
     labels = _labels(expanded)
     jobs, faults = [], []
+    inherited = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
-            config = as_begun(compose_config(job), job)
+            config = compose_config(job)
+            if former := find_former_run(config, job, suffix=_name_suffix(label)):
+                config = former
+                inherited.update(uncorrected_defaults(former, job))
             if config.run.on_finished == "refuse":
                 config = _with_run(config, on_finished="skip")
             check(config)
@@ -78,7 +94,17 @@ def plan_jobs(expanded: list[list[str]], *, check: Callable[[RunConfig], object]
             faults += [(f"job {number} ({label})", fault) for fault in error.faults]
     if faults:
         raise ConfigError(*merge_faults(faults, len(expanded), everywhere="every job"))
+    warn_uncorrected(inherited)
+    for index, planned in enumerate(jobs):
+        if inherited and not has_run(planned.config, suffix=_name_suffix(planned.label)):
+            config = with_defaults(planned.config, planned.overrides, inherited)
+            config = _with_run(config, on_finished=planned.config.run.on_finished)
+            jobs[index] = dataclasses.replace(planned, config=config)
     return _with_own_folders(jobs)
+
+
+def _name_suffix(label: str) -> str:
+    return "-" + re.sub(r"[^A-Za-z0-9._-]+", "_", label)
 
 
 def _labels(expanded: list[list[str]]) -> list[str]:
@@ -127,7 +153,7 @@ def _named(job: Job) -> Job:
     """A job whose recipe another one has too, in a folder that says what else varies; a name that was given stays."""
     if job.config.run.name is not None:
         return job
-    name = f"{run_label(job.config)}-{re.sub(r'[^A-Za-z0-9._-]+', '_', job.label)}"[:MAX_NAME_BYTES]
+    name = f"{run_label(job.config)}{_name_suffix(job.label)}"[:MAX_NAME_BYTES]
     return dataclasses.replace(job, config=_with_run(job.config, name=name))
 
 

@@ -110,7 +110,7 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
     left = widening.times if widening else 0
     while widening and code not in EXITS_OF_STOPPED and (more := wider(jobs, widening.key, may_grow=left > 0)):
         try:
-            new = plan_jobs(more, check=check_job)
+            new = plan_jobs(more, check=check_job, earlier=jobs)
         except ConfigError as error:
             print(f"the grid ends here, since such runs are refused: {error}", file=sys.stderr)
             break

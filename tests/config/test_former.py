@@ -4,9 +4,16 @@ import json
 
 import pytest
 
-from llama_c4.config.compose import compose_config, to_yaml
-from llama_c4.config.former import as_begun, former_words
+from llama_c4 import compose
+from llama_c4.campaign.candidates import all_candidates
+from llama_c4.campaign.definition import parse_definition
+from llama_c4.campaign.driver import set_up
+from llama_c4.config.compose import compose_config, load_config, to_yaml
+from llama_c4.config.former import CORRECTIONS, as_begun, former_words
 from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.sweep import plan_jobs, plan_sweep
+from llama_c4.report.final_losses import recipes_of
+from llama_c4.report.ledger import scan
 
 # As version 0.1.0 computed them.
 IDENTITIES = {
@@ -38,10 +45,13 @@ def _folder(tmp_path, monkeypatch):
 
 
 def begin(words, state="interrupted"):
-    config = compose_config([*former_words(words), *words])
+    store(compose_config([*former_words(words), *words]), state)
+
+
+def store(config, state="interrupted"):
     place = run_folder(config)
     place.mkdir(parents=True)
-    (place / "config.yaml").write_text(to_yaml(config))
+    (place / "config.yaml").write_text(to_yaml(config).replace("  decay_version: 1\n", ""))  # as released
     (place / "status.json").write_text(json.dumps({"state": state, "run_id": "0"}))
 
 
@@ -64,3 +74,73 @@ def test_a_finished_one_stays_what_it_is_unless_it_is_to_be_run_again():
 def test_another_run_of_that_name_is_not_taken_for_it():
     begin(["experiment=demo", "optim.lr=0.002"])
     assert as_begun(compose_config(["experiment=demo"]), ["experiment=demo"]) == compose_config(["experiment=demo"])
+
+
+SMALL_BATCH = ["sweep=small_batch_16_20m", "optim.lr=0.002", "optim.beta1=0.99", "optim.beta2=0.999"]
+OLD_DECAY = "optim.decay_version=1"
+
+
+@pytest.mark.parametrize(
+    ("overrides", "default", "released_identity"),
+    [
+        (["optim=normuon"], OLD_DECAY, "541acde8482c0b6d"),
+        (["experiment=demo", "optim=normuon"], OLD_DECAY, "3da1a047d3ebfd17"),
+        (SMALL_BATCH, "topology=packed4_awc", "0eb524c11d0c5bc4"),
+    ],
+)
+def test_runs_keep_a_default_that_was_corrected(overrides, default, released_identity, capsys):
+    corrected = compose(*overrides)
+    assert not recipe_identity(corrected).startswith(released_identity)
+    store(compose_config([default, *overrides]))
+    assert compose(*overrides, CORRECTIONS[default]) == corrected and not capsys.readouterr().err
+    assert recipe_identity(compose(*overrides)).startswith(released_identity)
+    assert CORRECTIONS[default] in capsys.readouterr().err
+
+
+def test_a_run_of_the_first_release_keeps_its_preset_and_its_decay():
+    begin(["experiment=demo", "optim=normuon", OLD_DECAY])
+    config = compose("experiment=demo", "optim=normuon")
+    assert (config.optim.decay_version, config.model.init_std) == (1, 0.02)
+
+
+@pytest.mark.parametrize("axis", ["runtime.seed=1,2", "runtime.threads=1,2"])
+def test_an_interrupted_sweep_keeps_its_decay_in_unstarted_and_added_jobs(axis):
+    released = [job.config for job in plan_sweep(["optim=normuon", OLD_DECAY, axis])]
+    store(released[1])
+    jobs = plan_sweep(["optim=normuon", axis])
+    assert [job.config for job in jobs] == released
+    added = plan_jobs([["optim=adamw", "optim.lr=0.1"], ["optim=normuon", "optim.lr=0.1"]], earlier=jobs)
+    assert added[1].config.optim.decay_version == 1
+
+
+def test_runs_with_different_decay_rules_both_resume_and_are_never_pooled(tmp_path):
+    store(compose_config(["optim=normuon", "runtime.seed=1", OLD_DECAY]))
+    store(compose_config(["optim=normuon", "runtime.seed=2"]))
+    assert [job.config.optim.decay_version for job in plan_sweep(["optim=normuon", "runtime.seed=1,2"])] == [1, 2]
+    assert [recipe.label for recipe in recipes_of(scan(tmp_path))] == ["decay_version=1", "decay_version=2"]
+
+
+def test_a_campaign_keeps_its_frozen_decay(tmp_path):
+    tree = {
+        "name": "c",
+        "overrides": ["optim=normuon"],
+        "seeds": [1],
+        "stages": {"only": {"axes": {"optim.lr": [0.1]}}},
+    }
+    definition, released = (
+        parse_definition(t, source=tmp_path) for t in (tree, tree | {"overrides": ["optim=normuon", OLD_DECAY]})
+    )
+    folder = tmp_path / "c"
+    set_up(definition, all_candidates(released, folder), folder, on="debug")
+    set_up(definition, all_candidates(definition, folder), folder, on="debug")
+    assert load_config(folder / "stages/only/configs/000.yaml").optim.decay_version == 1
+
+
+def test_a_custom_normuon_file_needs_no_decay_version(tmp_path):
+    (tmp_path / "optim").mkdir()
+    settings = "name: normuon\nmomentum: 0.95\nmomentum_warmup_steps: 300\nweight_decay: 1.2\n"
+    (tmp_path / "optim/mine.yaml").write_text(f"defaults: [_record, _self_]\n{settings}")
+    overrides = [f"--config-dir={tmp_path}", "optim=mine"]
+    assert compose(*overrides).optim.decay_version == 2
+    store(compose_config([*overrides, OLD_DECAY]))
+    assert compose(*overrides).optim.decay_version == 1
