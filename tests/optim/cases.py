@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.fields import fields_of, variants_of
-from llama_c4.config.schema import AnvilConfig, CustomOptimConfig, MatrixConfig, RunConfig, SpeedrunOptimConfig
+from llama_c4.config.schema import CustomOptimConfig, MatrixConfig, RunConfig, SpeedrunOptimConfig
 from llama_c4.optim.build import build_optimizer, set_lr
 from tests.optim.references import multiplier
 from tests.tiny_llama import tiny_llama
@@ -84,5 +84,5 @@ def decay_of(optim: Any, name: str, p: Tensor, lr: float) -> float:
             line = optim.adam.lm_head
             return (lr * optim.adam.lr_ratio * line.lr_ratio) ** 2 * line.weight_decay
         return lr * optim.embedding.lr_ratio * optim.embedding.weight_decay
-    is_anvil = isinstance(optim, AnvilConfig | SpeedrunOptimConfig)
-    return lr * optim.weight_decay * (lr * multiplier(name, p, optim) if is_anvil else 1.0)
+    is_quadratic = optim.name in ("normuon", "anvil", "speedrun")
+    return lr * optim.weight_decay * (lr * multiplier(name, p, optim) if is_quadratic else 1.0)
