@@ -14,6 +14,7 @@ from llama_c4.report.table_columns import Columns, config_key, normalize
 from llama_c4.report.table_file import Row, format_cell
 from llama_c4.report.table_rows import EMPTY, NUMBER, parse_number
 from llama_c4.report.tables import GENERATED_SUFFIX
+from llama_c4.report.telling import MAX_WORDS
 
 _SEPARATE = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
@@ -78,6 +79,8 @@ def identify_runs(
                     f"{path}: column {header[index]!r} differs in every run, so it may be a result rather than a "
                     "hyperparameter. Name the columns that define a recipe with --recipe-column NAME[,NAME...]."
                 )
+        if len(added) > MAX_WORDS:
+            added = _drop_implied(added, columns, values)
         chosen = [*columns.recipe, *added]
         recipes = label(chosen)
         inferred = [index for index in added if index != columns.over]
@@ -146,6 +149,19 @@ def _read_names_and_seeds(
         names.append(name.strip())
         seeds.append(seed if data_seed.lower() in (*EMPTY, seed) else f"{seed}/{data_seed}")
     return _unify(names), _unify(seeds)
+
+
+def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> list[int]:
+    """Shorten recipe names by dropping columns that others determine, such as the defaults of each optimizer."""
+    kept = []
+    groups: list[tuple[str, ...]] = [()] * len(values[indices[0]])
+    for index in sorted(indices, key=lambda index: not columns.header[index].endswith("name")):
+        if index == columns.over:  # must not imply other columns: that would hide a confounder
+            kept.append(index)
+        elif _splits(values[index], groups):
+            kept.append(index)
+            groups = [(*group, value) for group, value in zip(groups, values[index], strict=True)]
+    return kept
 
 
 def _prefix(index: int, indices: Sequence[int], header: list[str], values: list[str]) -> str:
