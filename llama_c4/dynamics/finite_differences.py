@@ -14,6 +14,7 @@ Letters: D parameters.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Sequence
 from typing import Literal
 
@@ -28,6 +29,11 @@ RELATIVE_STEP = {
     4: {torch.float64: 1e-4, torch.float32: 1e-3, torch.bfloat16: 1e-2},
 }
 """r by order and precision of the products, for the top of the spectrum; bfloat16 is autocast over float32 weights."""
+MIN_STEP = {torch.float64: 1e-12, torch.float32: 1e-5, torch.bfloat16: 1e-3}
+"""Smallest r without a warning. On a small trained Llama in float32, H v for a random v is off by 0.6% at r = 1e-5 and
+by 7% at 1e-6."""
+MAX_STEP = 1e-2
+"""Largest r without a warning. There, H v for the top eigenvector is off by 5% at r = 1e-2 and by 30% at 3e-2."""
 
 
 class FiniteDifferences:
@@ -35,7 +41,7 @@ class FiniteDifferences:
 
     Args:
         objective: Whose Hessian; its weights are the float32 (or float64) masters, never a copy in half precision.
-        relative_step: r; None takes that of RELATIVE_STEP.
+        relative_step: r; defaults to RELATIVE_STEP. A value outside [MIN_STEP, MAX_STEP] issues a RuntimeWarning.
         order: 2 is Δ(ε), 4 is Richardson's combination.
         floor_rms: Root mean square that a tensor has at least when ε is chosen. A tensor that is still zero would make
             ε zero; a twentieth of the usual initial deviation of 0.02 leaves all others alone.
@@ -49,6 +55,8 @@ class FiniteDifferences:
         order: Literal[2, 4] = 2,
         floor_rms: float = 1e-3,
     ) -> None:
+        if relative_step is not None and not 0 < relative_step < math.inf:
+            raise ValueError(f"relative_step={relative_step}: expected a finite number > 0, or None for the default.")
         self._objective, self._order, self._floor_rms = objective, order, floor_rms
         self._relative_step = relative_step
         self.size, self.dtype, self.device = objective.size, objective.dtype, objective.device
@@ -78,10 +86,21 @@ class FiniteDifferences:
         return self._resolved_step() / largest if largest else math.inf
 
     def _resolved_step(self) -> float:
-        if self._relative_step is not None:
-            return self._relative_step
+        # Autocast is only known when the product is computed, so the constructor cannot check the step.
         autocast = torch.is_autocast_enabled(self.device.type) and self.dtype == torch.float32
-        return RELATIVE_STEP[self._order][torch.get_autocast_dtype(self.device.type) if autocast else self.dtype]
+        dtype = torch.get_autocast_dtype(self.device.type) if autocast else self.dtype
+        step = self._relative_step
+        if step is None:
+            return RELATIVE_STEP[self._order][dtype]
+        smallest = MIN_STEP.get(dtype, MIN_STEP[torch.bfloat16])
+        if not smallest <= step <= MAX_STEP:
+            warnings.warn(
+                f"relative_step={step:g}: {'rounding' if step < smallest else 'truncation'} error makes "
+                f"Hessian-vector products unreliable. Use {smallest:g} to {MAX_STEP:g} for {dtype}, or the default.",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+        return step
 
     def _difference(self, vector: Tensor, step: float) -> Tensor:
         """Δ(ε), [D] float64."""

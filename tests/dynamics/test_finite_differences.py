@@ -78,6 +78,7 @@ def test_weights_gradients_and_generators_are_what_they_were(order: int) -> None
     assert all(p.grad is None for p in objective.parameters)
 
 
+@pytest.mark.filterwarnings("ignore:relative_step")
 def test_noise_shows_the_rounding_of_differences() -> None:
     """A step far too small for float32: symmetry is lost, and the measure says so."""
     objective = Objective(trained_llama(torch.float32), ragged_set())
@@ -90,3 +91,27 @@ def test_noise_shows_the_rounding_of_differences() -> None:
     assert exact.repeat == coarse.repeat == fine.repeat == 0.0
     assert exact.asymmetry < 1e-6 < 1e-3 < fine.asymmetry
     assert coarse.asymmetry < fine.asymmetry / 10
+
+
+@pytest.mark.parametrize(
+    ("dtype", "step"), [(torch.float32, 1e-6), (torch.float32, 1.0), (torch.float64, 1e-15), (torch.float64, 0.03)]
+)
+def test_an_inaccurate_step_warns(dtype: torch.dtype, step: float) -> None:
+    with pytest.warns(RuntimeWarning, match=f"relative_step={step:g}"):
+        assert error(dtype, relative_step=step) > 3e-3
+
+
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+def test_the_usable_steps_depend_on_the_precision() -> None:
+    assert error(torch.float64, relative_step=1e-6) < 1e-8
+    operator = FiniteDifferences(Objective(trained_llama(torch.float32), ragged_set()), relative_step=1e-4)
+    vector = random_direction(operator, 0)
+    operator.step(vector)
+    with torch.autocast("cpu", dtype=torch.bfloat16), pytest.warns(RuntimeWarning, match="bfloat16"):
+        operator.step(vector)
+
+
+@pytest.mark.parametrize("step", [0.0, -1e-3, math.nan, math.inf])
+def test_an_invalid_step_is_rejected(step: float) -> None:
+    with pytest.raises(ValueError, match="relative_step"):
+        FiniteDifferences(Objective(trained_llama(), ragged_set()), relative_step=step)
