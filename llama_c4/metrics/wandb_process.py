@@ -14,10 +14,12 @@ import json
 import os
 import queue
 import re
+import shutil
 import sys
+import tempfile
 import threading
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 INIT_SECONDS = 20
 """How long wandb may take to answer."""
@@ -74,11 +76,17 @@ def serve(lines: queue.Queue[str | None]) -> None:
     run.finish(exit_code=exit_code)
 
 
-def drain(lines: queue.Queue[str | None]) -> None:
+def clean_up_and_exit(temporary: str, code: int) -> NoReturn:
+    """Remove the temporary folder and exit, skipping wandb's exit hooks: they wait for a service that may be gone."""
+    shutil.rmtree(temporary, ignore_errors=True)
+    os._exit(code)
+
+
+def drain(lines: queue.Queue[str | None], temporary: str) -> None:
     """Empty the pipe at once, so that the run never waits for W&B; when it ends, set an end to this process too."""
     for line in sys.stdin:
         lines.put(line)
-    watchdog = threading.Timer(FAREWELL_SECONDS, os._exit, args=(1,))
+    watchdog = threading.Timer(FAREWELL_SECONDS, clean_up_and_exit, args=(temporary, 1))
     watchdog.daemon = True
     watchdog.start()
     lines.put(None)
@@ -89,8 +97,10 @@ def main() -> None:
     null = os.open(os.devnull, os.O_WRONLY)
     for descriptor in (1, 2):  # what wandb prints is for nobody
         os.dup2(null, descriptor)
+    # wandb removes its temporary folders only in exit hooks. The name is short because it is part of a socket path.
+    temporary = tempfile.tempdir = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="wb")
     lines: queue.Queue[str | None] = queue.Queue()
-    threading.Thread(target=drain, args=(lines,), daemon=True).start()
+    threading.Thread(target=drain, args=(lines, temporary), daemon=True).start()
     outcome: dict[str, Any] = {"done": True}
     try:
         serve(lines)
@@ -99,9 +109,10 @@ def main() -> None:
     # Whatever it is, it is W&B's and not the run's: wandb raises its own errors, those of sockets, of json, ….
     except Exception as error:
         outcome = {"failed": f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"}
-    print(json.dumps(outcome), file=answer, flush=True)
-    # Past wandb's exit hooks, which wait for a service that may be gone.
-    os._exit(0)
+    try:
+        print(json.dumps(outcome), file=answer, flush=True)
+    finally:  # the pipe is broken if the run was killed
+        clean_up_and_exit(temporary, 0)
 
 
 if __name__ == "__main__":

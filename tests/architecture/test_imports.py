@@ -79,6 +79,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         str(f.relative_to(PACKAGE)) for f in FILES if "os.environ" in f.read_text() or "os.getenv" in f.read_text()
     }
     assert users <= {
+        "metrics/wandb_process.py",  # sets TMPDIR in its own process
         "runtime/compile_cache.py",
         "runtime/context.py",
         "runtime/imports.py",

@@ -23,7 +23,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.schema import WandbConfig
 from llama_c4.metrics import wandb_process
 from llama_c4.metrics.sinks import JsonlSink
-from llama_c4.metrics.wandb_sink import WandbSink, log_item, rebuild_wandb
+from llama_c4.metrics.wandb_sink import Feed, WandbSink, log_item, rebuild_wandb, run_arguments
 from llama_c4.metrics.wandb_workspace import CURVES
 from tests.metrics.wandb_files import pieces, whole_piece
 from tests.metrics.wandb_server import WandbServer
@@ -373,3 +373,19 @@ def test_wandb_sync_takes_folders_of_runs_and_names_those_that_it_cannot(
     told = capsys.readouterr()
     assert f"{finished}: W&B run abc123-rebuilt" in told.out and "metrics.jsonl: cannot be read" in told.err
     assert [list(piece["rows"]) for piece in pieces(finished)] == [[21, 42, 63, 64]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["finished", "abandoned", "failed"])
+def test_wandb_leaves_no_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
+    (temporary := tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    feed = Feed(run_arguments(tmp_path, OFFLINE, run_id="abc123", config={}, mode="offline"))
+    feed.put({} if ending == "failed" else log_item(train(1), 1))
+    if ending == "abandoned":  # as when the training process is killed
+        feed.abandon()
+        feed._process.wait()
+    else:
+        feed.finish(600)
+        assert (feed.fault() is None) == (ending == "finished")
+    assert list(temporary.iterdir()) == []
