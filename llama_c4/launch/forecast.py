@@ -6,6 +6,7 @@ measured for such a run, and are those of training alone; where there is none, t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,18 +16,19 @@ from typing import Literal, Protocol
 from llama_c4.checkpoint.policy import export_epochs
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.identity import differences, settings_of_kind
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.cadence import is_due
 from llama_c4.launch.local import visible_gpus
-from llama_c4.model.accounting import num_parameters
+from llama_c4.model.accounting import num_non_embedding, num_parameters
+from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.report.ledger import RunSummary, scan
 from llama_c4.run.estimate import memory_bytes, plan_of
 from llama_c4.run.tokens import Prepared, is_done, prepared
 
-MOMENTS = 2
-"""Of every parameter, beside its weight, in a state."""
+MOMENTS = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
+"""Optimizer → state values per parameter, if not two as in AdamW."""
 ROLLING_STATES = 2
 """Kept of a run that goes on; inside an update each holds the gradient too."""
 CORPUS = ("data.", "model.vocab_size")
@@ -214,8 +216,10 @@ def _workers(run: RunSummary) -> int:
 def state_bytes(config: RunConfig, *, in_update: bool = False) -> int:
     """Of a state: weights and moments of every worker, inside an update their gradients too."""
     width = 8 if config.runtime.precision == "float64" else 4
-    copies = 1 + MOMENTS + in_update
-    return copies * width * num_parameters(config.model) * (num_workers(config.topology) or 1)
+    values = (1 + MOMENTS.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
+    if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
+        values -= num_non_embedding(config.model)
+    return width * values * (num_workers(config.topology) or 1)
 
 
 def kept_bytes(config: RunConfig) -> int:
@@ -223,7 +227,8 @@ def kept_bytes(config: RunConfig) -> int:
     training = config.training
     exports = len(export_epochs(training, num_epochs=plan_of(config).num_epochs))
     workers = num_workers(config.topology) or 1
-    weights = 4 * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
+    width = 8 if config.runtime.precision == "float64" else 4
+    weights = width * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
     states = (training.checkpoint_policy != "none") * state_bytes(config) + exports * (state_bytes(config) + weights)
     return states + dynamics_bytes(config)
 
@@ -231,10 +236,26 @@ def kept_bytes(config: RunConfig) -> int:
 def dynamics_bytes(config: RunConfig) -> int:
     """Files of gradients, updates and token losses; what else `dynamics` writes is small."""
     dynamics, updates = config.dynamics, range(1, plan_of(config).num_updates + 1)
-    vector = (2 if dynamics.stored_dtype == "bfloat16" else 4) * num_parameters(config.model)
+    excluded = sum(size for name, size in _parameter_sizes(config.model).items() if name in dynamics.files_without)
+    stored = num_parameters(config.model) - excluded
+    vector = (2 if dynamics.stored_dtype == "bfloat16" else 4) * stored
     losses = 2 * (config.data.fixed_tokens or 0)
     files = ((dynamics.gradients, vector), (dynamics.updates, vector), (dynamics.token_losses, losses))
     return sum(size * sum(is_due(cadence, number) for number in updates) for cadence, size in files if cadence)
+
+
+def _parameter_sizes(model: ModelConfig) -> dict[str, int]:
+    """Count the elements of each named parameter without building the model, which would import torch."""
+    if isinstance(model, SpeedrunConfig):
+        return {name: math.prod(shape) for name, shape in parameter_shapes(model).items()}
+    width = model.hidden_size
+    layer = {f"attention.{name}": width**2 for name in ("wq", "wk", "wv", "wo")}
+    layer |= {f"ffn.{name}": width * model.intermediate_size for name in ("w_gate", "w_up", "w_down")}
+    layer |= {"attention_norm": width, "ffn_norm": width}
+    layers = {
+        f"layers.{index}.{name}.weight": size for index in range(model.num_layers) for name, size in layer.items()
+    }
+    return {"embedding.weight": model.vocab_size * width, **layers, "norm.weight": width}
 
 
 def data_faults(runs: Sequence[Planned]) -> list[str]:
