@@ -7,6 +7,8 @@ defaults:
   - override /dynamics: archive
   - _self_
 
+preset:
+  metrics_only_controls: true # with control=, no dynamics archive or epoch checkpoints unless requested
 lr_schedule:
   peak_ratio: 1.2
   min_lr_ratio: 0.25

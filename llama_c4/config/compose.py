@@ -25,7 +25,7 @@ from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryV
 
 from llama_c4.config.choices import fault_of_choice
 from llama_c4.config.conf_files import CONTROL, WIDEN, group_choices
-from llama_c4.config.control import apply_control
+from llama_c4.config.control import apply_control, drop_archive
 from llama_c4.config.described import CUT, described
 from llama_c4.config.dotted import at, flat, put
 from llama_c4.config.errors import ConfigError
@@ -116,6 +116,8 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True) -> R
         faults.append(f"{key}={typed[key]} has no value: {reason}" if key in typed else f"{key} has no value: {reason}")
     if CONTROL in chosen and config[CONTROL]:
         faults += apply_control(chosen[CONTROL].value.strip(), _resolve(config[CONTROL])[0], tree, typed)
+        if OmegaConf.select(config, "preset.metrics_only_controls"):
+            drop_archive(tree, {*typed, *chosen}, dynamics=composed.choices["dynamics"])
         fallback = {**fallback, "trainer": tree["trainer"]}
     follow_batch(tree, typed)
     unsure = {*(request.values.keys() - typed.keys()), *open_keys, *_keys_set_by(missing)}

@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from fractions import Fraction
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
 from pydantic import ValidationError
 
-from llama_c4.config.schema import PositiveInt, frozen
+from llama_c4.config.schema import DynamicsName, PositiveInt, frozen
 
 TARGETS = ("total_tokens", "epoch_tokens")
 UPDATES = ("total_updates", "epoch_updates")
@@ -69,6 +69,27 @@ def apply_control(name: str, settings: Mapping[str, Any], tree: dict[str, Any], 
         if control.data == "fresh" and "dynamics.token_losses" not in typed:  # those of a set
             tree["dynamics"]["token_losses"] = None
     return []
+
+
+def drop_archive(tree: dict[str, Any], overridden: Collection[str], *, dynamics: str) -> None:
+    """Turn off the dynamics archive and epoch checkpoints that a control inherits, in place.
+
+    A control can have many times the updates of its full-batch run, so its archive would take terabytes.
+
+    Args:
+        overridden: Keys and config groups given on the command line; these are kept.
+        dynamics: The selected file of the `dynamics` group.
+    """
+    if dynamics == "archive" and "dynamics" not in overridden:
+        off: dict[str, Any] = {**dict.fromkeys(get_args(DynamicsName)), "on_event": []}
+        tree["dynamics"].update({name: value for name, value in off.items() if f"dynamics.{name}" not in overridden})
+    training = tree["training"]
+    if "training.checkpoint_every_epochs" in overridden:
+        return
+    if "training.checkpoint_policy" not in overridden and training.get("checkpoint_policy") == "interval":
+        training["checkpoint_policy"] = "final"
+    if training.get("checkpoint_policy") != "interval":
+        training["checkpoint_every_epochs"] = None
 
 
 def _stretch(training: dict[str, Any], control: Control, *, batch_ratio: Fraction) -> Fraction:

@@ -11,6 +11,7 @@ from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.control import apply_control
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.rules import measured_dynamics
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import plan_sweep
 from llama_c4.plan import build_plan
@@ -89,3 +90,25 @@ def test_a_control_file_with_a_wrong_key_is_named() -> None:
     tree = {"data": {"fixed_tokens": 8}, "training": {"batch_tokens": 8}}
     faults = apply_control("mine", {"data": "old", "batch_tokens": None, "match": "updates", "budget": 1}, tree, ())
     assert faults == ["conf/control/mine.yaml: data: Input should be 'fixed' or 'fresh'"]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "measured", "policy"),
+    [
+        ([], [], "final"),
+        (["control=fresh_10x"], [], "final"),
+        (["dynamics.gradients=1"], ["gradients"], "final"),
+        (["dynamics=basic"], ["norms", "noise", "line"], "final"),
+        (["training.checkpoint_every_epochs=20"], [], "interval"),
+        (["training.checkpoint_policy=interval"], [], "interval"),
+        (["training.checkpoint_policy=none"], [], "none"),
+    ],
+)
+def test_controls_of_the_archived_run_record_only_metrics_unless_asked(overrides, measured, policy) -> None:
+    config = compose_config(["experiment=speedrun_full_batch", "control=step_matched", *overrides])
+    assert (measured_dynamics(config.dynamics), config.training.checkpoint_policy) == (measured, policy)
+
+
+@pytest.mark.parametrize("overrides", [["control=none"], ["control=step_matched", "dynamics=archive"]])
+def test_the_archive_remains_for_the_run_itself_and_on_request(overrides) -> None:
+    assert compose_config(["experiment=speedrun_full_batch", *overrides]).dynamics.gradients == 1

@@ -10,7 +10,10 @@ import numpy as np
 import pytest
 
 from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config
 from llama_c4.data.token_files import write_token_file
+from llama_c4.run.train import run_training
+from llama_c4.runtime.stop import StopRequest
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.end_to_end.test_dynamics import measured, without_times
@@ -90,3 +93,24 @@ def test_a_run_killed_20_times_ends_in_the_same_bits(words: list[str]) -> None:
     assert_same(final_parts(killed), final_parts(whole))
     assert without_times(killed) == without_times(whole)
     assert measured(killed) == measured(whole)
+
+
+@pytest.mark.slow
+def test_a_control_that_started_with_the_archive_resumes_and_keeps_its_files(words: list[str]) -> None:
+    kept = [override for override in words if not override.startswith(("dynamics.", "training.checkpoint"))]
+    control = [*kept, "control=step_matched", "training.batch_tokens=128", "training.epoch_updates=1"]
+    archive = ["dynamics=archive", "dynamics.sharpness=null", "dynamics.probe_sequences=2"]
+    released = compose_config([*control, *archive, "training.checkpoint_every_epochs=1", "run.name=old"])
+    old, new = runs_of(words) / "old", runs_of(words) / "new"
+
+    class StopAfterCheckpoint(StopRequest):
+        @property
+        def requested(self) -> bool:
+            return any(old.glob("checkpoints/epoch-0002"))
+
+    assert run_training(released, stop=StopAfterCheckpoint(deadline_seconds=3600)) == 75
+    files = set(old.rglob("*.safetensors"))
+    assert main(["train", *control, "run.name=old"]) == main(["train", *control, "run.name=new"]) == 0
+    assert files and files <= set(old.rglob("*.safetensors")) and not any(new.rglob("*.safetensors"))
+    resumed, direct = ([row["loss"] for row in records(run) if row["kind"] == "train"] for run in (old, new))
+    assert resumed == direct and len(direct) == 10
