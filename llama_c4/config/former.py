@@ -1,4 +1,4 @@
-"""Presets whose recipe has changed: the same command goes on with a run that it began under the former one."""
+"""Presets that changed between releases: a command resumes its existing run with the values it started with."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from llama_c4.config.compose import choices_of, compose_config, load_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
 
 _DEMO = (
@@ -27,7 +27,7 @@ FORMER = {
     "lr_schedule=full_batch": ("lr_schedule.min_lr_ratio=0.3", "lr_schedule.counts=targets"),
     "optim=anvil": ("optim.version=2",),
 }
-"""What is chosen, also by another choice → what it set in version 0.1.0 and sets otherwise now."""
+"""Choice of a config group → its values in the first release, where they have changed since."""
 _NORMUON = "optim.decay_version=1"
 _SMALL_BATCH = "topology=packed4_awc"
 CORRECTIONS = {_NORMUON: "optim.decay_version=2", _SMALL_BATCH: "topology=packed4_awc_reciprocal"}
@@ -55,6 +55,11 @@ def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str 
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
         if former != config and has_run(former, suffix=suffix):
+            if len(defaults) > len(recent):  # `warn_uncorrected` reports the recent ones, once per sweep
+                changes = "; ".join(recipe_differences(former, config))
+                print(
+                    f"note: {run_folder(former)} keeps the earlier preset it started with ({changes})", file=sys.stderr
+                )
             return former
     return None
 
@@ -108,6 +113,6 @@ def warn_uncorrected(defaults: Iterable[str]) -> None:
 
 
 def former_words(overrides: Sequence[str]) -> list[str]:
-    """What to put before the overrides for the configuration that they had in version 0.1.0."""
+    """List the overrides that restore the first release's values of the selected presets."""
     choices = [f"{group}={choice}" for group, choice in choices_of(overrides).items()]
     return [word for choice in choices for word in FORMER.get(choice, ())]

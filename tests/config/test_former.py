@@ -4,10 +4,12 @@ import json
 
 import pytest
 
+import llama_c4
 from llama_c4 import compose
 from llama_c4.campaign.candidates import all_candidates
 from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import set_up
+from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.former import CORRECTIONS, as_begun, former_words
 from llama_c4.config.identity import recipe_identity, run_folder
@@ -144,3 +146,11 @@ def test_a_custom_normuon_file_needs_no_decay_version(tmp_path):
     assert compose(*overrides).optim.decay_version == 2
     store(compose_config([*overrides, OLD_DECAY]))
     assert compose(*overrides).optim.decay_version == 1
+
+
+def test_compose_and_cfg_show_and_log_the_values_that_a_run_resumes_with(capsys):
+    begin(["experiment=demo"])
+    assert llama_c4.compose("experiment=demo").training.batch_tokens == 8192
+    assert main(["train", "experiment=demo", "--cfg", "job", "--package", "training.batch_tokens"]) == 0
+    output = capsys.readouterr()
+    assert output.out == "8192\n" and output.err.count("training.batch_tokens") == 2
