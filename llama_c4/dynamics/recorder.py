@@ -11,6 +11,7 @@ Letters: D parameters.
 from __future__ import annotations
 
 import time
+import warnings
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.checkpoint.places import GRADIENTS_FOLDER, UPDATES_FOLDER
+from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import DynamicsConfig
 from llama_c4.dynamics.cadence import is_due
 from llama_c4.dynamics.gradient_noise import NoiseAverage
@@ -103,6 +105,7 @@ class DynamicsRecorder:
         self._seconds: dict[str, float] = {}
         self._waiting = MeasurementProgress(lambda text: None)
         self._show: Callable[[Record], None] = lambda row: None
+        self._warn: Callable[[str], None] = warnings.warn
 
     def begin(self, progress: Progress, tell: Callable[[str], None], show: Callable[[Record], None]) -> None:
         """Cut what lies behind the restored position, and tell what is missing before it; from now on `tell` is told
@@ -114,7 +117,7 @@ class DynamicsRecorder:
                 "front once the run has ended"
             )
         self.rows = max(self.rows, rows)  # a state of an earlier version does not know how many there were
-        self._waiting, self._show = MeasurementProgress(tell), show
+        self._waiting, self._show, self._warn = MeasurementProgress(tell), show, tell
 
     # --- inside of an update ------------------------------------------------------------------------------------------
 
@@ -211,10 +214,10 @@ class DynamicsRecorder:
                         self._raise_if_stopped()
                         steps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
                         self._waiting.begin(f"{name} of update {seen.number}", steps=steps)
-                        with self._timed(name):
+                        with self._timed(name), self._skip_on_error(name, seen.number):
                             self._found[name] = STATISTICS[name](moment)
             if "token_losses" in names:
-                with self._timed("token_losses"):
+                with self._timed("token_losses"), self._skip_on_error("token_losses", seen.number):
                     losses = self._run.token_losses(self._model, self._unfinished.state_of("token_losses"))
                     self._files.write_token_losses(seen.number, losses)
         with self._timed("files"):
@@ -227,6 +230,16 @@ class DynamicsRecorder:
             self._files.add_row(row)
             self.rows += 1
         self._show(row)
+
+    @contextmanager
+    def _skip_on_error(self, name: str, update: int) -> Iterator[None]:
+        """Warn about a failed measurement instead of ending the run. Stop requests and write errors propagate."""
+        try:
+            yield
+        except (Stopped, TrainingError):
+            raise
+        except Exception as error:
+            self._warn(f"warning: dynamics.{name} is missing for update {update}: {type(error).__name__}: {error}")
 
     def _raise_if_stopped(self) -> None:
         if self._run.stop_requested():

@@ -4,8 +4,11 @@ import json
 from unittest.mock import Mock
 
 import pytest
+import torch
 
 from llama_c4.commands.main import main
+from llama_c4.dynamics.recorder import STATISTICS
+from tests.end_to_end.runs import assert_same, final_parts
 
 
 @pytest.mark.parametrize(
@@ -17,3 +20,13 @@ def test_a_run_stays_finished_if_its_text_samples_fail(error, code, micro, tmp_p
     run = tmp_path / "runs/micro"
     assert json.loads((run / "status.json").read_text())["state"] == "finished"
     assert str(error) in (run / "run.log").read_text()
+
+
+def test_a_failing_statistic_does_not_change_training(micro, tmp_path, monkeypatch):
+    monkeypatch.setitem(STATISTICS, "singular_values", Mock(side_effect=torch.linalg.LinAlgError("no convergence")))
+    assert main(["train", *micro, "run.name=plain"]) == 0
+    assert main(["train", *micro, "dynamics=basic", "dynamics.singular_values=10"]) == 0
+    run = tmp_path / "runs/micro"
+    assert_same(final_parts(run), final_parts(tmp_path / "runs/plain"))
+    assert (run / "run.log").read_text().count("no convergence") == 2
+    assert len((run / "dynamics/scalars.jsonl").read_text().splitlines()) == 20
