@@ -1,6 +1,6 @@
-"""Student's t, Fisher's F and the power of a test by t, in float64.
+"""Scalar access to SciPy's distributions. Degrees of freedom may be fractional or infinite.
 
-A freedom may be infinite: t is then normal.
+SciPy is imported on first use, so that `--help` and configuration errors do not wait for it.
 """
 
 from __future__ import annotations
@@ -8,62 +8,84 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import cache
-from statistics import NormalDist
 
 import numpy as np
-from mpmath import betainc
-
-NORMAL = NormalDist()
 
 
-@cache
 def t_tail(t: float, freedom: float) -> float:
-    """P(|T| > |t|): the two-sided p-value of a statistic."""
-    if math.isinf(freedom):
-        return math.erfc(abs(t) / math.sqrt(2))
-    return float(betainc(freedom / 2, 0.5, 0, freedom / (freedom + t * t), regularized=True))
+    """Compute the two-sided p-value P(|T| > |t|) of Student's t."""
+    from scipy.special import stdtr
+
+    return float(2 * stdtr(freedom, -abs(t)))
 
 
-@cache
 def t_quantile(level: float, freedom: float) -> float:
-    """The t below which a share `level` of the distribution lies, such as 2.776 for 0.975 and 4 degrees of freedom."""
-    if level < 0.5:
-        return -t_quantile(1 - level, freedom)
-    if math.isinf(freedom):
-        return NORMAL.inv_cdf(level)
-    high = 1.0
-    while t_tail(high, freedom) > 2 * (1 - level):
-        high *= 2
-    return root(lambda t: 2 * (1 - level) - t_tail(t, freedom), 0.0, high)
+    """Compute a quantile of Student's t, such as 2.776 for level 0.975 and 4 degrees of freedom."""
+    from scipy.special import ndtri, stdtrit
+
+    return float(ndtri(level) if math.isinf(freedom) else stdtrit(freedom, level))
 
 
-def f_tail(f: float, above: float, below: float) -> float:
-    """P(F > f) for a ratio of mean squares with these degrees of freedom."""
-    return float(betainc(below / 2, above / 2, 0, below / (below + above * f), regularized=True))
+def f_tail(f: float, numerator_df: float, denominator_df: float) -> float:
+    """Compute P(F > f) for a ratio of two variance estimates."""
+    from scipy.special import chdtrc, fdtrc
+
+    if math.isinf(denominator_df):
+        return float(chdtrc(numerator_df, numerator_df * f))
+    return float(fdtrc(numerator_df, denominator_df, f))
 
 
 @cache
 def detectable(freedom: float, *, power: float = 0.8, level: float = 0.95) -> float:
-    """The true effect, in standard errors, that a two-sided test by t shows with a given power.
+    """Compute the minimum detectable effect of a two-sided t-test, in standard errors."""
+    from scipy.stats import ncf, ncx2
 
-    It is the least L with E_W[P(|Z + L| > t sqrt(W / f))] = power, Z normal, W chi-square with f degrees of freedom.
+    critical = t_quantile((1 + level) / 2, freedom)
+
+    def excess_power(effect: float) -> float:
+        # T² is noncentral F, which covers both tails at once.
+        if math.isinf(freedom):
+            return float(ncx2.sf(critical**2, 1, effect**2)) - power
+        return float(ncf.sf(critical**2, 1, freedom, effect**2)) - power
+
+    return root(excess_power, 1e-3, 2 * critical + 4)
+
+
+def tukey_tail(t: float, groups: int, freedom: float) -> float:
+    """Compute the p-value of a t statistic, adjusted for all pairwise comparisons of `groups` means.
+
+    This is `scipy.stats.studentized_range.sf(|t| √2, groups, freedom)` to within 1e-4. That call evaluates a double
+    integral, too slow for thousands of recipes, so its inner integral is tabulated once per number of groups.
     """
-    t = t_quantile((1 + level) / 2, freedom)
+    unadjusted = t_tail(t, freedom)
+    if groups == 2:
+        return unadjusted
     scales, weights = errors_of_scale(freedom)
+    tail = float(weights @ np.exp(np.interp(abs(t) * math.sqrt(2) * scales, *_log_range_tail(groups))))
+    # Bonferroni's bound takes over in the far tail, below the precision of the table.
+    return min(max(tail, unadjusted), math.comb(groups, 2) * unadjusted, 1.0)
 
-    def missing(effect: float) -> float:
-        seen = [NORMAL.cdf(effect - t * s) + NORMAL.cdf(-effect - t * s) for s in scales]
-        return float(np.dot(weights, seen)) - power
 
-    return root(missing, 0.0, 2 * t + 4)
+def tukey_critical(groups: int, freedom: float) -> float:
+    """Compute the half-width of simultaneous 95% CIs for all pairs of `groups` means, in standard errors."""
+    if groups == 2:
+        return t_quantile(0.975, freedom)
+    return root(lambda t: 0.05 - tukey_tail(t, groups, freedom), 1.9, 8 * t_quantile(0.975, freedom))
+
+
+@cache
+def _log_range_tail(groups: int) -> tuple[np.ndarray, np.ndarray]:
+    """Tabulate r and ln P(range of `groups` standard normal values > r)."""
+    from scipy.stats import studentized_range
+
+    ranges = np.linspace(0, 14, 701)
+    return ranges, np.log(np.maximum(studentized_range.sf(ranges, groups, math.inf), 1e-12))
 
 
 def errors_of_scale(freedom: float, *, points: int = 801) -> tuple[np.ndarray, np.ndarray]:
-    """What a standard deviation with so many degrees of freedom comes to over the true one, sqrt(W / f), as a grid with
-    the share of each point."""
+    """Build quadrature nodes and weights, [points] each, for the ratio s / sigma = sqrt(χ²_f / f)."""
     if math.isinf(freedom):
         return np.ones(1), np.ones(1)
-    # On a grid of ln s that holds all of its mass but 1e-12.
     logs = np.linspace(-14 / math.sqrt(freedom), math.log(1 + 6 / math.sqrt(freedom)), points)
     scales = np.exp(logs)
     density = freedom * (logs - scales**2 / 2)
@@ -72,8 +94,9 @@ def errors_of_scale(freedom: float, *, points: int = 801) -> tuple[np.ndarray, n
 
 
 def root(rising: Callable[[float], float], low: float, high: float) -> float:
-    """Where a rising function is zero."""
-    for _ in range(48):
-        middle = (low + high) / 2
-        low, high = (middle, high) if rising(middle) < 0 else (low, middle)
-    return (low + high) / 2
+    """Find the zero of an increasing function, clipped to [low, high]."""
+    from scipy.optimize import brentq
+
+    if rising(low) >= 0:
+        return low
+    return high if rising(high) <= 0 else float(brentq(rising, low, high))
