@@ -1,11 +1,12 @@
 """The pooled noise of published studies, against values computed apart; and of made-up ones, against the truth."""
 
 import math
+import tracemalloc
 
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import pooled
+from llama_c4.evidence.noise import moderated, pooled
 from tests.evidence.published import COSINE, WSD
 
 
@@ -38,3 +39,51 @@ def test_what_says_nothing_of_the_noise_is_left_out():
     assert pooled(near | cliff) == pooled(near)
     assert pooled({"e": {1: 3.0}}) is None
     assert pooled({"a": {1: 3.0, 2: 3.002}, "b": {3: 3.01, 4: 3.012}}).share == 0
+
+
+def test_the_sparse_anova_matches_dense_least_squares():
+    random = np.random.default_rng(0)
+    seeds = [(0, 1, 2), (1, 2, 3, 4), (0, 4), (5, 6, 7), (5, 6), (8, 9)]
+    losses = {str(i): {seed: random.normal(3, 0.003) for seed in row} for i, row in enumerate(seeds)}
+    x = np.array([np.r_[np.eye(6)[i], np.eye(10)[seed]] for i, row in enumerate(seeds) for seed in row])
+    y = np.array([loss for runs in losses.values() for loss in runs.values()])
+    effects, _, rank, _ = np.linalg.lstsq(x, y)
+    noise = pooled(losses)
+    assert noise.freedom == len(y) - rank
+    assert noise.sigma**2 * noise.freedom == pytest.approx(((y - x @ effects) ** 2).sum())
+
+
+def test_an_unstable_recipe_keeps_its_variance_to_itself():
+    sds = {"a": 0.001, "b": 0.002, "c": 0.003, "d": 0.004, "unstable": 0.04}
+    losses = {name: {1: 3 - sd, 2: 3, 3: 3 + sd} for name, sd in sds.items()}
+    noise, prior = moderated(losses), 0.003**2 / math.log(2)  # median(χ²_2 / 2) = ln 2
+    assert noise.is_uneven
+    assert noise.variance(losses["a"].values()) == pytest.approx(((4 * prior + 2e-6) / 6, 6))
+    assert noise.variance(losses["unstable"].values()) == pytest.approx((0.04**2, 6))
+    assert noise.variance([3.0]) == pytest.approx((prior, 4))
+
+
+def test_the_prior_has_8_df_on_a_steep_sweep_with_a_single_seed_winner():
+    losses = {str(i): {1: 3.0 + i, 2: 3.01 + i} for i in range(12)}
+    assert moderated(losses | {"larger model": {1: 2.0}}).spread_freedom == 8
+    assert moderated({"single": {1: 2.0}, "copied": {1: 3.1, 2: 3.1}}) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("recipes", "seeds"), [(15, 2), (15, 3), (40, 3)])
+def test_equal_variances_are_rarely_flagged_as_unequal(recipes, seeds):
+    studies = np.random.default_rng(0).normal(3, 0.003, (200, recipes, seeds)).tolist()
+    flags = [pooled({str(i): dict(enumerate(row)) for i, row in enumerate(study)}).is_uneven for study in studies]
+    assert np.mean(flags) <= 0.03  # 1% and three standard errors
+
+
+def test_memory_is_linear_in_the_number_of_runs():
+    rows = np.random.default_rng(0).normal(3, 0.003, (1000, 4)).tolist()
+    losses = {str(i): dict(enumerate(row, i // 2 * 4)) for i, row in enumerate(rows)}
+    pooled(COSINE)  # keeps SciPy's import out of the measurement
+    tracemalloc.start()
+    try:
+        assert pooled(losses).freedom == 1500
+        assert tracemalloc.get_traced_memory()[1] < 10e6  # a dense design matrix takes 64 MB
+    finally:
+        tracemalloc.stop()
