@@ -1,0 +1,36 @@
+"""Result tables, read back by real parsers."""
+
+import csv
+import io
+import math
+import random
+
+from markdown_it import MarkdownIt
+
+from llama_c4.report.table_formats import Number, Table, format_p, print_table, render_table
+
+
+def test_names_survive_markdown_and_csv():
+    generator = random.Random(0)
+    names = ["".join(generator.choices('ab1_*|`<>[]\\&,";#$~', k=8)) for _ in range(200)]
+    table = Table(["recipe", "loss"], [[name, Number(1 / 3, ".2f")] for name in names])
+    assert list(csv.reader(io.StringIO(render_table(table, "csv"))))[1:] == [[name, str(1 / 3)] for name in names]
+    tokens = MarkdownIt().enable("table").parse(render_table(table, "markdown"))
+    cells = ["".join(child.content for child in token.children) for token in tokens if token.type == "inline"]
+    assert cells[2::2] == names and set(cells[3::2]) == {"0.33"}
+
+
+def test_latex_escapes_text_and_sets_numbers_as_math():
+    row = ["[a]_b & 5% \\", Number(-2e-5), Number(math.inf), Number(1e-9, "p"), Number(math.nan)]
+    lines = render_table(Table("abcde", [row], ["95% Δ"]), "latex").splitlines()
+    assert r"{[}a{]}\_b \& 5\% \textbackslash{} & $-2 \times 10^{-5}$ & $\infty$ & $<0.0001$ &  \\" in lines
+    assert r"\begin{tabular}{lrrrr}" in lines and lines[-1] == r"95\% $\Delta$"
+
+
+def test_csv_notes_go_to_stderr(capsys):
+    print_table(Table("ab", [["x", Number(None)]], ["note"]), "csv")
+    assert tuple(capsys.readouterr()) == ("a,b\nx,\n", "note\n")
+
+
+def test_a_p_value_is_never_printed_as_zero():
+    assert [format_p(p) for p in (0, 0.00361, 0.5)] == ["p < 0.0001", "p = 0.0036", "p = 0.50"]
