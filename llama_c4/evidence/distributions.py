@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from functools import cache
+from functools import cache, lru_cache
 
 import numpy as np
 
@@ -66,6 +66,7 @@ def tukey_tail(t: float, groups: int, freedom: float) -> float:
     return min(max(tail, unadjusted), math.comb(groups, 2) * unadjusted, 1.0)
 
 
+@lru_cache(maxsize=1024)
 def tukey_critical(groups: int, freedom: float) -> float:
     """Compute the half-width of simultaneous 95% CIs for all pairs of `groups` means, in standard errors."""
     if groups == 2:

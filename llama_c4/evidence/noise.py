@@ -119,8 +119,9 @@ def moderated(losses: Losses) -> Noise | None:
     """Estimate the prior of the per-recipe variances that `Noise.variance` returns. Call it once per model size.
 
     The reference recipes are the replicated recipes within `NEAR` of the best of them, then the next best until they
-    have `MIN_REFERENCE_DF` degrees of freedom. The prior is the median of s² / median(χ²_f / f), weighted by f, so
-    that one unstable recipe cannot inflate it. One or two reference recipes are pooled instead.
+    have `MIN_REFERENCE_DF` degrees of freedom, skipping any that are significantly noisier. The prior is the median of
+    s² / median(χ²_f / f), weighted by f, so that one unstable recipe cannot inflate it. One or two reference recipes
+    are pooled instead.
 
     Returns:
         None if no finished recipe has two different losses.
@@ -132,12 +133,17 @@ def moderated(losses: Losses) -> Noise | None:
 
     replicated.sort(key=lambda runs: fmean(runs.values()))
     cutoff = fmean(replicated[0].values()) + NEAR
-    reference, total_df = [], 0
+    reference, total_squares, total_df = [], 0.0, 0.0
     for runs in replicated:
-        if total_df >= MIN_REFERENCE_DF and fmean(runs.values()) > cutoff:
-            break
+        variance, df = sample_variance(runs.values())
+        if fmean(runs.values()) > cutoff:
+            if total_df >= MIN_REFERENCE_DF:
+                break
+            # In a small sweep, recipes past the stability limit can be the majority and would take over the median.
+            if f_tail(variance * total_df / total_squares, df, total_df) < PRETEST_LEVEL:
+                continue
         reference.append(runs)
-        total_df += len(runs) - 1
+        total_squares, total_df = total_squares + variance * df, total_df + df
     noise = replace(_fit_anova(reference), is_moderated=True)
     if len(reference) < 3:
         return noise
@@ -214,5 +220,5 @@ def _variances_differ(recipes: Sequence[Mapping[Any, float]]) -> bool:
     """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per recipe."""
     from scipy.stats import bartlett
 
-    samples = [list(runs.values()) for runs in recipes if len(set(runs.values())) > 1]
+    samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
     return len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)

@@ -87,3 +87,9 @@ def test_memory_is_linear_in_the_number_of_runs():
         assert tracemalloc.get_traced_memory()[1] < 10e6  # a dense design matrix takes 64 MB
     finally:
         tracemalloc.stop()
+
+
+def test_unstable_recipes_far_from_the_best_stay_out_of_a_small_prior():
+    recipes = {3.0: 0.003, 3.02: 0.003, 4.0: 0.2, 5.0: 0.4}
+    noise = moderated({str(mean): {1: mean - sd, 2: mean, 3: mean + sd} for mean, sd in recipes.items()})
+    assert (noise.spread, noise.spread_freedom) == pytest.approx((0.003, 4))
