@@ -104,7 +104,8 @@ def _csv(table: Table) -> str:
     def value(cell: Cell) -> str:
         if isinstance(cell, Number):
             return "" if cell.is_missing else str(cell.value)
-        return printable(cell)
+        # The apostrophe stops a spreadsheet from evaluating a name as a formula, as in `llama-c4 runs`.
+        return ("'" if cell.startswith(("=", "+", "-", "@")) else "") + printable(cell)
 
     output = io.StringIO()
     csv.writer(output, lineterminator="\n").writerows(map(value, row) for row in (table.header, *table.rows))

@@ -34,3 +34,7 @@ def test_csv_notes_go_to_stderr(capsys):
 
 def test_a_p_value_is_never_printed_as_zero():
     assert [format_p(p) for p in (0, 0.00361, 0.5)] == ["p < 0.0001", "p = 0.0036", "p = 0.50"]
+
+
+def test_a_csv_name_is_not_a_spreadsheet_formula():
+    assert render_table(Table("ab", [["=1+1", Number(-1)]]), "csv") == "a,b\n'=1+1,-1"
