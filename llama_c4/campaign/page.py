@@ -113,7 +113,7 @@ def _ranking(stage: StageResult, found: Shown) -> Markup:
     """The recipes, best first, what decided between equal ones, and those without a rank with their reasons."""
     keys = list(stage.places[0].recipe)
     headings = [element("th.number", "rank"), *(element("th", key) for key in keys), element("th.number", "loss")]
-    headings += [element("th", "may be the best"), element("th.number", "behind")]
+    headings += [element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", "best subset loss"), element("th", "goes on"), element("th", "remarks")]
     rows = [_row(stage, place, found.of(place.recipe), keys) for place in stage.places]
     return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
