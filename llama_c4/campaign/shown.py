@@ -1,4 +1,4 @@
-"""What the rankings of a campaign show, and which of its decisions rest on luck."""
+"""Test the significance of a campaign's rankings and promotions."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from statistics import fmean
 from typing import Any
 
 from llama_c4.campaign.promotion import RankedRecipe, Recipe, key_of
-from llama_c4.evidence.difference import bearable_noise, difference
-from llama_c4.evidence.noise import pooled
+from llama_c4.evidence.difference import bearable_noise
+from llama_c4.evidence.noise import moderated
 from llama_c4.metrics.records import to_strict
+from llama_c4.report.diagnostics import check_losses
+from llama_c4.report.methods import describe_methods, format_interval, format_test
 from llama_c4.report.ranking import Place, Ranking, noise_words, ranking_of, verdicts
 from llama_c4.report.telling import apart, labels
 
@@ -31,7 +33,10 @@ class Shown:
     @property
     def said(self) -> list[str]:
         """All of it in sentences."""
-        return [*verdicts(self.ranking), *filter(None, [self.decision])]
+        ranking = self.ranking
+        methods = [describe_methods(ranking.contrasts.values())] if ranking.contrasts else []
+        warnings = [f"Warning: {warning}." for warning in check_losses(ranking.losses, ranking.noise)]
+        return [*verdicts(ranking), *methods, *warnings, *filter(None, [self.decision])]
 
     @property
     def remarks(self) -> list[str]:
@@ -58,7 +63,7 @@ def shown(stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]])
     """
     ranked = {name: _named(places) for name, (places, _) in stages.items()}
     losses = {name: {label: place.losses for label, place in own.items()} for name, own in ranked.items()}
-    known = {name: noise for name, own in losses.items() if (noise := pooled(own))}
+    known = {name: noise for name, own in losses.items() if (noise := moderated(own))}
     lender = max(known, key=lambda name: known[name].spread_freedom, default="")
     found = {}
     for name, (_, promoted) in stages.items():
@@ -88,10 +93,11 @@ def _decision(ranking: Ranking, places: Mapping[str, RankedRecipe], promoted: Se
         return ""
     a, b = ranking.losses[inside[-1]], ranking.losses[outside[0]]
     gap = fmean(b.values()) - fmean(a.values())
-    told = f"{inside[-1]} went on and {outside[0]} did not, which is {gap:.4f} behind"
-    apart = None if ranking.noise is None else difference(a, b, ranking.noise)
-    if apart is None:
-        bearable = bearable_noise(gap, len(a), len(b))
-        return f"{told}: this would be shown if a loss scattered by less than {bearable:.4f} over seeds."
-    low, high = apart.interval()
-    return f"{told}: {'shown' if low > 0 else f'not shown, for luck alone makes {high - apart.mean:.4f}'}."
+    text = f"{inside[-1]} was promoted and {outside[0]} was not"
+    if (contrast := ranking.contrast(inside[-1], outside[0])) is None:
+        return (
+            f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
+            f"{bearable_noise(gap, len(a), len(b)):.4f}."
+        )
+    estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
+    return f"{text}: {estimate}, {'significant' if contrast.p < 0.05 else 'not significant'} ({format_test(contrast)})."

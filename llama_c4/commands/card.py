@@ -5,37 +5,63 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import Command
+from llama_c4.commands.command import Command, positive_nats
+from llama_c4.commands.output_format import add_format, check_format
+from llama_c4.commands.pairing import add_pairing
+from llama_c4.commands.table_options import add_table_options, load_table
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.wording import path_word
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("folder", type=Path, metavar="STUDY", help="a folder that holds runs, or that of a campaign")
-    parser.add_argument("--ask", metavar="QUESTION", help="write the question down, before the first run has ended")
-    parser.add_argument("--json", action="store_true", help="everything as JSON, for programs")
+    parser.add_argument("folder", type=Path, metavar="STUDY", help="a folder of runs, a campaign or a loss table")
+    parser.add_argument("--ask", metavar="QUESTION", help="preregister a question, before the first run has finished")
+    text = "use this known standard deviation across seeds instead of estimating it"
+    parser.add_argument("--noise", type=positive_nats, metavar="NATS", help=text)
+    parser.add_argument("--json", action="store_true", help="print everything as JSON")
+    add_format(parser)
+    add_pairing(parser)
+    add_table_options(parser)
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.report.evidence_card import markdown, tree
+    from llama_c4.report.claims import Study
+    from llama_c4.report.evidence_card import build_table, markdown, read_studies, tree
     from llama_c4.report.question import ask
+    from llama_c4.report.table_formats import print_table
     from llama_c4.runtime.durable import json_text
 
+    check_format(args)
+    table = load_table(args, [args.folder])
     if args.ask is not None:
+        if table is not None:
+            raise ConfigError(f"--ask: {args.folder} is a table of finished runs. Name the folder of a future study.")
+        if args.format or args.noise or args.paired is not None:
+            raise ConfigError("--ask: only records the question. Remove --format, --noise, --paired and --unpaired.")
         ask(args.folder, args.ask)
-        print(f"asked; llama-c4 card {args.folder} answers once runs have ended")
-    elif args.json:
-        print(json_text(tree(args.folder)))
+        print(f"Question recorded. When the runs have finished: llama-c4 card {path_word(args.folder)}")
+        return 0
+    if table is None:
+        studies = read_studies(args.folder, noise=args.noise, paired=args.paired)
     else:
-        print(markdown(args.folder), end="")
+        studies = [Study("", (), table=table, sd=args.noise, paired=args.paired)]
+    if args.format:
+        print_table(build_table(studies), args.format)
+    elif args.json:
+        print(json_text(tree(args.folder, studies)))
+    else:
+        print(markdown(args.folder, studies), end="")
     return 0
 
 
 COMMANDS = [
     Command(
         "card",
-        "one page of what a study shows, and what it does not",
+        "summarize a study's results and limits on one page",
         [
             "llama-c4 card outputs/short --ask 'Does beta2 0.999 beat 0.98?'",
             "llama-c4 card outputs/short > card.md",
+            "llama-c4 card losses.csv --format latex",
         ],
         add_arguments,
         run,

@@ -6,6 +6,8 @@ import json
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
+from llama_c4.commands.output_format import add_format, check_format
+from llama_c4.commands.pairing import add_pairing
 from llama_c4.commands.table_options import RUNS_OR_TABLE_HELP, add_table_options, load_table
 from llama_c4.config.errors import CheckpointError
 
@@ -13,6 +15,8 @@ from llama_c4.config.errors import CheckpointError
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
     add_judgement(parser)
+    add_format(parser)
+    add_pairing(parser)
     add_table_options(parser)
 
 
@@ -22,25 +26,33 @@ def run(args: Namespace) -> int:
     Raises:
         CheckpointError, DataError: There is nothing that can be compared.
     """
-    from llama_c4.report.comparison import compare, record, told
+    from llama_c4.report.comparison import compare, record
+    from llama_c4.report.comparison_output import build_table, format_text
     from llama_c4.report.study import study_of
+    from llama_c4.report.table_formats import print_table
 
+    check_format(args)
     places = [run_path(word) for word in args.rest]
     if missing := [place for place in places if not place.exists()]:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table; `llama-c4 runs` lists the runs")
-    comparison = compare(load_table(args, places) or study_of(places), tie=args.tie, noise=args.noise)
-    print(json.dumps(record(comparison), indent=2, allow_nan=False) if args.json else told(comparison))
+    study = load_table(args, places) or study_of(places)
+    comparison = compare(study, tie=args.tie, noise=args.noise, paired=args.paired)
+    if args.format:
+        print_table(build_table(comparison), args.format)
+    else:
+        print(json.dumps(record(comparison), indent=2, allow_nan=False) if args.json else format_text(comparison))
     return 0
 
 
 COMMANDS = [
     Command(
         "compare",
-        "say how sure it is that one recipe is better than others",
+        "test loss differences between recipes, with confidence intervals",
         [
             "llama-c4 compare outputs/a outputs/b",
             "llama-c4 compare outputs/sweep --tie 0.01",
             "llama-c4 compare losses.csv --json",
+            "llama-c4 compare losses.csv --unpaired --format latex",
         ],
         add_arguments,
         run,

@@ -7,19 +7,23 @@ claim says what the value costs when all else is chosen for it.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
 from llama_c4.evidence.difference import TIE
-from llama_c4.evidence.noise import Noise
+from llama_c4.evidence.noise import Losses, Noise
+from llama_c4.report.diagnostics import check_losses
 from llama_c4.report.final_losses import RecipeRuns, final_loss, recipes_of
 from llama_c4.report.ledger import RunSummary
 from llama_c4.report.ranking import Place, Ranking, ranking_of
+from llama_c4.report.study import LossTable
 from llama_c4.report.telling import differing, is_recipe, place_of, said, with_model_name
 
 Verdict = Literal["worse", "equal", "undecided", "observed"]
+_ASSIGNMENT = re.compile(r"(?<![^\s,])([^\s,=]+)=(\[[^]]*]|\([^)]*\)|[^\s,]+),?")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +37,8 @@ class Claim:
         interval: 95%, that of all claims together; None where the noise is unknown.
         seeds: Runs of the recipe that it is judged by.
         is_far: Whether that is surely worse, though the noise so far from the best is unknown.
+        recipe: The best recipe with this value.
+        p: Adjusted p-value of its test.
     """
 
     setting: str
@@ -42,6 +48,8 @@ class Claim:
     interval: tuple[float, float] | None
     seeds: int
     is_far: bool
+    recipe: str
+    p: float | None
 
     @property
     def verdict(self) -> Verdict:
@@ -61,11 +69,17 @@ class Study:
         name: What tells it from the other studies of a card; may be empty.
         runs: All of them, finished or not.
         lent: Noise of another study and its name, for the case that this one has none of its own.
+        table: The source of the losses if there are no run folders.
+        sd: Known sd across seeds, which replaces the estimate.
+        paired: Force paired or unpaired tests.
     """
 
     name: str
     runs: tuple[RunSummary, ...]
     lent: tuple[Noise, str] | None = None
+    table: LossTable | None = None
+    sd: float | None = None
+    paired: bool | None = None
 
     @cached_property
     def recipes(self) -> dict[str, RecipeRuns]:
@@ -73,12 +87,29 @@ class Study:
         return {recipe.label: recipe for recipe in recipes_of(self.runs)}
 
     @cached_property
-    def ranking(self) -> Ranking:
-        return ranking_of({label: recipe.losses for label, recipe in self.recipes.items()}, self.lent)
+    def losses(self) -> Losses:
+        return self.table.losses if self.table else {label: recipe.losses for label, recipe in self.recipes.items()}
 
     @cached_property
-    def _settings(self) -> dict[str, Mapping[str, Any]]:
-        """Of each recipe."""
+    def ranking(self) -> Ranking:
+        losses, known = (self.table or LossTable(self.losses, self.name)).samples(self.sd)
+        return ranking_of(losses, self.lent, known=known, paired=self.paired)
+
+    @property
+    def is_mean(self) -> bool:
+        """Whether only each recipe's mean is known."""
+        return self.table is not None and self.table.is_mean
+
+    @cached_property
+    def warnings(self) -> list[str]:
+        skipped = self.table.warnings if self.table else []
+        return [*skipped, *check_losses(self.losses, self.ranking.noise, is_mean=self.is_mean)]
+
+    @cached_property
+    def _settings(self) -> Mapping[str, Mapping[str, Any]]:
+        """Recipe → its settings."""
+        if self.table:
+            return _parse_names(list(self.losses))
         return {label: with_model_name(recipe.runs[0].settings) for label, recipe in self.recipes.items()}
 
     @cached_property
@@ -124,13 +155,14 @@ class Study:
     def walls(self) -> list[str]:
         """Values with which runs diverged and no recipe has finished, such as `optim.lr=0.016`."""
         done = [self._settings[place.recipe] for place in self.ranking.places]
-        diverged = [label for label, own in self.recipes.items() if any(run.is_diverged for run in own.runs)]
+        diverged = [label for label, runs in self.losses.items() if not all(map(math.isfinite, runs.values()))]
         lost = [self._settings[label] for label in diverged]
+        finished = {key: {said(settings, key) for settings in done} for key in _varying([*done, *lost])}
         return [
             f"{key}={value}"
-            for key in _varying([*done, *lost])
+            for key, values in finished.items()
             for value in dict.fromkeys(said(settings, key) for settings in lost)
-            if value not in {said(settings, key) for settings in done}
+            if value not in values
         ]
 
     @property
@@ -140,12 +172,34 @@ class Study:
         return {run.name: run.state for run, loss in losses if loss is None or not math.isfinite(loss)}
 
 
+def _parse_names(names: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Read settings from names such as `muon lr=0.02`; other text becomes the setting `recipe`.
+
+    Names are kept whole unless all have the same keys and their settings distinguish them.
+    """
+    parsed: dict[str, dict[str, Any]] = {}
+    for name in names:
+        settings = {key: _parse_value(value) for key, value in _ASSIGNMENT.findall(name) if is_recipe(key)}
+        rest = " ".join(_ASSIGNMENT.sub("", name).split())
+        parsed[name] = ({"recipe": rest} if rest else {}) | settings
+    keys = differing(list(parsed.values())) if len(set(map(frozenset, parsed.values()))) == 1 else []
+    is_distinct = len({tuple(said(settings, key) for key in keys) for settings in parsed.values()}) == len(names)
+    return parsed if is_distinct else {name: {"recipe": name} for name in names}
+
+
+def _parse_value(text: str) -> int | float | str:
+    try:
+        return int(text) if text.isdecimal() else float(text)
+    except ValueError:
+        return text
+
+
 def _varying(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
     """Settings in which recipes differ. Of those that change together the first stands for all."""
     kept: dict[tuple[int, ...], str] = {}
     for key in sorted(filter(is_recipe, differing(recipes)), key=place_of):
-        values = [said(settings, key) for settings in recipes]
-        kept.setdefault(tuple(map(values.index, values)), key)
+        codes: dict[str, int] = {}
+        kept.setdefault(tuple(codes.setdefault(said(settings, key), len(codes)) for settings in recipes), key)
     return list(kept.values())
 
 
@@ -160,6 +214,8 @@ def _claim(key: str, value: str, best: str, place: Place) -> Claim:
         interval=interval,
         seeds=place.seeds,
         is_far=interval is None and place.may_be_best is False,
+        recipe=place.recipe,
+        p=place.p,
     )
 
 

@@ -14,16 +14,19 @@ from typing import Any
 
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.wording import counted, duration, path_word
-from llama_c4.evidence.difference import TIE, Difference
+from llama_c4.config.wording import counted, duration, escape_markdown, path_word
+from llama_c4.evidence.difference import TIE
 from llama_c4.metrics import units
 from llama_c4.report.claims import Claim, Study, studies_of
 from llama_c4.report.details import scrolling
+from llama_c4.report.diagnostics import seed_label
 from llama_c4.report.ledger import RunSummary, scan
 from llama_c4.report.lines import by_corpus
 from llama_c4.report.markup import NOTHING, Markup, element, together
+from llama_c4.report.methods import TEST_COLUMNS, contrast_cells, describe_methods, describe_noise, format_interval
 from llama_c4.report.question import read_question
-from llama_c4.report.ranking import Place, Ranking
+from llama_c4.report.ranking import Place, Ranking, advise_on_rival
+from llama_c4.report.table_formats import Cell, Number, Table
 
 MOST_CLAIMS = 12
 """Rows of the table; the others are in the JSON."""
@@ -35,25 +38,23 @@ WEIGHTY = (
     *("optim.beta1", "lr_schedule.warmup_steps", "topology.name", "topology.num_workers"),
 )
 """Settings whose constancy matters most to who wants to rely on a claim, the first one most."""
-HEAD = ("setting", "instead of", "costs", "95%", "runs", "so")
-ARE_NUMBERS = (False, False, True, False, True, False)
-SO = {
-    "worse": "worse",
-    "equal": "too small to matter",
-    "undecided": "not known",
-    "observed": "seen once, not known",
-}
+HEAD = ("setting", "best value", "Δ loss", "95% CI", "df", "p", "n", "result")
+ARE_NUMBERS = (False, False, True, False, True, True, True, False)
+RESULTS = {"worse": "significantly worse", "equal": "equivalent", "undecided": "inconclusive", "observed": "not tested"}
+LABELS = {"noise": "sd across seeds", "power": "detectable effect", "search": "selection bias", "made by": "provenance"}
+"""JSON key of a fact → its label on the page, where they differ."""
 READING = (
-    "Costs: how much higher the loss is than that of the best recipe, in nats per target, with the other settings at "
-    "their best. 95%: in 19 of 20 such studies with other seeds, the true costs of all rows lie in these intervals. "
-    f"Below {TIE:g} they are too small to matter."
+    "Each row compares the best recipe that has this value with the best recipe overall, in nats per token. The 95% "
+    f"confidence intervals (CI) are simultaneous. Equivalent means that the CI is within ±{TIE:g}."
 )
-MOST_SEEDS = 30
-"""More of them are no advice."""
 
 
-def read_studies(folder: Path) -> list[Study]:
+def read_studies(folder: Path, *, noise: float | None = None, paired: bool | None = None) -> list[Study]:
     """The studies below a folder: one for each corpus and, of a campaign, for each stage.
+
+    Args:
+        noise: Known sd across seeds, which replaces the estimates.
+        paired: Force paired or unpaired tests.
 
     Raises:
         CheckpointError: There is neither a run nor a question.
@@ -61,7 +62,8 @@ def read_studies(folder: Path) -> list[Study]:
     runs = scan(folder)
     if not runs and read_question(folder) is None:
         raise CheckpointError(f"{folder} holds no run folder (one with a config.yaml); name one that has runs")
-    return studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
+    groups = studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
+    return [dataclasses.replace(study, sd=noise, paired=paired) for study in groups]
 
 
 def studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[Study]:
@@ -89,8 +91,12 @@ def facts(study: Study) -> Iterator[tuple[str, str]]:
         yield "next", "; ".join(_next(study))
         yield "noise", _noise(ranking)
     if ranking.nearest is not None:
-        yield "power", _power(ranking, ranking.nearest)
+        yield "power", f"{ranking.nearest.could_show:.4f} at 80% power, in an unadjusted test of the best two"
         yield "search", _search(ranking)
+    if ranking.contrasts:
+        yield "methods", describe_methods(ranking.contrasts.values()).removesuffix(".")
+    if not study.runs:
+        return
     yield "held fixed, so not tested", _constant(study)
     yield "missing", _missing(study)
     yield "cost", _cost(study)
@@ -100,18 +106,18 @@ def facts(study: Study) -> Iterator[tuple[str, str]]:
 def _best(study: Study) -> str:
     ranking = study.ranking
     best, *others = ranking.places
-    reach = "" if best.reach is None else f" ± {best.reach:.4f} (95%)"
-    said = f"{_name(best.recipe)} with {best.loss:.4f}{reach} nats per target, {_mean_of(best.seeds)}"
+    reach = "" if best.reach is None else f", 95% CI [{best.loss - best.reach:.4f}, {best.loss + best.reach:.4f}]"
+    said = f"{_name(best.recipe)} with {best.loss:.4f} nats per token{reach}, {_mean_of(best.seeds)}"
     if not others:
         return f"{said}. No other recipe has finished, so nothing is compared"
     if ranking.noise is None:
-        return f"{said}. Whether others are as good is not known"
+        return f"{said}. The differences are not tested"
     alike = [_name(place.recipe) for place in others if _is_alike(place)]
     unknown = [_name(place.recipe) for place in others if not _is_alike(place) and not _is_worse(place)]
-    told = {"As good in practice: ": alike, "Not told apart from it yet: ": unknown}
+    told = {"Equivalent: ": alike, "Inconclusive: ": unknown}
     parts = [said, *(f"{words}{_listed(names)}" for words, names in told.items() if names)]
     if len(alike) + len(unknown) < len(others):
-        parts.append("All others are worse")
+        parts.append("All other ranked recipes are significantly worse")
     return ". ".join(parts)
 
 
@@ -137,47 +143,28 @@ def _next(study: Study) -> Iterator[str]:
         yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
     elif not ranking.rivals:
         yield f"to quote the loss of {_name(best.recipe)}, run it with new seeds"
-    elif nearest.verdict() == "equal":
-        yield f"{_name(best.recipe)} and the next are as good as equal: take either"
-    elif (missing := nearest.seeds_for(TIE) - min(place.seeds for place in ranking.places[:2])) <= MOST_SEEDS:
-        yield f"{counted(max(1, missing), 'more seed')} each of {_name(best.recipe)} and those that may be as good"
     else:
-        yield f"take whichever is simpler or faster: to tell the first two apart takes {missing} more seeds each"
+        yield f"for {_name(best.recipe)} and {_name(ranking.rivals[0])}, {advise_on_rival(ranking)}"
 
 
 def _noise(ranking: Ranking) -> str:
-    noise = ranking.noise
-    if noise is None:
-        return "unknown, for each recipe has one seed: no difference is shown"
-    source = f"{counted(noise.recipes, 'recipe')}{ranking.lender and f' of {_plain(ranking.lender)}'}"
-    freedom = f"{noise.spread_freedom:g} degrees of freedom"
-    said = (
-        f"the final loss of a recipe varies over seeds by {noise.spread:.4f} (standard deviation; {source}, {freedom})"
-    )
-    if ranking.nearest and ranking.nearest.pairs:
-        said += f"; a difference between runs of the same seed by {noise.sigma * math.sqrt(2):.4f}"
-    return f"{said}. Recipes scatter unequally: take the intervals as rough" if noise.is_uneven else said
-
-
-def _power(ranking: Ranking, nearest: Difference) -> str:
-    seeds = min(place.seeds for place in ranking.places[:2])
-    needed = nearest.seeds_for(TIE)
-    more = f"; for {TIE:g} it takes {needed} seeds" if needed > seeds else ""
-    noticed = f"with {counted(seeds, 'seed')} each a study notices it 4 times in 5"
-    return f"if two recipes truly differ by {nearest.could_show:.4f}, {noticed}{more}"
+    if ranking.noise is None:
+        return "unknown, because no recipe has two seeds with different losses"
+    text = describe_noise(ranking.noise, ranking.lender and f"of {_code(ranking.lender)}")
+    return f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)" if ranking.noise.is_uneven else text
 
 
 def _search(ranking: Ranking) -> str:
     best, *others = ranking.places
-    said = (
-        f"as the lowest of {len(ranking.places)} recipes, the best has a loss that luck has made too low: by about "
-        f"{ranking.luck:.4f} if all were equal"
+    text = f"the lowest of {len(ranking.places):,} means is about {ranking.luck:.4f} too low if all recipes are equal"
+    shared = {seed for place in others for seed in ranking.losses[place.recipe]}
+    extra = [loss for seed, loss in ranking.losses[best.recipe].items() if seed not in shared]
+    if not 0 < len(extra) < best.seeds:
+        return text
+    return (
+        f"{text}. The seeds that only the best recipe has give {fmean(extra):.4f} ({_mean_of(len(extra))}), which is "
+        "unbiased if they were run after it was selected"
     )
-    usual = {seed for place in others for seed in ranking.losses[place.recipe]}
-    new = [loss for seed, loss in ranking.losses[best.recipe].items() if seed not in usual]
-    if new:
-        return f"{said}. Seeds that it alone has say {fmean(new):.4f} ({_mean_of(len(new))}): quote that"
-    return f"{said}. It has not been run with new seeds since"
 
 
 def _constant(study: Study) -> str:
@@ -221,22 +208,28 @@ def _commit(git: Mapping[str, Any]) -> str:
 
 def _asked(question: Mapping[str, str] | None) -> str:
     if question is not None:
-        return f"Asked on {question['time'][:10]}, before the first result: {_plain(question['question'])}"
+        return units.printable(f"Asked on {question['time'][:10]}, before the first result: {question['question']}")
     return (
-        "No question was written down before the first result, so take this as hints for what to try next. Before you "
-        "publish a difference, run it again with new seeds."
+        "No question was preregistered, so these results are exploratory. Before you publish a difference, run it "
+        "again with new seeds."
     )
 
 
-def _row(claim: Claim) -> tuple[str, ...]:
-    """A claim below `HEAD`."""
-    ends = "unknown" if claim.interval is None else "{:+.4f} to {:+.4f}".format(*claim.interval)
+def _row(study: Study, claim: Claim) -> tuple[str, ...]:
+    """Format a claim for the columns in `HEAD`."""
+    contrast = study.ranking.contrasts.get(claim.recipe)
+    interval = format_interval(contrast.interval) if contrast else "unknown"
+    df, p = Number(contrast.difference.freedom if contrast else None, ".1f"), Number(claim.p, "p")
     value, best = _typed(claim.setting, claim.value), _code(claim.best)
-    return value, best, f"{claim.costs:+.4f}", ends, str(claim.seeds), SO[claim.verdict]
+    return value, best, f"{claim.costs:+.4f}", interval, str(df), str(p), str(claim.seeds), _result(claim)
+
+
+def _result(claim: Claim) -> str:
+    return "worse (one run, no CI)" if claim.is_far else RESULTS[claim.verdict]
 
 
 def _head(found: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
-    """The paragraphs before the first study."""
+    """Write the paragraphs before the first study, as unescaped plain text."""
     return [_asked(question), *([READING] if any(study.claims for study in found) else [])]
 
 
@@ -276,39 +269,62 @@ def _code(text: str) -> str:
 # --- forms ------------------------------------------------------------------------------------------------------------
 
 
-def markdown(folder: Path) -> str:
-    """The card of a study. The same runs give the same bytes."""
-    found = read_studies(folder)
-    parts = [f"# What {_code(folder.name)} shows", *_head(found, read_question(folder))]
+def build_table(found: Sequence[Study]) -> Table:
+    """Build one row per claim, with each study's methods and warnings as notes."""
+    rows: list[list[Cell]] = []
+    notes = [READING]
+    for study in found:
+        contrasts = study.ranking.contrasts
+        for claim in study.claims:
+            numbers = Number(claim.seeds, "d"), Number(claim.costs, "+.4f")
+            test = contrast_cells(contrasts.get(claim.recipe))
+            rows.append([study.name, claim.setting, claim.value, claim.best, *numbers, *test, _result(claim)])
+        texts = [describe_methods(contrasts.values()), *(f"Warning: {warning}" for warning in study.warnings)]
+        texts += [f"Warning: {counted(len(study.missing), 'run')} without a final loss"] if study.missing else []
+        notes += [f"{study.name}: {text}" if study.name else text for text in texts]
+    header = ["study", "setting", "value", "best value", "n", "difference", *TEST_COLUMNS, "result"]
+    first = 0 if any(study.name for study in found) else 1
+    return Table(header[first:], [row[first:] for row in rows], notes)
+
+
+def markdown(folder: Path, found: Sequence[Study] | None = None) -> str:
+    """Write the card of a folder, or of studies already read from that path. The same runs give the same bytes."""
+    found = read_studies(folder) if found is None else found
+    parts = [f"# What {_code(folder.resolve().name)} shows", *map(escape_markdown, _head(found, read_question(folder)))]
     for study in found:
         if study.name:
-            parts.append(f"## {_plain(study.name)}")
+            parts.append(f"## {escape_markdown(units.printable(study.name))}")
         if study.claims:
-            rows = [[cell.replace("|", r"\|") for cell in _row(claim)] for claim in study.claims[:MOST_CLAIMS]]
+            rows = [[cell.replace("|", r"\|") for cell in _row(study, claim)] for claim in study.claims[:MOST_CLAIMS]]
             lines = [HEAD, ["---:" if is_number else "---" for is_number in ARE_NUMBERS], *rows]
             parts += ["\n".join(f"| {' | '.join(line)} |" for line in lines), *_left_out(study)]
-        parts.append("\n".join(f"* **{name}**: {text}." for name, text in facts(study)))
+        items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in facts(study)]
+        items += [f"* **warning**: {escape_markdown(units.printable(warning))}" for warning in study.warnings]
+        parts.append("\n".join(items))
     if not found:
         parts.append("No run has begun yet.")
-    return "\n\n".join([*parts, f"Written by `llama-c4 card {path_word(folder)}`."]) + "\n"
+    return "\n\n".join([*parts, f"Written by {_code(f'llama-c4 card {path_word(folder)}')}."]) + "\n"
 
 
-def tree(folder: Path) -> dict[str, Any]:
-    """The same as plain values, for programs; a loss that is not finite is null."""
-    found = read_studies(folder)
+def tree(folder: Path, found: Sequence[Study] | None = None) -> dict[str, Any]:
+    """Convert the card to JSON values; a loss that is not finite becomes null."""
+    found = read_studies(folder) if found is None else found
     return {"folder": str(folder), "question": read_question(folder), "studies": [_tree(study) for study in found]}
 
 
 def _tree(study: Study) -> dict[str, Any]:
     noise = study.ranking.noise
-    losses = {label: recipe.losses for label, recipe in study.recipes.items()}
+    losses = {} if study.is_mean else study.losses
     return {
         "name": study.name,
         "noise": noise and _finite(dataclasses.asdict(noise)),
         "recipes": study.ranking.rows(),
-        "losses": {label: _finite({str(seed): loss for seed, loss in own.items()}) for label, own in losses.items()},
+        "losses": {
+            label: _finite({seed_label(seed): loss for seed, loss in own.items()}) for label, own in losses.items()
+        },
         "claims": [dataclasses.asdict(claim) | {"verdict": claim.verdict} for claim in study.claims],
         "facts": dict(facts(study)),
+        "warnings": study.warnings,
     }
 
 
@@ -321,16 +337,18 @@ def section(found: Sequence[Study], question: Mapping[str, str] | None = None) -
     shown = [study for study in found if len(study.runs) > 1]
     if not shown:
         return NOTHING
-    head = [element("p.muted", _marked(text)) for text in _head(shown, question)]
+    head = [element("p.muted", text) for text in _head(shown, question)]
     return together(element("h2", "What this shows"), head, [_study(study) for study in shown])
 
 
 def _study(study: Study) -> Markup:
     title = element("h3", _plain(study.name)) if study.name else NOTHING
-    listed = element("ul", [element("li", element("strong", name), ": ", _marked(f"{x}.")) for name, x in facts(study)])
+    items: list[tuple[str, str]] = [(LABELS.get(name, name), _marked(f"{text}.")) for name, text in facts(study)]
+    items += [("warning", units.printable(warning)) for warning in study.warnings]
+    listed = element("ul", [element("li", element("strong", label), ": ", text) for label, text in items])
     if not study.claims:
         return together(title, listed)
-    rows = [_cells("td", _row(claim)) for claim in study.claims[:MOST_CLAIMS]]
+    rows = [_cells("td", _row(study, claim)) for claim in study.claims[:MOST_CLAIMS]]
     table = scrolling(element("thead", _cells("th", HEAD)), element("tbody", rows))
     more = [element("p.muted", _marked(text)) for text in _left_out(study)]
     return together(title, table, more, listed)

@@ -32,7 +32,7 @@ def seeds_together(runs: Sequence[RunSummary]) -> Markup:
     if any(run.training_sample_loss is not None for run in runs):
         columns["training sample"] = _places(recipes, lambda run: run.training_sample_loss)
         columns["best subset loss"] = _places(recipes, lambda run: run.best_subset_loss)
-    return together(element("h2", "Seeds together"), _table(recipes, columns))
+    return together(element("h2", "Results across seeds"), _table(recipes, columns))
 
 
 def _places(recipes: Sequence[RecipeRuns], loss_of: Callable[[RunSummary], float | None]) -> dict[str, Place]:
@@ -46,7 +46,7 @@ def _table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[str, Pla
     order = {recipe: at for at, recipe in enumerate(first)}
     keys = differing([{k: v for k, v in r.runs[0].settings.items() if k not in (SEED, DATA_SEED)} for r in recipes])
     headings = [element("th", key) for key in keys]
-    headings += [element("th.number", name), element("th", "may be the best"), element("th.number", "behind")]
+    headings += [element("th.number", name), element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", heading) for heading in (*(heading for heading, _ in others), "seeds")]
     rows = []
     for recipe in sorted(recipes, key=lambda recipe: order.get(recipe.label, len(order))):

@@ -1,42 +1,47 @@
-"""Recipes in the order of their losses, with what that order shows and what it does not: as rows, and in words."""
+"""Rank recipes by mean loss and test each against the best."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field, replace
+from statistics import fmean
 from typing import Any
 
+from llama_c4.config.errors import DataError
 from llama_c4.config.wording import counted
-from llama_c4.evidence.best import Behind, behind_best, luck_of_winner
-from llama_c4.evidence.difference import TIE, Difference, bearable_noise, difference
-from llama_c4.evidence.noise import NEAR, Losses, Noise, finished, pooled
+from llama_c4.evidence.best import Contrast, contrast_with_best, luck_of_winner, order_by_mean
+from llama_c4.evidence.difference import TIE, Difference, bearable_noise, difference, independent_runs
+from llama_c4.evidence.distributions import t_quantile
+from llama_c4.evidence.noise import NEAR, Losses, Noise, finished, moderated
 from llama_c4.metrics import units
+from llama_c4.report.diagnostics import find_outliers
 from llama_c4.report.ledger import SEED
+from llama_c4.report.methods import advise_seeds, describe_noise, format_interval
+from llama_c4.report.table_formats import format_p
 
 MOST_NAMED = 5
 """Recipes that a sentence names; of more it says how many."""
 CAPTION = (
-    "Means over seeds, nats per target. ±: half of the 95% interval, from the noise of all recipes within "
-    f"{NEAR:g} of the best; further ones have that of their own seeds. Behind: the difference to the lowest mean, and "
-    "where the true one lies, with 95% for all recipes at once. It may hold 0 for a recipe that is surely not the "
-    "best: the best may be another one than the lowest."
+    "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
+    "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
+    "the best unless it is significantly worse."
 )
 """What the columns of a table of places mean."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """A recipe of a ranking; losses in nats per target, null where nothing says how sure they are.
+    """A ranked recipe. The field names are JSON keys; losses are in nats per token, and None means unknown.
 
     Attributes:
-        seeds: Its runs with a loss.
-        loss: Their mean.
-        reach: The true mean lies within loss ± reach in 95% of studies.
-        behind: Loss minus the lowest one, over common seeds where there are some.
-        behind_low, behind_high: Where the true difference lies in 95% of studies, allowing for the choice of the
-            lowest.
-        may_be_best: Whether it cannot be told from the truly best recipe.
+        seeds: Number of runs.
+        loss: Mean loss.
+        reach: Half-width of the mean's 95% CI.
+        behind: Difference from the recipe with the lowest mean; over shared seeds if the test is paired.
+        behind_low, behind_high: Simultaneous 95% CI of the difference.
+        may_be_best: Whether the recipe is not significantly worse than the lowest mean.
+        test, df, p: Name, degrees of freedom (None if infinite) and adjusted p-value of that test.
     """
 
     recipe: str
@@ -47,16 +52,21 @@ class Place:
     behind_low: float | None = None
     behind_high: float | None = None
     may_be_best: bool | None = None
+    test: str | None = None
+    df: float | None = None
+    p: float | None = None
 
 
 @dataclass(frozen=True)
 class Ranking:
-    """The finished recipes of a study, the lowest mean first.
+    """The recipes of a study without failed runs, lowest mean first.
 
     Attributes:
-        noise: How losses scatter over seeds; None where nothing says it.
-        lender: Whose noise it is, where it is that of others.
-        is_pair: Whether there are two recipes, judged by their own runs alone, as `llama-c4 compare` does.
+        noise: The variance estimate, if there is one.
+        lender: The other study that supplied `noise`, if any.
+        is_pair: Whether two recipes are tested on their own runs, without `noise`.
+        paired: Whether paired or unpaired tests were requested.
+        contrasts: Recipe → its test against the first.
     """
 
     places: Sequence[Place]
@@ -64,10 +74,12 @@ class Ranking:
     noise: Noise | None
     lender: str = ""
     is_pair: bool = False
+    paired: bool | None = None
+    contrasts: Mapping[str, Contrast] = field(default_factory=dict)
 
     @property
     def rivals(self) -> list[str]:
-        """Recipes that cannot be told from the first."""
+        """Recipes that are not significantly worse than the first."""
         return [place.recipe for place in self.places[1:] if place.may_be_best]
 
     def rows(self) -> list[dict[str, Any]]:
@@ -76,51 +88,83 @@ class Ranking:
 
     @property
     def luck(self) -> float:
-        """How much too low the lowest mean is by luck on average, if all are truly equal."""
+        """The selection bias of the lowest mean if all recipes are equal."""
         return luck_of_winner(len(self.places), self.places[0].seeds, self.noise.of_run) if self.noise else 0.0
 
     @property
     def nearest(self) -> Difference | None:
-        """The second recipe minus the first; None without noise or a second one."""
-        if self.noise is None or len(self.places) < 2:
-            return None
-        first, second = (self.losses[place.recipe] for place in self.places[:2])
-        return difference(first, second, None if self.is_pair else self.noise)
+        """The second recipe minus the first; None without a test."""
+        contrast = self.contrast(self.places[0].recipe, self.places[1].recipe) if len(self.places) > 1 else None
+        return contrast.difference if contrast else None
+
+    def contrast(self, a: str, b: str) -> Contrast | None:
+        """Test any recipe B minus A with the ranking's method and adjustment."""
+        gap = difference(self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired)
+        return Contrast(gap, len(self.places)) if gap else None
 
 
-def ranking_of(losses: Losses, lent: tuple[Noise, str] | None = None, *, known: Noise | None = None) -> Ranking:
-    """Rank recipes by their own noise, else by that of others.
+def ranking_of(
+    losses: Losses, lent: tuple[Noise, str] | None = None, *, known: Noise | None = None, paired: bool | None = None
+) -> Ranking:
+    """Rank recipes by mean loss.
 
     Args:
-        lent: Noise of other recipes and whose it is, for the case that these have no two seeds.
-        known: Noise of all these recipes that takes the place of what their losses say.
+        lent: Another study's variance estimate and name, used if no recipe is replicated.
+        known: A variance estimate that replaces the study's.
+        paired: Force paired or unpaired tests.
+
+    Raises:
+        DataError: Paired tests were requested without shared seeds.
     """
-    found = finished(losses)
-    noise, lender = known or pooled(found), ""
+    complete, names = finished(losses), order_by_mean(losses)
+    if paired:
+        for name in names[1:]:
+            check_pairs(complete, names[0], name)
+    noise, lender = known or moderated(complete), ""
     if noise is None and lent is not None:
         noise, lender = lent
+    means = {name: fmean(complete[name].values()) for name in names}
+    places = [Place(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names]
     if noise is None:
-        means = {name: math.fsum(runs.values()) / len(runs) for name, runs in found.items()}
-        ordered = sorted(means, key=means.__getitem__)
-        plain = [Place(name, len(found[name]), means[name], behind=means[name] - means[ordered[0]]) for name in ordered]
-        return Ranking(plain, found, None)
-    own = list(found.values())
-    is_pair = len(own) == 2 and not known and not lender and difference(own[0], own[1]) is not None
-    behind = behind_best(found, None if is_pair else noise)
-    places = [_place(name, found[name], noise, one, known) for name, one in behind.items()]
-    return Ranking(places, found, noise, lender, is_pair)
+        return Ranking(places, complete, None)
+    is_pair = len(names) == 2 and not known and not lender
+    contrasts = contrast_with_best(complete, None if is_pair else noise, paired=paired)
+    for index, place in enumerate(places):
+        runs, contrast = independent_runs(complete[place.recipe], noise), contrasts.get(place.recipe)
+        variance, df = noise.variance(runs.values())
+        tested = replace(place, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
+        if contrast is None:
+            places[index] = tested if index else replace(tested, behind_low=0.0, behind_high=0.0)
+            continue
+        gap, (low, high) = contrast.difference, contrast.interval
+        if len(runs) == 1 and place.behind > NEAR and low > 0 and not known:
+            # Far from the best, the prior is too poor a guide to the variance to quote an interval for a single run.
+            places[index] = replace(place, may_be_best=False)
+            del contrasts[place.recipe]
+            continue
+        places[index] = replace(
+            tested,
+            behind=gap.mean,
+            behind_low=low,
+            behind_high=high,
+            may_be_best=low <= 0,
+            test=gap.test,
+            df=gap.freedom if math.isfinite(gap.freedom) else None,
+            p=contrast.p,
+        )
+    return Ranking(places, complete, noise, lender, is_pair, paired, contrasts)
 
 
-def _place(name: str, runs: Mapping[Any, float], noise: Noise, behind: Behind, known: Noise | None) -> Place:
-    mean = math.fsum(runs.values()) / len(runs)
-    apart = behind.difference.mean if behind.difference else 0.0
-    own = known or (noise if apart <= NEAR or behind.may_be_best else pooled({name: runs}))  # far away it is another
-    if own is None:
-        return Place(name, len(runs), mean, behind=apart, may_be_best=False)
-    return Place(name, len(runs), mean, own.reach(len(runs)), apart, *behind.interval, behind.may_be_best)
+def check_pairs(losses: Losses, a: str, b: str) -> None:
+    """Raise a DataError unless two recipes share enough seeds for a paired test."""
+    if (pairs := len(losses[a].keys() & losses[b].keys())) < 2:
+        raise DataError(
+            f"--paired: {a!r} and {b!r} have {counted(pairs, 'pair')} of finished runs with the same seed and data "
+            "order; expected at least 2. Run both on the same seeds, or remove --paired."
+        )
 
 
-# --- in words ---------------------------------------------------------------------------------------------------------
+# --- formatting -------------------------------------------------------------------------------------------------------
 
 
 def with_reach(place: Place | None, *, digits: int = 4) -> str:
@@ -131,12 +175,12 @@ def with_reach(place: Place | None, *, digits: int = 4) -> str:
 
 
 def behind_words(place: Place | None) -> str:
-    """How far it is behind the lowest, with the interval: +0.0037 (-0.0043 to +0.0118)."""
+    """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
     if place is None or not place.behind:
         return units.MISSING
-    if place.behind_low is None:
+    if place.behind_low is None or place.behind_high is None or place.p is None:
         return f"{place.behind:+.4f}"
-    return f"{place.behind:+.4f} ({place.behind_low:+.4f} to {place.behind_high:+.4f})"
+    return f"{place.behind:+.4f} {format_interval((place.behind_low, place.behind_high))}, {format_p(place.p)}"
 
 
 def listed(names: Sequence[str]) -> str:
@@ -147,37 +191,43 @@ def listed(names: Sequence[str]) -> str:
 
 
 def verdicts(ranking: Ranking) -> list[str]:
-    """What a ranking shows, what it does not, and what would; a sentence each, none for a single recipe."""
+    """Summarize a ranking in sentences; a single recipe gives none."""
     if len(ranking.places) < 2:
         return []
-    best, noise = ranking.places[0], ranking.noise
+    (best, second), noise = ranking.places[:2], ranking.noise
     if noise is None:
-        second = ranking.places[1]
-        bearable = bearable_noise(second.behind, best.seeds, second.seeds)
+        largest_sd = bearable_noise(second.behind, best.seeds, second.seeds)
         return [
-            "Nothing is shown: no recipe near the best has two finished seeds, so luck may have made this order. Run "
-            f"the best ones again with {SEED}={_new_seeds(ranking.losses)}.",
-            f"{best.recipe} is {second.behind:.4f} lower than the next, which would show it to be better if a loss "
-            f"scattered by less than {bearable:.4f} over seeds.",
+            "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
+            f"with {SEED}={_new_seeds(ranking.losses)}.",
+            f"{best.recipe} is {second.behind:.4f} lower than the next, which would be significant if the sd across "
+            f"seeds were known to be less than {largest_sd:.4f}.",
         ]
-    found = [f"{best.recipe} is shown to be the best."]
-    if (rivals := ranking.rivals) and (nearest := ranking.nearest):
-        found = [f"{best.recipe} has the lowest mean, and {listed(rivals)} cannot be told from it."]
-        missing = nearest.seeds_for(TIE) - min(place.seeds for place in ranking.places[:2])
-        if missing > 0:
-            more = counted(missing, "more seed")
-            found.append(f"To tell the two lowest apart if they differ by {TIE:g}, run {more} of each.")
-    found.append(
-        f"Of {len(ranking.places)} recipes the lowest mean was taken, which luck makes about {ranking.luck:.4f} too "
-        "low: to quote it, run that recipe with new seeds."
+    sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
+    if rivals := ranking.rivals:
+        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {listed(rivals)}."]
+        sentences.append(f"For {best.recipe} and {rivals[0]}, {advise_on_rival(ranking)}.")
+    sentences.append(
+        f"The lowest of {len(ranking.places)} means has a selection bias of about {ranking.luck:.4f} if all recipes "
+        "are equal: rerun it on new seeds before quoting it."
     )
-    return [*found, noise_words(noise, ranking.lender)]
+    return [*sentences, noise_words(noise, ranking.lender)]
+
+
+def advise_on_rival(ranking: Ranking) -> str:
+    """Recommend how to decide between the best recipe and its first rival."""
+    best, rival = ranking.places[0].recipe, ranking.rivals[0]
+    contrast = ranking.contrasts.get(rival)
+    if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, rival}:
+        return "inspect the runs with outlying or identical losses before adding seeds"
+    if max(map(abs, contrast.interval)) <= TIE:
+        return f"choose either: they are equivalent within {TIE:g}"
+    return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[rival])), TIE)
 
 
 def noise_words(noise: Noise, lender: str = "") -> str:
-    """How far a loss scatters, and who says so."""
-    source = f" of {lender}" if lender else ""
-    return f"Over seeds a loss scatters by {noise.spread:.4f} nats, as {counted(noise.recipes, 'recipe')}{source} say."
+    """State the sd across seeds and its origin."""
+    return f"The sd across seeds is {describe_noise(noise, lender and f'of {lender}')}."
 
 
 def _new_seeds(losses: Losses) -> str:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +24,11 @@ def recipes(folder: str | Path) -> list[dict[str, Any]]:
         recipe               what tells it from the others
         corpus               its text and vocabulary; losses on several are ranked apart
         loss                 mean final loss over the seeds, on the whole validation split; lowest first
-        reach                the true mean lies within loss ± reach in 95% of studies
-        behind               loss minus the lowest one, over common seeds where there are some
-        behind_low/_high     where the true difference lies in 95% of studies, for all recipes at once
-        may_be_best          whether it cannot be told from the truly best one
+        reach                half-width of the mean's 95% confidence interval (CI)
+        behind               difference from the lowest mean; over shared seeds if the test is paired
+        behind_low/_high     95% CI of that difference, simultaneous for all recipes
+        may_be_best          whether the recipe is not significantly worse than the lowest mean
+        test, df, p          name, degrees of freedom and adjusted p-value of that test
         seeds                runs that have a loss
         diverged             runs that diverged; such a recipe has no mean
         runs                 their folders
@@ -64,8 +65,9 @@ def _rows(runs: Sequence[RunSummary], corpus: str, keys: Sequence[str]) -> list[
 
 def _row(recipe: RecipeRuns, place: Place | None, corpus: str, keys: Sequence[str]) -> dict[str, Any]:
     losses = recipe.losses
-    unranked = {"loss": None, "reach": None, "behind": None, "behind_low": None, "behind_high": None}
-    ranked = unranked | {"may_be_best": None} if place is None else asdict(place)
+    ranked = (
+        dict.fromkeys(field.name for field in dataclasses.fields(Place)) if place is None else dataclasses.asdict(place)
+    )
     return {
         "recipe": recipe.label,
         "corpus": corpus,

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from llama_c4.checkpoint.validation_sums import read_validation_sums
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.fields import added_settings
 from llama_c4.config.wording import show
-from llama_c4.evidence.noise import Noise, pooled
+from llama_c4.evidence.noise import Losses, Noise, moderated
 from llama_c4.evidence.text import TextError, text_error
 from llama_c4.metrics import units
 from llama_c4.metrics.records import Record
@@ -55,6 +55,7 @@ class LossTable:
         lender: Who tells it, where it is borrowed.
         is_mean: Whether each loss is the mean over the draws of its recipe, which tells nothing of the noise.
         warnings: What a reader must know, a sentence each.
+        deviations: Recipe → sd across seeds, for a table of means.
     """
 
     losses: Mapping[str, Mapping[Draw, float]]
@@ -66,6 +67,35 @@ class LossTable:
     lender: str = ""
     is_mean: bool = False
     warnings: list[str] = field(default_factory=list)
+    deviations: Mapping[str, float] = field(default_factory=dict)
+
+    def samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
+        """Return the losses to test, and the variance estimate unless it should come from those losses.
+
+        Unpaired t-tests depend only on each recipe's mean, sd and count. If a table of means has them all, evenly
+        spaced values with these statistics replace the runs.
+
+        Args:
+            sd: Known sd across seeds, which takes precedence.
+
+        Raises:
+            DataError: The table has means and no positive sd.
+        """
+        if sd is not None:
+            return self.losses, Noise.known(sd)
+        if not self.is_mean:
+            return self.losses, self.noise
+        replicated = {name: runs for name, runs in self.losses.items() if len(runs) > 1}
+        if replicated and all(self.deviations.get(name) for name in replicated):
+            samples = dict(self.losses)
+            for name, runs in replicated.items():
+                n = len(runs)
+                step = self.deviations[name] * math.sqrt(12 / (n * (n + 1)))
+                samples[name] = {draw: mean + step * (i - (n - 1) / 2) for i, (draw, mean) in enumerate(runs.items())}
+            return samples, None
+        if self.noise is None or not self.noise.spread:
+            raise DataError(f"{self.measured}: means need a positive sd across seeds: add a column sd, or --noise.")
+        return self.losses, self.noise
 
 
 def study_of(places: Sequence[Path]) -> LossTable:
@@ -102,16 +132,16 @@ def study_of(places: Sequence[Path]) -> LossTable:
     study = _study(recipes, scope, warnings)
     if scope == "subset" or any(len(own) > 1 for own in study.losses.values()):
         return study
-    return replace(study, noise=_noise_beside(places, runs), lender="beside them")
+    return replace(study, noise=_noise_beside(places, runs), lender="in the same folder")
 
 
 def _noise_beside(places: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
-    """Pooled over the runs in the folders of run folders that end near the best of some runs."""
+    """Estimate the variance from sibling run folders whose losses are near the best of `runs`."""
     folders = {place.resolve().parent for place in places if (place / "config.yaml").is_file()}
     beside = [read_run(file.parent) for folder in folders for file in sorted(folder.glob("*/config.yaml"))]
     best = min((loss for run in runs if (loss := final_loss(run)) is not None and math.isfinite(loss)), default=None)
     near = [] if best is None else recipes_near(best, [runs[0], *beside])
-    return pooled({recipe.label: recipe.losses for recipe in near}, near=math.inf)
+    return moderated({recipe.label: recipe.losses for recipe in near})
 
 
 def _check_texts(runs: Sequence[RunSummary]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -31,17 +32,15 @@ def test_the_published_campaign_says_what_was_and_was_not_shown(
     campaign = run_through(published, tmp_path / "c")
     collect(campaign.folder)
     printed = capsys.readouterr().out
-    assert printed.count("Nothing is shown: no recipe near the best has two finished seeds") == 3
+    assert printed.count("No significance test") == 3
     said = [stage["shown"]["said"] for stage in json.loads((campaign.folder / "comparison.json").read_text())["stages"]]
     assert [len(sentences) for sentences in said] == [3, 3, 2]
-    assert said[0][2] == (
-        "lr=0.003 weight_decay=0.1 went on and lr=0.001 weight_decay=0 did not, which is 0.0076 behind: this would "
-        "be shown if a loss scattered by less than 0.0027 over seeds."
-    )
-    assert "0.0019 behind" in said[1][2] and "less than 0.0007" in said[1][2]
+    assert said[0][2].startswith("lr=0.003 weight_decay=0.1 was promoted and lr=0.001 weight_decay=0 was not")
+    assert "+0.0076" in said[0][2] and "less than 0.0027" in said[0][2]
+    assert "+0.0019" in said[1][2] and "less than 0.0007" in said[1][2]
     assert "0.0736 lower than the next" in said[2][1] and "less than 0.0265" in said[2][1]
     page = front(campaign, read_results(campaign))
-    assert page.count("this would be shown if a loss scattered") == 2 and "±" not in page
+    assert page.count("would be significant if") == 2 and "±" not in page
 
 
 def places(losses: dict[float, list[float]]) -> list[RankedRecipe]:
@@ -66,18 +65,20 @@ SECOND = places({0.1: [2.5], 0.2: [2.503], 0.5: [2.6]})
 
 def test_a_stage_of_single_seeds_borrows_the_noise_of_another() -> None:
     found = shown({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
-    assert found["first"].said[-1].startswith("lr=0.2 went on and lr=0.3 did not, which is 0.0010 behind: not shown")
+    assert "+0.0010" in found["first"].decision and "not significant" in found["first"].decision
     assert found["second"].ranking.rivals == ["lr=0.2"]
-    assert found["second"].said[-1] == "Over seeds a loss scatters by 0.0024 nats, as 4 recipes of stage first say."
-    assert found["second"].remarks == found["second"].said[-1:] and found["first"].remarks == found["first"].said[-1:]
+    assert found["second"].ranking.noise == found["first"].ranking.noise
+    assert "4 recipes of stage first" in found["second"].remarks[0]
+    assert found["first"].remarks == found["first"].said[-1:]
+    prior = (4e-6 + 7e-6) / 2 / math.log(2)  # the median of the four variances, corrected for 2 degrees of freedom
     place = found["second"].of({"optim.lr": 0.2})
     assert (
         place is not None
         and place.behind == pytest.approx(0.003)
-        and place.reach == pytest.approx(2.306 * 0.002398, rel=1e-3)
+        and place.reach == pytest.approx(2.776 * prior**0.5, rel=1e-3)
     )
 
 
 def test_a_decision_by_a_wide_gap_is_shown() -> None:
     found = shown({"first": (FIRST, [{"optim.lr": lr} for lr in (0.1, 0.2, 0.3)])})
-    assert found["first"].said[-1] == "lr=0.3 went on and lr=0.4 did not, which is 0.0270 behind: shown."
+    assert all(part in found["first"].decision for part in ("+0.0270", "], significant", "t(8)", "p < 0.0001"))

@@ -41,9 +41,9 @@ def test_an_evaluation_adds_what_other_text_would_change(runs, capsys):
         return next(line for line in capsys.readouterr().out.splitlines() if "other text" in line)
 
     expected = row()
-    assert "95%: " in expected
+    assert "95% CI" in expected
     (sums,) = (runs / "lr0.001-s1" / "validation_sums").iterdir()
     sums.unlink()
-    assert "unknown: these runs kept no sums" in row()
+    assert "llama-c4 evaluate" in row()
     assert main(["evaluate", str(runs / "lr0.001-s1")]) == 0
     assert row() == expected

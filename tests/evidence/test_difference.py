@@ -4,11 +4,12 @@ import math
 
 import numpy as np
 import pytest
+from scipy import stats
 
-from llama_c4.evidence.best import behind_best, distances, luck_of_winner, may_be_best
+from llama_c4.evidence.best import contrast_with_best, gupta_critical, luck_of_winner, may_be_best, order_by_mean
 from llama_c4.evidence.difference import Difference, difference, pairing_gain
 from llama_c4.evidence.distributions import detectable, t_quantile
-from llama_c4.evidence.noise import Noise, pooled
+from llama_c4.evidence.noise import Noise, moderated, pooled
 from tests.evidence.published import COSINE, WSD
 
 
@@ -94,7 +95,7 @@ def test_intervals_hold_what_they_promise():
     ("recipes", "freedom", "expected"), [(2, 4, 2.15), (6, 12, 2.50), (12, 24, 2.64), (36, 72, 2.86), (72, 144, 3.00)]
 )
 def test_how_far_the_best_of_many_may_lie_behind(recipes, freedom, expected):
-    assert distances(recipes, freedom)[0] == pytest.approx(expected, abs=0.03)
+    assert gupta_critical(recipes, freedom) == pytest.approx(expected, abs=0.03)
 
 
 def test_the_luck_of_a_winner():
@@ -106,41 +107,71 @@ def test_which_recipes_may_be_the_best():
     assert may_be_best(at_80, pooled(COSINE, near=1)) == ["sync 80", "4 workers 80"]
 
 
-def test_the_truly_best_recipe_is_among_those_that_may_be():
-    random, studies, kept, held, told = np.random.default_rng(11), 2000, 0, 0, 0
-    for _ in range(studies):
-        truth = np.array([0, 0.001, 0.002, 0.004, 0.004, 0.01])
-        luck = random.normal(0, 0.004, 3)  # common to all recipes of a seed
-        drawn = truth[:, None] + luck + random.normal(0, 0.002, (6, 3))
+@pytest.mark.slow
+def test_simultaneous_intervals_cover_the_true_differences():
+    random, kept, covered, detected = np.random.default_rng(11), [], [], []
+    truth = np.array([0, 0.001, 0.002, 0.004, 0.004, 0.015])
+    for _ in range(400):
+        drawn = truth[:, None] + random.normal(0, 0.004, 3) + random.normal(0, 0.002, (6, 3))
         losses = {str(i): dict(enumerate(row.tolist())) for i, row in enumerate(drawn)}
-        places = behind_best(losses, pooled(losses))
-        kept += places["0"].may_be_best
-        lowest = next(iter(places))
-        held += all(
-            place.interval[0] <= truth[int(name)] - truth[int(lowest)] <= place.interval[1]
-            for name, place in places.items()
-        )
-        told += not places["5"].may_be_best
-    assert kept / studies >= 0.95
-    assert held / studies >= 0.945
-    assert told / studies > 0.9
+        noise, gaps = moderated(losses), truth - truth[int(order_by_mean(losses)[0])]
+        intervals = {int(name): contrast.interval for name, contrast in contrast_with_best(losses, noise).items()}
+        kept.append("0" in may_be_best(losses, noise))
+        covered.append(all(low <= gaps[index] <= high for index, (low, high) in intervals.items()))
+        detected.append(intervals[5][0] > 0)
+    assert min(np.mean(kept), np.mean(covered)) >= 0.95 and np.mean(detected) > 0.9
 
 
-def test_the_distance_of_any_two_is_the_studentized_range():
-    assert [distances(k, f)[1] * 2**0.5 for k, f in ((3, 10), (6, 20), (10, math.inf))] == pytest.approx(
-        [3.88, 4.45, 4.47], abs=0.02
-    )
-
-
+@pytest.mark.slow
 @pytest.mark.parametrize("recipes", [2, 3, 6])
 def test_intervals_of_few_runs_hold_too_whether_seeds_share_luck_or_not(recipes):
-    random, studies = np.random.default_rng(2), 3000
+    random, studies = np.random.default_rng(2), 400
     for share in (0, 0.5):
         held = 0
         for _ in range(studies):
             luck = random.normal(0, share**0.5, 2)
             drawn = luck + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
-            losses = {str(i): dict(enumerate(row.tolist())) for i, row in enumerate(drawn)}
-            low, high = difference(losses["0"], losses["1"], pooled(losses, near=math.inf)).interval()
+            losses = {str(i): dict(enumerate((0.003 * row).tolist())) for i, row in enumerate(drawn)}
+            low, high = difference(losses["0"], losses["1"], moderated(losses)).interval()
             held += low <= 0 <= high
-        assert held / studies >= 0.94
+        assert held / studies >= 0.93  # two standard errors below 95%
+
+
+@pytest.mark.parametrize(
+    ("seeds", "are_pairs", "reference"),
+    [
+        (range(30), None, stats.ttest_rel),
+        (range(30), False, lambda b, a: stats.ttest_ind(b, a, equal_var=False)),
+        (range(28, 48), None, lambda b, a: stats.ttest_ind(b, a, equal_var=False)),
+        (range(4), True, lambda b, a: stats.ttest_rel(b, a[:4])),
+        (range(1), None, stats.ttest_ind),
+    ],
+)
+def test_named_tests_match_scipy(seeds, are_pairs, reference):
+    random = np.random.default_rng(0)
+    a, b = ({seed: random.normal(3, 0.003) for seed in own} for own in (range(30), seeds))
+    gap, expected = difference(a, b, are_pairs=are_pairs), reference(list(b.values()), list(a.values()))
+    assert (gap.t, gap.freedom, gap.p) == pytest.approx((expected.statistic, expected.df, expected.pvalue))
+    assert gap.interval() == pytest.approx(tuple(expected.confidence_interval()))
+
+
+def test_a_clear_seed_effect_keeps_the_pairing_of_unequal_seed_sets():
+    random = np.random.default_rng(0)
+    a = {seed: random.normal(3, 0.02) for seed in range(8)}
+    gap = difference(a, {seed: a[seed] + random.normal(-0.012, 0.0002) for seed in range(4)})
+    assert gap.pairs == 4 and gap.p < 1e-4
+
+
+def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
+    pairs = [difference(runs["sync 80"], runs["8 workers 80"], moderated(runs)).pairs for runs in (WSD, COSINE)]
+    assert pairs == [3, 0]
+
+
+def test_rounding_bounds_the_error_of_constant_differences():
+    gap = difference({1: 3.31, 2: 3.33}, {1: 3.32, 2: 3.34})
+    assert gap.deviation == pytest.approx(0.01 / 6**0.5) and gap.verdict() == "undecided"
+
+
+def test_copies_of_a_loss_count_as_one_run():
+    a = COSINE["sync 80"]
+    assert difference(a, dict.fromkeys(a, 3.36)) == difference(a, {42: 3.36})

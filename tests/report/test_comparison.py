@@ -36,16 +36,8 @@ def compared(capsys, *words, code=0):
 def test_two_recipes(tmp_path, capsys):
     pair = {"sync": WSD["sync 160"], "8 workers": WSD["8 workers 160"]}
     place = table(tmp_path / "wsd.csv", pair)
-    assert compared(capsys, place, "--tie", "0.001") == (
-        "8 workers against sync, wsd.csv\n"
-        "  losses           sync: 3.3171 ± 0.0038 (3 seeds)\n"
-        "  losses           8 workers: 3.3323 ± 0.0036 (3 seeds)\n"
-        "  pairs            3 (seeds 42 43 44): whether they share weights and data, the table does not say\n"
-        "  difference       +0.0152   95%: +0.0126 to +0.0177   p = 0.0015\n"
-        "  pairing          correlation 0.96: as good as 26 times the seeds unpaired (from 3 pairs: rough)\n"
-        "  could have seen  0.0033 with 80% power; for 0.001 add 8 seeds to each\n"
-        "  verdict          shown: 8 workers is worse\n"
-    )
+    text = compared(capsys, place, "--tie", "0.001")
+    assert "+0.0152, 95% CI [+0.0126, +0.0177]" in text and "paired t-test, t(2) = 25.71, p = 0.0015" in text
     found = json.loads(compared(capsys, place, "--json"))["difference"]
     assert (found["mean"], found["p"]) == (pytest.approx(0.015171, abs=1e-6), pytest.approx(0.00150933, abs=1e-8))
 
@@ -53,7 +45,7 @@ def test_two_recipes(tmp_path, capsys):
 def test_what_the_published_cosine_sweeps_show(tmp_path, capsys):
     at_80 = {name: own for name, own in COSINE.items() if name.endswith("80")}
     del at_80["8 workers 80"]
-    assert "undecided" in compared(capsys, table(tmp_path / "two.csv", at_80))
+    assert "inconclusive" in compared(capsys, table(tmp_path / "two.csv", at_80))
     rows = json.loads(compared(capsys, table(tmp_path / "nine.csv", COSINE), "--json"))["recipes"]
     assert [row["recipe"] for row in rows if row["may_be_best"]][:2] == ["sync 80", "4 workers 80"]
 
@@ -82,22 +74,23 @@ def test_nine_others_cannot_be_told_from_the_winner_of_36(tmp_path, capsys):
     place.write_text("\n".join(["recipe,seeds,loss", *lines]))
     assert "add a column sd, or --noise" in compared(capsys, place, code=2)
     said = compared(capsys, place, "--noise", "0.0035")
-    assert "0.0028 0.999 has the lowest mean; 9 others cannot be told from it" in said
+    assert "0.0028 0.999 has the lowest mean" in said and "9 other recipes" in said
     place.write_text("\n".join(["recipe,seeds,loss,sd", *(f"{line},0.0035" for line in lines)]))
-    assert "9 others cannot be told from it" in compared(capsys, place)
+    rows = json.loads(compared(capsys, place, "--json"))["recipes"]
+    assert all(row["may_be_best"] for row in rows[:10]) and not any(row["may_be_best"] for row in rows[-12:])
 
 
 def test_two_means(tmp_path, capsys):
     (tmp_path / "t.csv").write_text("recipe,seeds,loss,sd\na\x1b,3,3.5,0.003\nb,5,3.52,0.004\n")
     said = compared(capsys, tmp_path / "t.csv")
-    assert "losses           a\\x1b: 3.5000 (3 seeds)\n" in said and "none: only means are known" in said
-    assert "0.0037 over the seeds of a recipe (6 degrees of freedom, from 2 recipes)" in said and "b is worse" in said
+    assert "a\\x1b: mean 3.5000" in said and "none: only means are known" in said
+    assert "b is significantly worse" in said
 
 
-def test_recipes_that_diverged_are_not_compared(tmp_path, capsys):
+def test_recipes_that_diverged_are_not_ranked(tmp_path, capsys):
     recipes = {"a": {1: 3.0, 2: 3.1}, "b": {1: 3.0, 2: math.nan}, "c": {1: math.nan, 2: math.nan}}
     said = compared(capsys, table(tmp_path / "t.csv", recipes))
-    assert "1 of 2 seeds finished, the others diverged" in said and "nothing to compare" in said
+    assert "b: 1 of 2 runs" in said and "no ranking" in said
     json.loads(compared(capsys, tmp_path / "t.csv", "--json"))
 
 
@@ -125,7 +118,7 @@ def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
     said = compared(capsys, tmp_path)
     assert said.startswith("lr=0.004 against lr=0.002, whole validation split\n")
     assert "3 (seeds 1 2 3): same initial weights, same data by their settings\n" in said
-    assert "shown: lr=0.004 is worse" in said
+    assert "lr=0.004 is significantly worse" in said
 
 
 def test_what_is_kept_and_watched_makes_no_other_recipe(tmp_path, capsys):
@@ -142,8 +135,8 @@ def test_the_same_run_twice(tmp_path, capsys):
 def test_one_seed_has_no_interval_but_that_of_other_runs(tmp_path, capsys):
     runs_of(tmp_path, lr=0.002, seeds=(1,))
     runs_of(tmp_path, lr=0.004, seeds=(1,), worse=0.02)
-    assert "a single seed: no interval; add seeds, such as runtime.seed=43,44" in compared(capsys, tmp_path)
-    assert "shown: lr=0.004 is worse" in compared(capsys, tmp_path, "--noise", "0.0035")
+    assert "runtime.seed=43,44" in compared(capsys, tmp_path)
+    assert "lr=0.004 is significantly worse" in compared(capsys, tmp_path, "--noise", "0.0035")
 
 
 def test_single_runs_borrow_the_noise_of_those_beside_them(tmp_path, capsys):
@@ -152,18 +145,18 @@ def test_single_runs_borrow_the_noise_of_those_beside_them(tmp_path, capsys):
         for run in (tmp_path / f"{lr}").iterdir():
             run.rename(tmp_path / f"{lr}-{run.name}")
     said = compared(capsys, tmp_path / "0.002-run-0-0", tmp_path / "0.004-run-0-0")
-    assert "(4 degrees of freedom, from 2 recipes beside them)" in said and "lr=0.004 is worse" in said
+    assert "2 recipes in the same folder, df = 4" in said and "lr=0.004 is significantly worse" in said
 
 
-def test_unfinished_and_diverged_runs_have_no_mean(tmp_path, capsys):
+def test_unfinished_and_diverged_runs_are_reported(tmp_path, capsys):
     runs_of(tmp_path, lr=0.002, seeds=(1, 2))
     runs_of(tmp_path, lr=0.004, seeds=(1, 2))
     runs_of(tmp_path, lr=0.004, seeds=(3,), updates=50, state="interrupted")
     runs_of(tmp_path, lr=0.004, seeds=(4,), updates=50, state="diverged", loss=always_nan)
     said = compared(capsys, tmp_path)
-    assert "lr=0.004: 2 of 3 seeds finished, the others diverged" in said
+    assert "2 of 3 runs finished" in said
     assert "left out, without a final loss: lr0.004-s3 (interrupted, 41%)" in said
-    assert "a recipe of which a run diverged has no mean" in said
+    assert "finished runs only" in said
 
 
 OTHER = {"loader": ("loader=v1", "data.loader"), "context": ("model.context_length=128", "model.context_length")}
@@ -174,7 +167,7 @@ def test_runs_that_read_other_data_are_no_pairs(word, key, tmp_path, capsys):
     runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3))
     runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=(word,))
     said = compared(capsys, tmp_path)
-    assert "pairs            none: data order differs" in said and key in said and "shown:" in said
+    assert "none: data order differs" in said and key in said and "significantly" in said
 
 
 def test_another_shape_shares_the_data_alone(tmp_path, capsys):

@@ -4,6 +4,7 @@ import json
 import math
 
 import pytest
+from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
 from llama_c4.report.evidence_card import markdown, read_studies, section, tree
@@ -42,7 +43,7 @@ def test_claims_say_what_a_value_costs(study):
     claims = {(claim.setting, claim.value): claim for claim in found.claims}
     assert {key: claim.verdict for key, claim in claims.items()} == {
         ("optim.lr", "0.002"): "worse",
-        ("optim.lr", "0.005"): "equal",
+        ("optim.lr", "0.005"): "undecided",
         ("optim.lr", "0.008"): "worse",
         ("optim.beta2", "0.5"): "worse",
     }
@@ -55,7 +56,7 @@ def test_the_page_says_what_was_not_shown(study):
     text = markdown(study)
     assert markdown(study) == text
     assert "Before you publish a difference, run it again with new seeds" in text
-    assert "As good in practice: `beta2=0.98 lr=0.005`. All others are worse" in text
+    assert "Inconclusive: `beta2=0.98 lr=0.005`. All other" in text
     assert "the loss still falls at the highest `optim.beta2`: try higher ones" in text
     assert "1 of 18 runs: `run-4-43` diverged" in text
     assert "**held fixed, so not tested**: `data=sample`" in text
@@ -65,7 +66,7 @@ def test_what_to_run_next(tmp_path):
     workers = {(("topology.num_workers", n),): COSINE[f"{name} 80"] for n, name in {1: "sync", 4: "4 workers"}.items()}
     write_study(tmp_path, workers)
     text = markdown(tmp_path)
-    assert "more seeds each of `num_workers=1` and those that may be as good" in text
+    assert "20 seeds per recipe" in text
     assert "the loss still falls" not in text
 
 
@@ -73,8 +74,7 @@ def test_one_seed_shows_nothing(tmp_path):
     write_study(tmp_path, {lr(0.002): runs(4.7), lr(0.004): runs(4.6)})
     (found,) = read_studies(tmp_path)
     assert [claim.verdict for claim in found.claims] == ["observed"]
-    assert "no difference is shown" in markdown(tmp_path)
-    assert "seen once, not known" in markdown(tmp_path)
+    assert "| not tested |" in markdown(tmp_path)
 
 
 def test_what_is_at_an_edge_and_what_is_not(tmp_path):
@@ -109,7 +109,7 @@ def test_the_noise_of_another_text_is_not_borrowed(tmp_path):
 
 def test_new_seeds_of_the_best_are_what_to_quote(tmp_path):
     write_study(tmp_path, CELLS | {lr(0.004): {**CELLS[lr(0.004)], 7: 4.600, 8: 4.602}})
-    assert "Seeds that it alone has say 4.6010 (mean of 2 seeds)" in markdown(tmp_path)
+    assert "4.6010 (mean of 2 seeds)" in markdown(tmp_path)
 
 
 def test_programs_get_strict_json(study, capsys):
@@ -127,7 +127,7 @@ def test_a_question_is_asked_before_the_first_result(tmp_path, capsys):
     assert main(["card", str(folder), "--ask", "Another one?"]) == 2
     assert "asks already" in capsys.readouterr().err
     write_study(folder, CELLS)
-    assert "before the first result: Does '<b>0.004</b>' win | or not?" in markdown(folder)
+    assert "Does `&lt;b&gt;0.004&lt;/b&gt;` win | or not?" in MarkdownIt().render(markdown(folder))
     assert "<b>" not in section(read_studies(folder), {"time": "2026-01-01T00:00:00", "question": "<b>?"})
     write_study(tmp_path / "done", CELLS)
     assert main(["card", str(tmp_path / "done"), "--ask", "Too late?"]) == 2

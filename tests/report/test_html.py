@@ -261,7 +261,7 @@ def test_seeds_are_together_in_a_table_of_the_settings_that_differ(tmp_path: Pat
         for seed in (0, 2)
     ]
     page = drawn(*folders)
-    table = page[page.index("<h2>Seeds together</h2>") :]
+    table = page[page.index("<h2>Results across seeds</h2>") :]
     assert re.findall(r"<th[^>]*>([^<]*)</th>", table)[0] == "optim.lr"
     assert f"{healthy(120) + 0.07:.4f} ± 0.0430" in table  # 4.303 · 0.01414 / √2
 
