@@ -45,7 +45,7 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
     recipes, seeds, inferred = identify_runs(path, rows, columns, over=over, is_explicit=bool(options.recipe_column))
 
     losses: dict[str, dict[Draw, float]] = {}
-    deviations: list[tuple[float, float, int]] = []
+    deviations: dict[str, tuple[float, float, int]] = {}
     first_lines: dict[tuple[str, str], int] = {}
     num_runs = 0
     for row, recipe, seed, loss in zip(rows, recipes, seeds, values, strict=True):
@@ -69,11 +69,12 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         # Unknown seeds get draws of their own, so that they are never paired across recipes.
         losses.setdefault(recipe, {}).update({Draw(str(number), recipe): loss for number in range(1, count + 1)})
         if sd is not None:
-            deviations.append((loss, sd, count))
+            deviations[recipe] = (loss, sd, count)
     return LossTable(
         losses,
         measured=path.name,
-        noise=pooled_deviations(deviations),
+        noise=pooled_deviations(deviations.values()),
+        deviations={recipe: sd for recipe, (_, sd, _) in deviations.items()},
         is_mean=columns.count is not None,
         warnings=[*warnings, *skipped, *inferred],
     )

@@ -174,3 +174,13 @@ def test_thousands_of_recipes_get_an_answer(run):
     result = run("compare", {f"r{i}": dict(enumerate(row)) for i, row in enumerate(rows)}, "--json")
     assert sum(row["may_be_best"] for row in result["recipes"]) == 3600
     assert result["noise"]["spread"] == pytest.approx(0.0035, rel=0.03) and not result["noise"]["is_uneven"]
+
+
+@pytest.mark.parametrize("command", ["compare", "card"])
+def test_means_with_their_sds_give_the_same_tests_as_the_runs(run, tmp_path, command):
+    study = {"a": A, "b": B, "c": {1: 3.511, 2: 3.532, 3: 3.563}}
+    rows = [f"{name},{len(x)},{np.mean([*x.values()])},{np.std([*x.values()], ddof=1)}" for name, x in study.items()]
+    (tmp_path / "means.csv").write_text("\n".join(["recipe,seeds,loss,sd", *rows]))
+    outputs = (run(command, source, "--format", "csv") for source in (tmp_path / "means.csv", study))
+    from_means, from_runs = ([float(row["p"] or 1) for row in csv.DictReader(io.StringIO(text))] for text in outputs)
+    assert from_means == pytest.approx(from_runs)
