@@ -48,7 +48,8 @@ def detectable(freedom: float, *, power: float = 0.8, level: float = 0.95) -> fl
             return float(ncx2.sf(critical**2, 1, effect**2)) - power
         return float(ncf.sf(critical**2, 1, freedom, effect**2)) - power
 
-    return root(excess_power, 1e-3, 2 * critical + 4)
+    with np.errstate(divide="ignore"):  # SciPy 1.13 warns at 1 degree of freedom, although its result is right
+        return root(excess_power, 1e-3, 2 * critical + 4)
 
 
 def tukey_tail(t: float, groups: int, freedom: float) -> float:
