@@ -27,6 +27,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from llama_c4.report.claims import Study
     from llama_c4.report.evidence_card import build_table, markdown, read_studies, tree
+    from llama_c4.report.methods import narrow_table
     from llama_c4.report.question import ask
     from llama_c4.report.table_formats import print_table
     from llama_c4.runtime.durable import json_text
@@ -46,7 +47,8 @@ def run(args: Namespace) -> int:
     else:
         studies = [Study("", (), table=table, sd=args.noise, paired=args.paired)]
     if args.format:
-        print_table(build_table(studies), args.format)
+        results = build_table(studies)
+        print_table(results if args.format == "csv" else narrow_table(results), args.format)
     elif args.json:
         print(json_text(tree(args.folder, studies)))
     else:

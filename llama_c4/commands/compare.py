@@ -28,6 +28,7 @@ def run(args: Namespace) -> int:
     """
     from llama_c4.report.comparison import compare, record
     from llama_c4.report.comparison_output import build_table, format_text
+    from llama_c4.report.methods import narrow_table
     from llama_c4.report.study import study_of
     from llama_c4.report.table_formats import print_table
 
@@ -38,7 +39,8 @@ def run(args: Namespace) -> int:
     study = load_table(args, places) or study_of(places)
     comparison = compare(study, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:
-        print_table(build_table(comparison), args.format)
+        results = build_table(comparison)
+        print_table(results if args.format == "csv" else narrow_table(results), args.format)
     else:
         print(json.dumps(record(comparison), indent=2, allow_nan=False) if args.json else format_text(comparison))
     return 0

@@ -22,6 +22,7 @@ from llama_c4.report.methods import (
     describe_noise,
     format_interval,
     format_test,
+    narrow_table,
 )
 from llama_c4.report.table_formats import Cell, Number, Table, render_table
 
@@ -78,13 +79,8 @@ def format_text(comparison: Comparison) -> str:
 
 
 def _table_lines(comparison: Comparison) -> list[str]:
-    """Render the table without the columns that are empty or that the lines below it cover."""
-    table = build_table(comparison)
-    tests = {contrast.difference.test for contrast in comparison.contrasts.values()}
-    hidden = {"failed", "t", "test"} if len(tests) < 2 else {"failed", "t"}
-    kept = [i for i, name in enumerate(table.header) if name not in hidden and any(str(row[i]) for row in table.rows)]
-    narrow = Table([table.header[i] for i in kept], [[row[i] for i in kept] for row in table.rows])
-    return [f"  {line}" for line in render_table(narrow, "text").splitlines()]
+    table = narrow_table(build_table(comparison))
+    return [f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()]
 
 
 def _two_recipes(comparison: Comparison) -> Facts:

@@ -9,7 +9,7 @@ from llama_c4.config.wording import counted
 from llama_c4.evidence.best import Contrast
 from llama_c4.evidence.difference import Difference
 from llama_c4.evidence.noise import Noise
-from llama_c4.report.table_formats import Cell, Number, format_p
+from llama_c4.report.table_formats import Cell, Number, Table, format_p
 
 TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
 
@@ -32,6 +32,17 @@ def contrast_cells(contrast: Contrast | None) -> list[Cell]:
     gap = contrast.difference
     ends = [Number(end, "+.4f") for end in contrast.interval]
     return [*ends, Number(gap.t, ".2f"), Number(gap.freedom, ".1f"), Number(contrast.p, "p"), gap.test]
+
+
+def narrow_table(table: Table) -> Table:
+    """Drop the columns that a page can spare: t, empty ones, zero failures and a test that the methods name."""
+    kept = []
+    for column, name in enumerate(table.header):
+        values = {str(row[column]) for row in table.rows} - {""}
+        is_redundant = name == "t" or (name == "test" and len(values) == 1) or (name == "failed" and values == {"0"})
+        if not is_redundant and (values or not table.rows):
+            kept.append(column)
+    return Table([table.header[i] for i in kept], [[row[i] for i in kept] for row in table.rows], table.notes)
 
 
 def describe_methods(contrasts: Collection[Contrast]) -> str:

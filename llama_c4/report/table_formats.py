@@ -123,5 +123,6 @@ def _latex(table: Table) -> str:
     header, *rows = (" & ".join(map(escape, row)) + r" \\" for row in (table.header, *table.rows))
     columns = "".join("r" if is_numeric else "l" for is_numeric in table.numeric_columns)
     lines = [rf"\begin{{tabular}}{{{columns}}}", r"\toprule", header, r"\midrule", *rows, r"\bottomrule"]
-    tabular = "\n".join([r"% Requires \usepackage{booktabs}", *lines, r"\end{tabular}"])
+    shrink_to_fit = r"\noindent\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
+    tabular = "\n".join([r"% Requires \usepackage{booktabs,graphicx}", shrink_to_fit, *lines, r"\end{tabular}}"])
     return "\n\n".join([tabular, *map(escape, table.notes)])

@@ -133,7 +133,7 @@ def test_formats_have_the_test_and_escape_names(run, command):
     numbers = [float(row[key]) for key in ("difference", "95% CI low", "95% CI high", "df", "p")]
     assert numbers == pytest.approx([0.0082, 0.0037, 0.0127, 7.0, 0.0036], rel=0.02) and "Welch" in row["test"]
     page = MarkdownIt().enable("table").render(run(command, study, "--format", "markdown"))
-    assert "<td>b|2*c*&lt;d&gt;_5%</td>" in page and "two-sided" in page
+    assert "<td>b|2*c*&lt;d&gt;_5%</td>" in page and page.count("Welch") == 1
     assert r"\_5\% &" in run(command, study, "--format", "latex")
     assert "--format" in run(command, study, "--format", "csv", "--json", code=2)
 
