@@ -1,4 +1,4 @@
-"""A stream of changes to one recipe, each tried with few runs and kept only where it surely helps.
+"""The unpaired rule of trial histories that were stored without seeds. New histories use `sequential`.
 
 A change is judged by g_n, the mean loss of the baseline minus that of its own first n runs, after 1, 2 and 4 runs: it
 goes on where g_1 > 0.86 s and g_2 > 1.14 s, and is kept where g_4 > a s, with s the noise of a run. All changes are
@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
 from statistics import fmean
-from typing import Literal
+from typing import ClassVar, Literal
 
 import numpy as np
 
@@ -73,21 +73,11 @@ class Rule:
     freedom: float
     factor: float
     most_runs: int = MOST_RUNS
+    confirm: ClassVar[int] = 0
 
     @classmethod
-    def after(cls, before: Sequence[tuple[Rule, int]], mean: float, runs: int, noise: Noise, most_runs: int) -> Rule:
-        """The rule for the rest of a stream, in which each rule before has judged so many changes.
-
-        New runs of the baseline bring new luck, and each luck is a new chance of a false keep. So what the rules before
-        have spent of `RISK` is gone.
-
-        Raises:
-            ValueError: The stream has ended.
-        """
-        changes = CHANGES - sum(judged for _, judged in before)
-        risk = RISK - math.fsum(rule.spent(judged) for rule, judged in before)
-        if changes < 1:
-            raise ValueError(f"{CHANGES} changes are judged")
+    def plan(cls, mean: float, runs: int, noise: Noise, *, most_runs: int, changes: int, risk: float) -> Rule:
+        """Choose the factor that limits the probability of any false positive in `changes` to `risk`."""
         factor = factor_for(runs / (most_runs // 4), noise.spread_freedom, changes, risk)
         return cls(mean, runs, noise.spread, noise.spread_freedom, factor, most_runs)
 

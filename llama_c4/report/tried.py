@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.evidence.stream import Rule, Verdict
+from llama_c4.evidence.sequential import SequentialRule
+from llama_c4.evidence.stream import CHANGES, RISK, Rule, Verdict
 from llama_c4.runtime.durable import read_json, write_json
 from llama_c4.runtime.lock import FolderBusy, FolderLock
 
@@ -33,7 +34,7 @@ class Against:
     baseline: str
     runs: list[str]
     asked: list[float | None]
-    rule: Rule
+    rule: Rule | SequentialRule
     limits: list[float]
 
 
@@ -66,10 +67,11 @@ class Stream:
                 return tried
         return None
 
-    def judged(self) -> list[tuple[Rule, int]]:
-        """Each rule with the number of changes that began with it."""
+    def remaining(self) -> tuple[int, float]:
+        """Return the number of changes and the family-wise error rate that are left for a new rule."""
         begun = [tried.against for tried in self.changes]
-        return [(one.rule, begun.count(place)) for place, one in enumerate(self.against)]
+        spent = math.fsum(against.rule.spent(begun.count(index)) for index, against in enumerate(self.against))
+        return CHANGES - len(begun), RISK - spent
 
 
 @contextmanager
@@ -107,10 +109,12 @@ def _plain(stream: Stream) -> dict[str, Any]:
 def _read(path: Path) -> Stream:
     found = read_json(path)
     try:
-        against = [
-            Against(**one | {"rule": Rule(**one["rule"] | {"freedom": one["rule"]["freedom"] or math.inf})})
-            for one in found["against"]
-        ]
+        against = [Against(**entry | {"rule": _read_rule(entry["rule"])}) for entry in found["against"]]
         return Stream(against, [Tried(**one) for one in found["changes"]])
     except (KeyError, TypeError) as error:
         raise CheckpointError(f"{path}: was edited ({error}); put it back as it was, or move it away") from error
+
+
+def _read_rule(fields: dict[str, Any]) -> Rule | SequentialRule:
+    rule_type = Rule if "factor" in fields else SequentialRule
+    return rule_type(**fields | {"freedom": fields["freedom"] or math.inf})

@@ -41,10 +41,10 @@ def test_a_loop_that_is_killed_ends_as_one_that_is_not(
     class Killed(BaseException):
         pass
 
-    def killed(best: str, change: str) -> dict[str, object]:
+    def killed(best: str, change: str, confirm: int) -> dict[str, object]:
         if change == "trials/2":
             raise Killed
-        return trial(best, change)
+        return trial(best, change, confirm=confirm)
 
     with monkeypatch.context() as patch, pytest.raises(Killed):  # where the second change has its first run
         patch.setattr(llama_c4, "trial", killed)
@@ -54,7 +54,7 @@ def test_a_loop_that_is_killed_ends_as_one_that_is_not(
     assert (found["best"], found["kept"]) == ("trials/2", ["optim.lr=1e-2"])
     remembered = json.loads((tmp_path / "trials" / "trials.json").read_text())["changes"]
     assert [(one["change"], one["verdict"]) for one in remembered] == [("trials/1", "drop"), ("trials/2", "keep")]
-    assert len(list((tmp_path / "trials" / "2").glob("*/result.json"))) == 4
+    assert len(list((tmp_path / "trials" / "2").glob("*/result.json"))) == 10
     capsys.readouterr()
     assert loop(words, changes)["best"] == "trials/2"  # asked again, nothing is trained
     assert "keep: trials/2 gains" in capsys.readouterr().out

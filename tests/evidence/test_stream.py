@@ -1,8 +1,6 @@
 """Streams of changes: error rates and power of the rule, integrated and in made-up streams."""
 
 import math
-import re
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -77,7 +75,8 @@ def changing_streams(random, streams, runs, freedom, every):
     noise = np.sqrt(random.chisquare(known, streams) / known) if known else np.sqrt(squares / (runs - 1))
     freedom, false, before = known or runs - 1, np.zeros(streams, bool), []
     while (judged := sum(changes for _, changes in before)) < 100:
-        rule = Rule.after(before, 0, runs, Noise.known(1, freedom), 4)
+        risk = 0.05 - sum(rule.spent(changes) for rule, changes in before)
+        rule = Rule.plan(0, runs, Noise.known(1, freedom), most_runs=4, changes=100 - judged, risk=risk)
         changes = min(every, 100 - judged)
         x = random.standard_normal((streams, changes - 1, 4))
         gains = [mean[:, None] - x[..., :n].mean(-1) for n in (1, 2, 4)]
@@ -97,16 +96,6 @@ def test_the_promise_holds_while_the_baseline_changes(runs, freedom, every):
     assert changing_streams(np.random.default_rng(3), 4000, runs, freedom, every) <= 0.05 + 2 * math.sqrt(0.05 / 4000)
 
 
-def test_the_table_of_the_documents():
-    text = (Path(__file__).parents[2] / "docs" / "evidence.md").read_text()
-    rows = re.findall(r"^\| (\d+) \| (\d+ degrees of freedom|these alone) \| (.+) \|$", text, re.MULTILINE)
-    assert len(rows) == 5
-    for runs, source, told in rows:
-        runs, freedom = int(runs), int(source.split()[0]) if source[0].isdigit() else int(runs) - 1
-        factor = factor_for(runs, freedom)
-        assert told.split(" | ") == [f"{chance_to_keep(factor, runs, freedom, gain / NOISE):.0%}" for gain in GAINS]
-
-
 def test_a_change_is_judged_after_one_two_and_four_runs():
     rule = Rule(3.0, 16, 0.01, 40, 2.0)
     drop, first = rule.judge([2.9915]), rule.judge([2.99])
@@ -121,12 +110,6 @@ def test_a_change_is_judged_after_one_two_and_four_runs():
 
 def test_more_runs_a_change_find_smaller_gains():
     noise = Noise.known(NOISE, 60)
-    usual, more = (Rule.after([], 3, 16, noise, runs) for runs in (4, 12))
+    usual, more = (Rule.plan(3, 16, noise, most_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
     assert usual.mostly_missed == pytest.approx(0.0067, abs=2e-4)
     assert more.mostly_missed < 0.005 and more.judge([2.9] * 3).missing == 3
-
-
-def test_a_stream_ends():
-    rule = Rule.after([], 3, 16, Noise.known(NOISE), 4)
-    with pytest.raises(ValueError, match="100 changes"):
-        Rule.after([(rule, 60), (rule, 40)], 3, 16, Noise.known(NOISE), 4)

@@ -1,5 +1,6 @@
 """`llama-c4 trial` on run folders with chosen final losses."""
 
+import csv
 import json
 import os
 import re
@@ -73,9 +74,8 @@ def test_a_change_that_helps_is_run_four_times_and_kept(baseline, write, capsys)
 
         assert again.optim.lr == read_run(next(change.iterdir())).lr
     said = asked(capsys, baseline, write("change", [3.38], first=45), code=10)
-    assert re.fullmatch(
-        r"keep: .*change gains 0\.019\d nats per target over 4 runs, a gain of 0\.00\d\d was needed\n", said
-    )
+    assert re.match(r"keep: .*change gains 0\.019\d", said)
+    assert all(part in said for part in ("Dunnett", "t(15) = ", "p = ", "95% CI [", "larger variance", "--confirm"))
     assert said == asked(capsys, baseline, write("change", [3.9], first=46), code=10)
     assert [one["verdict"] for one in remembered(baseline)] == ["keep"]
 
@@ -83,9 +83,7 @@ def test_a_change_that_helps_is_run_four_times_and_kept(baseline, write, capsys)
 def test_what_is_dropped_stays_dropped_and_counts_once(baseline, write, capsys):
     change = write("change", [3.405])
     said = asked(capsys, baseline, change, code=12)
-    assert re.search(
-        r"loses 0\.00\d\d nats per target over 1 run, .* mostly missed; with 16 runs .*--runs 12, those", said
-    )
+    assert "loses 0.004" in said and "--runs 12" in said
     assert said == asked(capsys, baseline, write("change", [3.3] * 5, first=43), code=12)
     moved = change.rename(change.with_name("moved"))
     assert asked(capsys, baseline, moved, code=12) == said.replace(str(change), str(moved))
@@ -123,10 +121,72 @@ def test_changes_that_were_not_kept_say_nothing_of_the_noise(baseline, write):
 
 def test_noise_from_elsewhere(write, capsys):
     one, change = write("one run", [3.4]), write("change", [3.3])
-    assert "1 run of the baseline tell nothing of the noise; add seeds" in asked(capsys, one, change, code=2)
+    assert "--noise" in asked(capsys, one, change, code=2)
     found = json.loads(asked(capsys, one, change, "--noise", "0.0035", "--freedom", "18", "--json", code=11))
     assert found["noise"] == {"deviation": 0.0035, "freedom": 18}
-    assert "multiple of 4; type 8" in asked(capsys, one, change, "--runs", "5", code=2)
+    assert "runs=5" in asked(capsys, one, change, "--runs", "5", code=2)
+
+
+def test_paired_seeds_keep_a_small_gain_despite_a_poor_first_seed(write):
+    losses = 3.4 + np.array([0.02, -0.01, 0.0, 0.01, -0.02, 0.005, -0.005, 0.0])
+    baseline, verdicts = write("baseline", losses, first=1), []
+    for seed, loss in enumerate(losses[:4] - [0.0120, 0.0124, 0.0121, 0.0123], 1):
+        result = llama_c4.trial(baseline, write("change", [loss], first=seed))
+        verdicts.append(result["verdict"])
+    assert verdicts == ["again", "again", "again", "keep"]
+    assert (result["test"]["name"], result["test"]["df"]) == ("paired t-test", 3)
+    assert [result["gain"], *result["test"]["interval"]] == pytest.approx([0.0122, 0.01191, 0.01249], abs=1e-5)
+
+
+def test_all_finished_runs_count(baseline, write):
+    result = llama_c4.trial(baseline, write("change", [3.401, 3.39, 3.388, 3.389, 3.391, 3.387]))
+    assert (result["verdict"], result["runs"]) == ("keep", 6)
+
+
+def test_the_next_seed_has_a_partner(baseline, write):
+    result = llama_c4.trial(baseline, write("change", [3.38], first=1))
+    assert llama_c4.compose(*result["words"]).runtime.seed == 42
+
+
+def test_confirmation_needs_new_seeds(baseline, write, capsys):
+    losses = [3.38 + error for error in LUCK[:10]]
+    change = write("change", losses[:4], first=1)
+    asked(capsys, baseline, change, "--confirm", 6, code=11)
+    result = llama_c4.trial(baseline, change)
+    assert result["verdict"] == "again" and "confirm=6" in result["warnings"][0]
+    write("change", losses[4:], first=5)
+    text = asked(capsys, baseline, change, "--confirm", 6, "--format", "csv", code=10)
+    overall, new = csv.DictReader(text.splitlines())
+    assert (overall["test"], overall["runs"], new["runs"]) == ("Welch's t-test", "10", "6")
+    assert float(new["gain"]) == pytest.approx(3.4 + np.mean(LUCK) - np.mean(losses[4:]))
+
+
+@pytest.mark.parametrize("confirm", [-1, 2, True, 6.0])
+def test_an_invalid_number_of_confirmation_seeds_is_rejected(confirm):
+    with pytest.raises(llama_c4.UserError, match=f"confirm={confirm}"):
+        llama_c4.trial("a", "b", confirm=confirm)
+
+
+def test_a_stored_unpaired_history_keeps_its_rule(baseline, write):
+    rule = {"mean": 3.4, "runs": 16, "noise": 0.003, "freedom": 15, "factor": 2.1, "most_runs": 4}
+    ids = [f"baseline-{seed}" for seed in range(42, 58)]
+    against = {"baseline": "baseline", "runs": ids, "asked": [None, None], "rule": rule, "limits": [0.006, 0.004]}
+    pending = {"change": "change", "against": 0, "losses": {"change-42": 3.393}, "verdict": "again"}
+    file = baseline.parent / tried.FILE
+    file.write_text(json.dumps({"against": [against], "changes": [pending]}))
+    kept = write("change", [3.393, 3.394, 3.393, 3.394, 3.41])
+    result = llama_c4.trial(baseline, kept)
+    assert (result["verdict"], result["runs"], result["needed"]) == ("keep", 4, pytest.approx(2.1 * 0.003))
+    assert tried.FILE in result["warnings"][0]
+    assert llama_c4.trial(kept, write("next", [3.42]))["verdict"] == "drop"
+    small_gain = [3.4 + LUCK[0] - 0.001]
+    assert llama_c4.trial(baseline, write("unpaired", small_gain))["verdict"] == "drop"
+    assert llama_c4.trial(baseline, write("paired", small_gain), confirm=6)["verdict"] == "again"
+    stored = json.loads(file.read_text())["against"]
+    assert stored[0] == against and ["factor" in entry["rule"] for entry in stored] == [True, True, True, False]
+    with tried.opened(baseline.parent) as history:
+        changes, risk = history.remaining()
+        assert history.against[-1].rule.spent(changes) == pytest.approx(risk) and risk < 0.048
 
 
 # --- kills, and two at once -------------------------------------------------------------------------------------------
@@ -185,6 +245,7 @@ def test_a_file_that_was_edited_is_told(baseline, write, capsys):
 def test_a_change_that_diverged_is_dropped(baseline, write, capsys, tmp_path):
     write_run(tmp_path / "wild", "wild-42", loss=always_nan)
     assert asked(capsys, baseline, tmp_path / "wild", code=12) == f"drop: {tmp_path / 'wild'} diverged\n"
+    assert "| drop |" in asked(capsys, baseline, tmp_path / "wild", "--format", "markdown", code=12)
     assert "a run of the baseline diverged" in asked(capsys, tmp_path / "wild", baseline, code=2)
 
 
