@@ -6,6 +6,7 @@ dies ends the same when it starts again.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
@@ -21,16 +22,18 @@ from llama_c4.config.wording import counted
 from llama_c4.evidence.difference import TIE
 from llama_c4.evidence.noise import Noise
 from llama_c4.evidence.race import RISK, Race
+from llama_c4.evidence.race_risk import estimate_risk
 from llama_c4.launch.forecast import Forecast
 from llama_c4.runtime.durable import read_json, write_json
 
 Look = Mapping[str, Any]
 """
     seeds     how many each recipe had
-    noise     its standard deviation and degrees of freedom; null where nothing had to be decided
+    noise     its standard deviation and degrees of freedom (null if infinite); null where nothing had to be decided
     needed    how far behind is too far for two recipes that scatter as all do, nats per target
     recipes   those that were still in, best first: recipe, losses by seed, mean; if it is out, by which others, how far
               it is behind the last of them and what was too far there; whether it goes on; what is said of it
+    risk      the fields of `RaceRisk` and a `summary` of them; null or absent if it was not estimated
     next      seeds with which those that go on run now; empty where the race is over
 """
 
@@ -77,7 +80,14 @@ def look_after(definition: CampaignDefinition, folder: Path, stage: str, number:
     write_json(look_file(folder, stage, look["seeds"]), look)
     for entry in look["recipes"]:
         print(f"{' '.join(words_of(entry['recipe']))}: {entry['said']}")
+    for line in risk_lines([look]):
+        print(line)
     return look
+
+
+def risk_lines(looks: Sequence[Look]) -> list[str]:
+    """Return the latest summary of a race's risk, if any of its interim analyses has one."""
+    return [look["risk"]["summary"] for look in looks if look.get("risk")][-1:]
 
 
 def take_look(rule: Promotion, places: Sequence[RankedRecipe], *, first: Look | None, more: Sequence[int]) -> Look:
@@ -102,24 +112,25 @@ def take_look(rule: Promotion, places: Sequence[RankedRecipe], *, first: Look | 
         if name in out:
             entry |= asdict(out[name]) | {"by": [complete[other].recipe for other in out[name].by]}
             reason = "within the tie, " if race is not None and out[name].behind <= race.tie else ""
-            reason += f"behind {counted(len(out[name].by), 'other')} by {out[name].behind:.4f} or more "
-            reason += f"(needed: {out[name].needed:.4f})"
+            reason += f"worse than {counted(len(out[name].by), 'other')} by {out[name].behind:.4f} or more "
+            reason += f"(threshold: {out[name].needed:.4f})"
         elif name in left and name not in carried:
-            reason = f"its mean, not evidence, decided: {len(carried)} go on"
+            reason = f"not significantly worse, but carry promotes only the {len(carried)} lowest means"
         elif name in left:
             best = "the best" if rule.top == 1 else f"among the best {rule.top}"
             reason = f"one of {len(left)} that may be {best}" if len(left) > rule.top else ""
         else:
             reason = "; ".join(f"{label}: {why}" for label, why in place.reasons.items())
         goes_on = name in carried
-        state = "out" if not goes_on else "goes on" if is_over else "still in"
+        state = "eliminated" if not goes_on else "promoted" if is_over else "continues"
         said = f"{state} after {counted(seeds, 'seed')}{reason and f': {reason}'}"
         entries.append(entry | {"goes_on": goes_on, "said": said})
     return {
         "seeds": seeds,
-        "noise": None if race is None else {"sigma": race.noise.sigma, "freedom": race.noise.freedom},
+        "noise": None if race is None else _noise_record(race.noise),
         "needed": None if race is None else race.needed(seeds),
         "recipes": entries,
+        "risk": None if race is None else _risk_record(rule, len(race.first), race.noise),
         "next": [] if is_over else list(more),
     }
 
@@ -127,10 +138,37 @@ def take_look(rule: Promotion, places: Sequence[RankedRecipe], *, first: Look | 
 def _race(rule: Promotion, first: Look | None, complete: Mapping[str, RankedRecipe]) -> Race:
     """The race as its first look fixed it."""
     losses = {name: place.losses for name, place in complete.items()}
+    noise = _given_noise(rule)
     if first is not None:
         losses = {key_of(entry["recipe"]): entry["losses"] for entry in first["recipes"] if entry["mean"] is not None}
-    noise = None if rule.noise is None else Noise.known(rule.noise, rule.noise_freedom or float("inf"))
+        # Reading the stored estimate keeps a running race independent of the estimator.
+        noise = noise or Noise.known(first["noise"]["sigma"], first["noise"]["freedom"])
     return Race.begin(losses, top=rule.top, tie=rule.tie or TIE, risk=rule.risk or RISK, noise=noise)
+
+
+def _noise_record(noise: Noise) -> dict[str, float | None]:
+    return {"sigma": noise.sigma, "freedom": None if math.isinf(noise.freedom) else noise.freedom}
+
+
+def _given_noise(rule: Promotion) -> Noise | None:
+    return None if rule.noise is None else Noise.known(rule.noise, rule.noise_freedom or math.inf)
+
+
+def _risk_record(rule: Promotion, recipes: int, noise: Noise) -> dict[str, Any]:
+    """Estimate the risk of the whole race, and name the settings that would meet `rule.risk`."""
+    assert rule.seeds is not None
+    tie, target = rule.tie or TIE, rule.risk or RISK
+    risk = estimate_risk(recipes, rule.seeds, noise, top=rule.top, carry=rule.most, tie=tie, target=target)
+    total = f"{risk.total:.1%}" if risk.total >= 0.001 else "below 0.1%"
+    summary = (
+        f"risk of losing a true top-{rule.top} recipe, including the cut to {rule.most} by carry: {total} (assuming "
+        f"normal losses with sd {noise.sigma:.2g} for all {recipes} recipes, and the others worse by exactly {tie:g})"
+    )
+    if risk.total > target:
+        fixes = [f"carry: {risk.carry}"] if risk.carry else []
+        fixes += [f"seeds: {[*rule.seeds, risk.seeds]}"] if risk.seeds else []
+        summary += f"; risk: {target:g} needs {' or '.join(fixes) or 'a larger tie'}"
+    return asdict(risk) | {"summary": summary}
 
 
 def race_lines(definition: CampaignDefinition, expected: Sequence[Forecast], gpus: Mapping[str, int]) -> Iterator[str]:
@@ -154,6 +192,8 @@ def race_lines(definition: CampaignDefinition, expected: Sequence[Forecast], gpu
         yield f"{counted(sum(runs.values()), 'run')}{hours} {when}"
     for name, looks in races.items():
         recipes, rule = definition.max_recipes(name), definition.stages[name].promote
+        if rule and recipes > rule.top and (noise := _given_noise(rule)):
+            yield f"stages.{name}.promote: {_risk_record(rule, recipes, noise)['summary']}"
         if rule and rule.noise is None and (recipes - 1) * (looks[0] - 1) < 4:
             yield (
                 f"stages.{name}.promote.seeds: {recipes} recipes with {looks[0]} seeds say little of the noise, so "

@@ -7,13 +7,15 @@ each of the same n seeds; m are wanted. i is too far behind l if mean_i - mean_l
     W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)           s2: variance of the difference of two runs of i and l, at the
                                                          first look, and at least 2 sigma²
 
-Each truly best recipe that is better than the rest by `tie` stays in with a chance of 1 - risk or more.
+Each truly best recipe that is better than the rest by `tie` stays in with a chance of 1 - risk or more. That bound
+covers elimination only; `race_risk` adds the final cut to a fixed number of recipes.
 """
 
 from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -64,7 +66,7 @@ class Race:
                 the best.
         """
         own = noise or pooled(first, near=math.inf)
-        if noise is None and own is not None and own.is_uneven:
+        if noise is None and _fails_levene(first):
             own = pooled(first)
         assert own is not None
         return cls(top, tie, risk, own, first)
@@ -75,7 +77,7 @@ class Race:
 
     def needed(self, seeds: int) -> float:
         """W of two recipes that scatter as all do: how far behind is too far after so many seeds."""
-        return float(self._needed(2 * self.noise.sigma**2, seeds))
+        return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, seeds))
 
     def look(self, losses: Losses) -> dict[str, Out]:
         """The recipes that drop out, with what they are behind.
@@ -89,7 +91,8 @@ class Race:
         first = np.array([[self.first[name][seed] for seed in self.first[names[0]]] for name in names])
         scatter = np.var(first[:, None] - first, axis=2, ddof=1)
         behind = ordered[:, None] - ordered
-        needed = self._needed(np.maximum(2 * self.noise.sigma**2, scatter), len(losses[names[0]]))
+        variance = np.maximum(2 * self.noise.sigma**2, scatter)
+        needed = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
         found = {}
         for place, name in enumerate(names):
             by = np.flatnonzero(behind[place] > needed[place])
@@ -98,9 +101,20 @@ class Race:
                 found[name] = Out(tuple(names[other] for other in by), float(behind[last]), float(needed[last]))
         return found
 
-    def _needed(self, scatter: Any, seeds: int) -> Any:
-        """W where differences of two runs have this variance."""
-        return np.maximum(0, self.h2 * scatter / (2 * self.tie * seeds) - self.tie / 2)
+
+def _fails_levene(losses: Losses) -> bool:
+    """Apply Levene's test at the 1% level. Another test would change the decisions of submitted campaigns."""
+    from scipy.stats import levene
+
+    residuals = [np.array(list(runs.values())) - fmean(runs.values()) for runs in losses.values()]
+    with np.errstate(divide="ignore", invalid="ignore"):
+        result = levene(*residuals, center="mean")
+    return bool(math.isfinite(result.statistic) and result.pvalue < 0.01)
+
+
+def elimination_margin(h2: float, variance: Any, tie: float, seeds: int) -> Any:
+    """Compute W(n) from the variance of the difference of two runs, a number or an array."""
+    return np.maximum(0, h2 * variance / (2 * tie * seeds) - tie / 2)
 
 
 def spread_allowed(recipes: int, top: int, freedom: float, risk: float) -> float:
