@@ -60,7 +60,7 @@ class Promotion:
         seeds: Makes it a race (`llama_c4.evidence.race`): how many seeds each recipe has at every look. Null is one
             look at all seeds.
         tie: Of a race: smaller differences are not worth a run, nats per target; null is 0.005.
-        risk: Of a race: the chance to lose one of the truly best `top`; null is 0.05.
+        risk: Of a race: probability of eliminating one of the true best `top` before `carry` applies; null is 0.05.
         carry: Of a race: most recipes that go on; null is twice `top`.
         noise: Of a race: standard deviation over seeds that an earlier study found; null measures it at the first look.
         noise_freedom: Its degrees of freedom; null takes it as exact.

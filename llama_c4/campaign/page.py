@@ -8,6 +8,7 @@ from pathlib import Path
 
 from llama_c4.campaign.driver import Campaign, open_campaign
 from llama_c4.campaign.promotion import RankedRecipe
+from llama_c4.campaign.race import risk_lines
 from llama_c4.campaign.results import StageResult, cost_of, presets_of, read_results, shown_by, write_results
 from llama_c4.campaign.shown import Shown
 from llama_c4.campaign.tables import best_subset, recipe_words, went_on
@@ -95,7 +96,7 @@ def _stage(campaign: Campaign, stage: StageResult, found: Shown) -> Markup:
     return together(
         element("h2", f"Stage {stage.name}"),
         element("p.muted", f"{spent}{decided}{open_end}."),
-        [element("p", units.printable(sentence)) for sentence in found.remarks],
+        [element("p", units.printable(sentence)) for sentence in (*found.remarks, *risk_lines(stage.looks))],
         _ranking(stage, found),
         [element("p", f"Came after the selection, which stands: {recipe_words(place.recipe)}") for place in stage.late],
         element("div.plots", figures) if any(figures) else NOTHING,

@@ -8,6 +8,7 @@ from typing import Any
 
 from llama_c4.campaign.candidates import words_of
 from llama_c4.campaign.outcomes import outcome
+from llama_c4.campaign.race import risk_lines
 from llama_c4.campaign.results import StageResult, cost_of, shown_by
 from llama_c4.campaign.shown import Shown, is_part
 from llama_c4.config.wording import counted
@@ -39,7 +40,8 @@ def status_table(statuses: Sequence[SlotStatus], stages: Sequence[StageResult]) 
 def _race(stage: StageResult) -> str:
     """What the looks of a race said of each recipe; empty without one."""
     said = {recipe_words(place.recipe): stage.said_of(place.recipe) for place in stage.places if stage.looks}
-    return "\n".join(units.printable(f"{stage.name}: {recipe}: {what}") for recipe, what in said.items())
+    lines = [*(f"{recipe}: {what}" for recipe, what in said.items()), *risk_lines(stage.looks)]
+    return "\n".join(units.printable(f"{stage.name}: {line}") for line in lines)
 
 
 def _run(status: SlotStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:
@@ -81,7 +83,9 @@ def _stage_ranking(stage: StageResult, found: Shown) -> str:
             )
         )
     late = [f"came after the selection, which stands: {recipe_words(place.recipe)}" for place in stage.late]
-    return "\n".join([f"stage {stage.name}", aligned(rows), *late, *map(units.printable, found.said)])
+    return "\n".join(
+        [f"stage {stage.name}", aligned(rows), *late, *risk_lines(stage.looks), *map(units.printable, found.said)]
+    )
 
 
 def went_on(recipe: Mapping[str, Any], stage: StageResult) -> bool:

@@ -71,12 +71,12 @@ def test_seeds_go_where_they_decide(racing: dict[str, Any], tmp_path: Path, monk
     ]
     assert len(first.runs) == 35 and len(second.runs) == 4
     assert sorted(first.said_of(place.recipe) for place in first.places) == [
-        "goes on after 8 seeds",
-        "goes on after 8 seeds",
-        "out after 3 seeds: behind 4 others by 0.0833 or more (needed: 0.0109)",
-        "out after 3 seeds: behind 4 others by 0.0851 or more (needed: 0.0109)",
-        "out after 5 seeds: behind 2 others by 0.0106 or more (needed: 0.0055)",
-        "out after 8 seeds: behind 2 others by 0.0111 or more (needed: 0.0065)",
+        "eliminated after 3 seeds: worse than 4 others by 0.0833 or more (threshold: 0.0109)",
+        "eliminated after 3 seeds: worse than 4 others by 0.0851 or more (threshold: 0.0109)",
+        "eliminated after 5 seeds: worse than 2 others by 0.0106 or more (threshold: 0.0055)",
+        "eliminated after 8 seeds: worse than 2 others by 0.0111 or more (threshold: 0.0065)",
+        "promoted after 8 seeds",
+        "promoted after 8 seeds",
     ]
 
 
@@ -149,7 +149,7 @@ def test_a_run_that_failed_is_run_again_and_one_that_diverged_ends_its_recipe(
     first = read_results(campaign)[0]
     assert {"optim.lr": 0.001, "optim.weight_decay": 0.1} in first.promoted
     said = first.said_of({"optim.lr": 0.001, "optim.weight_decay": 0})
-    assert said.startswith("out after 3 seeds: ") and "diverged" in said
+    assert said.startswith("eliminated after 3 seeds: ") and "diverged" in said
     assert {run.seed for run, _ in first.runs} <= set(range(42, 50))
 
 
@@ -163,7 +163,7 @@ def test_what_cannot_be_told_apart_goes_on_and_the_mean_decides_beyond_that(
     assert len(first.promoted) == 3 and len(first.looks) == 3
     said = [first.said_of(place.recipe) for place in first.places]
     assert sum(line.endswith(" that may be among the best 2") for line in said) == 3
-    assert "out after 8 seeds: its mean, not evidence, decided: 3 go on" in said
+    assert "eliminated after 8 seeds: not significantly worse, but carry promotes only the 3 lowest means" in said
 
 
 def test_everything_that_tells_of_a_campaign_tells_the_looks(
@@ -171,7 +171,7 @@ def test_everything_that_tells_of_a_campaign_tells_the_looks(
 ) -> None:
     pretend(monkeypatch, fate)
     campaign = run(racing, tmp_path / "c")
-    line = "out after 3 seeds: behind 4 others by 0.08"
+    line = "eliminated after 3 seeds: worse than 4 others by 0.08"
     assert f"optim.lr=0.004 optim.weight_decay=0: {line}" in capsys.readouterr().out
     assert show_status(campaign.folder) == 0 and line in capsys.readouterr().out
     assert collect(campaign.folder) == 0 and line in capsys.readouterr().out
@@ -195,7 +195,7 @@ def test_published_losses_give_the_same_decision_whatever_the_order_in_which_run
         look = take_look(rule, rank([ended[i] for i in order], ties=()), first=None, more=())
         decisions.append([(entry["recipe"]["study"], entry["said"]) for entry in look["recipes"]])
     assert decisions == decisions[:1] * 20
-    assert [name for name, said in decisions[0] if said.startswith("goes on")] == [
+    assert [name for name, said in decisions[0] if said.startswith("promoted")] == [
         "sync 20",
         "wsd sync 20",
         "4 workers 20",
@@ -244,3 +244,32 @@ def test_a_dry_run_tells_the_best_and_the_worst_case_and_a_race_without_noise(
     assert "\n6 runs, 0.0443 GPU-hours if the first look decides every race\n" in told
     assert "\n12 runs, 0.0886 GPU-hours if the last one does\n" in told
     assert "stages.first.promote.seeds: 2 recipes with 2 seeds say little of the noise" in told
+
+
+@pytest.mark.slow
+def test_the_risk_including_carry_is_reported_with_its_fixes(
+    racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pretend(monkeypatch, fate)
+    racing["stages"]["first"]["promote"] |= {"noise": 0.0096, "carry": 4}  # with infinite degrees of freedom
+    campaign = run(racing, tmp_path / "c")
+    risk = read_results(campaign)[0].looks[0]["risk"]
+    assert risk["total"] == pytest.approx(0.12, abs=0.015) and risk["carry"] == 5
+    summary = risk["summary"]
+    assert "carry: 5" in summary and f"[3, 5, 8, {risk['seeds']}]" in summary and "assuming normal" in summary
+    assert summary in capsys.readouterr().out and summary in front(campaign, read_results(campaign))
+    for command in (show_status, collect):
+        assert command(campaign.folder) == 0 and summary in capsys.readouterr().out
+    (tmp_path / "my.yaml").write_text(json.dumps(racing))
+    assert main(["campaign", str(tmp_path / "my.yaml"), "--on", "slurm", "--dry-run", "--rate", "1e6"]) == 0
+    assert summary in capsys.readouterr().out
+
+
+def test_a_stored_race_continues_with_its_stored_variance() -> None:
+    means = {index: 3 + 0.003 * index for index in range(6)}
+    entries = [{"recipe": {"x": x}, "losses": dict.fromkeys("012", mean), "mean": mean} for x, mean in means.items()]
+    first = {"seeds": 3, "noise": {"sigma": 0.00354, "freedom": 10}, "recipes": entries}
+    runs = [Outcome(recipe={"x": x}, seed=seed, label="", loss=means[x], ties={}) for x in means for seed in range(5)]
+    look = take_look(Promotion(top=2, seeds=(3, 5, 8)), rank(runs, ties=()), first=first, more=(5, 6, 7))
+    assert look["needed"] == pytest.approx(0.00453, abs=1e-5)
+    assert [entry["goes_on"] for entry in look["recipes"]] == [True] * 3 + [False] * 3
