@@ -4,13 +4,16 @@ Around the best of the tested values the loss is a valley, y = a + b u + c u² +
 the value or what a `Scale` makes of it. Valleys are lopsided, with q up to c in published sweeps, so q is fitted too,
 under a prior N(0, c²) that rules where the data say little. The optimum may be wherever the slope cannot be told from
 zero.
+
+A cubic only approximates a real valley, and more seeds do not reduce that error. The variance of each mean
+therefore includes a lack-of-fit term (model discrepancy) that grows with its height above the minimum.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
@@ -27,6 +30,9 @@ COARSEST = 2.0
 """Ratio of neighbouring values above which a curve would promise too much."""
 FINEST = math.sqrt(2)
 """Least ratio of new values: closer ones can hardly be told apart."""
+LACK_OF_FIT = 0.3
+"""Sd of the cubic's error at a value, as a fraction of that value's loss above the minimum. Calibrated on the
+learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715)."""
 _LEAST_SKEW = 0.01
 _POINTS = 4001
 _ROUNDING = 1.001
@@ -39,15 +45,35 @@ Ends = tuple[float | None, float | None]
 
 @dataclass(frozen=True)
 class Scale:
-    """What the loss responds to: x > 0 of a value, which rises with it, and back."""
+    """The axis of a hyperparameter: the curve is a polynomial in ln x(value).
+
+    Attributes:
+        x: An increasing map from the open interval (`low`, `high`) to positive numbers.
+        value: The inverse of `x`.
+        step: The grid step of a linear axis; None for other axes.
+    """
 
     x: Callable[[float], float]
     value: Callable[[float], float]
+    low: float = 0.0
+    high: float = math.inf
+    step: float | None = None
+
+    def __contains__(self, value: float) -> bool:
+        return self.low < value < self.high
+
+    @classmethod
+    def linear(cls, values: Sequence[float]) -> Scale:
+        """Build a linear axis on which the largest gap between the sorted `values` counts as a factor of 2."""
+        # The lower bound on the step keeps 2^steps finite on a very fine grid.
+        origin, gaps = values[0], [b - a for a, b in pairwise(values)]
+        step = max([*gaps, sum(gaps) / 100]) or 1.0
+        return cls(lambda v: 2 ** ((v - origin) / step), lambda x: origin + step * math.log2(x), -math.inf, step=step)
 
 
 PLAIN = Scale(float, float)
-MEMORY = Scale(lambda part: -1 / math.log(part), lambda updates: math.exp(-1 / updates))
-"""Of the part that an average keeps in an update, such as beta2: the updates that it spans."""
+MEMORY = Scale(lambda decay: -1 / math.log(decay), lambda updates: math.exp(-1 / updates), high=1.0)
+"""The axis of a moving average's decay rate, such as beta2: its time constant in updates."""
 
 
 @dataclass(frozen=True)
@@ -95,8 +121,8 @@ def fitted(x: Sequence[float], losses: Sequence[float], errors: Sequence[float],
     y = np.array(losses) / errors
     if skew:
         rows, y = np.vstack([rows, [0, 0, 0, 1 / skew]]), np.append(y, 0)
-    covariance = np.linalg.inv(rows.T @ rows)
-    terms, freedom = covariance @ rows.T @ y, len(y) - rows.shape[1]
+    inverse = np.linalg.pinv(rows)  # the weights can span too many decades for the normal equations
+    covariance, terms, freedom = inverse @ inverse.T, inverse @ y, len(y) - rows.shape[1]
     misfit = math.sqrt(float(((y - rows @ terms) ** 2).sum()) / freedom) if freedom else None
     return Curve(best, terms, covariance * max(1.0, misfit or 1.0) ** 2, misfit)
 
@@ -155,12 +181,13 @@ def response(cells: Cells, noise: Noise | None, *, tie: float = TIE, scale: Scal
     if not means:
         return None
     best = min(means, key=means.__getitem__)
+    maybe = [best] if noise is None else [int(at) for at in may_be_best(runs, noise)]
+    interval = _at(values, min(maybe) - 1), _at(values, max(maybe) + 1)
     valley = None if noise is None else _valley(cells, means, best, noise, tie, scale)
     if valley:
-        interval = valley.interval
-    else:
-        maybe = [best] if noise is None else [int(at) for at in may_be_best(runs, noise)]
-        interval = _at(values, min(maybe) - 1), _at(values, max(maybe) + 1)
+        # The fitted slope is vague at the edges of the window, where a significantly worse value is the better bound.
+        interval = _narrow(valley, interval)
+        valley = replace(valley, interval=interval)
     diverged = {value: sum(not math.isfinite(loss) for loss in found.values()) for value, found in cells.items()}
     x = [scale.x(value) for value in values]
     between = () if valley or None in interval else _between(x[max(0, best - 1) : best + 2])
@@ -172,6 +199,13 @@ def response(cells: Cells, noise: Noise | None, *, tie: float = TIE, scale: Scal
         beyond=tuple(map(scale.value, _beyond(x, _open_sides(interval, best, len(x), is_flat=valley is None)))),
         between=tuple(map(scale.value, between)),
     )
+
+
+def _narrow(valley: Valley, bracket: Ends) -> Ends:
+    """Intersect the CI of a valley with a bracket, on each side where that keeps the optimum inside."""
+    lows = [end for end in (valley.interval[0], bracket[0]) if end is not None and end < valley.optimum]
+    highs = [end for end in (valley.interval[1], bracket[1]) if end is not None and end > valley.optimum]
+    return max(lows, default=None), min(highs, default=None)
 
 
 def _at(values: Sequence[float], place: int) -> float | None:
@@ -190,16 +224,20 @@ def _valley(
     values = sorted(cells)
     near = values[first : last + 1]
     x = [scale.x(value) for value in near]
-    if len(x) < 3 or max(b / a for a, b in pairwise(x)) > COARSEST * _ROUNDING:
+    ratios = [b / a for a, b in pairwise(x) if b / a > _ROUNDING]  # near-duplicates do not constrain a curve
+    if len(ratios) < 2 or max(ratios) > COARSEST * _ROUNDING:
         return None
-    have_same_seeds = all(cells[value].keys() == cells[near[0]].keys() for value in near)
-    sigma, freedom = (noise.sigma, noise.freedom) if have_same_seeds else (noise.spread, noise.spread_freedom)
-    if sigma == 0:
+    is_paired = noise.has_seed_effect and all(cells[value].keys() == cells[near[0]].keys() for value in near)
+    variances = [noise.sigma**2 if is_paired else noise.variance(cells[value].values()).value for value in near]
+    if min(variances) == 0:
         return None
-    losses, errors = [means[at] for at in range(first, last + 1)], [sigma / math.sqrt(len(cells[v])) for v in near]
+    errors = [math.sqrt(variance / len(cells[value])) for variance, value in zip(variances, near, strict=True)]
+    losses = [means[at] for at in range(first, last + 1)]
+    freedom = noise.freedom if is_paired else noise.spread_freedom
     reach, parabola = t_quantile(0.975, freedom), fitted(x, losses, errors)
     if parabola.curvature < reach:
         return None
+    errors = [math.hypot(error, LACK_OF_FIT * (loss - means[best])) for error, loss in zip(errors, losses, strict=True)]
     curve = fitted(x, losses, errors, skew=max(float(parabola.terms[2]), _LEAST_SKEW))
     before, behind = _at(values, first - 1), _at(values, last + 1)
     start, stop = x[0] if before is None else scale.x(before), x[-1] if behind is None else scale.x(behind)

@@ -5,13 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from statistics import NormalDist
 
 import numpy as np
 
-from llama_c4.evidence.distributions import t_quantile
 from llama_c4.evidence.response import Valley
 
-_REACH = t_quantile(0.975, math.inf)
+POWER_LAW_SD = 0.15
+"""Assumed sd of the true ln x* around the line. Two or three sizes are too few to estimate this lack of fit."""
+_REACH = NormalDist().inv_cdf(0.975)
 
 
 @dataclass(frozen=True)
@@ -33,7 +35,7 @@ class Transfer:
 
 
 def transfer(valleys: Mapping[int, Valley]) -> Transfer | None:
-    """The line of least squares through the optima, each weighted by 1 / error².
+    """Fit a random-effects regression line to the optima, with weights 1 / (error² + POWER_LAW_SD²).
 
     Args:
         valleys: Size → the valley of the loss, on one scale.
@@ -46,7 +48,7 @@ def transfer(valleys: Mapping[int, Valley]) -> Transfer | None:
         return None
     optima = np.log([valleys[size].optimum for size in sizes])
     errors = np.array([math.log(high / low) / 2 / _REACH for low, high in ends if low and high])
-    x, weights = np.log(sizes), errors**-2
+    x, weights = np.log(sizes), 1 / (errors**2 + POWER_LAW_SD**2)
     x = x - np.average(x, weights=weights)
     slope, error = float(weights * x @ optima / (weights * x @ x)), float((weights * x @ x) ** -0.5)
     apart, curvature = abs(float(optima[-1] - optima[0])), float(valleys[sizes[-1]].curve.terms[2])

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
-from llama_c4.evidence.noise import pooled
+from llama_c4.evidence.noise import moderated
 from llama_c4.evidence.response import Valley, response
 from llama_c4.metrics import units
 from llama_c4.report.details import look_key, scrolling
@@ -83,7 +83,7 @@ def response_chart(points: Sequence[SweepPoint], key: str, *, title: str) -> Mar
 
 def _valleys(series: Sequence[Sequence[SweepPoint]], key: str) -> list[Valley | None]:
     """That of each line, judged by the noise of all."""
-    noise = pooled({str(at): point.losses for at, point in enumerate(chain.from_iterable(series))})
+    noise = moderated({str(at): point.losses for at, point in enumerate(chain.from_iterable(series))})
     lost: Mapping[Any, float] = {None: math.nan}
     cells = [{p.recipe[key]: p.losses if p.loss is not None else lost for p in points} for points in series]
     found = [response(own, noise) if noise else None for own in cells]
@@ -120,7 +120,7 @@ def _chart(
                 low, high = valley.interval
                 ends = [points[0].recipe[key] if low is None else low, points[-1].recipe[key] if high is None else high]
                 height, gid = 0.03 + 0.05 * (index % NUM_HUES), f"point-{len(titles)}"
-                titles[gid] = f"optimum {valley.optimum:.3g}, 95%: {ends[0]:.3g} to {ends[1]:.3g}"
+                titles[gid] = f"optimum {valley.optimum:.3g}, 95% CI [{ends[0]:.3g}, {ends[1]:.3g}]"
                 place = {"transform": axes.get_xaxis_transform(), "color": colour}
                 axes.plot(ends, [height, height], linewidth=2, **place)
                 axes.plot(valley.optimum, height, "D", markersize=7, gid=gid, **place)

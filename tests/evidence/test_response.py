@@ -5,8 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import Noise
+from llama_c4.evidence.noise import Noise, moderated
 from llama_c4.evidence.response import fitted, response
+from tests.evidence.real_losses import load_curves, resample, simulation_error
 
 SPREAD = 0.00354
 NOISE = Noise.known(SPREAD)
@@ -38,7 +39,7 @@ def test_the_parabola_of_a_published_grid():
 
 
 @pytest.mark.parametrize(
-    ("grid", "interval"), [(WSD_20, (0.0033, 0.0047)), (BATCH_131072, (0.0045, 0.0054))], ids=["wsd", "131072"]
+    ("grid", "interval"), [(WSD_20, (0.0032, 0.0049)), (BATCH_131072, (0.0044, 0.0056))], ids=["wsd", "131072"]
 )
 def test_published_grids_with_an_optimum(grid, interval):
     found = response(_cells(*grid), NOISE)
@@ -96,7 +97,7 @@ def test_one_value_and_equal_losses_say_nothing():
     one = response({0.004: {1: 3.0}}, None)
     assert (one.best, one.interval, one.valley) == (0.004, (None, None), None)
     assert one.beyond == (0.001, 0.002, 0.008, 0.016)
-    assert response(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), Noise.known(0)).interval == (0.001, 0.004)
+    assert response(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), Noise.known(0)).valley is None
     equal = response(_cells((0.001, 0.002, 0.004), (3.0, 3.0, 3.0)), NOISE)
     assert (equal.interval, equal.valley) == ((None, None), None)
 
@@ -122,3 +123,39 @@ def test_intervals_hold_the_truth(skew, least):
         shown += found.valley is not None
     assert held / 600 >= least
     assert shown / 600 > 0.7
+
+
+def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
+    """Return whether each fitted CI holds the optimum of its curve, and the same for the brackets.
+
+    With `is_uneven`, rates have 2 to 5 seeds, and rates above the optimum have twice the sd.
+    """
+    rng, fits, brackets = np.random.default_rng(0), [], []
+    for rates, means, optimum in load_curves(shared) * repeats:
+        errors = sd * resample(shared, rng, len(rates), 5, correlation)
+        errors[rates > optimum] *= 2 if is_uneven else 1
+        cells = {
+            rates[index]: dict(enumerate(means[index] + errors[index, : rng.integers(2, 6) if is_uneven else 3]))
+            for index in range(0, len(rates), stride)
+        }
+        result = response(cells, moderated(cells))
+        low, high = result.interval
+        (fits if result.valley else brackets).append((low or 0) <= optimum <= (high or math.inf))
+    return fits, brackets
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("sd", "design"),
+    [
+        (0.0035, {}),
+        (0.0011, {}),
+        (0.0011, {"stride": 2}),
+        (0.0035, {"correlation": 0.9}),
+        (0.0011, {"is_uneven": True}),
+    ],
+)
+def test_intervals_hold_the_optima_of_real_curves(shared, sd, design):
+    fits, brackets = coverage(shared, 1, sd, **design)
+    assert len(fits) > 120
+    assert min(np.mean(fits), np.mean(fits + brackets)) >= 0.95 - simulation_error(0.05, len(fits))

@@ -48,3 +48,13 @@ def test_there_is_no_slope_without_bounded_optima():
     assert transfer(valleys(0, SIZES[:1])) is None
     found = valleys(0)
     assert transfer(found | {SIZES[1]: replace(found[SIZES[1]], interval=(None, 0.005))}) is None
+
+
+def test_the_interval_allows_for_optima_that_deviate_from_the_line():
+    rng, template, covered = np.random.default_rng(0), valleys(0)[SIZES[0]], 0
+    for _ in range(1000):
+        optima = np.exp(-0.3 * np.log(SIZES) + rng.normal(0, math.hypot(0.15, 0.05), 3))
+        fits = [replace(template, optimum=x, interval=tuple(x * np.exp([-0.098, 0.098]))) for x in optima]
+        low, high = transfer(dict(zip(SIZES, fits, strict=True))).interval
+        covered += low <= -0.3 <= high
+    assert covered == pytest.approx(950, abs=20)

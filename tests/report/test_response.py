@@ -115,7 +115,9 @@ def test_the_optimum_is_shown_with_its_interval_where_there_is_one() -> None:
 
     valley = chart(3.05, 3.012, 3.0, 3.012, 3.05)
     assert "At the bottom: the fitted optimum with its 95% interval." in valley
-    assert len(re.findall(r"<title>optimum 0\.004, 95%: 0\.003\d+ to 0\.004\d+</title>", valley)) == len(charts(valley))
+    assert len(re.findall(r"<title>optimum 0\.004, 95% CI \[0\.003\d+, 0\.004\d+\]</title>", valley)) == len(
+        charts(valley)
+    )
     assert "optimum" not in chart(3.05, 3.04, 3.03, 3.02, 3.01)
 
 
