@@ -7,14 +7,16 @@ import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
+from llama_c4.commands.output_format import add_format, check_format
 from llama_c4.commands.table_options import RUNS_OR_TABLE_HELP, add_table_options, load_table
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
-    text = "the setting, a positive number, such as optim.lr; of a table a word of its recipes, such as lr of lr=0.004"
+    text = "the numeric hyperparameter, such as optim.lr; for a table, a column or a key in the recipe names"
     parser.add_argument("--over", required=True, metavar="KEY", help=text)
     add_judgement(parser)
+    add_format(parser)
     add_table_options(parser)
 
 
@@ -25,24 +27,30 @@ def run(args: Namespace) -> int:
         CheckpointError, DataError: There are no losses that say something about it.
     """
     from llama_c4.report.ledger import scan
-    from llama_c4.report.optima import optima, optima_of_table, record, told
+    from llama_c4.report.optima import optima, optima_of_table
+    from llama_c4.report.optima_output import format_optima, record, tabulate_optima
+    from llama_c4.report.table_formats import print_table
 
+    check_format(args)
     places = [run_path(word) for word in args.rest]
     if table := load_table(args, places, over=args.over):
-        for warning in table.warnings:
-            print(f"warning: {warning}", file=sys.stderr)
         found = optima_of_table(table, args.over, tie=args.tie, noise=args.noise)
     else:
         runs = {run.path: run for place in places for run in scan(place)}
         found = optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)
-    print(json.dumps(record(found), indent=2, allow_nan=False) if args.json else told(found))
+    for warning in found.warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+    if args.format:
+        print_table(tabulate_optima(found), args.format)
+    else:
+        print(json.dumps(record(found), indent=2, allow_nan=False) if args.json else format_optima(found))
     return 0
 
 
 COMMANDS = [
     Command(
         "response",
-        "say where the optimum of a setting lies, and how surely",
+        "estimate a hyperparameter's optimum with a 95% CI",
         [
             "llama-c4 response outputs --over optim.lr",
             "llama-c4 response outputs/campaigns/demo --over optim.weight_decay --json",

@@ -18,7 +18,8 @@ from llama_c4.config.wording import counted
 from llama_c4.metrics import units
 from llama_c4.report.final_losses import final_loss
 from llama_c4.report.ledger import SEED, RunSummary, read_run
-from llama_c4.report.optima import optima, optimum_in_words
+from llama_c4.report.optima import optima
+from llama_c4.report.optima_output import format_optimum
 
 LR = "optim.lr"
 
@@ -82,7 +83,7 @@ def _is_positive(text: str) -> bool:
 
 
 def wider(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
-    """The overrides of the jobs that a grid lacks, and a line for each response that lacks some.
+    """Print the optimum of each response, and return the overrides of the jobs that extend its grid.
 
     Args:
         jobs: All of the sweep so far.
@@ -95,14 +96,12 @@ def wider(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
         return []
     judged, more = optima(found, key), list[list[str]]()
     for one in judged.responses:
-        if not one.beyond:
-            continue
         best = {run.path for run in one.runs}
         cell = [job for job, run in zip(jobs, found, strict=True) if run.path in best]
         new = [_with_value(job, key, value) for value in one.beyond for job in cell] if may_grow else []
         where = f"{key} ({units.printable(one.others)})" if one.others else key
         added = f"; {counted(len(new), 'more job')} with {', '.join(map(str, one.beyond))}" if new else ""
-        print(f"{where}: optimum {optimum_in_words(one, judged.noise)}{added}", flush=True)
+        print(f"{where}: optimum {format_optimum(one)}{added}", flush=True)
         more += new
     return more
 

@@ -1,5 +1,4 @@
-"""What `llama-c4 response` says: for each combination of the other settings, where the optimum of one lies, how surely,
-and what to run next."""
+"""Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep."""
 
 from __future__ import annotations
 
@@ -7,10 +6,10 @@ import dataclasses
 import math
 import re
 import shlex
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, TypeGuard
 
 from llama_c4.config.command import override, overrides_of
@@ -18,18 +17,23 @@ from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.wording import counted
 from llama_c4.evidence.difference import TIE, Difference, difference
-from llama_c4.evidence.noise import Noise, pooled
-from llama_c4.evidence.response import MEMORY, PLAIN, Ends, Response, response
+from llama_c4.evidence.noise import Noise, finished, moderated, pooled_deviations
+from llama_c4.evidence.response import MEMORY, PLAIN, Cells, Response, Scale, response
 from llama_c4.evidence.transfer import Transfer, transfer
 from llama_c4.metrics import units
-from llama_c4.report.columns import aligned
+from llama_c4.report.diagnostics import check_losses
 from llama_c4.report.final_losses import RecipeRuns, recipes_of
 from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary
 from llama_c4.report.study import LossTable
 from llama_c4.report.telling import differing, labels
 
-_PARTS = re.compile(r"(beta\d?|momentum)$")
-"""Settings that say which part an average keeps in an update."""
+_DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
+_LOGARITHM_KEY = re.compile(r"log_?(2|10)")
+_SIZE_WORD = re.compile(
+    r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*|[\d.]+[kmb]",
+    re.IGNORECASE,
+)
+"""The parts of a table's recipe name that give the model size, such as `model=20m`, `n_layer=6` or `90M`."""
 _DIGITS = 3
 _MORE_SEEDS = 2
 
@@ -42,21 +46,29 @@ class Optimum:
         others: What tells them from those of the other responses; empty where there is one.
         losses: Value → seed → loss, in the order of the values.
         found: None where every value has runs that diverged.
-        at_zero: The loss with 0, which is no place between the others, minus that of the best value.
-        runs: Those of the best value; none of a table.
+        noise: The variance across seeds at this model size; None if it is unknown.
+        off_axis: For values outside `scale`, such as 0 or a beta of 1: their loss minus the loss of the best value;
+            None if it has no CI.
+        runs: The runs of the best value; empty for a table.
     """
 
     key: str
     others: str
-    losses: Mapping[float, Mapping[Any, float]]
+    losses: Cells
+    scale: Scale
+    noise: Noise | None
     found: Response | None
-    at_zero: Difference | None
+    off_axis: Mapping[float, Difference | None]
     runs: Sequence[RunSummary]
 
     @property
+    def num_runs(self) -> int:
+        return sum(map(len, self.losses.values()))
+
+    @property
     def tested(self) -> list[float]:
-        """The values above zero."""
-        return [value for value in self.losses if value]
+        """The values on the axis."""
+        return [value for value in self.losses if value in self.scale]
 
     @property
     def beyond(self) -> list[float]:
@@ -68,63 +80,84 @@ class Optimum:
         """New values between the tested ones, which a curve needs."""
         return [] if self.found is None else self._typed(self.found.between)
 
+    def decimals(self, value: float) -> int:
+        """Count the decimals for three significant digits of a value, of 1 - beta, or of a linear axis's step."""
+        magnitude = self.scale.step or (1 - value if self.scale is MEMORY else value)
+        return _DIGITS - 1 - math.floor(math.log10(magnitude))
+
     def typed(self, value: float) -> float:
-        """A computed value as one would type it: with three digits or, of a part near 1, three of what it lacks."""
+        """Round a computed value for display and for overrides."""
         if all(isinstance(tested, int) for tested in self.losses):
             return round(value)
-        exact = 1 - value if _PARTS.search(self.key) else value
-        return round(value, _DIGITS - 1 - math.floor(math.log10(exact)))
+        return round(value, self.decimals(value))
 
     def _typed(self, values: Sequence[float]) -> list[float]:
-        return [value for value in dict.fromkeys(map(self.typed, values)) if value > 0 and value not in self.losses]
+        rounded = dict.fromkeys(self.typed(value) for value in values if value in self.scale)
+        return [value for value in rounded if value in self.scale and value not in self.losses]
 
 
 @dataclass(frozen=True)
 class Optima:
-    """The responses to a setting over a study, judged by its noise.
+    """The responses to one hyperparameter in a study.
 
     Attributes:
-        over_sizes: How the optimum moves where the responses differ in the size of the model alone; None where that
-            cannot be said.
+        over_sizes: The scaling of the optimum, if the responses differ only in model size.
+        warnings: Messages that name skipped recipes and suspicious runs.
     """
 
     key: str
-    noise: Noise | None
     tie: float
     responses: Sequence[Optimum]
     over_sizes: Transfer | None = None
+    warnings: Sequence[str] = ()
+
+
+@dataclass
+class _Series:
+    """Recipes that differ only in the hyperparameter, by its value. Series of one `size` share a variance prior."""
+
+    name: str
+    size: Hashable
+    losses: dict[float, dict[Any, float]]
+    recipes: Mapping[float, RecipeRuns] = dataclasses.field(default_factory=dict)
+    summaries: list[tuple[float, float, int]] = dataclasses.field(default_factory=list)  # (mean, sd, seeds)
 
 
 def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
-    """Judge the response to a setting.
+    """Estimate the optima of a hyperparameter from the runs that have a final loss.
 
     Args:
-        runs: Those without a final loss do not count.
-        noise: Standard deviation over the seeds of one recipe, known from elsewhere; it takes the place of the study's.
+        noise: Standard deviation across seeds, known from other runs; it replaces the estimates.
     Raises:
-        CheckpointError: No two runs differ in the setting alone, or it is no number.
+        CheckpointError: No two runs differ only in the hyperparameter, or it is not a number.
     """
     recipes = [recipe for recipe in recipes_of(runs) if recipe.losses]
-    known = Noise.known(noise) if noise else pooled({str(at): recipe.losses for at, recipe in enumerate(recipes)})
     groups: dict[str, dict[float, RecipeRuns]] = {}
     for recipe in recipes:
         run = recipe.runs[0]
-        value = run.settings.get(key)
-        if _is_number(value) and value >= 0:
+        if _is_number(value := run.settings.get(key)):
             groups.setdefault(_without(run, key).recipe, {})[value] = recipe
-    several = [own for own in groups.values() if len(own) > 1]
-    if not several:
+    swept = {identity: list(group.values()) for identity, group in groups.items() if len(group) > 1}
+    if not swept:
         raise CheckpointError(_nothing_varies(runs, recipes, key))
-    names = labels([_without(next(iter(own.values())).runs[0], key).settings for own in several])
-    found = [_judged(key, name, own, known, tie) for name, own in zip(names, several, strict=True)]
-    return Optima(key, known, tie, found, _over_sizes(key, found))
+    settings = [_without(group[0].runs[0], key).settings for group in swept.values()]
+    names, series = dict(zip(swept, labels(settings), strict=True)), []
+    for identity, group in groups.items():
+        # A set, because the hyperparameter itself may change the size.
+        size = frozenset(run.num_parameters for recipe in group.values() for run in recipe.runs) - {None}
+        losses = {value: recipe.losses for value, recipe in group.items()}
+        series.append(_Series(names.get(identity, ""), size, losses, group))
+    responses = _estimate_all(key, series, noise, tie)
+    used = {recipe.label for group in swept.values() for recipe in group}
+    unused = [recipe.label for recipe in recipes if recipe.label not in used]
+    return Optima(key, tie, responses, _over_sizes(key, responses), _warn_unused(key, unused) + _check_runs(responses))
 
 
 def _over_sizes(key: str, responses: Sequence[Optimum]) -> Transfer | None:
     """How the optimum moves; None unless each response is that of another size and nothing else differs."""
     runs = [one.runs[0] for one in responses if one.runs]
     others = [name for name in differing([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)]
-    if _PARTS.search(key) or not all(name.startswith("model.") for name in others):
+    if any(one.scale is not PLAIN for one in responses) or not all(name.startswith("model.") for name in others):
         return None
     valleys = {
         size: valley
@@ -135,25 +168,53 @@ def _over_sizes(key: str, responses: Sequence[Optimum]) -> Transfer | None:
 
 
 def optima_of_table(study: LossTable, key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
-    """The same of a table whose recipes say their settings, such as `lr=0.004 beta2=0.99`.
+    """Estimate the optima from a table whose recipe names contain their settings, such as `lr=0.004 beta2=0.99`.
 
     Raises:
-        DataError: No two recipes differ in the setting alone.
+        DataError: No two recipes differ only in the hyperparameter, or a run is listed twice.
     """
-    known = Noise.known(noise) if noise else study.noise or (None if study.is_mean else pooled(study.losses))
-    groups: dict[str, dict[float, Mapping[Any, float]]] = {}
+    groups: dict[tuple[str, ...], _Series] = {}
+    series_of: dict[str, _Series] = {}
     for recipe, losses in study.losses.items():
-        words = recipe.replace(",", " ").split()
-        said = next((word for word in words if word.startswith(f"{key}=")), "")
-        with suppress(ValueError):
-            value = float(said.partition("=")[2])
-            groups.setdefault(" ".join(word for word in words if word != said), {})[value] = losses
-    several = {name: own for name, own in groups.items() if len(own) > 1}
-    if not several:
+        words = [word for word in re.split(r"\s|,(?!\d)", recipe) if word]
+        setting = next((word for word in words if word.startswith(f"{key}=")), "")
+        if (value := _parse_number(setting.partition("=")[2])) is None:
+            continue
+        others = [word for word in words if word != setting]
+        size = frozenset(filter(_SIZE_WORD.fullmatch, others))
+        series_of[recipe] = groups.setdefault(tuple(sorted(others)), _Series(" ".join(others), size, {}))
+        cell = series_of[recipe].losses.setdefault(value, {})
+        if repeated := cell.keys() & losses.keys():
+            raise DataError(
+                f"{study.measured}: seed {min(repeated).seed} of {units.printable(recipe)} also appears under another "
+                "spelling of this recipe. Remove one of the rows."
+            )
+        cell |= losses
+        if recipe in study.deviations:
+            series_of[recipe].summaries.append((fmean(losses.values()), study.deviations[recipe], len(losses)))
+    responses = _estimate_all(key, list(groups.values()), noise, tie)
+    if not responses:
         keys = dict.fromkeys(re.findall(r"([^\s,=]+)=", " ".join(study.losses)))
-        way = f"name a word of theirs: {', '.join(list(keys)[:5])}" if keys else f"name them {key}=0.004 …"
-        raise DataError(f"--over {key}: no two recipes of {study.measured} differ in it alone; {way}")
-    return Optima(key, known, tie, [_judged(key, name, own, known, tie) for name, own in several.items()])
+        hint = f"Their settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
+        raise DataError(f"--over {key}: no two recipes of {study.measured} differ only in this number. {hint}")
+    unused = [recipe for recipe in study.losses if recipe not in series_of or len(series_of[recipe].losses) < 2]
+    warnings = [*study.warnings, *_warn_unused(key, unused), *_check_runs(responses, is_mean=study.is_mean)]
+    return Optima(key, tie, responses, warnings=warnings)
+
+
+def _parse_number(text: str) -> float | None:
+    try:
+        value = float(text)
+    except ValueError:
+        return None
+    return None if math.isnan(value) else value
+
+
+def _warn_unused(key: str, recipes: Sequence[str]) -> list[str]:
+    if not recipes:
+        return []
+    names = "; ".join(map(units.printable, recipes[:5])) + ("; …" if recipes[5:] else "")
+    return [f"skipped {counted(len(recipes), 'recipe')} outside any sweep over numeric values of {key}: {names}"]
 
 
 def _is_number(value: object) -> TypeGuard[float]:
@@ -173,32 +234,58 @@ def _nothing_varies(runs: Sequence[RunSummary], recipes: Sequence[RecipeRuns], k
     return f"--over {key}: no two finished runs differ in this number alone; {way}"
 
 
-def _judged(
-    key: str,
-    others: str,
-    cells: Mapping[float, RecipeRuns | Mapping[Any, float]],
-    noise: Noise | None,
-    tie: float,
-) -> Optimum:
-    losses = {v: own.losses if isinstance(own, RecipeRuns) else own for v, own in sorted(cells.items())}
-    positive = {value: own for value, own in losses.items() if value}
-    found = response(positive, noise, tie=tie, scale=MEMORY if _PARTS.search(key) else PLAIN)
-    if found is None:
-        return Optimum(key, others, losses, None, None, ())
-    zero, best = losses.get(0, {}), cells[found.best]
-    is_comparable = zero and all(map(math.isfinite, zero.values()))
-    at_zero = difference(losses[found.best], zero, noise) if is_comparable else None
-    return Optimum(key, others, losses, found, at_zero, best.runs if isinstance(best, RecipeRuns) else ())
+def _choose_scale(key: str, values: Iterable[float]) -> Scale:
+    """Choose a logarithmic axis, the time constant for a decay rate, or a linear axis for signed values and logs."""
+    finite = sorted(filter(math.isfinite, values)) or [0.0]
+    scale = MEMORY if _DECAY_KEY.search(key) and finite[-1] <= 1 else PLAIN
+    if finite[0] < 0 or _LOGARITHM_KEY.search(key) or not any(value in scale for value in finite):
+        return Scale.linear(finite)
+    return scale
 
 
-def next_sweep(one: Optimum, noise: Noise | None) -> str:
+def _estimate_all(key: str, all_series: Sequence[_Series], sd: float | None, tie: float) -> list[Optimum]:
+    by_size: dict[Hashable, list[_Series]] = {}
+    for series in all_series:
+        by_size.setdefault(series.size, []).append(series)
+    noises = {size: Noise.known(sd) if sd else _estimate_noise(group) for size, group in by_size.items()}
+    return [_estimate(key, series, noises[series.size], tie) for series in all_series if len(series.losses) > 1]
+
+
+def _estimate_noise(group: Sequence[_Series]) -> Noise | None:
+    """Estimate the variance from the runs or, for a table of means, from their reported sds."""
+    cells = [runs for series in group for runs in series.losses.values()]
+    reported = pooled_deviations(summary for series in group for summary in series.summaries if summary[1] > 0)
+    return reported or moderated({str(index): runs for index, runs in enumerate(cells)})
+
+
+def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
+    warnings = []
+    for optimum in responses:
+        losses = {f"{optimum.others} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
+        warnings += check_losses(finished(losses), optimum.noise, is_mean=is_mean)
+    return list(dict.fromkeys(warnings))
+
+
+def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Optimum:
+    losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
+    found = response({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    off_axis = {
+        value: difference(losses[found.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
+        for value, runs in losses.items()
+        if found and value not in scale
+    }
+    best_runs = series.recipes[found.best].runs if found and series.recipes else ()
+    return Optimum(key, series.name, losses, scale, noise, found, off_axis, best_runs)
+
+
+def next_sweep(one: Optimum) -> str:
     """The command that says more of an optimum; empty where nothing does, or where this version cannot run it."""
     seeds = sorted({run.seed for run in one.runs if isinstance(run.seed, int)})
     if one.found is None or not seeds:
         return ""
     values = one.beyond or one.between
     is_flat = one.found.interval == (None, None) and one.found.valley is None
-    if not one.beyond and (noise is None or is_flat):
+    if not one.beyond and (one.noise is None or is_flat):
         values, seeds = list(one.losses), [seeds[-1] + step for step in range(1, 1 + _MORE_SEEDS)]
     if not values:
         return ""
@@ -215,117 +302,3 @@ def next_sweep(one: Optimum, noise: Noise | None) -> str:
     return shlex.join(
         ["llama-c4", "train", "-m", *kept, *swept, *([] if place == "run.output_dir=outputs" else [place])]
     )
-
-
-# --- in words ---------------------------------------------------------------------------------------------------------
-
-
-def told(optima: Optima) -> str:
-    """The lines for people."""
-    runs = sum(len(own) for one in optima.responses for own in one.losses.values())
-    blocks = [f"{optima.key}: {counted(runs, 'run')}, {_noise(optima.noise)}"]
-    for one in optima.responses:
-        rows = [(f"  {word}", text) for word, text in _rows(optima, one)]
-        blocks.append("\n".join(filter(None, [units.printable(one.others), aligned(rows)])))
-    if optima.over_sizes:
-        blocks.append(aligned(_moves(optima.over_sizes, optima.tie)))
-    return "\n\n".join(blocks)
-
-
-def _moves(found: Transfer, tie: float) -> list[tuple[str, str]]:
-    """How the optimum moves with the size, and what it costs to take that of the smallest for the largest."""
-    small, large = units.count(found.sizes[0]), units.count(found.sizes[-1])
-    low, high = found.interval
-    line = "; a line through two points" if len(found.sizes) == 2 else ""
-    verdict = "it transfers" if found.most < tie else f"not shown to be below {tie:g}"
-    return [
-        ("over sizes", f"the optimum goes with parameters^{found.slope:.2f}   95%: {low:.2f} to {high:.2f}{line}"),
-        ("transfer", f"that of {small} costs {found.cost:.4f} at {large}, at most {found.most:.4f}: {verdict}"),
-    ]
-
-
-def _noise(noise: Noise | None) -> str:
-    if noise is None:
-        return "one seed each: no curve without the noise over seeds, which --noise may give"
-    known = "as given" if math.isinf(noise.freedom) else f"{noise.spread_freedom:g} degrees of freedom"
-    return f"noise {noise.spread:.4f} over seeds ({known})"
-
-
-def _rows(optima: Optima, one: Optimum) -> list[tuple[str, str]]:
-    found, rows = one.found, [("optimum", optimum_in_words(one, optima.noise))]
-    if found is None:
-        return rows
-    if valley := found.valley:
-        rows += [("plateau", f"{_range(one, valley.plateau)}: within {optima.tie:g} of the least loss")]
-        misfit = valley.curve.misfit or 0.0
-        rows += [("misfit", f"{misfit:.1f} times the noise, which widens the interval")] if misfit > 1.05 else []
-    for value, (lost, of) in found.walls.items():
-        rows += [("wall", f"{value:g}: {lost} of {counted(of, 'run')} diverged")]
-    if one.at_zero is not None:
-        low, high = one.at_zero.interval()
-        rows += [("at 0", f"{one.at_zero.mean:+.4f} against {found.best:g}   95%: {low:+.4f} to {high:+.4f}")]
-    command = next_sweep(one, optima.noise)
-    return [*rows, ("next", command)] if command else rows
-
-
-def optimum_in_words(one: Optimum, noise: Noise | None) -> str:
-    """Where it lies, such as `0.0039   95%: 0.0033 to 0.0047`."""
-    found = one.found
-    if found is None:
-        return "none: every value has runs that diverged"
-    if found.valley:
-        return f"{one.typed(found.valley.optimum)}   95%: {_range(one, found.interval)}"
-    (low, high), tested = found.interval, one.tested
-    if low is None and high is None:
-        return f"flat or too noisy: from {tested[0]} to {tested[-1]} no loss can be told from the least"
-    if low is not None and high is not None:
-        best = f"{found.best} is the best tested"
-        return f"between {low} and {high}; {best}" if noise else f"unknown; {best}"
-    edge, side = (tested[0], f"below {high}") if low is None else (tested[-1], f"above {low}")
-    return f"{side}: {'still falling at' if found.best == edge else 'perhaps beyond'} {edge}"
-
-
-def _range(one: Optimum, ends: Ends) -> str:
-    low, high = ends
-    first = f"below {one.tested[0]}" if low is None else one.typed(low)
-    return f"{first} to {f'above {one.tested[-1]}' if high is None else one.typed(high)}"
-
-
-# --- for programs -----------------------------------------------------------------------------------------------------
-
-
-def record(optima: Optima) -> dict[str, Any]:
-    """The same as plain values; numbers in full, null where there is none."""
-    noise = optima.noise
-    return {
-        "over": optima.key,
-        "tie": optima.tie,
-        "noise": noise and {"spread": noise.spread, "freedom": _finite(noise.spread_freedom)},
-        "responses": [_record(one, noise) for one in optima.responses],
-        "over_sizes": optima.over_sizes and dataclasses.asdict(optima.over_sizes),
-    }
-
-
-def _finite(value: float) -> float | None:
-    return value if math.isfinite(value) else None
-
-
-def _record(one: Optimum, noise: Noise | None) -> dict[str, Any]:
-    found = one.found
-    losses = {str(value): [_finite(loss) for loss in own.values()] for value, own in one.losses.items()}
-    told: dict[str, Any] = {"others": one.others, "losses": losses}
-    if found is None:
-        return told | {"best": None}
-    valley = found.valley
-    return told | {
-        "best": found.best,
-        "interval": noise and found.interval,
-        "optimum": valley and valley.optimum,
-        "plateau": valley and valley.plateau,
-        "misfit": valley and valley.curve.misfit,
-        "walls": {str(value): {"diverged": lost, "runs": of} for value, (lost, of) in found.walls.items()},
-        "beyond": one.beyond,
-        "between": one.between,
-        "at_zero": one.at_zero and {"difference": one.at_zero.mean, "interval": one.at_zero.interval()},
-        "next": next_sweep(one, noise) or None,
-    }

@@ -49,6 +49,7 @@ def test_a_grid_grows_until_its_optimum_is_inside(capsys: pytest.CaptureFixture[
     assert train.lrs == [0.002, 0.004, 0.008, 0.016, 0.032]
     told = capsys.readouterr().out
     assert "optim.lr: optimum above 0.004: still falling at 0.008; 2 more jobs with 0.016, 0.032" in told
+    assert told.splitlines()[-1].startswith("optim.lr: optimum") and "0.016 is the best" in told.splitlines()[-1]
 
 
 def test_only_the_combinations_that_need_it_grow_and_in_all_their_seeds() -> None:
