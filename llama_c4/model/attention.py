@@ -21,6 +21,7 @@ from torch.nn.attention.flex_attention import BlockMask
 from llama_c4.config.errors import ConfigError
 from llama_c4.model.block_attention import attend_in_blocks, block_mask
 from llama_c4.model.products import emulates_bfloat16
+from llama_c4.runtime.compilation import compile_static
 
 
 class CausalAttention(Protocol):
@@ -67,7 +68,7 @@ def build_attention(
     if name == "auto":
         return fused_attention
     if name == "flex":
-        compiled = torch.compile(_causal_in_blocks, dynamic=False, fullgraph=True)
+        compiled = compile_static(_causal_in_blocks)
         _probe(compiled, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
         return flexible_attention
     backend = BACKENDS[name]

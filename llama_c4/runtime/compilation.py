@@ -7,6 +7,7 @@ recompilations after warm-up is zero.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
@@ -47,6 +48,22 @@ def stopped_compilers(stop_requested: Callable[[], bool]) -> Iterator[None]:
         raise
 
 
+def compile_static(function: Callable[..., Tensor], *, mode: str = "default") -> Callable[..., Tensor]:
+    """Compile a function as one graph with static shapes, however many shapes this process has compiled before.
+
+    Dynamo allows 8 graphs per code object, and all models of a sweep share their code. The limits are lifted only
+    during calls of this function. `torch.compiler.reset()` would also discard the caller's compiled functions and the
+    graphs that later runs can reuse.
+    """
+    compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=True)
+
+    def call(*operands: Tensor) -> Tensor:
+        with torch._dynamo.config.patch(recompile_limit=sys.maxsize, accumulated_recompile_limit=sys.maxsize):
+            return compiled(*operands)
+
+    return call
+
+
 def compile_for_shape(
     function: Callable[..., Tensor],
     *,
@@ -70,7 +87,7 @@ def compile_for_shape(
     """
     if mode is None:
         return function
-    compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=True)
+    compiled = compile_static(function, mode=mode)
     eager = otherwise or function
     full = torch.Size(shape)
     calls = 0

@@ -118,3 +118,24 @@ def test_memory_that_runs_out_while_kernels_are_tried_is_no_fault_of_the_compile
     with pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory") as found:
         dispatch(*_inputs(2))
     assert failure_class(found.value) == "device_memory"
+
+
+def test_many_shapes_compile_in_one_process_and_no_graph_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
+    graphs, real_compile = [], torch.compile
+
+    def backend(graph, inputs):
+        graphs.append(graph)
+        return graph
+
+    def total(tokens: Tensor) -> Tensor:
+        return tokens.sum()
+
+    callers_function = real_compile(lambda x: x + 1, backend=backend)
+    callers_function(torch.ones(1))
+    monkeypatch.setattr(torch, "compile", lambda f, mode, **settings: real_compile(f, backend=backend, **settings))
+    with torch._dynamo.config.patch(accumulated_recompile_limit=9):
+        for width in 2 * list(range(1, 11)):
+            assert compile_for_shape(total, shape=(width,), mode="default")(torch.ones(width)) == width
+    callers_function(torch.ones(1))
+    assert len(graphs) == 1 + 10
+    assert torch._dynamo.config.recompile_limit == 8
