@@ -10,12 +10,15 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import keep_to_cores, passing_caches, variables
 from llama_c4.launch.manifest import latest, read_manifest, stages_of
 from llama_c4.launch.own_queue import end_without_start, enqueue, statuses, with_state
@@ -51,21 +54,26 @@ class LocalCluster:
         return statuses(folder, stages, is_alive=_is_alive)
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
-        """What waits is not started; what runs is told to save its state, and killed if that takes too long."""
+        """Cancel pending jobs, ask running jobs to save a checkpoint, and kill those that take too long.
+
+        Raises:
+            ConfigError: A job is running on another host; nothing was cancelled.
+        """
         found = self.statuses(folder, stages)
+        running = [status for status in found if status.state == "running"]
+        pids = [_read_local_pid(folder, status) for status in running]
         for status in found:
             if status.state == "pending":
                 end_without_start(folder, status, "cancelled", "cancelled")
-        running = [status for status in found if status.state == "running"]
-        for status in running:
-            _signal(folder, status, signal.SIGTERM)
+        for pid in pids:
+            _signal(pid, signal.SIGTERM)
         deadline = time.monotonic() + CANCEL_SECONDS
         for status in running:
             place = SlotPlace(folder, status.stage, status.slot)
             while _is_alive(place) and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)
             if _is_alive(place):
-                _signal(folder, status, signal.SIGKILL)
+                _signal(_read_local_pid(folder, status), signal.SIGKILL)
         for after in self.statuses(folder, stages):
             was_running = any((s.stage, s.slot) == (after.stage, after.slot) for s in running)
             if was_running and after.state in ("stopped", "failed"):
@@ -223,13 +231,27 @@ def _is_alive(place: SlotPlace) -> bool:
     return bool(is_locked(place.lock))
 
 
-def _signal(folder: Path, status: SlotStatus, number: signal.Signals) -> None:
+def _read_local_pid(folder: Path, status: SlotStatus) -> int | None:
+    """Return the pid of a running job, or None if the job has not recorded it yet.
+
+    Raises:
+        ConfigError: The job runs on another host, so its pid may belong to an unrelated process here.
+    """
     record = read_record(SlotPlace(folder, status.stage, status.slot))
-    if record is not None and record.pid is not None:
-        try:
-            os.kill(record.pid, number)
-        except ProcessLookupError:
-            return
+    if record is None or record.state != "running":  # the pid of an earlier attempt may have been reused
+        return None
+    if record.host != socket.gethostname():
+        raise ConfigError(
+            f"{folder}: job {status.stage} {status.slot} is running on host {record.host} (pid {record.pid}), but this "
+            f"is {socket.gethostname()}. Run the same command on {record.host}."
+        )
+    return record.pid
+
+
+def _signal(pid: int | None, number: signal.Signals) -> None:
+    if pid is not None:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 def main(argv: Sequence[str]) -> None:

@@ -6,6 +6,7 @@ import fcntl
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.config.errors import ConfigError
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.local import LocalCluster, _Queue, visible_gpus
 from llama_c4.launch.manifest import read_manifest
@@ -265,6 +267,18 @@ def test_a_running_job_that_is_cancelled_saves_and_is_cancelled(folder: Path) ->
     cluster.wait(folder, stages)
     assert states(cluster, folder, stages) == {"a": ["cancelled"] * 2}
     assert len(rows(folder, "a", 0)) == HALF and rows(folder, "a", 1) == []
+
+
+def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Path) -> None:
+    stages, cluster, host = [stage_of("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
+    cluster.submit(folder, stages)
+    cluster.leave(folder)
+    wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(ConfigError, match=host):
+        patch.setattr(socket, "gethostname", lambda: "another-node")
+        cluster.cancel(folder, stages)
+    assert states(cluster, folder, stages) == {"a": ["running", "pending"]}
+    cluster.cancel(folder, stages)
 
 
 def test_a_process_that_cannot_begin_is_started_once(
