@@ -3,6 +3,8 @@
 // Its memory is memory of the host. Copies are made; kernels are counted and not run, so what they would have written
 // stays as it was. What may not happen while a graph is captured is refused, as CUDA documents it. The functions that
 // are missing here do nothing and report success: `set_up.py` writes them.
+//
+// It is an H200, unless NULL_DEVICE_SM (compute capability, such as 75) and NULL_DEVICE_MIB (memory) are set.
 
 #include <cuda.h>
 #include <cuda_runtime_api.h>
@@ -11,6 +13,7 @@
 
 #include <atomic>
 #include <cstdio>
+#include <cstdlib>
 #include <cstring>
 #include <map>
 #include <mutex>
@@ -30,6 +33,13 @@ struct Stream { long capture = 0; };  // the capture that it belongs to, if that
 struct Event { long capture = 0; };
 struct Block { size_t bytes; cudaMemoryType type; };
 
+long setting(const char* name, long fallback) { return getenv(name) ? atol(getenv(name)) : fallback; }
+int capability() { return setting("NULL_DEVICE_SM", 90); }
+size_t total_bytes() { return setting("NULL_DEVICE_MIB", 141 << 10) << 20; }
+int shared_bytes() { return (capability() >= 90 ? 227 : capability() >= 80 ? 99 : 64) << 10; }
+
+std::atomic<size_t> used_bytes;
+std::atomic<bool> is_invalidated;  // a forbidden call was made during the current capture
 Stream legacy_stream;
 std::atomic<long> captures, current_capture, captured;  // captured: launches of the current one
 thread_local bool began_capture = false;
@@ -48,6 +58,7 @@ template <class T> bool is_captured(T* part) { return current_capture && part->c
 
 cudaError_t refuse(const char* what, cudaError_t error = cudaErrorStreamCaptureUnsupported) {
   null_faults++;
+  is_invalidated = true;
   fprintf(stderr, "null device: %s while a graph is captured\n", what);
   return error;
 }
@@ -69,17 +80,22 @@ cudaError_t wait(const char* what, bool waits_for_capture) {
 cudaError_t allocate(void** place, size_t bytes, cudaMemoryType type, const char* what) {
   if (cudaError_t error = unsafe(what)) return error;
   bytes += !bytes;
+  if (type == cudaMemoryTypeDevice && used_bytes + bytes > total_bytes()) return cudaErrorMemoryAllocation;
   *place = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
   if (*place == MAP_FAILED) return cudaErrorMemoryAllocation;
   std::lock_guard guard(lock);
   blocks()[static_cast<char*>(*place)] = {bytes, type};
+  if (type == cudaMemoryTypeDevice) used_bytes += bytes;
   return cudaSuccess;
 }
 cudaError_t release(void* place, const char* what) {
   if (cudaError_t error = unsafe(what)) return error;
   std::lock_guard guard(lock);
   auto block = blocks().find(static_cast<char*>(place));
-  if (block != blocks().end()) { munmap(place, block->second.bytes); blocks().erase(block); }
+  if (block == blocks().end()) return cudaSuccess;
+  if (block->second.type == cudaMemoryTypeDevice) used_bytes -= block->second.bytes;
+  munmap(place, block->second.bytes);
+  blocks().erase(block);
   return cudaSuccess;
 }
 cudaMemoryType type_of(const void* place) {
@@ -99,9 +115,10 @@ int attribute(int name) {
     {cudaDevAttrMaxGridDimZ, 65535}, {cudaDevAttrMaxSharedMemoryPerBlock, 48 << 10}, {cudaDevAttrWarpSize, 32},
     {cudaDevAttrMaxRegistersPerBlock, 65536}, {cudaDevAttrClockRate, 1980000}, {cudaDevAttrMultiProcessorCount, 132},
     {cudaDevAttrMemoryClockRate, 3201000}, {cudaDevAttrGlobalMemoryBusWidth, 6144}, {cudaDevAttrL2CacheSize, 50 << 20},
-    {cudaDevAttrMaxThreadsPerMultiProcessor, 2048}, {cudaDevAttrComputeCapabilityMajor, 9},
+    {cudaDevAttrMaxThreadsPerMultiProcessor, 2048},
+    {cudaDevAttrComputeCapabilityMajor, capability() / 10}, {cudaDevAttrComputeCapabilityMinor, capability() % 10},
     {cudaDevAttrMaxSharedMemoryPerMultiprocessor, 228 << 10}, {cudaDevAttrMaxRegistersPerMultiprocessor, 65536},
-    {cudaDevAttrMaxSharedMemoryPerBlockOptin, 227 << 10}, {cudaDevAttrMaxBlocksPerMultiprocessor, 32}};
+    {cudaDevAttrMaxSharedMemoryPerBlockOptin, shared_bytes()}, {cudaDevAttrMaxBlocksPerMultiprocessor, 32}};
   auto found = values.find(name);
   return found == values.end() ? 0 : found->second;
 }
@@ -110,7 +127,7 @@ int attribute(int name) {
 
 extern "C" {
 
-// The device: an H200.
+// The device.
 cudaError_t cudaGetDeviceCount(int* count) { *count = 1; return cudaSuccess; }
 cudaError_t cudaGetDevice(int* device) { *device = 0; return cudaSuccess; }
 cudaError_t cudaDriverGetVersion(int* version) { *version = CUDA_VERSION; return cudaSuccess; }
@@ -119,7 +136,11 @@ cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr name, int) {
   *value = attribute(name);
   return cudaSuccess;
 }
-cudaError_t cudaMemGetInfo(size_t* free, size_t* total) { *free = *total = 141ull << 30; return cudaSuccess; }
+cudaError_t cudaMemGetInfo(size_t* free, size_t* total) {
+  *total = total_bytes();
+  *free = *total - used_bytes;
+  return cudaSuccess;
+}
 cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
   *least = 0;
   *greatest = -5;
@@ -128,8 +149,9 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* device, int) {
   *device = {};
   strcpy(device->name, "null device");
-  device->totalGlobalMem = 141ull << 30;
+  device->totalGlobalMem = total_bytes();
   device->major = attribute(cudaDevAttrComputeCapabilityMajor);
+  device->minor = attribute(cudaDevAttrComputeCapabilityMinor);
   device->multiProcessorCount = attribute(cudaDevAttrMultiProcessorCount);
   device->warpSize = attribute(cudaDevAttrWarpSize);
   device->maxThreadsPerBlock = attribute(cudaDevAttrMaxThreadsPerBlock);
@@ -231,17 +253,19 @@ cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mo
   capture_mode = mode;
   began_capture = true;
   captured = 0;
+  is_invalidated = false;
   stream_of(stream)->capture = current_capture = ++captures;
   return cudaSuccess;
 }
 cudaError_t cudaStreamEndCapture(cudaStream_t, cudaGraph_t* graph) {
   current_capture = 0;
   began_capture = false;
-  *graph = reinterpret_cast<cudaGraph_t>(&captures);
-  return cudaSuccess;
+  *graph = is_invalidated ? nullptr : reinterpret_cast<cudaGraph_t>(&captures);
+  return is_invalidated ? cudaErrorStreamCaptureInvalidated : cudaSuccess;
 }
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* status) {
-  *status = is_captured(stream_of(stream)) ? cudaStreamCaptureStatusActive : cudaStreamCaptureStatusNone;
+  auto during_capture = is_invalidated ? cudaStreamCaptureStatusInvalidated : cudaStreamCaptureStatusActive;
+  *status = is_captured(stream_of(stream)) ? during_capture : cudaStreamCaptureStatusNone;
   return cudaSuccess;
 }
 cudaError_t cudaStreamGetCaptureInfo(
@@ -280,7 +304,7 @@ cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t* config, const void*, v
 }
 cudaError_t cudaFuncGetAttributes(cudaFuncAttributes* found, const void*) {
   *found = {};
-  found->ptxVersion = found->binaryVersion = 90;
+  found->ptxVersion = found->binaryVersion = capability();
   found->maxThreadsPerBlock = 1024;
   return cudaSuccess;
 }
