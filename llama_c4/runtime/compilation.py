@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 
 import torch
 from torch import Tensor
@@ -19,6 +20,8 @@ from llama_c4.runtime.compile_cache import VARIABLE, forget_compiled, keep_compi
 from llama_c4.runtime.stop import Stopped
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
+
+REQUIREMENTS = "gcc, the Python headers (Python.h, package python3-dev), and g++ for a CPU or Triton for a GPU"
 
 
 class CompilationError(ConfigError):
@@ -55,13 +58,34 @@ def compile_static(function: Callable[..., Tensor], *, mode: str = "default") ->
     during calls of this function. `torch.compiler.reset()` would also discard the caller's compiled functions and the
     graphs that later runs can reuse.
     """
-    compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=True)
+    if torch.__version__.startswith("2.10."):
+        # This fusion can give wrong gradients in 2.10: https://github.com/pytorch/pytorch/issues/190796
+        options = {**torch._inductor.list_mode_options(mode), "triton.mix_order_reduction": False}
+        compiled = torch.compile(function, options=options, dynamic=False, fullgraph=True)
+    else:
+        compiled = torch.compile(function, mode=mode, dynamic=False, fullgraph=True)
 
     def call(*operands: Tensor) -> Tensor:
         with torch._dynamo.config.patch(recompile_limit=sys.maxsize, accumulated_recompile_limit=sys.maxsize):
             return compiled(*operands)
 
     return call
+
+
+@cache
+def can_compile(device: torch.device) -> bool:
+    """Compile a small kernel to resolve `runtime.compile=auto`, and print a warning if that fails."""
+    try:
+        compile_static(lambda x: x + 1)(torch.zeros(8, device=device))
+    except RuntimeError as error:
+        forget_compiled()
+        print(
+            f"warning: runtime.compile=auto: using eager mode, which is slower, because torch.compile failed "
+            f"({_describe_failure(error)}). It needs {REQUIREMENTS}.",
+            file=sys.stderr,
+        )
+        return False
+    return True
 
 
 def compile_for_shape(
@@ -115,9 +139,14 @@ def _first_call(compiled: Callable[..., Tensor], *operands: Tensor) -> Tensor:
         inner = getattr(error, "inner_exception", None)
         if isinstance(inner, torch.OutOfMemoryError):  # no fault of the compiler, which tries kernels on the device
             raise inner from None
-        reason, cache = str(error).strip().splitlines()[0], forget_compiled()
-        damaged = f"; a compiler that was killed leaves half a file: remove {VARIABLE}={cache}"
+        user_cache = forget_compiled()
+        cache_hint = f" If a killed compiler left a corrupt file, remove {VARIABLE}={user_cache}" if user_cache else ""
         raise CompilationError(
-            f"runtime.compile=true: torch.compile failed on this machine ({type(error).__name__}: {reason}); "
-            f"install a C++ compiler (CPU) or Triton (CUDA), or set runtime.compile=false{damaged if cache else ''}"
+            f"runtime.compile: torch.compile failed ({_describe_failure(error)}). It needs {REQUIREMENTS}. "
+            f"To use eager mode, set runtime.compile=false.{cache_hint}"
         ) from error
+
+
+def _describe_failure(error: BaseException) -> str:
+    cause = getattr(error, "inner_exception", None) or error
+    return f"{type(cause).__name__}: {str(cause).strip()}".splitlines()[0]

@@ -16,9 +16,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
 from llama_c4.config.workers import batches_workers, compiles
 from llama_c4.runtime.allocator import configure_allocator
+from llama_c4.runtime.compilation import can_compile
 from llama_c4.runtime.compile_cache import use_own_cache
 from llama_c4.runtime.cores import usable_cores
-from llama_c4.runtime.driver import driver_fault, may_open_a_gpu, named_gpus
+from llama_c4.runtime.driver import driver_fault, has_kernels_for, may_open_a_gpu, named_gpus
 from llama_c4.runtime.memory import peak_memory_bytes, reset_peak_memory
 from llama_c4.runtime.mkl import Kernels, configure_mkl
 from llama_c4.runtime.ranks import ALONE, Ranks
@@ -104,7 +105,9 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     if config.cuda_graph is True and (device.type != "cuda" or ranks.size > 1):
         found = f"{ranks.size} processes train together" if ranks.size > 1 else "there is no CUDA device"
         raise ConfigError(f"runtime.cuda_graph=true, but {found}; set runtime.cuda_graph=false")
-    precision = _resolve_precision(config.precision, device)
+    precision = _resolve_precision(config.precision, device, ranks)
+    if device.type == "cuda":
+        _check_architecture(config.device, device)
     allocator = configure_allocator(config.allocator, on_cpu=device.type == "cpu")
     mkl = configure_mkl(config.mkl, on_cpu=device.type == "cpu")
     threads = config.threads or max(1, usable_threads() // ranks.local_size)
@@ -112,6 +115,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     is_compiled = compiles(config, device.type)
     if is_compiled:
         use_own_cache()
+        is_compiled = config.compile is True or can_compile(device)
     kernel = config.optimizer_kernel
     return Runtime(
         device=device,
@@ -181,9 +185,26 @@ def _is_left_a_gpu() -> bool:
     return bool(named_gpus(chosen)) and may_open_a_gpu()
 
 
-def _resolve_precision(choice: str, device: torch.device) -> Precision:
-    resolved = ("bfloat16" if device.type == "cuda" else "float32") if choice == "auto" else choice
-    if resolved == "bfloat16" and device.type == "cuda" and not torch.cuda.is_bf16_supported(including_emulation=False):
+def _check_architecture(choice: str, device: torch.device) -> None:
+    """Reject a GPU for which this torch build has no kernels: torch only warns, and the first kernel fails."""
+    if torch.version.cuda is None:  # ROCm
+        return
+    (major, minor), built = torch.cuda.get_device_capability(device), torch.cuda.get_arch_list()
+    if not has_kernels_for((major, minor), built):
+        build = "torch's cu126 build" if major < 10 else "torch for a newer CUDA version"
+        raise ConfigError(
+            f"runtime.device={choice}: {torch.cuda.get_device_name(device)} is sm_{major}{minor}, but torch "
+            f"{torch.__version__} supports only {', '.join(built)}. Install {build} "
+            "(https://pytorch.org/get-started), or set runtime.device=cpu."
+        )
+
+
+def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Precision:
+    has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+    resolved = ("bfloat16" if has_bfloat16 else "float32") if choice == "auto" else choice
+    if device.type == "cuda":
+        resolved = ranks.from_first(resolved)  # ranks may have different GPUs
+    if resolved == "bfloat16" and device.type == "cuda" and not has_bfloat16:
         name = torch.cuda.get_device_name(device)
         raise ConfigError(
             f"runtime.precision={choice}: {name} has no bfloat16 arithmetic; set runtime.precision=float32"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
 
@@ -42,6 +43,18 @@ def driver_fault() -> str | None:
     return (
         f"torch {torch.__version__}, built for CUDA {torch.version.cuda}, cannot use the NVIDIA driver "
         f"{driver_version() or ''} ({known[1] or known[2]}); update it, or install a torch build for an older CUDA"
+    )
+
+
+def has_kernels_for(capability: tuple[int, int], architectures: Sequence[str]) -> bool:
+    """Check a GPU's compute capability against `torch.cuda.get_arch_list()`; an empty list excludes nothing.
+
+    Binaries (`sm_80`) run on later minor versions of their major version; PTX (`compute_80`) runs on all later GPUs.
+    """
+    built = re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(architectures))
+    return not built or any(
+        (int(major), int(minor)) <= capability and (kind == "compute" or int(major) == capability[0])
+        for kind, major, minor in built
     )
 
 

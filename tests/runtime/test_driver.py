@@ -10,6 +10,7 @@ import torch
 from llama_c4.config.errors import ConfigError
 from llama_c4.runtime import driver
 from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.driver import has_kernels_for
 from tests.runtime.test_context import config
 
 TOO_OLD = "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU driver by …"
@@ -100,3 +101,11 @@ def test_a_gpu_that_cannot_be_had_for_other_reasons_leaves_the_cpu(
     assert device_for("auto") == "cpu"
     with pytest.raises(ConfigError, match=r"sees no CUDA device; set runtime.device=cpu .* a GPU that"):
         device_for("cuda")
+
+
+def test_binaries_cover_their_major_version_and_ptx_covers_all_later_gpus() -> None:
+    built = ["sm_75", "sm_80", "sm_90a", "sm_100"]
+    gpus = [(6, 1), (7, 0), (7, 5), (8, 9), (9, 0), (10, 3), (12, 0)]
+    assert [gpu for gpu in gpus if not has_kernels_for(gpu, built)] == [(6, 1), (7, 0), (12, 0)]
+    assert [gpu for gpu in gpus if not has_kernels_for(gpu, [*built, "compute_100"])] == [(6, 1), (7, 0)]
+    assert has_kernels_for((7, 0), [])

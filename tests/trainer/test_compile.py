@@ -132,10 +132,20 @@ def test_many_shapes_compile_in_one_process_and_no_graph_is_discarded(monkeypatc
 
     callers_function = real_compile(lambda x: x + 1, backend=backend)
     callers_function(torch.ones(1))
-    monkeypatch.setattr(torch, "compile", lambda f, mode, **settings: real_compile(f, backend=backend, **settings))
+    monkeypatch.setattr(
+        torch, "compile", lambda f, **_: real_compile(f, backend=backend, dynamic=False, fullgraph=True)
+    )
     with torch._dynamo.config.patch(accumulated_recompile_limit=9):
         for width in 2 * list(range(1, 11)):
             assert compile_for_shape(total, shape=(width,), mode="default")(torch.ones(width)) == width
     callers_function(torch.ones(1))
     assert len(graphs) == 1 + 10
     assert torch._dynamo.config.recompile_limit == 8
+
+
+def test_torch_2_10_compiles_without_mix_order_reductions(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings, real_compile = {}, torch.compile
+    monkeypatch.setattr(torch, "compile", lambda f, **given: settings.update(given) or real_compile(f, **given))
+    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.10.0+cu128"))
+    compile_for_shape(lambda tokens: tokens.sum(), shape=(2,), mode="reduce-overhead")
+    assert settings["options"] == {"triton.cudagraphs": True, "triton.mix_order_reduction": False}
