@@ -8,6 +8,8 @@ Letters: B sequences, T tokens, H heads, K head size.
 
 from __future__ import annotations
 
+import math
+
 import torch
 import torch.nn.functional as F
 from torch import Tensor
@@ -15,6 +17,8 @@ from torch.nn.attention.flex_attention import BlockMask, flex_attention
 
 BLOCK = 128
 """Tokens of a block."""
+MIN_HEAD_SIZE = 16
+"""Smallest head size that the Triton kernel accepts."""
 
 
 def block_mask(earliest: Tensor) -> BlockMask:
@@ -55,5 +59,10 @@ def _listed(blocks: Tensor) -> tuple[Tensor, Tensor]:
 
 def attend_in_blocks(q: Tensor, k: Tensor, v: Tensor, visible: BlockMask) -> Tensor:
     """(queries, keys, values) → outputs, all [..., H, T, K]; workers are folded into the sequences."""
-    folded = flex_attention(q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), block_mask=visible)
-    return folded.unflatten(0, q.shape[:-3])
+    key_size, value_size = q.shape[-1], v.shape[-1]
+    # Zero channels change neither the scores nor the other output channels.
+    q, k, v = (F.pad(x, (0, MIN_HEAD_SIZE - x.shape[-1])) if x.shape[-1] < MIN_HEAD_SIZE else x for x in (q, k, v))
+    folded = flex_attention(
+        q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), block_mask=visible, scale=1 / math.sqrt(key_size)
+    )
+    return folded[..., :value_size].unflatten(0, q.shape[:-3])

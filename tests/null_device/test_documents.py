@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-WORDS = "model=tiny model.num_layers=2 model.document_end=2 model.window_blocks=[1,2] runtime.attention=flex"
+SMALL_HEADS = "model=tiny model.num_layers=2 model.num_heads=16"  # of size 8, which the kernel needs padded
+WORDS = f"{SMALL_HEADS} model.document_end=2 model.window_blocks=[1,2] runtime.attention=flex"
 
 
 @pytest.mark.null_device
