@@ -25,14 +25,17 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
     whole: LossFunction = model.loss_sum  # type: ignore[assignment]
     if mode is None:
         return whole
-    if not isinstance(model, LanguageModel) or model.loss_form != "chunked":
+    if not isinstance(model, LanguageModel):
         return compile_for_shape(whole, shape=shape, mode=mode)
-    hidden = compile_for_shape(model.hidden, shape=shape, mode=mode)
+    piece_shape = (*shape[:-1], model.piece_length(shape[-1]))
+    if model.loss_form != "chunked" and piece_shape == shape:
+        return compile_for_shape(whole, shape=shape, mode=mode)
+    hidden = compile_for_shape(model.hidden, shape=piece_shape, mode=mode)
     device = model.output_head.device.type
     kernels = EAGER if device == "cpu" else compiled_kernels(SOFTMAX_ROWS[device], model.config.vocab_size)
 
     def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
-        return model.loss_of(hidden(tokens), targets, kernels=kernels)
+        return model.loss_of(model.hidden_in_pieces(tokens, hidden), targets, kernels=kernels)
 
     return loss_sum
 

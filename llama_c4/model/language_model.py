@@ -58,6 +58,14 @@ class LanguageModel(nn.Module, ABC):
     def hidden(self, tokens: Tensor) -> Tensor:
         """Normalized final hidden states: [..., T] → [..., T, C]."""
 
+    def piece_length(self, length: int) -> int:
+        """Return the row length that `hidden_in_pieces` passes to `hidden` for rows of this length."""
+        return length
+
+    def hidden_in_pieces(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
+        """Apply `hidden`, possibly compiled. Models with a bounded receptive field split long rows to save memory."""
+        return hidden(tokens)
+
     def run_part(self, part: Callable[..., Result], *arguments: object) -> Result:
         """A part of `hidden`, computed again in backward where that is wanted."""
         if not (self.recompute and torch.is_grad_enabled()):
@@ -85,7 +93,7 @@ class LanguageModel(nn.Module, ABC):
         Returns:
             Scalar, or the sum of every worker, [N]; 0 with zero gradients where no target counts.
         """
-        return self.loss_of(self.hidden(tokens), targets)
+        return self.loss_of(self.hidden_in_pieces(tokens, self.hidden), targets)
 
     def loss_of(self, hidden: Tensor, targets: Tensor, *, kernels: SliceKernels = EAGER) -> Tensor:
         """`loss_sum` from the final hidden states, [..., T, C]."""
@@ -101,7 +109,7 @@ class LanguageModel(nn.Module, ABC):
             [..., T]; NaN where the target is -100. The others add up to `loss_sum`.
         """
         with torch.no_grad():
-            return target_losses(self.hidden(tokens), self.output_head, targets, cap=self.cap)
+            return target_losses(self.hidden_in_pieces(tokens, self.hidden), self.output_head, targets, cap=self.cap)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
         # Module.to, .half, .cuda, … all come here; parameters that moved would no longer be those of the arena.

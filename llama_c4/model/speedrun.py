@@ -19,6 +19,7 @@ Letters: T positions of a row, C width of the stream, D head size (C/6), V vocab
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -46,6 +47,8 @@ from llama_c4.model.speedrun_layout import (
     head_sizes,
     multipliers,
     parameter_shapes,
+    piece_length,
+    receptive_field,
 )
 from llama_c4.model.visibility import earliest_visible, segment_begins
 from llama_c4.runtime.seeding import generator
@@ -179,6 +182,21 @@ class Speedrun(LanguageModel):
         kept["c9"] = x
         x, kept["b10"] = self.run_part(self._last_layer, x, dict(kept), frame)
         return _norm(self.run_part(self._mixed, x, kept))
+
+    def piece_length(self, length: int) -> int:
+        return piece_length(self.config, length)
+
+    def hidden_in_pieces(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
+        # Exact up to rounding, because RoPE depends only on relative positions.
+        length = tokens.shape[-1]
+        size = self.piece_length(length)
+        if size == length:
+            return hidden(tokens)
+        pieces = []
+        for start, end in pairwise((0, *range(size, length, size - receptive_field(self.config)), length)):
+            states = hidden(tokens[..., end - size : end].clone(memory_format=torch.contiguous_format))
+            pieces.append(states[..., start - end :, :].clone())  # a CUDA graph would overwrite its output
+        return torch.cat(pieces, dim=-2)
 
     def _smeared(self, e: Tensor) -> Tensor:
         """e_t + λ σ(gate · e_t) e_(t-1), where the right side has the unchanged e."""

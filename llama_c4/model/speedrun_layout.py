@@ -133,3 +133,23 @@ def activations_per_token(config: SpeedrunConfig, *, narrow: bool, recompute: bo
     short, long = config.short_window.positions, config.long_window.positions
     masks = (6 * short + 2 * long) / 4 + 2 * long if recompute else 16 * short + 4 * long
     return of_size * config.hidden_size + of_inner * config.intermediate_size + masks
+
+
+def receptive_field(config: SpeedrunConfig) -> int:
+    """Bound the number of earlier positions that a final hidden state depends on.
+
+    Each attention layer adds its window. Shifted keys and the smeared embedding add one position each.
+    """
+    long, short = config.long_window.positions + 1, config.short_window.positions
+    return 1 + sum(long if layer.kind == "wide" else short for layer in ATTENTION.values())
+
+
+def piece_length(config: SpeedrunConfig, length: int) -> int:
+    """Return the length of the overlapping pieces in which a row is computed; `length` if it is not split.
+
+    Pieces overlap by the receptive field, which adds at most a quarter to the work. They are longer than
+    `context_length`, so `segment_cap` applies to them no more than to the whole row.
+    """
+    overlap = receptive_field(config)
+    count = (length - overlap) // max(config.context_length, 4 * overlap)
+    return length if count < 2 else overlap + -(-(length - overlap) // count)

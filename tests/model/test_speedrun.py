@@ -14,6 +14,7 @@ from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting, speedrun, speedrun_layout
 from llama_c4.model.attention import reference_attention
+from llama_c4.model.compiled import compile_loss
 from llama_c4.model.sliced_attention import sliced_attention, sliced_masks
 from llama_c4.model.speedrun import Speedrun, frequencies_and_scale
 from llama_c4.model.visibility import earliest_visible
@@ -217,3 +218,26 @@ def test_the_initial_loss_is_near_that_of_equal_chances() -> None:
     tokens = torch.randint(0, 999, (17,), generator=torch.Generator().manual_seed(2))
     loss = float(model.token_losses(tokens[:-1], tokens[1:]).mean())
     assert loss == pytest.approx(math.log(1000), abs=0.05)
+
+
+@pytest.mark.parametrize("mode", [None, "default"])
+@torch.no_grad()
+def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
+    mode: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = golden_model()
+    length = 14 * speedrun_layout.receptive_field(model.config) + 1
+    tokens = torch.randint(BEGIN, (2, length), generator=torch.Generator().manual_seed(0))
+    tokens[1, ::37] = BEGIN  # the other row is one document
+    hidden, lengths = model.hidden, []
+    whole = hidden(tokens)
+    torch.testing.assert_close(model.hidden_in_pieces(tokens, hidden), whole, rtol=0, atol=1e-11)
+
+    def traced(piece: Tensor) -> Tensor:
+        lengths.append(piece.shape[-1])
+        return hidden(piece)
+
+    monkeypatch.setattr(*((torch, "compile", lambda f, **_: traced) if mode else (model, "hidden", traced)))
+    loss = compile_loss(model, shape=(2, length), mode=mode)(tokens, tokens)
+    torch.testing.assert_close(loss, model.loss_of(whole, tokens), rtol=1e-12, atol=0)
+    assert len(lengths) == 3 and max(lengths) < length / 2
