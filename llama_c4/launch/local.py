@@ -8,7 +8,6 @@ llama_c4.launch.local FOLDER` is such a driver without a terminal.
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -20,6 +19,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import keep_to_cores, passing_caches, variables
+from llama_c4.launch.gpus import build_gpu_environment, visible_gpus
 from llama_c4.launch.manifest import latest, read_manifest, stages_of
 from llama_c4.launch.own_queue import end_without_start, enqueue, statuses, with_state
 from llama_c4.launch.places import SlotPlace, jobs_folder, read_record
@@ -27,7 +27,6 @@ from llama_c4.launch.progress import Changes
 from llama_c4.launch.readiness import hindrance, is_ready
 from llama_c4.launch.stages import SlotStatus, Stage, Tell, silent
 from llama_c4.runtime.cores import usable_cores
-from llama_c4.runtime.driver import named_gpus
 from llama_c4.runtime.lock import FolderBusy, FolderLock, is_locked
 
 POLL_SECONDS = 0.2
@@ -198,20 +197,9 @@ class _Queue:
         passing = passing_caches(os.environ)
         environment = {k: v for k, v in os.environ.items() if k not in passing} | variables(stage.resources)
         if self._gpus:
-            environment["CUDA_VISIBLE_DEVICES"] = ",".join(self._gpus[place % len(self._gpus)])
+            environment |= build_gpu_environment(self._gpus[place % len(self._gpus)])
         keep_to_cores(stage.resources.cpus or max(1, usable_cores() // self._num_places), environment)
         return environment
-
-
-def visible_gpus() -> list[str]:
-    """The devices that jobs may have: those of CUDA_VISIBLE_DEVICES, else all that the driver lists."""
-    chosen = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if chosen is not None:
-        return named_gpus(chosen)
-    if shutil.which("nvidia-smi") is None:
-        return []
-    listed = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, text=True)
-    return [str(i) for i, line in enumerate(listed.stdout.splitlines()) if line.startswith("GPU ")]
 
 
 def _may_move(stages: Sequence[Stage], found: Sequence[SlotStatus]) -> bool:
