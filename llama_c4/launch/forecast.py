@@ -20,7 +20,7 @@ from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.cadence import is_due
-from llama_c4.launch.local import visible_gpus
+from llama_c4.launch.gpus import visible_gpus
 from llama_c4.model.accounting import num_non_embedding, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.report.ledger import RunSummary, scan
