@@ -9,6 +9,7 @@ cuda_graph: false
 attention: auto
 loss: auto
 optimizer_kernel: auto
+fit_micro_batch: true
 recompute: false
 batch_workers: auto
 processes: 1

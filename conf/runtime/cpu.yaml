@@ -7,6 +7,7 @@ defaults:
 runtime:
   device: cpu
   precision: float32
+  fit_micro_batch: false
 training:
   micro_batch_size: 4
 evaluation:

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from llama_c4.config.alternatives import displaced
 from llama_c4.config.choices import choice_for
-from llama_c4.config.compose import compose_config, defaults_of
+from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, defaults_of
 from llama_c4.config.conf_files import SHAPE, group_choices, model_names
 from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
@@ -27,6 +27,8 @@ def overrides_of(config: RunConfig) -> list[str]:
     """
     choices = _choices(config)
     usual, wanted = flat(defaults_of(choices)), flat(dataclasses.asdict(cast("Any", config)))
+    if usual.get("training.micro_batch_size") != config.training.micro_batch_size:
+        usual[FIT_MICRO_BATCH] = False  # the default once the size is an override
     changed = [key for key, value in wanted.items() if key not in usual or not _is_same(usual[key], value)]
     needless = displaced({key: wanted[key] for key in changed if wanted[key] is not None})
     kept = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in needless]

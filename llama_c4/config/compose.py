@@ -41,6 +41,7 @@ from llama_c4.config.wording import typed as typed_value
 from llama_c4.config.workers import follow_batch
 from llama_c4.config.yaml_text import parse_tree, read_tree, write_tree
 
+FIT_MICRO_BATCH = "runtime.fit_micro_batch"
 # Settings in which a leading `~` means the home folder: the shell does not expand it behind `=`.
 PATH_KEYS = (
     "data.cache_dir",
@@ -120,6 +121,9 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True) -> R
             drop_archive(tree, {*typed, *chosen}, dynamics=composed.choices["dynamics"])
         fallback = {**fallback, "trainer": tree["trainer"]}
     follow_batch(tree, typed)
+    is_preset_size = OmegaConf.is_interpolation(config.training, "micro_batch_size")
+    if not is_preset_size and FIT_MICRO_BATCH not in typed:
+        put(tree, FIT_MICRO_BATCH, False)
     unsure = {*(request.values.keys() - typed.keys()), *open_keys, *_keys_set_by(missing)}
     return TreeCheck(tree, typed, fallback, is_saved=False, faults=faults, unsure=unsure).finish()
 

@@ -797,12 +797,13 @@ class RuntimeConfig:
     data_seed: Seed | None = recipe(before=None)
     """Seed of the data order alone; null takes `seed`."""
     precision: Literal["auto", "float32", "bfloat16", "float64"] = recipe()
-    """Arithmetic of matrix products: bfloat16 is autocast over float32 parameters; auto is it on CUDA only."""
+    """Arithmetic of matrix products: bfloat16 is autocast over float32 parameters; auto selects it on GPUs that
+    support it, and float32 elsewhere."""
     deterministic: bool = recipe()
     """Strict deterministic algorithms, reference attention, plain AdamW, no compilation."""
     device: Literal["auto", "cpu", "cuda"] = machine()
     compile: bool | Literal["auto"] = machine()
-    """Compile the full micro-batch shape; auto compiles on CUDA."""
+    """Compile the full micro-batch shape; auto compiles on CUDA if the compiler works."""
     compile_mode: Literal["default", "reduce-overhead", "max-autotune", "max-autotune-no-cudagraphs"] = machine()
     cuda_graph: bool | Literal["auto"] = machine(before=False)
     """Record updates as CUDA graphs and replay them, auto where the host would be the limit; has not run on a GPU
@@ -813,12 +814,15 @@ class RuntimeConfig:
     loss: Literal["auto", "plain", "chunked"] = machine()
     """Form of the cross-entropy; chunked never holds the whole logits."""
     optimizer_kernel: Literal["auto", "fused", "foreach", "plain"] = machine()
+    fit_micro_batch: bool = machine(before=False)
+    """Lower training.micro_batch_size if it does not fit into GPU memory. Setting a micro-batch size turns this off,
+    unless it is given on the command line too."""
     recompute: bool = machine(before=False)
     """Keep the activations between layers alone, and compute those inside again in backward: less memory, more
     arithmetic."""
     batch_workers: bool | Literal["auto"] = machine(before=True)
     """Multiply the matrices of all packed workers in one product, with the activations of all in memory; else workers
-    take turns, and auto has them do so on CPUs."""
+    take turns, and auto has them do so on CPUs and on GPUs with too little memory."""
     processes: int = machine(gt=0, le=1024, before=1)
     """Processes of this machine that train one model together, each with a GPU or its share of the cores; torchrun
     starts them by itself, on several machines too."""
@@ -827,10 +831,11 @@ class RuntimeConfig:
     tuned_for: str | None = machine(min_length=1, before=None)
     """Machine and recipe that `llama-c4 benchmark` found these settings for; others refuse them."""
     allocator: Literal["auto", "retain", "default"] = machine()
-    """retain keeps freed pages of the C heap, which saves page faults on CPUs; auto retains on CPUs."""
+    """retain keeps freed pages of the C heap, which saves page faults on CPUs; auto retains on CPUs, except in
+    calls of the Python API."""
     mkl: Literal["auto", "avx512", "default"] = machine(before="default")
     """Kernels of float32 products on CPUs with AVX-512: MKL by itself takes the fast ones on Intel's processors only;
-    auto takes them on all."""
+    avx512 patches MKL in memory to use them on all; auto does so only to resume a run that used them."""
 
 
 @frozen
