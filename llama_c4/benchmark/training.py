@@ -29,6 +29,7 @@ from llama_c4.optim.lr_schedule import lr_of
 from llama_c4.plan import Progress, TrainingPlan, Update
 from llama_c4.run.build import engine_of, micro_step_blocks, runtime_of, stream_of, tuned_for
 from llama_c4.run.estimate import memory_bytes, updates_of
+from llama_c4.run.memory_fit import resolve_auto
 from llama_c4.run.tokens import cache_of
 from llama_c4.runtime.context import Runtime, usable_threads
 from llama_c4.runtime.environment import environment
@@ -163,7 +164,10 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
 
 def _check_share(config: RunConfig, runtime: Runtime, share: float) -> None:
     """Raise MemoryError, on CUDA OutOfMemoryError, for what would need more than this part of the memory."""
-    available, needed = total_memory_bytes(runtime.device), memory_bytes(config, runtime.device.type)
+    available, needed = (
+        total_memory_bytes(runtime.device),
+        memory_bytes(resolve_auto(config, runtime), runtime.device.type),
+    )
     if available is not None and needed > share * available:
         error = MemoryError if runtime.device.type == "cpu" else torch.OutOfMemoryError
         raise error(

@@ -152,6 +152,35 @@ def estimate_memory_bytes(
     return states + kept + logits + (0 if way == "cpu" else CUBLAS_BYTES)
 
 
+def estimate_evaluation_bytes(
+    config: ModelConfig,
+    *,
+    batch_size: int,
+    context_length: int,
+    precision: Literal["float32", "bfloat16", "float64"],
+    loss: Literal["plain", "chunked"],
+    device_type: str,
+    num_workers: int = 1,
+) -> int:
+    """Estimate the peak tensor memory of a validation during training.
+
+    Weights, gradients and two moments stay allocated; the larger of one layer's activations and the logits is added.
+    The coefficients are fitted to CUDA allocations in eager mode, which compiled runs use for a shorter last batch.
+    """
+    wide, narrow = 8 if precision == "float64" else 4, SAVED_BYTES[precision]
+    stream, inner, tokens = wide * config.hidden_size, narrow * config.intermediate_size, batch_size * context_length
+    if isinstance(config, SpeedrunConfig):
+        layer = batch_size * speedrun_layout.piece_length(config, context_length) * (19 * stream + 4 * inner)
+    else:
+        layer = tokens * (2.5 * stream + 3 * inner)
+    rounded = narrow if precision == "bfloat16" else 0
+    if loss == "plain":
+        logits = tokens * config.vocab_size * (2 * wide + rounded)
+    else:
+        logits = min(tokens, CHUNK_ROWS[device_type]) * config.vocab_size * (wide + rounded)
+    return int(4 * wide * num_workers * num_parameters(config) + tokens * stream + max(layer, logits))
+
+
 def _kept_bytes(
     config: ModelConfig, precision: Literal["float32", "bfloat16", "float64"], way: Way, *, recompute: bool
 ) -> float:

@@ -16,7 +16,7 @@ from llama_c4.config.architecture import llama_only
 from llama_c4.config.command import override, overrides_of
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.rules import measured_dynamics, unrecordable
+from llama_c4.config.rules import unrecordable
 from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
     EvaluationConfig,
@@ -41,10 +41,10 @@ from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.local import LocalOptimizers
 from llama_c4.optim.lr_schedule import WorkerLrs, lr_of, worker_lrs
 from llama_c4.plan import TrainingPlan, Update
-from llama_c4.run.estimate import loss_form_of, memory_bytes, takes_whole_set, tuned_recipe
+from llama_c4.run.estimate import loss_form_of, takes_whole_set, tuned_recipe
+from llama_c4.run.memory_fit import fit_to_memory
 from llama_c4.runtime.context import Runtime, build_runtime
 from llama_c4.runtime.environment import hardware
-from llama_c4.runtime.memory import total_memory_bytes
 from llama_c4.runtime.ranks import ALONE, Ranks
 from llama_c4.topology.adaptive_consensus import AdaptiveConsensus
 from llama_c4.topology.graphs import build_topology
@@ -80,14 +80,24 @@ def micro_step_blocks(config: RunConfig, ranks: Ranks = ALONE) -> int:
     return micro_batch_size(config, ranks) * ranks.size * dealt_workers(config.topology)
 
 
-def runtime_of(config: RunConfig, *, ranks: Ranks = ALONE) -> Runtime:
-    """As `build_runtime`, and `runtime.cuda_graph=auto` is resolved: it is taken where the host would be the limit.
+def set_up_run(config: RunConfig, *, ranks: Ranks = ALONE) -> tuple[RunConfig, Runtime]:
+    """Build the runtime of a training run, and fit the configuration to the device's memory.
 
     Raises:
-        ConfigError: the machine cannot do what is asked for.
+        ConfigError: The machine does not support a setting.
     """
-    runtime = build_runtime(config.runtime, ranks=ranks)
-    if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or ranks.size > 1:
+    config, runtime = fit_to_memory(config, build_runtime(config.runtime, ranks=ranks))
+    return config, _resolve_cuda_graph(config, runtime)
+
+
+def runtime_of(config: RunConfig, *, ranks: Ranks = ALONE) -> Runtime:
+    """Build the runtime for exactly this configuration, as benchmarks need it. Raises as `set_up_run`."""
+    return _resolve_cuda_graph(config, build_runtime(config.runtime, ranks=ranks))
+
+
+def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
+    """Resolve `runtime.cuda_graph=auto`: use graphs where kernel launches would limit throughput."""
+    if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or runtime.ranks.size > 1:
         return runtime
     at_once = micro_batch_size(config) * config.model.context_length
     if runtime.batch_workers:
@@ -275,37 +285,6 @@ def which_of(topology: TopologyConfig, evaluation: EvaluationConfig) -> Which:
         return Which()
     is_mixing = topology.name != "identity"
     return Which(mean=is_mixing, workers=not is_mixing or evaluation.per_worker is True)
-
-
-def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> None:
-    """Refuse a micro-batch that cannot fit, before anything is built.
-
-    Args:
-        config: Of the run.
-        runtime: Its device.
-        share: Of the memory, that the run may take.
-    Raises:
-        ConfigError: The estimate is beyond the memory of the device.
-    """
-    available, needs = total_memory_bytes(runtime.device), partial(memory_bytes, config, runtime.device.type)
-    needed = needs()
-    if available is None or needed <= share * available:
-        return
-    sizes = (64, 32, 16, 8, 4, 2, 1)
-    fitting = next((size for size in sizes if needs(micro_batch_size=size) <= 0.8 * available), None)
-    smaller = "choose a smaller model" + (", or dynamics=off" if measured_dynamics(config.dynamics) else "")
-    if needs(micro_batch_size=1, recompute=True) <= 0.8 * available:
-        smaller = "set runtime.recompute=true"
-    way_out = smaller if fitting is None else f"set training.micro_batch_size={fitting}"
-    if fitting is not None and (workers := dealt_workers(config.topology)) > 1:
-        batch = workers * fitting * config.model.context_length
-        way_out += f" training.batch_tokens={batch}, which is another recipe, or fewer workers"
-    elif runtime.device.type == "cpu" and fitting is not None:
-        way_out += " (runtime=cpu sets 4, the fastest on most CPUs)"
-    raise ConfigError(
-        f"training.micro_batch_size={config.training.micro_batch_size} needs about {needed / 2**30:.1f} GiB on "
-        f"{runtime.device.type}, which has {available / 2**30:.1f} GiB; {way_out}"
-    )
 
 
 def tuned_for(config: RunConfig, runtime: Runtime) -> str:

@@ -17,7 +17,13 @@ from llama_c4.config.schema import (
     TrainingConfig,
 )
 from llama_c4.config.workers import batches_workers, compiles, dealt_workers, num_workers
-from llama_c4.model.accounting import additional_memory_bytes, choose_loss, estimate_memory_bytes, num_parameters
+from llama_c4.model.accounting import (
+    additional_memory_bytes,
+    choose_loss,
+    estimate_evaluation_bytes,
+    estimate_memory_bytes,
+    num_parameters,
+)
 from llama_c4.optim.momentum import check_events
 from llama_c4.plan import TrainingPlan, build_plan
 
@@ -116,24 +122,44 @@ def loss_form_of(config: RunConfig, device_type: str) -> Literal["plain", "chunk
     )
 
 
-def memory_bytes(
-    config: RunConfig, device_type: str, *, micro_batch_size: int | None = None, recompute: bool = False
-) -> int:
-    """Tensors of training at their peak on a device, within a third; with another micro-batch size if wanted, or with
-    layers that are computed again."""
-    precision = config.runtime.precision
-    if precision == "auto":
-        precision = "bfloat16" if device_type == "cuda" else "float32"
+def memory_bytes(config: RunConfig, device_type: str) -> int:
+    """Estimate the peak tensor memory of training or of validating one sequence, within a third.
+
+    `auto` assumes a GPU with bfloat16 and a working compiler; `run.memory_fit.resolve_auto` substitutes a known device.
+    """
+    precision = _assume_precision(config, device_type)
     measured = measured_dynamics(config.dynamics)
     in_update = max(1, config.training.batch_tokens // config.model.context_length)
-    return additional_memory_bytes(config.model, config.trainer, measured, precision=precision) + estimate_memory_bytes(
+    training = estimate_memory_bytes(
         config.model,
-        micro_batch_size=min(in_update, micro_batch_size or config.training.micro_batch_size),
+        micro_batch_size=min(in_update, config.training.micro_batch_size),
         precision=precision,
         loss=loss_form_of(config, device_type),
         device_type=device_type,
         compiled=compiles(config.runtime, device_type),
         num_workers=num_workers(config.topology) or 1,
         batch_workers=batches_workers(config.runtime, device_type),
-        recompute=recompute or config.runtime.recompute,
+        recompute=config.runtime.recompute,
     )
+    training += additional_memory_bytes(config.model, config.trainer, measured, precision=precision)
+    return max(training, evaluation_bytes(config, device_type, batch_size=1))
+
+
+def evaluation_bytes(config: RunConfig, device_type: str, *, batch_size: int) -> int:
+    """Estimate the peak tensor memory of a validation with this batch size, training state included."""
+    precision = _assume_precision(config, device_type)
+    return additional_memory_bytes(config.model, config.trainer, (), precision=precision) + estimate_evaluation_bytes(
+        config.model,
+        batch_size=batch_size,
+        context_length=config.evaluation.context_length or config.model.context_length,
+        precision=precision,
+        loss=loss_form_of(config, device_type),
+        device_type=device_type,
+        num_workers=num_workers(config.topology) or 1,
+    )
+
+
+def _assume_precision(config: RunConfig, device_type: str) -> Literal["float32", "bfloat16", "float64"]:
+    if config.runtime.precision != "auto":
+        return config.runtime.precision
+    return "bfloat16" if device_type == "cuda" else "float32"

@@ -13,10 +13,11 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import entries
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
-from llama_c4.run.build import check_memory, check_tuning, engine_of, runtime_of, stream_of
+from llama_c4.run.build import check_tuning, engine_of, set_up_run, stream_of
 from llama_c4.run.course import Run
 from llama_c4.run.estimate import plan_of
 from llama_c4.run.local_ranks import read_order, start_local_ranks
+from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.probes import recorder_of, shared_of
 from llama_c4.run.rank import follow
 from llama_c4.run.storage import claim
@@ -61,7 +62,7 @@ def run_training(
         if ranks.size > 1:
             stack.callback(ranks.close)
             stop = AgreedStop(stop, ranks)
-        runtime = runtime_of(config, ranks=ranks)
+        config, runtime = set_up_run(config, ranks=ranks)
         check_tuning(config, runtime)
         check_memory(config, runtime)
         seed_global_generators(entries(config.runtime.seed, 1)[0])

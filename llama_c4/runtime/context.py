@@ -63,6 +63,8 @@ class Runtime:
     """Whether the host runs ahead of the device, so that to read a number means to wait for it."""
     cuda_graph: bool = False
     """Whether updates are replayed as CUDA graphs; what `auto` comes to depends on the run, see `run.build`."""
+    notes: tuple[str, ...] = ()
+    """Explanations of automatic choices, for the run's log."""
 
     @property
     def param_dtype(self) -> torch.dtype:
@@ -116,6 +118,11 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     if is_compiled:
         use_own_cache()
         is_compiled = config.compile is True or can_compile(device)
+    notes = []
+    if device.type == "cuda" and (config.precision, precision) == ("auto", "float32"):
+        notes.append(
+            f"runtime.precision=auto: using float32, because {torch.cuda.get_device_name(device)} has no bfloat16"
+        )
     kernel = config.optimizer_kernel
     return Runtime(
         device=device,
@@ -130,6 +137,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
         ranks=ranks,
         is_asynchronous=device.type == "cuda",
         cuda_graph=config.cuda_graph is True,
+        notes=tuple(notes),
     )
 
 

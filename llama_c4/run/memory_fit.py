@@ -1,0 +1,131 @@
+"""Fit a run into its device's memory without changing the recipe, or reject it with overrides that fit."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+from llama_c4.config.command import override
+from llama_c4.config.compose import defaults_of
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.rules import measured_dynamics
+from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.workers import dealt_workers, num_workers
+from llama_c4.run.estimate import evaluation_bytes, memory_bytes
+from llama_c4.runtime.context import Runtime
+from llama_c4.runtime.memory import total_memory_bytes
+
+Settings = dict[str, Any]
+"""Dotted key → value."""
+
+TARGET_SHARE = 0.8
+"""Share of the memory to plan for; the rest covers estimation error, fragmentation and the CUDA context."""
+MICRO_BATCH, BATCH_WORKERS, RECOMPUTE = "training.micro_batch_size", "runtime.batch_workers", "runtime.recompute"
+EVALUATION_BATCH = "evaluation.batch_size"
+
+
+def apply_settings(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
+    """Return a copy with the values of `group.key` settings replaced."""
+    changed: Any = config
+    for key, value in settings.items():
+        group, name = key.split(".")
+        changed = replace(changed, **{group: replace(getattr(changed, group), **{name: value})})
+    return changed
+
+
+def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:
+    """Substitute the runtime's precision and compilation. Use it only for estimates: the run identity may change."""
+    return apply_settings(
+        config, {"runtime.precision": runtime.precision, "runtime.compile": runtime.compile_mode is not None}
+    )
+
+
+def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
+    """Choose values that fit the GPU for the settings that the user left open; empty if nothing needs to change."""
+    if runtime.device.type != "cuda" or (available := total_memory_bytes(runtime.device)) is None:
+        return {}
+    config, budget = resolve_auto(config, runtime), TARGET_SHARE * available
+    is_open = {MICRO_BATCH: config.runtime.fit_micro_batch, BATCH_WORKERS: config.runtime.batch_workers == "auto"}
+    candidates = [settings for settings in _list_alternatives(config, runtime) if all(map(is_open.get, settings))]
+    if config.runtime.tuned_for is not None:  # its memory was measured on this GPU
+        candidates = [{}]
+    # The first candidate within the budget, or else the smallest.
+    chosen = min(candidates, key=lambda settings: max(budget, memory_bytes(apply_settings(config, settings), "cuda")))
+    config, size = apply_settings(config, chosen), config.evaluation.batch_size
+    while size > 1 and evaluation_bytes(config, "cuda", batch_size=size) > budget:
+        size //= 2
+    if size < config.evaluation.batch_size == defaults_of([])["evaluation"]["batch_size"]:
+        return chosen | {EVALUATION_BATCH: size}
+    return chosen
+
+
+def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runtime]:
+    """Apply `choose_memory_settings`, and describe the changes in `Runtime.notes`. All ranks must call it."""
+    if runtime.device.type != "cuda" or (available := total_memory_bytes(runtime.device)) is None:
+        return config, runtime
+    settings = runtime.ranks.from_first(choose_memory_settings(config, runtime))
+    config, notes = apply_settings(config, settings), list(runtime.notes)
+    memory, size = f"the GPU's {available / 2**30:.1f} GiB", config.evaluation.batch_size
+    if settings:
+        notes.append(f"using {_format(settings)} to fit {memory}; the recipe is unchanged")
+    if size > 1 and (needed := evaluation_bytes(resolve_auto(config, runtime), "cuda", batch_size=size)) > available:
+        notes.append(
+            f"warning: {EVALUATION_BATCH}={size} may need {needed / 2**30:.1f} GiB, more than {memory}; lower it"
+        )
+    return config, replace(
+        runtime, batch_workers=settings.get(BATCH_WORKERS, runtime.batch_workers), notes=tuple(notes)
+    )
+
+
+def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> None:
+    """Reject a run that cannot fit, before anything is built.
+
+    Args:
+        share: Fraction of the device's memory that the run may use.
+    Raises:
+        ConfigError: The estimate exceeds it.
+    """
+    config, available = resolve_auto(config, runtime), total_memory_bytes(runtime.device)
+    needed = memory_bytes(config, runtime.device.type)
+    if available is not None and needed > share * available:
+        raise ConfigError(
+            f"{MICRO_BATCH}={config.training.micro_batch_size} needs about {needed / 2**30:.1f} GiB on "
+            f"{runtime.device.type}, which has {available / 2**30:.1f} GiB; "
+            f"{_suggest_fix(config, runtime, TARGET_SHARE * available)}"
+        )
+
+
+def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
+    def fits(settings: Settings) -> bool:
+        return memory_bytes(apply_settings(config, settings), runtime.device.type) <= budget
+
+    if settings := next(filter(fits, _list_alternatives(config, runtime)), None):
+        has_preset = runtime.device.type == "cpu" and settings.get(MICRO_BATCH, 0) >= 4
+        return f"set {_format(settings)}" + (" (runtime=cpu sets 4, the fastest on most CPUs)" if has_preset else "")
+    if settings := next(filter(fits, _list_smaller_micro_batches(config)), None):
+        if (workers := dealt_workers(config.topology)) > 1:
+            settings["training.batch_tokens"] = workers * settings[MICRO_BATCH] * config.model.context_length
+        return f"set {_format(settings)}, which is another recipe"
+    if config.evaluation.context_length and fits({"evaluation.context_length": None}):
+        return f"lower evaluation.context_length={config.evaluation.context_length}"
+    return "choose a smaller model" + (", or dynamics=off" if measured_dynamics(config.dynamics) else "")
+
+
+def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:
+    """Yield changes that keep the recipe, in order of preference; the first is no change."""
+    sequential = {BATCH_WORKERS: False} if runtime.batch_workers and num_workers(config.topology) else {}
+    has_fixed_size = isinstance(config.trainer, FullBatchConfig) or dealt_workers(config.topology) > 1
+    for recompute in ({}, {RECOMPUTE: True}):
+        for size in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
+            yield {**size, **recompute}
+            yield {**size, **sequential, **recompute}
+
+
+def _list_smaller_micro_batches(config: RunConfig) -> list[Settings]:
+    """List the powers of two below the micro-batch size, largest first."""
+    return [{MICRO_BATCH: 2**power} for power in reversed(range((config.training.micro_batch_size - 1).bit_length()))]
+
+
+def _format(settings: Settings) -> str:
+    return " ".join(override(key, value) for key, value in settings.items())
