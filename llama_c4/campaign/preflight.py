@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from llama_c4.benchmark.protocol import Protocol
@@ -41,8 +41,9 @@ from llama_c4.launch.limits import too_short
 from llama_c4.launch.stages import TRAIN_CALL, Stage
 from llama_c4.launch.sweep import read_sweep
 from llama_c4.metrics import units
-from llama_c4.run.build import check_memory, check_tuning, tuned_for
-from llama_c4.run.estimate import check_optimizer, plan_of
+from llama_c4.run.build import check_tuning, set_up_run, tuned_for
+from llama_c4.run.estimate import check_optimizer, memory_bytes, plan_of
+from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
 from llama_c4.run.tokens import is_done, is_finished
 from llama_c4.runtime.context import build_runtime
 
@@ -120,6 +121,8 @@ def run_preflight(
         device=expected_device(is_here=intent.is_here),
         measured=(lambda config: _benchmarked(config, records)) if intent.is_here else never_measured,
     )
+    if intent.is_here:
+        expected = [_fit_forecast(forecast, intent.runs[forecast.stage]) for forecast in expected]
     free = _free_bytes(run_folder(intent.configs[0]))
     print(f"{forecast_table(expected)}\nfree: {units.memory(free)} of disk")
     if any(f.rate is None for f in expected):
@@ -130,6 +133,19 @@ def run_preflight(
         raise ConfigError(*faults)
     print("nothing stands in the way")
     return 0
+
+
+def _fit_forecast(forecast: Forecast, runs: Sequence[Planned]) -> Forecast:
+    """Estimate the memory with the settings that the runs would choose on this machine's GPU, and print those."""
+    if forecast.device != "cuda":
+        return forecast
+    try:
+        fitted = [set_up_run(run.config) for run in runs]
+    except ConfigError:  # reported by `_faults_to_start`
+        return forecast
+    for note in dict.fromkeys(note for _, runtime in fitted for note in runtime.notes):
+        print(note)
+    return replace(forecast, memory_bytes=max(memory_bytes(resolve_auto(*run), "cuda") for run in fitted))
 
 
 # --- what would be started --------------------------------------------------------------------------------------------
@@ -175,14 +191,14 @@ def _campaign(file: Path, own: Sequence[str], cluster: str) -> Intent:
 
 
 def _benchmarked(config: RunConfig, records: Path) -> float | None:
-    runtime = build_runtime(config.runtime)
+    config, runtime = set_up_run(config)
     is_compiled = runtime.compile_mode is not None
     return recorded_rate(records, config, tuned_for=tuned_for(config, runtime), is_compiled=is_compiled)
 
 
 def _too_large(config: RunConfig) -> list[str]:
     """Why the run cannot be timed here."""
-    runtime = build_runtime(config.runtime)
+    config, runtime = set_up_run(config)
     return _told(lambda: check_memory(config, runtime, share=LARGEST_MEMORY_SHARE))
 
 
@@ -199,6 +215,7 @@ def _measure(overrides: Sequence[str], config: RunConfig, records: Path) -> None
     runtime = build_runtime(config.runtime)
     size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
     settings = {"training.micro_batch_size": size, "runtime.compile": is_compiled}
+    settings |= choose_memory_settings(config, runtime)
     result = run_candidate(overrides, settings, MEASURED).result
     add_record(records, overrides, settings, result)
     if result["status"] != "measured":
@@ -231,7 +248,7 @@ def _faults_to_start(intent: Intent) -> Faults:
         if not intent.is_here:
             return faults
         try:
-            runtime = build_runtime(config.runtime)
+            config, runtime = set_up_run(config)
         except ConfigError as error:
             return [*faults, *error.faults]
         return [

@@ -60,12 +60,13 @@ def _fits(config: RunConfig, share: Share, trial: Share) -> bool:
 
 def estimated_share(config: RunConfig) -> float | None:
     """From the sizes alone."""
+    from llama_c4.run.memory_fit import resolve_auto
     from llama_c4.runtime.context import build_runtime
     from llama_c4.runtime.memory import total_memory_bytes
 
     runtime = build_runtime(config.runtime)
     available = total_memory_bytes(runtime.device)
-    return None if available is None else memory_bytes(config, runtime.device.type) / available
+    return None if available is None else memory_bytes(resolve_auto(config, runtime), runtime.device.type) / available
 
 
 def measured_share(config: RunConfig) -> float | None:

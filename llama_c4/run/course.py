@@ -250,7 +250,8 @@ class Run:
             f"{counted(self.plan.num_updates, 'update')} and {counted(self.plan.num_epochs, 'epoch')}, on "
             f"{self.runtime.device} in {self.runtime.precision} with {counted(self.runtime.threads, 'thread')}"
         )
-        self.logger.message(self._fast_paths())
+        for message in (*self.runtime.notes, self._fast_paths()):
+            self.logger.message(message)
         fixed, total = self.config.data.fixed_tokens, self.plan.total_targets
         share = total / max(1, self.cache.train.num_tokens)
         reads = f"{100 * share:.3g}% of the training tokens once" if share <= 1 else f"them {share:.2f} times"

@@ -31,9 +31,10 @@ from llama_c4.metrics.records import Record
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.optim.lr_schedule import lr_of
 from llama_c4.plan import Progress, Update
-from llama_c4.run.build import check_memory, check_tuning, packed_engine_of, runtime_of, stream_of
+from llama_c4.run.build import check_tuning, packed_engine_of, set_up_run, stream_of
 from llama_c4.run.course import Run, memory_told
 from llama_c4.run.estimate import plan_of
+from llama_c4.run.memory_fit import apply_settings, check_memory
 from llama_c4.run.probes import Shared, shared_of
 from llama_c4.run.storage import claim
 from llama_c4.run.tokens import Prepared, cache_of
@@ -160,7 +161,8 @@ def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         clocks = [TrainingClock() for _ in jobs]
         for clock in clocks:
             clock.pause()
-        runtime = runtime_of(packed)
+        # The runs keep their micro-batch size: `plan_packs` chose how many of them fit with it.
+        packed, runtime = set_up_run(apply_settings(packed, {"runtime.fit_micro_batch": False}))
         check_tuning(configs[0], runtime)
         check_memory(packed, runtime)
         seed_global_generators(single(configs[0].runtime.seed))
@@ -182,7 +184,7 @@ def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         if isinstance(engine, GraphedEngine):
             engine.recorder.tell = print
         folders = [stack.enter_context(claim(config, run_folder(config))) for config in configs]
-        shared = shared_of(configs[0].evaluation, work, runtime, stop)
+        shared = shared_of(packed.evaluation, work, runtime, stop)
         final_targets = len(jobs) * shared.final_targets
         screen = build_display(configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=final_targets)
         pack_screen = None if screen is None else PackScreen(screen, [job.label for job in jobs])

@@ -139,7 +139,7 @@ def test_a_pack_that_does_not_fit_into_memory_is_told_settings_that_do(
     large += ["training.total_tokens=32768", "data.train_tokens=40000", f"data.cache_dir={tmp_path / 'cache'}"]
     assert main(["prepare", *words, *large]) == 0
     needed = memory_bytes(compose_config([*words, *large]), "cpu")
-    monkeypatch.setattr("llama_c4.run.build.total_memory_bytes", lambda device: needed - 1)
+    monkeypatch.setattr("llama_c4.run.memory_fit.total_memory_bytes", lambda device: needed - 1)
     assert train_main([*words, *large]) == 2
     said = capsys.readouterr().err
     found = re.search(r"set (training.micro_batch_size=\d+) (training.batch_tokens=\d+), which is another recipe", said)

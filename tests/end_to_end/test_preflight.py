@@ -29,7 +29,7 @@ def test_a_run_that_can_start_is_told_with_its_targets_and_writes_nothing(
 def test_everything_that_stands_in_the_way_is_told_at_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("llama_c4.run.build.total_memory_bytes", lambda device: 2**34)  # whatever machine this is
+    monkeypatch.setattr("llama_c4.run.memory_fit.total_memory_bytes", lambda device: 2**34)  # whatever machine this is
     monkeypatch.setattr("llama_c4.campaign.preflight.shutil.disk_usage", lambda place: SimpleNamespace(free=2**34))
     large = ["model=500m", "runtime=cpu", "training.micro_batch_size=1024", "dynamics.updates=1", "data=markov"]
     large += ["training.batch_tokens=1048576", "dynamics.stored_dtype=float32"]
@@ -95,7 +95,7 @@ def test_a_run_too_large_to_be_measured_gets_its_way_out_and_all_else_that_it_la
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.run.build.total_memory_bytes", lambda _: 4 * 2**30)
+    monkeypatch.setattr("llama_c4.run.memory_fit.total_memory_bytes", lambda _: 4 * 2**30)
     words = ["model=20m", "runtime.device=cpu"]
     assert main(["preflight", "--measure", *words]) == main(["preflight", *words]) == 2
     told = capsys.readouterr()
