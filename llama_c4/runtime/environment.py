@@ -53,7 +53,10 @@ def _software() -> dict[str, Any]:
 
 def _versions() -> dict[str, str | None]:
     found = {"python": platform.python_version(), "system": platform.platform()}
-    cudnn = torch.backends.cudnn.version()
+    try:
+        cudnn = torch.backends.cudnn.version()
+    except RuntimeError:  # an incompatible cuDNN is on the library path; recording versions must not fail the run
+        cudnn = None
     cuda = {"cuda": torch.version.cuda, "cudnn": None if cudnn is None else str(cudnn)}
     return found | {name: _version(name) for name in LIBRARIES} | cuda
 

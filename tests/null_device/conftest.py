@@ -32,8 +32,10 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Device:
         "OMP_NUM_THREADS": "1",
     }
 
-    def run(*words: str) -> str:
-        done = subprocess.run([sys.executable, *words], env=os.environ | environment, capture_output=True, text=True)
+    def run(*words: str, **variables: str) -> str:
+        done = subprocess.run(
+            [sys.executable, *words], env=os.environ | environment | variables, capture_output=True, text=True
+        )
         assert done.returncode == 0, done.stderr
         return done.stdout
 

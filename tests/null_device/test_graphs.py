@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.null_device.conftest import Device
+
 pytestmark = [pytest.mark.null_device, pytest.mark.slow]
 
 SMALL = "model=tiny model.num_layers=2 runtime.compile=false"
@@ -29,3 +31,30 @@ def test_a_graph_leaves_little_to_the_host(trained: Callable[..., dict[str, Any]
     assert (last["replays"], last["waits"]) == (replays, waits)
     assert last["launches"] <= launches
     assert not any(update["faults"] for update in [*updates, last])
+
+
+INVALIDATED_CAPTURE = """
+import gc, torch
+from llama_c4.data.batch import Batch
+from llama_c4.trainer.graphed import WARMUP, Recorder, record_cuda_graph
+
+def work(batches):
+    return torch.ones(2**28, device="cuda").sum().item()  # synchronizes, which a capture forbids
+
+tokens, messages = torch.zeros(4, device="cuda"), []
+recorder = Recorder(tokens.device, record_cuda_graph)
+recorder.tell = messages.append
+for _ in range(WARMUP + 2):
+    assert recorder.replay([Batch(tokens, tokens, 4)], work) is None
+    with recorder.beside():
+        work([])
+assert len(messages) == 1 and torch.cuda.current_stream() == torch.cuda.default_stream()
+torch.cuda.set_rng_state(torch.cuda.get_rng_state())
+gc.collect()
+torch.cuda.empty_cache()
+print(torch.cuda.memory_reserved())
+"""
+
+
+def test_work_continues_after_an_invalidated_capture_and_its_memory_is_released(device: Device) -> None:
+    assert int(device("-c", INVALIDATED_CAPTURE)) < 2**30

@@ -1,0 +1,33 @@
+"""Default settings on GPUs with less memory or fewer features than an H200."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.null_device.conftest import Device
+
+pytestmark = [pytest.mark.null_device, pytest.mark.slow]
+
+SHORT_RUN = """data=markov data.train_tokens=300000 data.validation_tokens=200000 data.shard_tokens=65536
+training.total_updates=2 training.epoch_updates=2"""
+
+
+def start(device: Device, folder: Path, model: str, **variables: str) -> dict:
+    paths = [f"data.cache_dir={folder / 'cache'}", f"run.output_dir={folder / 'runs'}"]
+    return json.loads(device("-m", "tests.null_device.start", model, *SHORT_RUN.split(), *paths, **variables))
+
+
+def test_20m_trains_in_8_gb_without_bfloat16_and_without_a_compiler(device: Device, tmp_path: Path) -> None:
+    no_compiler = {"CC": "/bin/false", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "compiled")}
+    result = start(device, tmp_path, "model=20m", NULL_DEVICE_SM="75", NULL_DEVICE_MIB="7800", **no_compiler)
+    assert result["code"] == 0, result["output"]
+    assert "runtime.compile=auto" in result["output"] and "Python.h" in result["output"]
+    log = next(tmp_path.glob("runs/*/run.log")).read_text()
+    for choice in ("runtime.precision=auto", "float32", "training.micro_batch_size=16", "runtime.compile=false"):
+        assert choice in log
+
+
+def test_a_gpu_without_kernels_in_this_torch_build_is_rejected(device: Device, tmp_path: Path) -> None:
+    result = start(device, tmp_path, "model=tiny", NULL_DEVICE_SM="70")
+    assert result["code"] == 2 and "runtime.device=auto" in result["output"] and "cu126" in result["output"]
