@@ -15,6 +15,7 @@ Letters: N workers, n inputs, m outputs of a projection.
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -23,15 +24,20 @@ from torch import Tensor, nn
 
 from llama_c4.model.first_order import refuse_second_derivative
 
+CPUINFO = Path("/proc/cpuinfo")
 _VERY_NARROW = "float16 is not a precision of this project: its range needs a loss scaler; use bfloat16 or float32"
 
 
 def _has_instructions() -> bool:
     if not torch.backends.mkldnn.is_available():  # a build for some ARM machines, which lacks the question below too
         return False
-    # oneDNN says yes to every AVX-512, and takes four times as long as for float32 where bfloat16 is no part of it.
-    is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
-    return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
+    try:
+        # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
+        is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
+        return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
+    except (AttributeError, RuntimeError):  # these queries are private; fall back to the kernel's CPU flags
+        flags = CPUINFO.read_text(errors="replace").split() if CPUINFO.exists() else []
+        return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(flags)
 
 
 # Asked once, at import: a compiler takes it for the constant that it is.

@@ -104,3 +104,14 @@ def test_a_torch_without_onednn_multiplies_no_bfloat16_by_itself(monkeypatch: py
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
     monkeypatch.setattr(torch.ops, "mkldnn", object())  # it has no operators there, not even the question
     assert not products._has_instructions()
+
+
+@pytest.mark.parametrize(("flags", "expected"), [("avx512f avx512_bf16", True), ("avx512f", False)])
+def test_cpu_flags_replace_a_removed_private_query(
+    flags: str, expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cpuinfo").write_text(f"flags : {flags}\n")
+    monkeypatch.setattr(products, "CPUINFO", tmp_path / "cpuinfo")
+    monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: True)
+    monkeypatch.delattr(torch.cpu, "_is_avx512_supported")
+    assert products._has_instructions() == expected
