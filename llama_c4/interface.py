@@ -14,6 +14,7 @@ from llama_c4.config.former import as_begun
 from llama_c4.config.identity import run_folder
 from llama_c4.config.own_folders import joined
 from llama_c4.config.schema import RunConfig
+from llama_c4.runtime.process_state import library_call
 
 
 def compose(*words: str) -> RunConfig:
@@ -37,6 +38,7 @@ def _check_composed(call: str, config: object) -> None:
         raise ConfigError(f"{call}({config!r}): is no configuration; type {call}(compose('experiment=demo'))")
 
 
+@library_call()
 def prepare(config: RunConfig) -> Path:
     """Make the token cache of a run, or check the one that is there; returns its folder.
 
@@ -50,6 +52,7 @@ def prepare(config: RunConfig) -> Path:
     return Path(config.data.cache_dir)
 
 
+@library_call()
 def train(config: RunConfig) -> Path:
     """Train to the end of the budget, or on from where an earlier call was stopped; returns the run folder.
 

@@ -66,7 +66,7 @@ def _load(group: str, class_path: str, base: type) -> type:
     place, _, name = class_path.rpartition(".")
     text = f"{group}.class_path={class_path}"
     if "" not in sys.path:
-        sys.path.append("")
+        sys.path.append("")  # kept for the class's lazy imports; the Python API removes it when its call ends
     try:
         module = import_module(place)
     except Exception as error:  # whatever is wrong in it

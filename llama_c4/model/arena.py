@@ -22,13 +22,10 @@ from torch import Tensor, nn
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.model.llama import Llama
+from llama_c4.runtime.process_state import remove_if_present, undo_after_call
 
 ALIGNMENT = 64
 """Elements: 256 bytes of float32, a whole number of cache lines and of the widest loads of a GPU."""
-
-# A row's tensors lie far apart from those of the next row, in parameters and gradients alike; torch would rather have
-# every gradient in one piece and says so.
-warnings.filterwarnings("ignore", message="grad and param do not obey the gradient layout contract")
 
 
 @dataclass(frozen=True)
@@ -126,6 +123,7 @@ class Arena:
         """
         if model.num_workers is None or model.is_bound:
             raise ValueError("an arena takes a model with a worker axis that lies in no arena yet")
+        _ignore_layout_warning()
         self.model, self.num_workers = model, model.num_workers
         self.layout = ArenaLayout.of({name: tuple(p.shape[1:]) for name, p in model.named_parameters()})
         like = model.embedding.weight
@@ -183,3 +181,11 @@ def _replace(model: nn.Module, name: str, parameter: nn.Parameter) -> None:
 
 def _same_memory(a: Tensor, b: Tensor) -> bool:
     return a.data_ptr() == b.data_ptr() and a.stride() == b.stride() and a.shape == b.shape and a.dtype == b.dtype
+
+
+def _ignore_layout_warning() -> None:
+    """Silence autograd's warning about strided gradients: arena gradients are strided views by design."""
+    previous = list(warnings.filters)
+    warnings.filterwarnings("ignore", message="grad and param do not obey the gradient layout contract")
+    if warnings.filters[0] not in previous:
+        undo_after_call(remove_if_present, warnings.filters, warnings.filters[0])

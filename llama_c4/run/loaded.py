@@ -27,6 +27,7 @@ from llama_c4.run.build import model_of, trained_cache_of
 from llama_c4.run.model_tokenizer import find_tokenizer
 from llama_c4.run.published import opened_weights
 from llama_c4.runtime.context import Runtime, build_runtime
+from llama_c4.runtime.process_state import library_call
 
 ANYWHERE = (
     "runtime.device=auto",
@@ -157,6 +158,7 @@ class LoadedRun:
         return [row for row in rows if row["kind"] == kind]
 
 
+@library_call()
 def load(
     path: str | Path,
     worker: int | None = None,

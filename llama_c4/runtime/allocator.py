@@ -11,6 +11,7 @@ import platform
 from typing import Literal
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.runtime.process_state import is_library_call
 
 # Parameters of mallopt(3), from glibc's malloc.h.
 M_TRIM_THRESHOLD = -1
@@ -26,13 +27,13 @@ def configure_allocator(choice: Literal["auto", "retain", "default"], *, on_cpu:
     in a running process, so a later `default` finds the heap as it is.
 
     Args:
-        choice: `auto` retains on CPUs where the C library can, and takes the default everywhere else.
+        choice: `auto` retains on CPUs where the C library can, except in calls of the Python API.
     Returns:
         What was done.
     Raises:
         ConfigError: `retain` was asked for and the C library cannot.
     """
-    if choice == "default" or (choice == "auto" and not on_cpu):
+    if choice == "default" or (choice == "auto" and (not on_cpu or is_library_call())):
         return "default"
     if _retain_pages():
         return "retain"

@@ -1,6 +1,6 @@
 """Where a run computes: ranks, device, precision, determinism, threads.
 
-In a run, only this file, `compile_cache` and `launched` read environment variables.
+In a run, only this file, `compile_cache`, `process_state` and `launched` read environment variables.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from llama_c4.runtime.cores import usable_cores
 from llama_c4.runtime.driver import driver_fault, has_kernels_for, may_open_a_gpu, named_gpus
 from llama_c4.runtime.memory import peak_memory_bytes, reset_peak_memory
 from llama_c4.runtime.mkl import Kernels, configure_mkl
+from llama_c4.runtime.process_state import is_library_call, undo_after_call
 from llama_c4.runtime.ranks import ALONE, Ranks
 
 Precision = Literal["float32", "bfloat16", "float64"]
@@ -39,6 +40,9 @@ SLURM_VARIABLES = (
     "SLURM_NODELIST",
     "SLURM_CPUS_PER_TASK",
 )
+
+_has_set_workspace = False
+"""Whether an earlier run set the workspace in time; the Python API removes the variable after each call."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,7 +99,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     """Resolve every `auto` and set the process up: heap, kernels, threads, deterministic mode, compile cache.
 
     To be called once, before tensors of any size exist. It changes state of the whole process; a later call for another
-    run in the same process sets threads and determinism anew.
+    run in the same process sets threads and determinism again. An enclosing `library_call` restores the state.
 
     Args:
         ranks: The processes that train one model; those of one machine share its cores, and each has a GPU of its own.
@@ -113,6 +117,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     allocator = configure_allocator(config.allocator, on_cpu=device.type == "cpu")
     mkl = configure_mkl(config.mkl, on_cpu=device.type == "cpu")
     threads = config.threads or max(1, usable_threads() // ranks.local_size)
+    undo_after_call(torch.set_num_threads, torch.get_num_threads())
     torch.set_num_threads(threads)
     is_compiled = compiles(config, device.type)
     if is_compiled:
@@ -164,6 +169,8 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
             f"runtime.processes: {wanted} processes of this machine need a GPU each, and there are {there}; start at "
             f"most {there} here, or set runtime.device=cpu"
         )
+    if is_library_call():
+        undo_after_call(torch.cuda.set_device, torch.cuda.current_device())
     torch.cuda.set_device(ranks.local_rank)
     return torch.device("cuda", ranks.local_rank)
 
@@ -222,10 +229,12 @@ def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Preci
 
 def _configure_determinism(deterministic: bool) -> None:
     """Strict deterministic algorithms, and the cuBLAS workspace they need before CUDA starts."""
+    global _has_set_workspace
+    undo_after_call(setattr, torch.backends.cudnn, "benchmark", torch.backends.cudnn.benchmark)
     torch.backends.cudnn.benchmark = False
     if deterministic:
         found = os.environ.get(CUBLAS_WORKSPACE)
-        if found is None and torch.cuda.is_initialized():
+        if found is None and torch.cuda.is_initialized() and not _has_set_workspace:
             raise ConfigError(
                 f"runtime.deterministic=true needs {CUBLAS_WORKSPACE} before CUDA starts, and CUDA runs already; "
                 f"set {CUBLAS_WORKSPACE}={DETERMINISTIC_WORKSPACES[0]} in the environment"
@@ -236,5 +245,11 @@ def _configure_determinism(deterministic: bool) -> None:
                 f"unset it or set one of {', '.join(DETERMINISTIC_WORKSPACES)}"
             )
         os.environ.setdefault(CUBLAS_WORKSPACE, DETERMINISTIC_WORKSPACES[0])
-    if torch.are_deterministic_algorithms_enabled() != deterministic:  # the call imports the compiler: two seconds
+        _has_set_workspace = True
+    enabled, warn_only = (
+        torch.are_deterministic_algorithms_enabled(),
+        torch.is_deterministic_algorithms_warn_only_enabled(),
+    )
+    if (enabled, warn_only) != (deterministic, False):  # the call imports the compiler: two seconds
+        undo_after_call(torch.use_deterministic_algorithms, enabled, warn_only=warn_only)
         torch.use_deterministic_algorithms(deterministic)

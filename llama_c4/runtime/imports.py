@@ -10,6 +10,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from llama_c4.runtime.process_state import is_library_call
+
 SPINS = 3000
 """How often a thread of OpenMP looks for work before it sleeps."""
 
@@ -20,12 +22,12 @@ def importing_torch() -> Iterator[None]:
 
     The import makes a million objects that stay until the end. The interpreter looks for garbage among them again and
     again as they become more, and once more when it ends. Here it does not look, and afterwards they are set aside for
-    good (`gc.freeze`). Where torch is imported already, nothing is changed.
+    good (`gc.freeze`). Nothing changes if torch is already imported, or in a call of the Python API.
 
     Between two operations the threads of GNU's OpenMP keep their cores busy for milliseconds. Where another program
     wants them, all wait for one another. They sleep sooner here, unless the environment says how they wait.
     """
-    if "torch" in sys.modules or not gc.isenabled():
+    if "torch" in sys.modules or not gc.isenabled() or is_library_call():
         yield
         return
     if "OMP_WAIT_POLICY" not in os.environ:

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from llama_c4.config.errors import CheckpointError
+from llama_c4.runtime.process_state import is_library_call, undo_after_call
 
 
 def generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
@@ -32,6 +33,8 @@ def seed_global_generators(seed: int) -> None:
 
     So a run does not depend on what its process did before, and a library that draws from them is repeatable.
     """
+    if is_library_call():
+        undo_after_call(restore_rng_state, rng_state())
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 (the global one is what is meant)
     torch.manual_seed(seed)

@@ -104,8 +104,7 @@ def test_a_stop_is_an_exception_and_the_same_call_goes_on(
     with monkeypatch.context() as patch, pytest.raises(error, match="the same call continues"):
         patch.setattr(StopRequest, "requested", property(requested))
         llama_c4.train(config)
-    assert signal.getsignal(number) in (handlers, signal.SIG_IGN)
-    signal.signal(number, handlers)
+    assert signal.getsignal(number) == handlers
     assert json.loads((place / "status.json").read_text())["state"] == "interrupted"
     assert llama_c4.train(config) == place
     assert json.loads((place / "status.json").read_text())["state"] == "finished"

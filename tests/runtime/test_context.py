@@ -17,6 +17,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
 from llama_c4.runtime.context import CUBLAS_WORKSPACE, build_runtime, usable_threads
 from llama_c4.runtime.environment import environment
+from llama_c4.runtime.process_state import library_call
 from llama_c4.runtime.ranks import Ranks
 from llama_c4.runtime.source import source_sha256
 from tests.tiny_training import tiny_runtime
@@ -181,3 +182,11 @@ def test_environment_knows_the_commit_only_in_a_checkout(tmp_path: Path) -> None
     assert clean is not None and len(clean["commit"]) == 40 and clean["dirty"] is False
     (tmp_path / "datei ü.py").write_text("2")
     assert git_state(tmp_path) == {"commit": clean["commit"], "dirty": True}
+
+
+def test_a_second_deterministic_library_call_is_accepted_after_cuda_started(monkeypatch: pytest.MonkeyPatch) -> None:
+    for _ in range(2):
+        with library_call():
+            build_runtime(config(deterministic=True))
+        assert CUBLAS_WORKSPACE not in os.environ
+        monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)

@@ -1,0 +1,63 @@
+"""Keep calls of the Python API from changing the caller's process.
+
+Commands and jobs own their process and leave their settings in place. Inside `library_call`, reversible settings are
+restored on exit, and `auto` selects no irreversible setting.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from llama_c4.runtime.stop import SIGNALS
+
+VARIABLES = ("CUBLAS_WORKSPACE_CONFIG", "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+"""Environment variables that a run sets, directly or through torch."""
+
+_cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
+
+
+@contextmanager
+def library_call() -> Iterator[None]:
+    """Restore signal handlers, `VARIABLES`, `sys.path` and everything passed to `undo_after_call` on exit."""
+    with ExitStack() as stack:
+        stack.callback(_cleanup.reset, _cleanup.set(stack))
+        for name in VARIABLES:
+            stack.callback(_restore_variable, name, os.environ.get(name))
+        if "" not in sys.path:
+            stack.callback(remove_if_present, sys.path, "")  # added by `config.custom`
+        if threading.current_thread() is threading.main_thread():
+            for number in SIGNALS:
+                if (handler := signal.getsignal(number)) is not None:  # None: installed by C code
+                    stack.callback(signal.signal, number, handler)
+        yield
+
+
+def is_library_call() -> bool:
+    """Return whether the process belongs to a caller of the Python API."""
+    return _cleanup.get() is not None
+
+
+def undo_after_call(undo: Callable[..., object], *args: Any, **kwargs: Any) -> None:
+    """Call `undo` when the enclosing `library_call` ends; do nothing in a command or job."""
+    if (stack := _cleanup.get()) is not None:
+        stack.callback(undo, *args, **kwargs)
+
+
+def remove_if_present(items: Any, item: object) -> None:
+    """Remove our entry from a global list, keeping what imported libraries have added meanwhile."""
+    if item in items:
+        items.remove(item)
+
+
+def _restore_variable(name: str, value: str | None) -> None:
+    if value is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = value
