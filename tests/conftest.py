@@ -93,14 +93,6 @@ def wandb_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wa
         server.shutdown()
 
 
-@pytest.fixture(scope="session", autouse=True)
-def _kernels_of_runs() -> None:
-    """MKL chooses its kernels once in a process: here as in the processes of runs, whose numbers are compared."""
-    from llama_c4.runtime.mkl import configure_mkl
-
-    configure_mkl("auto", on_cpu=True)
-
-
 @pytest.fixture(autouse=True)
 def _one_thread_and_clean_determinism() -> object:
     """One torch thread in a test, and the framework's deterministic switch as it was before."""

@@ -17,6 +17,7 @@ OVERRIDES = {
     "model": "model",
     "context_length": "model.context_length",
     "micro_batch_size": "training.micro_batch_size",
+    "mkl": "runtime.mkl",
     "precision": "runtime.precision",
     "threads": "runtime.threads",
 }

@@ -7,7 +7,7 @@ candidate after the last round, which shows that they did the same work.
     python -m llama_c4.benchmark.peers --model 20m --precision float32
     python -m llama_c4.benchmark.peers --evaluation --candidates llama_c4 "plain torch" transformers litgpt
 
-"same levers" are our allocator, which keeps pages, MKL's AVX-512 kernels and torch's fused AdamW. A peer that is not
+"same levers" are our allocator, which keeps pages, the kernels of --mkl and torch's fused AdamW. A peer that is not
 installed is reported as such. litgpt's dependencies would bring an older huggingface_hub than transformers needs:
 
     pip install transformers accelerate
@@ -235,6 +235,7 @@ def main(words: Sequence[str] | None = None) -> None:
     """Measure and print a table and one line of JSON."""
     parser = parser_of(__doc__, model="20m", micro_batch_size=4, rounds=7, warmup=2)
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32")
+    parser.add_argument("--mkl", choices=("default", "avx512"), default="default", help="set runtime.mkl")
     parser.add_argument("--context-length", type=int, metavar="N", help="default: the preset's")
     parser.add_argument("--evaluation", action="store_true", help="forward and loss alone")
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(USUAL))

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 
 from llama_c4.checkpoint.places import run_folder_of
+from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.architecture import llama_only
 from llama_c4.config.command import override, overrides_of
 from llama_c4.config.errors import CheckpointError, ConfigError
@@ -44,7 +45,9 @@ from llama_c4.plan import TrainingPlan, Update
 from llama_c4.run.estimate import loss_form_of, takes_whole_set, tuned_recipe
 from llama_c4.run.memory_fit import fit_to_memory
 from llama_c4.runtime.context import Runtime, build_runtime
+from llama_c4.runtime.durable import read_json
 from llama_c4.runtime.environment import hardware
+from llama_c4.runtime.mkl import restore_kernels
 from llama_c4.runtime.ranks import ALONE, Ranks
 from llama_c4.topology.adaptive_consensus import AdaptiveConsensus
 from llama_c4.topology.graphs import build_topology
@@ -80,14 +83,28 @@ def micro_step_blocks(config: RunConfig, ranks: Ranks = ALONE) -> int:
     return micro_batch_size(config, ranks) * ranks.size * dealt_workers(config.topology)
 
 
-def set_up_run(config: RunConfig, *, ranks: Ranks = ALONE) -> tuple[RunConfig, Runtime]:
+def set_up_run(config: RunConfig, *, ranks: Ranks = ALONE, folder: Path | None = None) -> tuple[RunConfig, Runtime]:
     """Build the runtime of a training run, and fit the configuration to the device's memory.
 
+    Args:
+        folder: The run folder; a run that resumes from it keeps its MKL kernels.
     Raises:
         ConfigError: The machine does not support a setting.
     """
+    notes = (restore_kernels(),) if folder is not None and _resumes_with_avx512(config, folder) else ()
     config, runtime = fit_to_memory(config, build_runtime(config.runtime, ranks=ranks))
-    return config, _resolve_cuda_graph(config, runtime)
+    return config, _resolve_cuda_graph(config, replace(runtime, notes=(*notes, *runtime.notes)))
+
+
+def _resumes_with_avx512(config: RunConfig, folder: Path) -> bool:
+    if config.runtime.mkl != "auto":
+        return False
+    try:
+        environment, status = read_json(folder / "environment.json"), read_status(folder)
+    except CheckpointError:  # a new run; a corrupt status is reported when the folder is claimed
+        return False
+    is_resumed = status["state"] != "finished" or config.training.extend
+    return is_resumed and isinstance(environment, dict) and environment.get("mkl") == "avx512"
 
 
 def runtime_of(config: RunConfig, *, ranks: Ranks = ALONE) -> Runtime:

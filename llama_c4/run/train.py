@@ -62,7 +62,7 @@ def run_training(
         if ranks.size > 1:
             stack.callback(ranks.close)
             stop = AgreedStop(stop, ranks)
-        config, runtime = set_up_run(config, ranks=ranks)
+        config, runtime = set_up_run(config, ranks=ranks, folder=place)
         check_tuning(config, runtime)
         check_memory(config, runtime)
         seed_global_generators(entries(config.runtime.seed, 1)[0])

@@ -3,8 +3,8 @@
 MKL looks at the processor's vendor first and at its instructions second. On an AMD processor with AVX-512 it takes its
 general kernels, a fifth slower in products and in attention than those for AVX-512, which run there as well. No setting
 changes that since MKL_DEBUG_CPU_TYPE went in 2020. But MKL asks only once whether the processor is Intel's, and keeps
-the answer in a variable, `mkl_serv_intel_cpu_true.cached`. It is given here before MKL asks; what the processor can do
-MKL still finds out by itself.
+the answer in a variable, `mkl_serv_intel_cpu_true.cached`. `runtime.mkl=avx512` sets it before MKL asks; MKL still
+detects the instruction set itself. Writing to another library's memory is opt-in.
 
 The variable has no name outside MKL. The function that reads it has, and begins with
 
@@ -35,28 +35,27 @@ UNKNOWN, NO, YES = -1, 0, 1
 
 
 def configure_mkl(choice: Literal["auto", "avx512", "default"], *, on_cpu: bool) -> Kernels:
-    """Have MKL take its AVX-512 kernels on every processor that has the instructions; for the whole process.
-
-    To be called before the first product of matrices: MKL does not choose a second time, so a later `default` finds
-    the kernels as they are.
+    """Apply `runtime.mkl` to the whole process, before its first matmul: MKL chooses its kernels only once.
 
     Args:
-        choice: `auto` takes them on CPUs where it can, and leaves MKL alone everywhere else.
+        choice: Only `avx512` patches MKL. For `auto` in a resumed run, see `restore_kernels`.
     Returns:
-        `avx512` where MKL takes them, also where it would have by itself; else `default`.
+        `avx512` if MKL is known to use these kernels, else `default`.
     Raises:
-        ConfigError: `avx512` was asked for and cannot be had.
+        ConfigError: `avx512` is not available.
     """
-    if choice == "auto" and not on_cpu:
-        return "default"
-    if choice == "default":
-        return "avx512" if _takes_avx512() else "default"
-    obstacle = _take_avx512()
-    if obstacle is None:
-        return "avx512"
-    if choice == "auto":
-        return "default"
-    raise ConfigError(f"runtime.mkl=avx512, but {obstacle}; set runtime.mkl=auto")
+    if choice != "avx512":
+        return "avx512" if on_cpu and _takes_avx512() else "default"
+    if obstacle := _take_avx512():
+        raise ConfigError(f"runtime.mkl=avx512, but {obstacle}; set runtime.mkl=auto")
+    return "avx512"
+
+
+def restore_kernels() -> str:
+    """Select the AVX-512 kernels for a run that started with them, if possible; return a message for its log."""
+    if obstacle := _take_avx512():
+        return f"warning: runtime.mkl=auto: the run started with avx512, but {obstacle}; the last digits may differ"
+    return "runtime.mkl=auto: keeping the avx512 kernels that the run started with"
 
 
 def _takes_avx512() -> bool:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 import torch
 
-from llama_c4.config.errors import ConfigError
+import llama_c4
+from llama_c4.config.errors import ConfigError, StoppedError
 from llama_c4.runtime import mkl
 from llama_c4.runtime.mkl import configure_mkl
+from tests.end_to_end.conftest import micro_overrides
 
 has_avx512 = pytest.mark.skipif(
     "AVX512" not in torch.backends.cpu.get_cpu_capability() or not torch.backends.mkl.is_available(),
@@ -40,7 +44,7 @@ def after_a_product(*arguments: str) -> str:
 
 @has_avx512
 def test_on_a_cpu_mkl_takes_its_avx512_kernels_whoever_made_the_processor() -> None:
-    printed = after_a_product("auto", "cpu")
+    printed = after_a_product("avx512", "cpu")
     assert "configured: avx512" in printed and "and by default: avx512" in printed  # it stays for the whole process
     assert NAME_OF_KERNELS in printed
     assert float(printed.partition("error: ")[2].split()[0]) < 1e-4  # sums of 500 products of order 1 in float32
@@ -78,3 +82,23 @@ def test_without_the_instructions_auto_takes_the_default(monkeypatch: pytest.Mon
     assert configure_mkl("auto", on_cpu=True) == "default"
     with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, but torch finds no AVX-512 here \(AVX2\)"):
         configure_mkl("avx512", on_cpu=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("first", "expected"), [("auto", mkl.UNKNOWN), ("avx512", mkl.YES)])
+def test_auto_patches_mkl_only_to_resume_a_run_that_used_the_patch(
+    first: str, expected: int, micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flag = ctypes.c_int32()
+    monkeypatch.setattr(mkl, "_answer", lambda: flag)
+    monkeypatch.setattr(mkl, "_has_avx512", lambda: True)
+
+    def train(*overrides: str) -> int:
+        flag.value = mkl.UNKNOWN  # as in a new process
+        llama_c4.train(llama_c4.compose(*micro_overrides(micro_cache, tmp_path), *overrides))
+        return flag.value
+
+    with pytest.raises(StoppedError):
+        train(f"runtime.mkl={first}", "training.stop_after_minutes=1e-9")
+    assert train() == expected
+    assert train("run.on_finished=restart") == mkl.UNKNOWN
