@@ -162,7 +162,8 @@ def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         for clock in clocks:
             clock.pause()
         # The runs keep their micro-batch size: `plan_packs` chose how many of them fit with it.
-        packed, runtime = set_up_run(apply_settings(packed, {"runtime.fit_micro_batch": False}))
+        packed = apply_settings(packed, {"runtime.fit_micro_batch": False})
+        packed, runtime = set_up_run(packed, folder=run_folder(configs[0]))
         check_tuning(configs[0], runtime)
         check_memory(packed, runtime)
         seed_global_generators(single(configs[0].runtime.seed))
