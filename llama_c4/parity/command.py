@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import cache
+from typing import Literal
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import RunConfig, SpeedrunConfig
 from llama_c4.parity.rows import ALLOWED, PLAIN, ROWS, SEQUENCES, UPDATES, WORKERS, Differences, Row
 from llama_c4.parity.trace import Trace, joined, trace_losses
 from llama_c4.parity.transformers_engine import their_engine_of
-from llama_c4.run.build import engine_of
+from llama_c4.run.build import engine_of, micro_batch_size, set_up_run
+from llama_c4.runtime.compilation import CompilationError
+from llama_c4.runtime.context import kind_of_device
 
 KEYS = ("model", "optim", "runtime=", "runtime.device=", "runtime.precision=", "runtime.threads=")
 """Overrides that the command takes; its rows set the others."""
-FORMAT = "{:26s} {:12s} {:10s} {:>8s} {:>8s} {:>8s}   {:24s} {}"
+FORMAT = "{:26s} {:12s} {:10s} {:>8s} {:>8s} {:>8s} {:>8s}   {:24s} {}"
 
 
 def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
@@ -25,42 +30,48 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
         overrides: Of model, optimizer, device, precision.
         skip: Groups of rows to leave out.
     Returns:
-        0, or 1 where a row is beyond its bounds.
+        0, or 1 if a row exceeds its bounds, crashes or does not compile.
     Raises:
         ConfigError: An override is faulty, or none of this command.
     """
     if odd := [word for word in overrides if not word.startswith(KEYS)]:
         way = f"parity takes {', '.join(KEYS)}; its rows set the rest, leave it out"
         raise ConfigError(*(f"{word}: {way}" for word in odd))
-    print(FORMAT.format("what", "against", "in", "loss", "gradient", "weights", "allowed", "ok"), flush=True)
-    paths, wrong = _Paths(overrides), 0
+    print(FORMAT.format("what", "against", "in", "loss", "gradient", "tensor", "weights", "allowed", "ok"), flush=True)
+    paths, outcomes = _Paths(overrides), Counter[str]()
     for row in ROWS:
-        if row.group not in skip:
-            line, is_within = _judged(row, paths)
-            print(line, flush=True)
-            wrong += not is_within
+        if row.group in skip:
+            outcomes["skipped"] += 1
+            continue
+        line, outcome = _compare(row, paths)
+        print(line, flush=True)
+        outcomes[outcome] += 1
     print("numbers: relative differences over two updates, and the largest that rounding explains: docs/numerics.md")
-    if wrong:
-        print(f"{wrong} beyond what rounding explains")
-    return min(1, wrong)
+    print(", ".join(f"{outcomes[outcome]} {outcome}" for outcome in ("passed", "failed", "skipped")))
+    return min(1, outcomes["failed"])
 
 
-def _judged(row: Row, paths: _Paths) -> tuple[str, bool]:
-    """The line of a row, and whether it is within its bounds."""
+def _compare(row: Row, paths: _Paths) -> tuple[str, Literal["passed", "failed", "skipped", "unbounded"]]:
+    """Run both sides of a row, and return its output line and outcome."""
     try:
+        if row.kind == "full_size":
+            row = replace(row, base=(*row.base, *paths.list_full_size_overrides()))
         found, against = paths.way(row), paths.reference(row)
+    except CompilationError as error:  # not an optional feature: compilation is the default on a GPU
+        return f"{row.what:26s} {row.against:12s} NO: {error} (--skip {row.group} omits this row)", "failed"
     except ConfigError as error:
-        return f"{row.what:26s} {row.against:12s} cannot run here: {error.faults[0].partition(' (')[0]}", True
+        return f"{row.what:26s} {row.against:12s} cannot run here: {error.faults[0]}", "skipped"
     except (DivergedError, RuntimeError) as error:  # one kernel that is broken here does not hide what others do
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        return f"{row.what:26s} {row.against:12s} NO: {reason}", False
+        return f"{row.what:26s} {row.against:12s} NO: {reason}", "failed"
     differences = found.differences(against)
     cells = (row.what, row.against, against.precision, *(f"{d:.1e}" for d in differences))
     if not row.is_bounded:
-        return FORMAT.format(*cells, "for information", ""), True
+        return FORMAT.format(*cells, "for information", ""), "unbounded"
     allowed = _allowed(row, against)
     is_within = all(d <= most for d, most in zip(differences, allowed, strict=True))
-    return FORMAT.format(*cells, " ".join(f"{most:.0e}" for most in allowed), "yes" if is_within else "NO"), is_within
+    line = FORMAT.format(*cells, " ".join(f"{most:.0e}" for most in allowed), "yes" if is_within else "NO")
+    return line, "passed" if is_within else "failed"
 
 
 def _allowed(row: Row, against: Trace) -> Differences:
@@ -73,6 +84,7 @@ class _Paths:
     """Both sides of a row; what several rows are held against is computed once."""
 
     def __init__(self, overrides: Sequence[str]) -> None:
+        self._overrides = overrides
         own = [*([] if any(word.startswith("model=") for word in overrides) else ["model=tiny"]), *overrides]
         batch = SEQUENCES * compose_config(own).model.context_length
         budget = [f"training.batch_tokens={batch}", f"training.micro_batch_size={SEQUENCES}"]
@@ -81,6 +93,26 @@ class _Paths:
         self._common = [*budget, *usual, *own]
         self._plain = cache(lambda base, worker: trace_losses(self._config(*base), worker=worker))
         self._plain((), 0)  # what keeps this from running is a mistake, and not that of a row
+
+    def list_full_size_overrides(self) -> list[str]:
+        """Describe one real micro-batch of the chosen model (default: 20m); a Llama is cut to two layers.
+
+        Raises:
+            ConfigError: The device is a CPU, where this takes minutes and training does not compile by default.
+        """
+        model = [] if any(word.startswith("model=") for word in self._overrides) else ["model=20m"]
+        if kind_of_device(self._config().runtime.device).type != "cuda":
+            raise ConfigError("it needs a GPU")
+        config, runtime = set_up_run(compose_config([*model, "data=markov", *self._overrides, "runtime.compile=true"]))
+        size = micro_batch_size(config)
+        has_fixed_depth = isinstance(config.model, SpeedrunConfig) or config.model.window_blocks is not None
+        return [
+            *model,
+            *([] if has_fixed_depth else ["model.num_layers=2"]),
+            f"training.micro_batch_size={size}",
+            f"training.batch_tokens={size * config.model.context_length}",
+            f"runtime.precision={runtime.precision}",
+        ]
 
     def reference(self, row: Row) -> Trace:
         """What the row is held against."""

@@ -9,13 +9,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-Differences = tuple[float, float, float]
-"""Relative, of losses, of the first gradient, of the way that the weights went; see `Trace.differences`."""
+Differences = tuple[float, float, float, float]
+"""Relative errors of losses, first gradient, its worst tensor and weight change; see `Trace.differences`."""
 
 ALLOWED: dict[str, Differences] = {
-    "float64": (1e-13, 1e-13, 1e-11),
-    "float32": (1e-5, 1e-5, 1e-3),
-    "bfloat16": (1e-3, 3e-2, 0.3),
+    "float64": (1e-13, 1e-13, 1e-12, 1e-11),
+    "float32": (1e-5, 1e-5, 1e-4, 1e-3),
+    "bfloat16": (1e-3, 3e-2, 0.1, 0.3),
 }
 PLAIN = (
     "runtime.attention=reference",
@@ -54,6 +54,7 @@ class Row:
         changed: Overrides of the way alone.
         base: Overrides of both.
         kind: `workers` holds packed workers against runs of one after another, `transformers` their model against ours.
+            `full_size` uses the width, micro-batch and precision of real training: Inductor fuses differently there.
         is_bounded: Else it is told for information.
     """
 
@@ -62,7 +63,7 @@ class Row:
     group: str
     changed: tuple[str, ...] = ()
     base: tuple[str, ...] = ()
-    kind: Literal["settings", "workers", "transformers"] = "settings"
+    kind: Literal["settings", "workers", "transformers", "full_size"] = "settings"
     is_bounded: bool = True
 
 
@@ -84,6 +85,7 @@ ROWS = (
     Row(f"{WORKERS} packed workers", "one by one", "packed", ("runtime.batch_workers=true",), kind="workers"),
     Row("transformers' model", "ours", "transformers", kind="transformers"),
     Row("compiled", "eager", "compiled", ("runtime.compile=true",), USUAL),
+    Row("compiled, full size", "eager", "compiled", ("runtime.compile=true",), USUAL, kind="full_size"),
     Row("loss=chunked, compiled", "plain", "compiled", CHUNKED, SLICES),
     Row("loss=chunked, compiled", "plain", "compiled", CHUNKED, (*SLICES, *BFLOAT16)),
     Row("cuda_graph", "launched", "cuda_graph", GRAPH, (*USUAL, *LONGER)),

@@ -17,6 +17,7 @@ from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.workers import dealt_workers, num_workers
 from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.optim.lr_schedule import lr_of
+from llama_c4.parity.rows import Differences
 from llama_c4.plan import Progress, TrainingPlan
 from llama_c4.run.build import Engine, engine_of, micro_step_blocks
 from llama_c4.run.estimate import plan_of
@@ -27,6 +28,8 @@ from llama_c4.trainer.packed import PackedEngine
 Tensors = Mapping[str, Tensor]
 """Our names of parameters → tensors."""
 Build = Callable[[RunConfig, Runtime, TrainingPlan], Engine]
+NEGLIGIBLE_SHARE = 1e-3
+"""Floor of a tensor's gradient norm, relative to the whole gradient: a vanishing gradient is only rounding noise."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,7 @@ class Trace:
         losses: Of every update and worker, before its step, [updates, N].
         gradient: Of the mean loss of the first update, before clipping, [N·D].
         start, end: Weights before the first and after the last update, [N·D].
+        sizes: Number of elements of each tensor in these vectors.
     """
 
     precision: Precision
@@ -45,20 +49,31 @@ class Trace:
     gradient: Tensor
     start: Tensor
     end: Tensor
+    sizes: tuple[int, ...]
 
-    def differences(self, other: Trace) -> tuple[float, float, float]:
-        """Relative differences to another one: the largest of a loss, |g - g'| / |g'|, |w - w'| / |w' - w'_0|."""
+    def differences(self, other: Trace) -> Differences:
+        """Compute relative errors against a reference (primed).
+
+        They are max |l - l'| / l', |g - g'| / |g'|, its maximum over the parameter tensors, and |w - w'| / |w' - w'_0|.
+        """
         losses = ((self.losses - other.losses) / other.losses).abs().max()
         gradient = (self.gradient - other.gradient).norm() / other.gradient.norm()
         moved = (self.end - other.end).norm() / (other.end - other.start).norm()
-        return float(losses), float(gradient), float(moved)
+        errors, norms = (
+            torch.stack([part.norm() for part in vector.split(other.sizes)])
+            for vector in (self.gradient - other.gradient, other.gradient)
+        )
+        worst = (errors / norms.clamp(min=NEGLIGIBLE_SHARE * other.gradient.norm())).max()
+        return float(losses), float(gradient), float(worst), float(moved)
 
 
 def joined(traces: Sequence[Trace]) -> Trace:
     """Traces of single models as that of as many workers."""
     losses = torch.cat([one.losses for one in traces], dim=1)
-    vectors = (torch.cat([getattr(one, name) for one in traces]) for name in ("gradient", "start", "end"))
-    return Trace(traces[0].precision, losses, *vectors)
+    gradient, start, end = (torch.cat([getattr(one, name) for one in traces]) for name in ("gradient", "start", "end"))
+    return Trace(
+        traces[0].precision, losses, gradient, start, end, tuple(size for trace in traces for size in trace.sizes)
+    )
 
 
 def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = engine_of) -> Trace:
@@ -86,7 +101,9 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = engine_of
         if update.index == 0:
             gradient = _vector(_gradients(engine))
         losses.append(engine.apply(lr(update), update).loss.view(-1))
-    return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, start, _vector(_weights(engine)))
+    weights = _weights(engine)
+    sizes = tuple(tensors[name].numel() for tensors in weights for name in sorted(tensors))
+    return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, start, _vector(weights), sizes)
 
 
 def _tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.parity import command
+from llama_c4.parity.rows import ALLOWED, GROUPS, ROWS
 from llama_c4.parity.trace import Trace
 from tests.end_to_end.conftest import SHAPE
 
@@ -56,7 +58,7 @@ def test_the_loss_that_trains_on_a_gpu_gets_whole_slices_and_a_rest(monkeypatch:
         if (config.runtime.loss, config.runtime.compile) == ("chunked", True):
             rows = config.training.micro_batch_size * config.model.context_length
             seen.append((config.runtime.precision, *divmod(rows, CHUNK_ROWS["cuda"])))
-        return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1))
+        return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
 
     monkeypatch.setattr(command, "trace_losses", note)
     assert main(["parity", "model=20m", "--skip", "transformers"]) == 0
@@ -66,3 +68,40 @@ def test_the_loss_that_trains_on_a_gpu_gets_whole_slices_and_a_rest(monkeypatch:
 def test_settings_that_its_rows_decide_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["parity", "runtime.loss=chunked", "training.batch_tokens=64"]) == 2
     assert "2 faults" in (told := capsys.readouterr().err) and "runtime.loss=chunked: parity takes model" in told
+
+
+ONLY_COMPILED = [f"--skip={group}" for group in GROUPS if group != "compiled"]
+
+
+def test_a_broken_compiler_fails_with_its_reason(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path
+) -> None:
+    def fail(*operands: Tensor) -> Tensor:
+        raise torch._dynamo.exc.TorchDynamoException("no-such-compiler")
+
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
+    monkeypatch.setattr(torch, "compile", lambda function, **_: fail)
+    assert main(["parity", *SMALL, *ONLY_COMPILED]) == 1
+    output = capsys.readouterr().out
+    assert output.count("no-such-compiler") == 3 and f"0 passed, 3 failed, {len(ROWS) - 3} skipped" in output
+
+
+def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
+    ones = torch.ones(1_000_320)
+    reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
+    wrong = replace(reference, gradient=torch.cat((torch.zeros(320), ones[320:])))
+    _, whole, tensor, _ = wrong.differences(reference)
+    assert whole < ALLOWED["bfloat16"][1] and tensor == 1 > ALLOWED["bfloat16"][2]
+
+
+def test_a_gpu_compares_compiled_with_eager_at_the_size_of_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = []
+
+    def note(config: RunConfig, **_: object) -> Trace:
+        seen.append((config.model.hidden_size, config.training.micro_batch_size, config.runtime.compile))
+        return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
+
+    monkeypatch.setattr(command, "trace_losses", note)
+    monkeypatch.setattr(command, "kind_of_device", lambda choice: torch.device("cuda"))
+    assert main(["parity", "runtime.device=cpu", *ONLY_COMPILED]) == 0
+    assert {(320, 128, True), (320, 128, False)} <= set(seen)
