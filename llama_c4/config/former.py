@@ -10,7 +10,7 @@ from pathlib import Path
 from llama_c4.config.compose import choices_of, compose_config, load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import FullBatchConfig, RunConfig
 
 _DEMO = (
     "model.init_std=0.02",
@@ -49,6 +49,9 @@ def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str 
         suffix: Text that a sweep may have appended to the generated run name.
     """
     recent = superseded_defaults(config, overrides)
+    is_small_full_batch = isinstance(config.trainer, FullBatchConfig) and config.training.micro_batch_size < 4
+    if is_small_full_batch and choices_of(overrides)["runtime"] == "cpu":
+        recent.append("training.micro_batch_size=4")  # runtime=cpu used to raise it, and it is part of this recipe
     for defaults in filter(None, dict.fromkeys([(*former_words(overrides), *recent), tuple(recent)])):
         try:
             former = compose_config([*defaults, *overrides])
