@@ -137,15 +137,16 @@ def run_preflight(
 
 def _fit_forecast(forecast: Forecast, runs: Sequence[Planned]) -> Forecast:
     """Estimate the memory with the settings that the runs would choose on this machine's GPU, and print those."""
-    if forecast.device != "cuda":
-        return forecast
     try:
         fitted = [set_up_run(run.config) for run in runs]
     except ConfigError:  # reported by `_faults_to_start`
         return forecast
+    if any(runtime.device.type != "cuda" for _, runtime in fitted):
+        return forecast
     for note in dict.fromkeys(note for _, runtime in fitted for note in runtime.notes):
         print(note)
-    return replace(forecast, memory_bytes=max(memory_bytes(resolve_auto(*run), "cuda") for run in fitted))
+    needed = max(memory_bytes(resolve_auto(*run), "cuda") for run in fitted)
+    return replace(forecast, device="cuda", memory_bytes=needed)
 
 
 # --- what would be started --------------------------------------------------------------------------------------------
