@@ -11,6 +11,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import FilesConfig
 from llama_c4.data.documents import Document, Reading, SourceFile, part_of
 from llama_c4.data.local_files import TextForm, check_file, documents_of_files, find_files
+from llama_c4.data.split_names import relative_names, select_by_name
 
 
 class FilesCorpus:
@@ -34,7 +35,7 @@ class FilesCorpus:
     def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
         """Documents in the order of the files' names, numbers compared as numbers; see `documents_of_files`."""
         documents = documents_of_files(self._named[split], reading, self._form)
-        if self._data.validation_files is None:
+        if self._named["train"] == self._named["validation"]:
             yield from part_of(documents, split, reading, holdout_every=self._data.holdout_every)
         else:
             yield from documents
@@ -43,17 +44,17 @@ class FilesCorpus:
     def _named(self) -> dict[str, list[tuple[str, Path]]]:
         """Split → name and place of its files; DataError where there are none, or one that holds no texts."""
         files = _found("data.files", self._data.files)
-        if self._data.validation_files is None:
-            return dict.fromkeys(("train", "validation"), self._checked(files))
-        validation = _found("data.validation_files", self._data.validation_files)
+        explicit = self._data.validation_files
+        validation = [] if explicit is None else _found("data.validation_files", explicit)
         held_out = {path.resolve() for path in validation}
-        train = [path for path in files if path.resolve() not in held_out]
-        if not train:
+        names = {path: name for path, name in relative_names(files).items() if path.resolve() not in held_out}
+        selection = select_by_name(names, explicit=not Path(self._data.files or "").expanduser().is_dir())
+        if not selection.train:
             raise DataError(
-                f"data.files={self._data.files}: holds nothing but the validation files; name training files too, or "
-                "set data.validation_files=null to hold a part of them out"
+                f"data.files={self._data.files}: contains only validation or test files. Add training files."
             )
-        return {"train": self._checked(train), "validation": self._checked(validation)}
+        train, validation = self._checked(selection.train), validation or selection.validation
+        return {"train": train, "validation": self._checked(validation) if validation else train}
 
     def _checked(self, files: list[Path]) -> list[tuple[str, Path]]:
         for path in files:

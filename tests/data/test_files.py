@@ -53,7 +53,7 @@ def test_named_validation_files_are_never_training_text(tmp_path: Path) -> None:
     for place in (tmp_path, f"{tmp_path}/*.txt"):
         found = texts(f"data.files={place}", f"data.validation_files={tmp_path}/held.txt")
         assert found == {"train": ["a", "b"], "validation": ["held"]}
-    with pytest.raises(DataError, match="holds nothing but the validation files; name training files too"):
+    with pytest.raises(DataError, match="only validation or test files"):
         texts(f"data.files={tmp_path}/held.txt", f"data.validation_files={tmp_path}/held.txt")
 
 
@@ -89,3 +89,29 @@ def test_a_preparation_says_what_it_left_out_and_serves_the_same_settings(
     total = sum(len(f"{row} é".encode()) for row in rows)
     assert (cache.train.text_bytes or 0) + (cache.validation.text_bytes or 0) == total
     check_cache(cache, config.data, vocab_size=280)
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("train.txt", "val.txt", "test.txt"),
+        ("wiki.train.raw", "wiki.valid.raw", "wiki.test.raw"),
+        ("Stories-Train.txt", "Stories-Dev.txt", "input.txt"),
+        ("train/blood_test.txt", "validation/steam_train.txt", "test/a.txt"),
+        ("training_data/a_train.txt", "training_data/a_val.txt", "eval.txt"),
+        ("interval.txt", "valset.txt", "test01.txt"),
+    ],
+)
+@pytest.mark.parametrize("pattern", ["", "/**/*"])
+def test_file_names_decide_the_split(tmp_path: Path, names: tuple[str, ...], pattern: str) -> None:
+    for name in names:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(name)
+    assert texts(f"data.files={tmp_path}{pattern}") == {"train": [names[0]], "validation": [names[1]]}
+
+
+def test_held_out_files_are_trained_on_only_by_request(tmp_path: Path) -> None:
+    write(tmp_path, train_txt="train", val_txt="val", test_txt="test")
+    validation = f"data.validation_files={tmp_path}/test.txt"
+    assert texts(f"data.files={tmp_path}", validation) == {"train": ["train"], "validation": ["test"]}
+    assert texts(f"data.files={tmp_path}/val.txt", validation) == {"train": ["val"], "validation": ["test"]}

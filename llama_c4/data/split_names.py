@@ -1,0 +1,87 @@
+"""Assign files to splits by name, using the split keywords of Hugging Face `datasets`."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import PurePath
+from typing import Generic, TypeVar
+
+File = TypeVar("File", bound=str | PurePath)
+
+_KEYWORDS = {
+    **dict.fromkeys(("train", "training"), "train"),
+    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
+    **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
+}
+_DELIMITERS = re.compile(r"[-._ =0-9]+")
+
+
+@dataclass
+class FileSelection(Generic[File]):
+    """The files of each split in reading order, and the reason why each other file is skipped."""
+
+    train: list[File] = field(default_factory=list)
+    validation: list[File] = field(default_factory=list)
+    skipped: dict[File, str] = field(default_factory=dict)
+
+    def replace_validation(self, files: Sequence[File]) -> None:
+        """Validate on `files`, and skip the other files that are named as validation data."""
+        self.skipped |= dict.fromkeys(self.validation, "unused validation split")
+        self.validation = list(files)
+        for file in files:
+            self.skipped.pop(file, None)
+
+
+def infer_split(name: str) -> str | None:
+    """Return the split that a relative path is named after: `train`, `validation`, `test` or None.
+
+    A component that is only a keyword outranks one that contains a keyword, so `train/blood_test.txt` is training
+    data. Among equals the last keyword wins, so `training_data/wiki.valid.txt` is validation data.
+    """
+    exact, partial = None, None
+    for component in PurePath(name.lower()).parts:
+        words = [word.removesuffix("set") for word in _DELIMITERS.split(component)]
+        splits = [_KEYWORDS[word] for word in words if word in _KEYWORDS]
+        if splits:
+            partial = splits[-1]
+            stem = set(_DELIMITERS.split(component.partition(".")[0])) - {"", "of"}
+            exact = partial if stem <= _KEYWORDS.keys() else exact
+    return exact or partial
+
+
+def relative_names(files: Sequence[File]) -> dict[File, str]:
+    """Map each path or URL to its name relative to the deepest folder that contains all of them."""
+    parts = [PurePath(file).parts for file in files]
+    depth = len(os.path.commonprefix([path[:-1] for path in parts]))  # noqa: RUF071 - compares tuples of components
+    return {file: "/".join(path[depth:]) for file, path in zip(files, parts, strict=True)}
+
+
+def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[File]:
+    """Assign files to splits by name. Test files are skipped.
+
+    Files without a split name are training data, unless most files have one and both training and held-out files
+    exist: an `input.txt` next to `train.txt` and `val.txt` usually contains the validation text.
+
+    Args:
+        names: Relative name of each file, in reading order.
+        explicit: Whether a file name or glob chose the files. If all belong to one split, they are then trained on.
+    """
+    splits = {file: infer_split(name) for file, name in names.items()}
+    if explicit and len(set(splits.values())) == 1:
+        return FileSelection(train=list(names))
+    named = [split for split in splits.values() if split is not None]
+    is_presplit = {"train"} < set(named) and 2 * len(named) >= len(names)
+    selection = FileSelection[File]()
+    for file, split in splits.items():
+        if split == "validation":
+            selection.validation.append(file)
+        elif split == "test":
+            selection.skipped[file] = "test split"
+        elif split is None and is_presplit:
+            selection.skipped[file] = "in no split"
+        else:
+            selection.train.append(file)
+    return selection
