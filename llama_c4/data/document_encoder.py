@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -17,8 +18,9 @@ from tokenizers import normalizers
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import Tokens
-from llama_c4.data.text_pieces import MAX_PIECE_LENGTH, PIECE_LENGTH, border_of, cut
+from llama_c4.data.text_pieces import MAX_PIECE_LENGTH, PIECE_LENGTH, ForcedPiece, border_of, cut
 from llama_c4.data.tokenizer_json import MAX_VOCAB_SIZE, Settings, unreadable
+from llama_c4.data.utf8 import decode_chunks
 from llama_c4.data.word_encoder import WordEncoder, WordRule, word_rule
 
 AMBIGUOUS = "a document could forge its own end: choose another data.eos_token or tokenizer"
@@ -90,27 +92,35 @@ class DocumentEncoder:
         Raises:
             DataError: An id that is not below V, or an EOS inside a document.
         """
-        settings = self._settings
-        ids = self.ids([text.decode() for text in texts])
+        short = iter(self.ids([text.decode() for text in texts if len(text) <= PIECE_LENGTH]))
+        settings, buffer, ends = self._settings, io.BytesIO(), list[int]()
         eos = np.uint16(settings.eos_id).tobytes()
-        tokens = np.frombuffer(b"".join(part for document in ids for part in (document, eos)), np.uint16)
-        ends = np.cumsum([len(document) // 2 + 1 for document in ids], dtype=np.int64)
+        for text in texts:
+            if len(text) <= PIECE_LENGTH:
+                buffer.write(next(short))
+            else:
+                pieces, encode = self._cut_document(text)
+                buffer.writelines(encode([piece])[0] for piece in pieces)
+            buffer.write(eos)
+            ends.append(buffer.tell() // 2)
+        tokens = np.frombuffer(buffer.getvalue(), np.uint16)
         if tokens.size and int(tokens.max()) >= settings.vocab_size:
             raise DataError(
                 f"data.tokenizer={settings.name}: gave id {tokens.max()}, beyond its {settings.vocab_size} entries"
             )
-        if np.count_nonzero(tokens == settings.eos_id) != len(texts):
+        parts = np.array_split(tokens, 1 + len(tokens) // MAX_PIECE_LENGTH)  # bounds the size of the mask
+        if sum(np.count_nonzero(part == settings.eos_id) for part in parts) != len(texts):
             raise DataError(
                 f"data.tokenizer={settings.name}: gave {settings.eos_token!r} inside a document; {AMBIGUOUS}"
             )
-        return tokens, ends
+        return tokens, np.array(ends, np.int64)
 
     def ids(self, texts: Sequence[str]) -> list[bytes]:
         """The ids of every text, as uint16 bytes."""
         words = self._words
         if words is None:
             return self._whole(texts)
-        odd = {index: text for index, text in enumerate(texts) if not words.covers(text)}
+        odd = {index: text for index, text in enumerate(texts) if not words.covers([text])}
         if not odd:
             return words.encode(texts)
         ids = words.encode(["" if index in odd else text for index, text in enumerate(texts)])
@@ -118,13 +128,15 @@ class DocumentEncoder:
             ids[index] = whole
         return ids
 
-    def longest_piece(self, text: str) -> int:
-        """Characters of a text that have to be encoded at once, for want of a place to cut it."""
-        words = self._words
-        longest = 0 if words is None else words.longest_piece(text)
-        if words is None or (longest <= MAX_PIECE_LENGTH and not words.covers(text)):
-            longest = max(map(len, self._pieces(text)))
-        return longest
+    def needs_forced_cuts(self, text: bytes) -> bool:
+        """Check whether a document has a run without a border that is too long to encode at once."""
+        return any(isinstance(piece, ForcedPiece) for piece in self._cut_document(text)[0])
+
+    def _cut_document(self, text: bytes) -> tuple[Iterator[str], Callable[[list[str]], list[bytes]]]:
+        """Return the pieces of a long document, decoded lazily, and the function that encodes them."""
+        if self._words is not None and self._words.covers(decode_chunks(text)):
+            return self._words.pieces(decode_chunks(text)), self._words.encode_pieces
+        return cut(decode_chunks(text), self._settings.border, PIECE_LENGTH), self._by_library
 
     def _whole(self, texts: Sequence[str]) -> list[bytes]:
         """Through the library, which takes some 125 times the size of what it is given at once."""
@@ -133,8 +145,7 @@ class DocumentEncoder:
         return [b"".join(ids for piece in self._pieces(text) for ids in self._by_library([piece])) for text in texts]
 
     def _pieces(self, text: str) -> Iterator[str]:
-        border = self._settings.border
-        return iter([text]) if border is None else cut(text, border, PIECE_LENGTH)
+        return cut([text], self._settings.border, PIECE_LENGTH)
 
     def _by_library(self, texts: Sequence[str]) -> list[bytes]:
         return [_as_uint16(np.array(ids, np.uint32)).tobytes() for ids in self._encode(self._library, texts)]

@@ -12,7 +12,7 @@ import queue
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from types import TracebackType
 from typing import Protocol
@@ -31,6 +31,8 @@ BATCH_BYTES = 1 << 19
 BATCH_DOCUMENTS = 1024
 BATCHES_PER_PROCESS = 2
 """At most so many batches of every process are on their way; it bounds the memory and keeps the processes busy."""
+MAX_WORKER_BYTES = 1 << 26
+"""Larger batches are encoded in the main process, because a worker would hold a second copy of text and tokens."""
 
 Encoding = tuple[Tokens, NDArray[np.int64]]
 
@@ -98,6 +100,11 @@ class EncoderPool:
         pending: deque[tuple[list[Document], Future[Encoding]]] = deque()
         try:
             for batch in batches:
+                if sum(len(document.text) for document in batch) > MAX_WORKER_BYTES:
+                    while pending:
+                        yield _finished(pending)
+                    yield from SerialEncoder(self.tokenizer).encode_in_order(iter([batch]))
+                    continue
                 pending.append((batch, self._threads.submit(self._encode, [document.text for document in batch])))
                 if len(pending) == BATCHES_PER_PROCESS * self._processes:
                     yield _finished(pending)
@@ -208,12 +215,15 @@ def batches_of(documents: Iterator[Document]) -> Iterator[list[Document]]:
         yield batch
 
 
-def of_bounded_length(
-    documents: Iterator[Document], tokenizer: Tokenizer, split: str, reading: Reading
+def warn_of_forced_cuts(
+    documents: Iterator[Document], tokenizer: Tokenizer, split: str, reading: Reading, warn: Callable[[str], None]
 ) -> Iterator[Document]:
-    """The same documents; raises DataError at one that no memory is promised for, with its place in the corpus."""
+    """Pass documents through, and warn about each one that cannot be cut at word boundaries."""
     for document in documents:
-        if len(document.text) > MAX_PIECE_LENGTH:
+        if len(document.text) > MAX_PIECE_LENGTH and tokenizer.encoder.needs_forced_cuts(document.text):
             file = reading.seen.files[-1].name if reading.seen.files else f"the {split} split"
-            tokenizer.check_length(document.text, f"{file}: document {reading.documents} of {split}")
+            warn(
+                f"{file}: document {reading.documents} of {split} has over {MAX_PIECE_LENGTH:,} characters without a "
+                "known token boundary. It is encoded in pieces, so ids next to a cut may differ from the tokenizer's."
+            )
         yield document

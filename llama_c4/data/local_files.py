@@ -16,15 +16,18 @@ import json
 import lzma
 import re
 import zlib
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.documents import Document, Reading, SourceFile
+from llama_c4.data.plain_text import split_documents
 from llama_c4.data.rows import SkippedRow, text_of_value, values_of_line
+from llama_c4.data.utf8 import concatenate
 
 _LINE_BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 1024
@@ -54,12 +57,13 @@ class TextForm:
     Attributes:
         field: Where the text of a row stands.
         plain: Whether a file without rows is plain text, and a document; else its lines are bad rows.
-        separator: A line that parts the documents of plain text, empty for a blank one; None keeps a file whole.
+        separator, legacy: See `plain_text.split_documents`.
     """
 
     field: str = "text"
     plain: bool = False
     separator: str | None = None
+    legacy: bool = False
 
 
 @contextmanager
@@ -205,9 +209,9 @@ def _values(path: Path, file: _HashedFile, form: TextForm) -> Iterator[object]:
     lines = _utf8_lines(path, stream)
     first = next((line for line in lines if form.plain or line.strip()), b"")
     if form.plain and not _begins_rows(path, first):
-        yield from _plain_texts(path, itertools.chain([first], lines), form.separator)
+        yield from split_documents(path, itertools.chain([first], lines), form.separator, legacy=form.legacy)
     elif first.lstrip()[:1] == b"[" or first.strip() == b"{":  # one value over many lines
-        values = values_of_line(first + b"".join(lines))
+        values = values_of_line(concatenate(itertools.chain([first], lines)))
         yield from values[0] if len(values) == 1 and isinstance(values[0], list) else values
     else:
         for line in itertools.chain([first], lines):
@@ -238,13 +242,25 @@ def _utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[bytes]:
     if encoding.startswith("utf-8"):
         if b"\0" in head:
             raise DataError(f"{path}: holds neither text nor rows")
-        yield from stream
+        yield from _whole_lines(partial(stream.readline, _LINE_BUFFER_BYTES))
         return
     try:
-        for line in io.TextIOWrapper(stream, encoding, newline="\n"):
-            yield line.encode("utf-8")
+        decoded = io.TextIOWrapper(stream, encoding, newline="\n")
+        yield from _whole_lines(lambda: decoded.readline(_LINE_BUFFER_BYTES).encode())
     except UnicodeError as error:
         raise DataError(f"{path}: begins as {encoding.upper()} and is none ({error}); write it as UTF-8") from None
+
+
+def _whole_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
+    """Assemble lines from bounded reads; an unbounded `readline` holds a long line twice."""
+
+    def fragments(fragment: bytes) -> Iterator[bytes]:
+        yield fragment
+        while not fragment.endswith(b"\n") and (fragment := read_fragment()):
+            yield fragment
+
+    while first := read_fragment():
+        yield first if first.endswith(b"\n") else concatenate(fragments(first))
 
 
 def _begins_rows(path: Path, first: bytes) -> bool:
@@ -256,31 +272,6 @@ def _unpacked_name(path: Path) -> str:
     for ending in _PACKED_NAMES:
         name = name.removesuffix(ending)
     return name
-
-
-def _plain_texts(path: Path, lines: Iterator[bytes], separator: str | None) -> Iterator[bytes]:
-    if separator is None:
-        yield _plain_text(path, b"".join(lines))
-        return
-    border, held = separator.encode(), list[bytes]()
-    for line in itertools.chain(lines, [border]):
-        if line.strip() != border:
-            held.append(line)
-        elif held:
-            yield _plain_text(path, b"".join(held))
-            held = []
-
-
-def _plain_text(path: Path, text: bytes) -> bytes:
-    """A text without the line ends of Windows and without the blanks at its end."""
-    try:
-        text.decode("utf-8")
-    except UnicodeDecodeError as error:
-        raise DataError(
-            f"{path}: is not UTF-8 (byte {error.start:,} is 0x{text[error.start]:02X}); write it as UTF-8: "
-            "iconv -f WINDOWS-1252 -t UTF-8"
-        ) from None
-    return text.replace(b"\r\n", b"\n").replace(b"\r", b"\n").rstrip()
 
 
 def _parquet_rows(path: Path, file: _HashedFile, text_field: str) -> Iterator[object]:

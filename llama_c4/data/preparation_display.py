@@ -68,6 +68,10 @@ class PreparationDisplay:
         """One line of text."""
         self._console.print(message, highlight=False, soft_wrap=True, markup=False)
 
+    def warn(self, message: str) -> None:
+        """Print a warning, even if progress output is disabled."""
+        print(f"warning: {message}", file=sys.stderr, flush=True)
+
     def __enter__(self) -> PreparationDisplay:
         if self._live is not None:
             self._live.start()

@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.wording import counted
+from llama_c4.data import long_json, utf8
 
 KINDS = {
     "not_utf8": "not UTF-8",
@@ -50,6 +51,15 @@ def values_of_line(line: bytes) -> list[object]:
 
     Python's own JSON reader, a line at a time: the columnar readers lose a whole file to one bad row.
     """
+    if len(line) < long_json.LONG_STRING_BYTES:
+        return _parse(line)
+    shortened, strings = long_json.extract_long_strings(line)
+    values = _parse(shortened)
+    long_json.restore_long_strings(values, strings)
+    return values
+
+
+def _parse(line: bytes) -> list[object]:
     try:
         text = line.decode("utf-8")
         return [json.loads(text)]
@@ -112,7 +122,7 @@ def text_of_row(row: Mapping[str, object], text_field: str) -> bytes:
 
 def _checked(text: bytes) -> bytes:
     try:
-        text.decode("utf-8")
+        utf8.validate(text)
     except UnicodeDecodeError:
         raise SkippedRow("not_utf8") from None
     return text

@@ -69,10 +69,12 @@ class Cursor:
 
     def after(self, document: Document) -> Cursor:
         """The start of the next document: the chain goes on with SHA-256(chain, text)."""
+        chain = hashlib.sha256(self.text_chain.encode())
+        chain.update(document.text)
         return Cursor(
             documents=self.documents + 1,
             text_bytes=self.text_bytes + len(document.text),
-            text_chain=hashlib.sha256(self.text_chain.encode() + document.text).hexdigest(),
+            text_chain=chain.hexdigest(),
         )
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -23,15 +22,13 @@ from llama_c4.config.schema import (
 from llama_c4.data.c4_files import find_c4_files
 from llama_c4.data.cache import DTYPE
 from llama_c4.data.custom import CustomCorpus
-from llama_c4.data.documents import Document, DocumentSource, Reading
+from llama_c4.data.documents import DocumentSource, Reading
 from llama_c4.data.files import FilesCorpus
 from llama_c4.data.hub import HubDataset, download_tokenizer
 from llama_c4.data.hub_corpus import HubCorpus
 from llama_c4.data.sample import SampleCorpus
 from llama_c4.data.tokenizer import Tokenizer, read_tokenizer, train_tokenizer
-
-TRAINING_TEXT_BYTES = 100_000_000
-"""A tokenizer is trained on this much of the training text, from its beginning."""
+from llama_c4.data.tokenizer_sample import sample_texts
 
 
 def build_source(data: TextConfig, *, working: Path) -> DocumentSource:
@@ -92,8 +89,7 @@ def tokenizer_origin(data: TextConfig) -> tuple[str, str | None]:
 
 
 def _train(source: DocumentSource, data: TextConfig, *, vocab_size: int) -> Tokenizer:
-    with closing(source.documents("train", Reading(data.max_skipped))) as documents:
-        texts = (document.text.decode() for document in _first_bytes(documents, TRAINING_TEXT_BYTES))
+    with closing(sample_texts(source.documents("train", Reading(data.max_skipped)))) as texts:
         first = next((text for text in texts if text), None)
         if first is None:
             raise no_document(data, "train")
@@ -109,14 +105,6 @@ def no_document(data: TextConfig, split: str) -> DataError:
         way = "it needs some in both splits"
     place = f"data.files={data.files}" if isinstance(data, C4FilesConfig | FilesConfig) else f"data={data.name}"
     return DataError(f"{place}: no document with a text in the {split} split; {way}")
-
-
-def _first_bytes(documents: Iterator[Document], num_bytes: int) -> Iterator[Document]:
-    for document in documents:
-        yield document
-        num_bytes -= len(document.text)
-        if num_bytes <= 0:
-            return
 
 
 def text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:

@@ -9,13 +9,17 @@ a word at a time. Only an added token could reach over the cut, and its spelling
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 PIECE_LENGTH = 1 << 18
 """Characters of a text that the library encodes at once, at least, where it may be cut."""
 MAX_PIECE_LENGTH = 1 << 23
 """Characters of the longest piece that is encoded: about 1 GB of memory."""
+FORCED_PIECE_LENGTH = 1 << 16
+"""Characters per piece of a longer run without a border. Token ids next to these cuts may differ from the library's."""
+WHITESPACE = "\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
+"""Unicode whitespace, for a character class. Python's own class also includes U+001C to U+001F."""
 
 _BORDER = re.compile("[!-~](?= )")
 _LOCAL_NORMALIZERS = {
@@ -25,13 +29,39 @@ _WORD_SPLITTERS = {"BertPreTokenizer", "ByteLevel", "Metaspace", "Whitespace", "
 _FINER_SPLITTERS = {"Digits", "Punctuation"}
 
 
-def cut(text: str, border: re.Pattern[str], length: int) -> Iterator[str]:
-    """Pieces of a text, each of at least `length` characters but for the last, and up to the next border."""
-    start = 0
-    while (found := border.search(text, start + length)) is not None:
-        yield text[start : found.end()]
-        start = found.end()
-    yield text[start:]
+class ForcedPiece(str):
+    """A piece that does not end at a border."""
+
+
+def cut(chunks: Iterable[str], border: re.Pattern[str] | None, length: int) -> Iterator[str]:
+    """Cut a text at the first border after every `length` characters.
+
+    A piece that would exceed `MAX_PIECE_LENGTH` is cut into `ForcedPiece`s, before a space where possible.
+
+    Args:
+        chunks: The text, in consecutive parts of any size.
+        border: Matches the character before a border, with one character of lookahead; None if there are no borders.
+        length: Minimum length of a regular piece other than the last.
+    """
+    text, limit = "", MAX_PIECE_LENGTH
+    for chunk in chunks:
+        start, searched = 0, len(text) - 1
+        text += chunk
+        while True:
+            match = border.search(text, max(start + length, searched)) if border else None
+            end = match.end() if match else len(text)
+            while end - start > limit:
+                limit = FORCED_PIECE_LENGTH + length  # leaves room to find the next border
+                space = text.rfind(" ", start + 1, start + FORCED_PIECE_LENGTH)
+                stop = space if space >= 0 else start + FORCED_PIECE_LENGTH
+                yield ForcedPiece(text[start:stop])
+                start = stop
+            if match is None:
+                break
+            yield text[start:end]
+            start, limit = end, MAX_PIECE_LENGTH
+        text = text[start:]
+    yield text
 
 
 def border_of(settings: Mapping[str, Any]) -> re.Pattern[str] | None:

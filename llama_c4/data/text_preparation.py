@@ -31,7 +31,7 @@ from llama_c4.data.documents import (
     Seen,
     shuffle_documents,
 )
-from llama_c4.data.encode_pool import Encoder, batches_of, build_encoder, of_bounded_length
+from llama_c4.data.encode_pool import Encoder, batches_of, build_encoder, warn_of_forced_cuts
 from llama_c4.data.hub import newest_commit
 from llama_c4.data.preparation_display import PreparationDisplay
 from llama_c4.data.shards import Cursor, EncodedBatch, FullShards, SplitWriter
@@ -217,8 +217,8 @@ class TextPreparation:
         )
         try:
             with closing(source.documents(name, reading)) as documents:
-                bounded = of_bounded_length(documents, encoder.tokenizer, name, reading)
-                stream = self._in_order(name, bounded, bound)
+                checked = warn_of_forced_cuts(documents, encoder.tokenizer, name, reading, self._display.warn)
+                stream = self._in_order(name, checked, bound)
                 _skip(stream, start.cursor)
                 with closing(encoder.encode_in_order(batches_of(stream))) as batches:
                     complete = self._fill(name, writer, batches, reading, encoder.tokenizer, start.cursor.offset)

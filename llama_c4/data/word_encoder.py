@@ -14,6 +14,7 @@ The library's way are texts of other tokenizers, and here those with an added to
 
 from __future__ import annotations
 
+import itertools
 import re
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -23,12 +24,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from llama_c4.data.text_pieces import cut
+from llama_c4.data.text_pieces import WHITESPACE, cut
 from llama_c4.data.tokenizer_json import BYTE_ALPHABET, model_type, ordinary_tokens, without_added_tokens
 
 _META = "▁"
-# The white space of Unicode, spelled out: Python's \s counts U+001C to U+001F too.
-_SPACE = "\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 
 MAX_WORDS = 1 << 17
 """Words in the table, tens of MB; the frequent ones come early, so it is filled once and kept."""
@@ -87,24 +86,26 @@ class WordEncoder:
         self._border = re.compile(f"[^{rule.space_class}](?=[{rule.space_class}])")
         self._table = _Table()
 
-    def covers(self, text: str) -> bool:
-        """Whether the ids of a text are those of its words."""
+    def covers(self, chunks: Iterable[str]) -> bool:
+        """Check whether a text, given in consecutive chunks, can be encoded word by word."""
         rule = self._rule
-        if rule.added:
-            normalized = self._normalized(text)
-            if any(token in normalized for token in rule.added):
+        if not rule.added and not rule.composed:
+            return True
+        overlap, tail = max(map(len, rule.added), default=1), ""
+        for piece in self.pieces(chunks):
+            window = tail + piece  # an added token may span two pieces
+            if any(token in window for token in rule.added):
                 return False
-        return not rule.composed or text.isascii() or all(self._compose(piece) == piece for piece in self._pieces(text))
-
-    def longest_piece(self, text: str) -> int:
-        """Characters of the longest piece into which a text can be cut, where it is a huge one."""
-        return max(map(len, self._pieces(text)))
+            if rule.composed and not piece.isascii() and self._compose(piece) != piece:
+                return False
+            tail = window[-overlap:]
+        return True
 
     def encode(self, texts: Sequence[str]) -> list[bytes]:
         """The ids of every text that is covered, as uint16 bytes in the machine's order; an empty text has none."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
-            return self._encode_pieces([self._normalized(text) for text in texts])
-        return [b"".join(ids for piece in self._pieces(text) for ids in self._encode_pieces([piece])) for text in texts]
+            return self.encode_pieces([self._normalized(text) for text in texts])
+        return [b"".join(ids for piece in self.pieces([text]) for ids in self.encode_pieces([piece])) for text in texts]
 
     def _normalized(self, text: str) -> str:
         rule = self._rule
@@ -112,11 +113,15 @@ class WordEncoder:
         needs_prefix = text and (rule.always_prefixed or not normalized.startswith(rule.prefix))
         return rule.prefix + normalized if needs_prefix else normalized
 
-    def _pieces(self, text: str) -> Iterator[str]:
-        """Cut a huge text at borders of words."""
-        return cut(self._normalized(text), self._border, PIECE_LENGTH)
+    def pieces(self, chunks: Iterable[str]) -> Iterator[str]:
+        """Normalize a text, given in consecutive chunks, and cut it at word boundaries."""
+        rest = iter(chunks)
+        first = self._normalized(next(rest, ""))
+        normalized = itertools.chain([first], (chunk.replace(" ", self._rule.space) for chunk in rest))
+        return cut(normalized, self._border, PIECE_LENGTH)
 
-    def _encode_pieces(self, pieces: list[str]) -> list[bytes]:
+    def encode_pieces(self, pieces: list[str]) -> list[bytes]:
+        """Encode normalized pieces as uint16 bytes."""
         words = [self._words.findall(piece) for piece in pieces]
         unknown = {word for of_piece in words for word in of_piece if word not in self._table}
         self._table.fresh = self._encoded_words(list(unknown)) if unknown else {}
@@ -179,7 +184,7 @@ def word_rule(settings: Mapping[str, Any]) -> WordRule | None:
             prefix="",
             always_prefixed=False,
             space=" ",
-            space_class=_SPACE,
+            space_class=WHITESPACE,
             added=_shortest(unicodedata.normalize("NFC", token) if composed else token for token in added),
             composed=composed,
         )

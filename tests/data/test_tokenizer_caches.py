@@ -13,7 +13,7 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
-from llama_c4.data import encode_pool, sources, text_preparation, tokenizer
+from llama_c4.data import sources, text_preparation, tokenizer
 from llama_c4.data.cache import TokenCache, describe_cache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.prepare import prepare
@@ -132,17 +132,3 @@ def test_a_tokenizer_that_may_lose_characters_is_told(tmp_path: Path, capsys: py
     Path(data.tokenizer).write_bytes(byte_level_with_a_gap())
     prepare(data, vocab_size=320, context_length=8, train_tokens_needed=None, progress=True)
     assert "so some text may be lost" in capsys.readouterr().err
-
-
-def test_a_document_without_a_place_to_cut_it_is_refused_by_its_place(
-    data: C4FilesConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for module in (encode_pool, tokenizer):
-        monkeypatch.setattr(module, "MAX_PIECE_LENGTH", 1000)
-    for module in ("document_encoder", "word_encoder"):
-        monkeypatch.setattr(f"llama_c4.data.{module}.PIECE_LENGTH", 100)
-    rows = ["a", "word " * 500, "x" * 999, "x" * 1001, "b"]
-    write_rows(tmp_path / "en" / "c4-train.00002-of-01024.json.gz", rows)
-    place = r"c4-train.00002-of-01024.json.gz: document 64 of train: 1,001 characters that .* only encode at once"
-    with pytest.raises(DataError, match=place + r".* split that document"):
-        run(data)

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from llama_c4.config.errors import DataError
-from llama_c4.data import document_encoder, word_encoder
+from llama_c4.data import document_encoder, utf8, word_encoder
 from llama_c4.data.tokenizer import Tokenizer
 from tests.data.small_corpus import EOS, text
 from tests.data.tokenizer_forms import FORMS, byte_level_with_a_gap
@@ -57,6 +57,7 @@ def test_any_text_has_the_librarys_ids_whole_or_in_pieces(form: str, parts: list
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(document_encoder, "PIECE_LENGTH", 2)
         patch.setattr(word_encoder, "PIECE_LENGTH", 2)
+        patch.setattr(utf8, "CHUNK_BYTES", 3)
         assert by_us(OPENED[form], texts) == expected
 
 
