@@ -16,7 +16,6 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TOKENIZER, Tokens
 from llama_c4.data.detokenize import stream_text
 from llama_c4.data.document_encoder import AMBIGUOUS, DocumentEncoder, EncoderSettings
-from llama_c4.data.text_pieces import MAX_PIECE_LENGTH
 from llama_c4.data.tokenizer_json import (
     MAX_VOCAB_SIZE,
     as_utf8,
@@ -124,15 +123,6 @@ class Tokenizer:
             raise DataError(
                 f"data.tokenizer={self.name}: {unknown / tokens:.0%} of the first {tokens:,} tokens are unknown to it, "
                 "so their text is lost; name a tokenizer for this language, or data.tokenizer=train to have one made"
-            )
-
-    def check_length(self, text: bytes, place: str) -> None:
-        """Raise DataError if a document cannot be cut for so long that memory might not suffice."""
-        longest = self.encoder.longest_piece(text.decode())
-        if longest > MAX_PIECE_LENGTH:
-            raise DataError(
-                f"{place}: {longest:,} characters that data.tokenizer={self.name} can only encode at once, and "
-                f"memory is promised for {MAX_PIECE_LENGTH:,}; split that document"
             )
 
     def _check_eos_text_stays_text(self) -> None:
