@@ -35,7 +35,10 @@ def run(args: Namespace) -> int:
 
     config = compose_config(args.rest)
     _check_cut(args.rest, config)
-    code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
+    from llama_c4.data.prepare import exit_on_sigterm
+
+    with exit_on_sigterm(owns_process=True):
+        code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
     if not args.verify:
         words = _within_cache(training_words(args.rest))
         print(f"train on it: {shlex.join(['llama-c4', 'train', *words])}", flush=True)

@@ -7,6 +7,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -67,9 +68,6 @@ class DocumentEncoder:
     """Encodes documents: no special tokens, and one EOS after each. Text that spells a special token is text."""
 
     def __init__(self, settings: EncoderSettings) -> None:
-        # The switch of the library's threads is read from the process's environment and from nowhere else. Processes
-        # are the parallelism here, and a thread pool that has been used makes a later fork hang.
-        os.putenv("TOKENIZERS_PARALLELISM", "false")
         self._settings = settings
         self._words: WordEncoder | None = None
         if settings.rule is None or settings.words is None:
@@ -152,7 +150,8 @@ class DocumentEncoder:
 
     def _encode(self, library: tokenizers.Tokenizer, texts: Sequence[Any], **options: bool) -> list[list[int]]:
         try:
-            encodings = library.encode_batch_fast(texts, add_special_tokens=False, **options)
+            with _single_threaded():
+                encodings = library.encode_batch_fast(texts, add_special_tokens=False, **options)
         except Exception as error:  # the library raises bare Exception
             raise DataError(
                 f"data.tokenizer={self._settings.name}: cannot encode a text ({error}); name another tokenizer"
@@ -170,6 +169,20 @@ class DocumentEncoder:
             raise DataError(unreadable(self._settings.name, error)) from None
         library.encode_special_tokens = True  # as text
         return library
+
+
+@contextmanager
+def _single_threaded() -> Iterator[None]:
+    """Disable the thread pool of `tokenizers`: we parallelize over processes, and a used pool makes forks hang."""
+    name = "TOKENIZERS_PARALLELISM"  # the library has no other switch
+    os.putenv(name, "false")  # bypasses os.environ, which therefore keeps the caller's value
+    try:
+        yield
+    finally:
+        if name in os.environ:
+            os.putenv(name, os.environ[name])
+        else:
+            os.unsetenv(name)
 
 
 def _as_uint16(ids: NDArray[np.uint32]) -> Tokens:

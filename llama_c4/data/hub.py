@@ -50,18 +50,21 @@ class _Retries(logging.Filter):
         return True
 
 
-_RETRIES = _Retries()
-
-
-def _client(name: str) -> Any:
-    """Import `datasets` or `huggingface_hub`, and keep its log short."""
+@contextlib.contextmanager
+def _client(name: str) -> Iterator[Any]:
+    """Import `datasets` or `huggingface_hub`, and limit its retries and retry messages inside the context."""
     library = importlib.import_module(name)
     importlib.import_module("huggingface_hub.utils.logging")  # makes its handler
-    if name == "datasets":  # else each of our tries is twenty, each with the retries of the hub's client
-        library.config.STREAMING_OPEN_MAX_RETRIES = library.config.STREAMING_READ_MAX_RETRIES = 1
-    for handler in logging.getLogger("huggingface_hub").handlers + logging.getLogger("datasets").handlers:
-        handler.addFilter(_RETRIES)
-    return library
+    with contextlib.ExitStack() as restore:
+        if name == "datasets":  # otherwise it multiplies each of our attempts by twenty
+            for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
+                restore.callback(setattr, library.config, key, getattr(library.config, key))
+                setattr(library.config, key, 1)
+        retries = _Retries()
+        for handler in logging.getLogger("huggingface_hub").handlers + logging.getLogger("datasets").handlers:
+            handler.addFilter(retries)
+            restore.callback(handler.removeFilter, retries)
+        yield library
 
 
 class HubDataset:
@@ -105,7 +108,7 @@ class HubDataset:
         return f"{self._dataset} ({self._config}, {split}, revision {self._revision})"
 
     def _open(self, split: str) -> Any:
-        datasets = _client("datasets")
+        import datasets
 
         return datasets.load_dataset(self._dataset, self._config, split=split, streaming=True, revision=self._revision)
 
@@ -115,7 +118,7 @@ def open_split(data: HubConfig, split: str) -> Any:
 
     Every file is in the split `train` where `data.holdout_every` parts the documents.
     """
-    datasets = _client("datasets")
+    import datasets
 
     builder = datasets.load_dataset_builder(
         data.dataset, data.dataset_config, data_files=data.dataset_files, revision=data.revision
@@ -150,21 +153,22 @@ def stream_rows(
     """
     place = _Place()
     failures = 0
-    while True:
-        given = place.given
-        try:
-            yield from place.rows(open_stream())
-            return
-        except _Misplaced:
-            continue
-        except DataError:
-            raise
-        except Exception as error:
-            failures = 1 if place.given > given else failures + 1
-            delays = READ_DELAYS_SECONDS if place.given else OPEN_DELAYS_SECONDS
-            if not _is_transient(error) or failures > len(delays):
-                raise DataError(_fault(name, place.given, error)) from error
-            sleep(delays[failures - 1])
+    with _client("datasets"):
+        while True:
+            given = place.given
+            try:
+                yield from place.rows(open_stream())
+                return
+            except _Misplaced:
+                continue
+            except DataError:
+                raise
+            except Exception as error:
+                failures = 1 if place.given > given else failures + 1
+                delays = READ_DELAYS_SECONDS if place.given else OPEN_DELAYS_SECONDS
+                if not _is_transient(error) or failures > len(delays):
+                    raise DataError(_fault(name, place.given, error)) from error
+                sleep(delays[failures - 1])
 
 
 class _Misplaced(Exception):
@@ -266,12 +270,11 @@ def _reason(error: BaseException | None) -> str:
 
 def newest_commit(dataset: str) -> str:
     """The newest commit of a data set; DataError where the hub cannot be reached or has none of that name."""
-    huggingface_hub = _client("huggingface_hub")
-
     if dataset.startswith(("/", ".", "~")):  # no name of the hub
         raise DataError(f"data.dataset={dataset}: no such folder")
     try:
-        return str(huggingface_hub.HfApi().dataset_info(dataset).sha)
+        with _client("huggingface_hub") as huggingface_hub:
+            return str(huggingface_hub.HfApi().dataset_info(dataset).sha)
     except Exception as error:  # whatever the client of the day raises
         raise DataError(_fault(f"data.dataset={dataset}", 0, error)) from error
 
@@ -284,10 +287,9 @@ def download_tokenizer(repository: str, revision: str | None) -> tuple[bytes, st
     Raises:
         DataError: The hub cannot be reached, or has no such file.
     """
-    huggingface_hub = _client("huggingface_hub")
-
     try:
-        path = Path(huggingface_hub.hf_hub_download(repository, "tokenizer.json", revision=revision))
+        with _client("huggingface_hub") as huggingface_hub:
+            path = Path(huggingface_hub.hf_hub_download(repository, "tokenizer.json", revision=revision))
         return path.read_bytes(), path.parent.name
     except Exception as error:  # whatever the client of the day raises
         name = f"data.tokenizer={repository} (revision {revision})"

@@ -31,7 +31,7 @@ from llama_c4.data.working_folder import WorkingFolder, claim_working_folder
 from llama_c4.runtime.durable import json_text, write_text
 from llama_c4.runtime.stop import EXIT_STOPPED
 
-__all__ = ["capacity_fault", "check_cache", "prepare"]
+__all__ = ["capacity_fault", "check_cache", "exit_on_sigterm", "prepare"]
 
 
 def prepare(
@@ -66,7 +66,7 @@ def prepare(
         SystemExit: 75 on SIGTERM; the same is kept.
     """
     path = Path(data.cache_dir)
-    with _system_exit_on_sigterm(), PreparationDisplay(enabled=progress) as display:
+    with exit_on_sigterm(), PreparationDisplay(enabled=progress) as display:
         preparation: _Preparation
         if isinstance(data, MarkovConfig):
             preparation = MarkovPreparation(data, vocab_size=vocab_size, display=display)
@@ -158,23 +158,24 @@ def _build(path: Path, preparation: _Preparation) -> TokenCache:
 
 
 @contextmanager
-def _system_exit_on_sigterm() -> Generator[None, None, None]:
-    """Let SIGTERM end the process in order, processes of the pool included; only a main thread may set handlers."""
-    if threading.current_thread() is not threading.main_thread():
+def exit_on_sigterm(*, owns_process: bool = False) -> Generator[None, None, None]:
+    """Turn SIGTERM into SystemExit(75), so that worker processes are shut down. Acts only in the main thread.
+
+    Args:
+        owns_process: Keep ignoring SIGTERM after that exit, so that a repeated signal cannot change the exit code.
+            Otherwise the previous handler is always restored.
+    """
+    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) is _exit:
         yield
         return
-
-    stopped = False
-
-    def stop(signum: int, frame: FrameType | None) -> None:
-        nonlocal stopped
-        stopped = True
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # once is enough; a second one would disturb the cleaning up
-        raise SystemExit(EXIT_STOPPED)
-
-    former = signal.signal(signal.SIGTERM, stop)
+    previous = signal.signal(signal.SIGTERM, _exit)
     try:
         yield
     finally:
-        if not stopped:
-            signal.signal(signal.SIGTERM, former)
+        if not owns_process or signal.getsignal(signal.SIGTERM) is _exit:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL if previous is None else previous)
+
+
+def _exit(signum: int, frame: FrameType | None) -> None:
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second signal would interrupt the cleanup
+    raise SystemExit(EXIT_STOPPED)

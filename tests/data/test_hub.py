@@ -210,7 +210,6 @@ def test_of_the_retries_of_the_client_one_line_is_told(monkeypatch: pytest.Monke
     """As its log goes without a network: its address and waits, six times over."""
     logger, shown = logging.getLogger("huggingface_hub"), io.StringIO()
     monkeypatch.setattr(logger.handlers[0], "stream", shown)
-    monkeypatch.setattr(hub._RETRIES, "_is_told", False)
 
     def fake(*_: Any, **__: Any) -> str:
         for number in range(1, 6):
@@ -235,3 +234,20 @@ def test_a_commit_of_another_tokenizer_is_told(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", fake)
     with pytest.raises(DataError, match=r"owner/name .* set data\.tokenizer_revision to a commit of its own"):
         download_tokenizer("owner/name", REVISION)
+
+
+def test_retry_settings_and_log_filters_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
+    def state() -> tuple[int, int, int]:
+        filters = logging.getLogger("huggingface_hub").handlers[0].filters
+        return datasets.config.STREAMING_OPEN_MAX_RETRIES, datasets.config.STREAMING_READ_MAX_RETRIES, len(filters)
+
+    monkeypatch.setattr(datasets.config, "STREAMING_OPEN_MAX_RETRIES", 7)
+    monkeypatch.setattr(datasets.config, "STREAMING_READ_MAX_RETRIES", 8)
+    rows = hub.stream_rows(rows_that_break({}), "name", pytest.fail)
+    next(rows)
+    assert state() == (1, 1, 1)
+    rows.close()
+    assert state() == (7, 8, 0)
+    with pytest.raises(DataError):
+        list(hub.stream_rows(rows_that_break({1: [ValueError()]}), "name", pytest.fail))
+    assert state() == (7, 8, 0)

@@ -246,10 +246,11 @@ def test_a_lock_that_was_renamed_away_with_its_folder_is_not_the_lock(data: C4Fi
 SCRIPT = """
 import json, sys
 from llama_c4.config.schema import C4FilesConfig
-from llama_c4.data.prepare import prepare
+from llama_c4.data.prepare import exit_on_sigterm, prepare
 data = C4FilesConfig(**json.loads(sys.argv[1]))
 print("started", flush=True)
-prepare(data, vocab_size=320, context_length=8, train_tokens_needed=None, progress=False)
+with exit_on_sigterm(owns_process=True):
+    prepare(data, vocab_size=320, context_length=8, train_tokens_needed=None, progress=False)
 """
 
 
@@ -336,3 +337,17 @@ def test_an_error_in_the_middle_leaves_no_process(data: C4FilesConfig, monkeypat
     with pytest.raises(KeyboardInterrupt):
         run(data, prepare_processes=2)
     assert children() == []
+
+
+def test_sigterm_handler_is_restored_after_a_sigterm(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = signal.getsignal(signal.SIGTERM)
+    monkeypatch.setattr("llama_c4.data.shards.SplitWriter.add", lambda *_: signal.raise_signal(signal.SIGTERM))
+    with pytest.raises(SystemExit, match="75"):
+        run(data)
+    assert signal.getsignal(signal.SIGTERM) is before
+
+
+def test_the_environment_is_restored(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TOKENIZERS_PARALLELISM", "0")
+    run(data)
+    assert subprocess.check_output(["printenv", "TOKENIZERS_PARALLELISM"]) == b"0\n"
