@@ -10,6 +10,9 @@ validation_files: null
 holdout_every: 20
 text_field: text
 separator: null
+holdout_fraction: null
+split_by_name: true
+max_duplicates: 0.5
 cache_dir: outputs/caches/files-${model.vocab_size}
 tokenizer: train
 tokenizer_revision: null

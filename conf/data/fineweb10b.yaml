@@ -7,6 +7,7 @@ name: fineweb10b
 cache_dir: outputs/caches/fineweb10b-${model.context_length}
 files: null
 validation_files: null
+raw_tokens: false
 document_begin: 50256
 longest_document: 3072
 train_tokens: null

@@ -11,6 +11,8 @@ dataset_files: null
 revision: null
 text_field: text
 holdout_every: null
+split_by_name: true
+max_duplicates: 0.5
 cache_dir: outputs/caches/${data.dataset}-${model.vocab_size}
 tokenizer: train
 tokenizer_revision: null

@@ -372,10 +372,15 @@ def text_source(config: RunConfig) -> Iterator[str]:
             )
         return
     if isinstance(d, TokenFilesConfig):
-        if d.document_begin >= config.model.vocab_size:
+        if d.document_begin is None and d.longest_document is not None:
+            yield (
+                f"data.longest_document={d.longest_document}: sequence packing needs document boundaries, but "
+                "data.document_begin=null. Set data.document_begin (50256 for GPT-2) or data.longest_document=null."
+            )
+        if d.document_begin is not None and d.document_begin >= config.model.vocab_size:
             yield (
                 f"data.document_begin={d.document_begin} is no id of model.vocab_size={config.model.vocab_size}; set "
-                "the vocabulary of the files, which is 50257 or more for GPT-2's tokens"
+                "the vocabulary of the files, which is 50257 or more for GPT-2's tokens, or use data=tokens"
             )
         if isinstance(config.model, SpeedrunConfig) and config.model.document_begin != d.document_begin:
             yield (

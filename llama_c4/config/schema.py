@@ -496,6 +496,10 @@ class HubConfig(_TextData):
     """The field of a row that holds its text."""
     holdout_every: int | None = recipe(gt=1)
     """The first of every so many documents is validation text; null takes the validation split, or the last file."""
+    split_by_name: bool = recipe(before=True)
+    """Keep files named as validation or test data, and side files such as a README, out of the training split."""
+    max_duplicates: float = machine(ge=0, le=1, before=0.5)
+    """Largest accepted share of validation tokens in documents that also occur in the training split."""
 
 
 @frozen
@@ -517,13 +521,20 @@ class FilesConfig(_TextData):
     files: str | None = machine(min_length=1)
     """A folder with all that lies below it, a file, or a glob."""
     validation_files: str | None = machine(min_length=1)
-    """The same for validation texts; null holds a part of the documents out."""
+    """Validation texts; null uses the files named as validation data, or else holds out part of the documents."""
     holdout_every: int = recipe(gt=1)
-    """The first of every so many documents is validation text, where validation_files is null."""
+    """The first of every so many documents is validation text, if there are no validation files."""
     text_field: str = recipe(min_length=1)
     """The field of a row that holds its text."""
     separator: str | None = recipe()
-    """A line that parts the documents of a plain text file, empty for a blank line; null takes a file as one."""
+    """Document separator in plain text: a line, a special token, empty for a blank line, or a backslash and n for one
+    document per line; null reads a file as one document."""
+    holdout_fraction: float | None = recipe(gt=0, lt=1, before=None)
+    """Validate on this fraction at the end of each document instead of using holdout_every; suits a single text."""
+    split_by_name: bool = recipe(before=True)
+    """Keep files named as validation or test data, and side files such as a README, out of the training split."""
+    max_duplicates: float = machine(ge=0, le=1, before=0.5)
+    """Largest accepted share of validation tokens in documents that also occur in the training split."""
 
 
 @frozen
@@ -552,15 +563,17 @@ class MarkovConfig(_DataBase):
 
 @frozen
 class TokenFilesConfig(_DataBase):
-    """Token files in the layout of the data set kjj0/fineweb10B-gpt2, or a fixed set that was written as arrays."""
+    """Token files of llm.c, modded-nanogpt or nanoGPT, or a fixed set that was written as arrays."""
 
     name: Literal["fineweb10b"] = recipe()
     files: str | None = machine(min_length=1)
-    """Folder of fineweb_train_*.bin and fineweb_val_*.bin, or of a train_tokens.npy."""
+    """Folder, file or glob of .bin token files, or the folder of a train_tokens.npy."""
     validation_files: str | None = machine(min_length=1)
-    """Folder of fineweb_val_*.bin, where they do not lie in `files`."""
-    document_begin: int = recipe(ge=0, lt=65536)
-    """The token before every document, which stands nowhere else."""
+    """Folder, file or glob of validation token files; null uses those named as validation data."""
+    raw_tokens: bool = recipe(before=False)
+    """Read files without a header as uint16 tokens. nanoGPT's train.bin and val.bin do not need this."""
+    document_begin: int | None = recipe(ge=0, lt=65536)
+    """The token that separates documents; null if there is none."""
     longest_document: int | None = recipe(gt=0)
     """As for texts: packs the documents into rows, and takes so many tokens of one at most; null makes one stream."""
     train_tokens: int | None = machine(gt=0)
