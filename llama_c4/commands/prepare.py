@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from functools import partial
@@ -143,8 +144,8 @@ def run_preparation(
     from llama_c4.data.cache_match import capacity_fault
     from llama_c4.data.order import tokens_needed
     from llama_c4.data.prepare import prepare
-    from llama_c4.data.rows import skipped_rows
     from llama_c4.data.set_files import SetRule, check_segments, make_fixed_set
+    from llama_c4.data.summary import summarize
     from llama_c4.model.accounting import num_parameters
     from llama_c4.plan import build_plan
     from llama_c4.run.tokens import preparation
@@ -163,8 +164,11 @@ def run_preparation(
         progress=config.logging.progress != "off",
     )
     print(describe_cache(cache), flush=True)
-    if left_out := skipped_rows(cache.manifest):
-        print(left_out, flush=True)
+    lines, warnings = summarize(cache, config.data)
+    for line in lines:
+        print(line, flush=True)
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr, flush=True)
     if fixed_tokens is not None:
         fault = capacity_fault(
             cache,

@@ -9,6 +9,7 @@ from pathlib import Path
 from llama_c4.config.errors import DataError
 from llama_c4.data.documents import Document, Reading, SourceFile
 from llama_c4.data.local_files import TextForm, check_file, documents_of_files, find_files, readable
+from llama_c4.data.split_names import FileSelection, relative_names, select_by_name
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
 
@@ -19,10 +20,12 @@ class C4Files:
     Args:
         train: Files of the training split, in reading order.
         validation: Files of the validation split, in reading order.
+        skipped: Reason why each other file is not read.
     """
 
-    def __init__(self, *, train: list[Path], validation: list[Path]) -> None:
+    def __init__(self, *, train: list[Path], validation: list[Path], skipped: dict[Path, str] | None = None) -> None:
         self._paths = {"train": train, "validation": validation}
+        self.selection = FileSelection(train, validation, skipped or {})
 
     def settings(self) -> dict[str, object]:
         return {"kind": "c4_files"}
@@ -36,13 +39,13 @@ class C4Files:
 
 
 @readable("data.files")
-def find_c4_files(files: str | None, validation_files: str | None) -> C4Files:
+def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> C4Files:
     """Find the files of both splits.
 
     A folder gives its `c4-train.*-of-*.json.gz` and `c4-validation.*-of-*.json.gz` (or those of its subfolder `en`) and
     nothing else, in the order of their numbers, whatever the directory listing says. A glob gives the training files
     that it finds, numbers in names compared as numbers; the validation files are found by their own glob or beside
-    them, and are never training files.
+    them, and are never training files. Unless `legacy` is set, other files named as held-out data are skipped.
 
     Raises:
         DataError: Nothing is found for a split, two files carry one number, or one cannot be read.
@@ -59,6 +62,11 @@ def find_c4_files(files: str | None, validation_files: str | None) -> C4Files:
         beside = train[0].parent if train else Path()
     validation = find_files(validation_files) if validation_files is not None else _hub_files(beside, "validation")
     found, train = train, [path for path in train if path.resolve() not in {v.resolve() for v in validation}]
+    selection = FileSelection(train) if legacy else select_by_name(relative_names(train), explicit=True)
+    selection.replace_validation(validation)
+    train = selection.train
+    if folder.is_dir():
+        selection.skip_others(sorted(path for path in folder.glob("[!.]*") if path.is_file()), "in no split")
     if found and not train:
         raise DataError(f"data.files={files}: holds the validation files alone; name training files in data.files")
     if not train:
@@ -68,7 +76,7 @@ def find_c4_files(files: str | None, validation_files: str | None) -> C4Files:
         raise DataError(f"{asked}: no validation files there; set data.validation_files to a glob of held-out files")
     for path in (*train, *validation):
         check_file(path, TextForm())
-    return C4Files(train=train, validation=validation)
+    return C4Files(train=train, validation=validation, skipped=selection.skipped)
 
 
 def _hub_files(folder: Path, split: str) -> list[Path]:

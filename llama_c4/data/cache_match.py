@@ -34,7 +34,9 @@ from llama_c4.data.documents import SourceFile
 from llama_c4.data.hub import download_tokenizer
 from llama_c4.data.local_files import readable
 from llama_c4.data.order import GroupOrder, tokens_needed
+from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.sources import (
+    OPTIONAL_SETTINGS,
     build_source,
     markov_settings,
     row_settings,
@@ -100,7 +102,8 @@ def _differences_elsewhere(cache: TokenCache, data: C4FilesConfig | FilesConfig)
     if _lay_there(cache, "files", data.files):
         return []
     with suppress(DataError):  # no texts lie there
-        return file_differences(cache, build_source(data, working=Path()).files, hashed=False)
+        source = build_source(data, working=Path(), legacy=is_legacy(cache.path))
+        return file_differences(cache, source.files, hashed=False)
     return []
 
 
@@ -131,10 +134,16 @@ def taken_on_trust(cache: TokenCache, data: DataConfig) -> list[str]:
     told, num_files = list[str](), sum(len(split["files"]) for split in cache.manifest["splits"].values())
     if isinstance(data, C4FilesConfig | FilesConfig) and data.files is not None and num_files <= LOOKED_AT:
         try:
-            differences = file_differences(cache, build_source(data, working=Path()).files, hashed=False)
+            source = build_source(data, working=Path(), legacy=is_legacy(cache.path))
+            differences = file_differences(cache, source.files, hashed=False)
             told += [f"data.files={data.files}: {difference}" for difference in differences]
         except DataError as error:
             told += [] if _lay_there(cache, "files", data.files) else [str(error)]
+    if isinstance(data, HubConfig) and (folder := Path(data.dataset).expanduser()).is_dir():
+        splits = read_provenance(cache.path).get("dataset_files", {})
+        sizes = {folder / file["name"]: file.get("bytes") for files in splits.values() for file in files[:LOOKED_AT]}
+        if changed := [path for path, size in sizes.items() if not path.is_file() or path.stat().st_size != size]:
+            told.append(f"data.dataset={data.dataset}: {changed[0]} changed after the cache was prepared")
     try:
         if isinstance(data, TextConfig):
             check_tokenizer_file(cache, data)
@@ -163,10 +172,11 @@ def refuse(cache: TokenCache, differences: list[str], *, way: str = "") -> None:
 
 def setting_differences(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -> list[str]:
     """One line for every setting that the manifest has otherwise: `shuffle.seed: 42 in the cache, 7 asked for`."""
-    have = flat(manifest)
+    omitted = flat({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
+    have = omitted | flat(manifest)
     return [
         _SHA256.sub(r"\1", f"{key}: {have.get(key)} in the cache, {value} asked for")
-        for key, value in flat(settings).items()
+        for key, value in (omitted | flat(settings)).items()
         if have.get(key) != value
     ]
 
@@ -220,6 +230,8 @@ def file_differences(
         if files is None:
             continue
         record = cache.manifest["splits"][split]
+        if not record["files"]:
+            record = {**record, "files": read_provenance(cache.path).get("dataset_files", {}).get(split, [])}
         have = [(file["name"], file["bytes"]) for file in record["files"]]
         files = files if record["complete"] else files[: len(have)]
         now = [(file.name, file.num_bytes) for file in files]

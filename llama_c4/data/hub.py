@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any, final
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.schema import HubConfig
 from llama_c4.data.documents import Document, Reading, SourceFile, documents_of_rows
 from llama_c4.runtime.durable import UNWRITABLE, disk_fault
 
@@ -111,33 +110,6 @@ class HubDataset:
         import datasets
 
         return datasets.load_dataset(self._dataset, self._config, split=split, streaming=True, revision=self._revision)
-
-
-def open_split(data: HubConfig, split: str) -> Any:
-    """The stream of a split: the data set's own, or else the last file for validation and all others for training.
-
-    Every file is in the split `train` where `data.holdout_every` parts the documents.
-    """
-    import datasets
-
-    builder = datasets.load_dataset_builder(
-        data.dataset, data.dataset_config, data_files=data.dataset_files, revision=data.revision
-    )
-    if data.holdout_every is not None:
-        return builder.as_streaming_dataset(split="train")
-    files = builder.config.data_files
-    if files and "train" in files and "validation" not in files:
-        train = files["train"]
-        if len(train) < 2:
-            raise DataError(
-                f"data.dataset={data.dataset}: has no validation split, and one file alone; hold one document in "
-                "a hundred out with data.holdout_every=100"
-            )
-        parts = {"train": train[:-1], "validation": train[-1:]}
-        builder.config.data_files = datasets.data_files.DataFilesDict(
-            {name: datasets.data_files.DataFilesList(part, train.origin_metadata) for name, part in parts.items()}
-        )
-    return builder.as_streaming_dataset(split=split)
 
 
 DatasetRow = Mapping[str, Any]

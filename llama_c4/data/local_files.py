@@ -1,7 +1,7 @@
 """The texts of local files, packed or not, in any encoding that names itself: the one place that reads them.
 
-What a file is, its first bytes tell. Gzip, zstd, xz and bzip2 are unpacked; parquet and JSON are rows; a byte-order
-mark names UTF-8, UTF-16 or UTF-32. All else is UTF-8, or an error that names the file.
+What a file is, its first bytes tell. Gzip, zstd, xz and bzip2 are unpacked; parquet, Arrow and JSON are rows; a
+byte-order mark names UTF-8, UTF-16 or UTF-32. All else is UTF-8, or an error that names the file.
 """
 
 from __future__ import annotations
@@ -38,9 +38,12 @@ _PACKED = {
     b"\xfd7zXZ\x00": "xz",
     b"BZh": "bzip2",
     b"PAR1": "parquet",
+    b"\xff\xff\xff\xff": "arrow stream",
+    b"ARROW1\0\0": "arrow file",
 }
-_PACKED_NAMES = (".gz", ".zst", ".zstd", ".xz", ".bz2", ".parquet")
-_ROW_NAMES = (".json", ".jsonl", ".ndjson", ".parquet")
+_COMPRESSED_NAMES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
+_PACKED_NAMES = (*_COMPRESSED_NAMES, ".parquet", ".arrow")
+_ROW_NAMES = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow")
 _ROWS_BEGIN = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")
 _FOREIGN = {
     b"version https://git-lfs": "a Git LFS pointer and not the file itself; run `git lfs pull`",
@@ -108,8 +111,10 @@ def check_file(path: Path, form: TextForm) -> None:
     """Raise DataError if the first bytes of a file tell that it holds no texts; the last one is read after hours."""
     with readable(path), path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
-    if form.plain and _unpacked_name(path).endswith((".csv", ".tsv")):
-        raise DataError(f"{path}: is a table; save it as parquet or JSON lines{_OTHERS}")
+    if form.plain and uncompressed_name(path.name).endswith((".csv", ".tsv")):
+        raise DataError(f"{path}: is a table; save it as parquet or JSON lines, or use data=hub{_OTHERS}")
+    if path.suffix == ".bin" and b"\0" in head and not _packing(head):
+        raise DataError(f"{path}: is neither text nor a known archive; for token files use data=tokens{_OTHERS}")
     if not _packing(head):
         _check_head(path, head, form)
 
@@ -198,8 +203,8 @@ def _values(path: Path, file: _HashedFile, form: TextForm) -> Iterator[object]:
     with path.open("rb") as beginning:
         head = beginning.read(_HEAD_BYTES)
     packing = _packing(head)
-    if packing == "parquet":
-        yield from _parquet_rows(path, file, form.field)
+    if packing in ("parquet", "arrow stream", "arrow file"):
+        yield from _table_rows(path, file, packing, form.field)
         return
     if packing is None:
         _check_head(path, head, form)
@@ -264,34 +269,56 @@ def _whole_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
 
 
 def _begins_rows(path: Path, first: bytes) -> bool:
-    return _unpacked_name(path).endswith(_ROW_NAMES) or _ROWS_BEGIN.match(first) is not None
+    return has_row_suffix(path.name) or _ROWS_BEGIN.match(first) is not None
 
 
-def _unpacked_name(path: Path) -> str:
-    name = path.name
-    for ending in _PACKED_NAMES:
+def has_row_suffix(name: str) -> bool:
+    """Check whether a file name indicates JSON, parquet or Arrow rows."""
+    return uncompressed_name(name).endswith(_ROW_NAMES)
+
+
+def uncompressed_name(name: str) -> str:
+    """Remove compression suffixes such as `.gz` from a file name."""
+    for ending in _COMPRESSED_NAMES:
         name = name.removesuffix(ending)
     return name
 
 
-def _parquet_rows(path: Path, file: _HashedFile, text_field: str) -> Iterator[object]:
+def _record_batches(path: Path, kind: str, text_field: str) -> Iterator[tuple[Any, float]]:
+    """Yield the record batches of a parquet or Arrow file, each with the fraction of the file read so far."""
     import pyarrow
-    from pyarrow import parquet
+    from pyarrow import ipc, parquet
+
+    with pyarrow.OSFile(str(path)) as source:
+        if kind == "parquet":
+            table, done = parquet.ParquetFile(source), 0
+            columns = [text_field] if table.schema_arrow.names.count(text_field) == 1 else None
+            for batch in table.iter_batches(_PARQUET_ROWS, columns=columns):
+                done += batch.num_rows
+                yield batch, done / table.metadata.num_rows
+        elif kind == "arrow stream":
+            for batch in ipc.open_stream(source):
+                yield batch, source.tell() / source.size()
+        else:
+            reader = ipc.open_file(source)
+            for index in range(reader.num_record_batches):
+                yield reader.get_batch(index), (index + 1) / reader.num_record_batches
+
+
+def _table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) -> Iterator[object]:
+    import pyarrow
 
     size = path.stat().st_size
     try:
-        with parquet.ParquetFile(path) as table:
-            names, num_rows = table.schema_arrow.names, table.metadata.num_rows
-            if text_field not in names:
-                yield from itertools.repeat(SkippedRow("missing_text", names), num_rows)
-                return
+        for batch, fraction in _record_batches(path, kind, text_field):
+            names = batch.schema.names
             if names.count(text_field) > 1:
                 raise DataError(f"{path}: has several columns {text_field}; write it with one of them")
-            done = 0
-            for batch in table.iter_batches(_PARQUET_ROWS, columns=[text_field]):
-                yield from batch.to_pylist()
-                done += batch.num_rows
-                file.read_up_to(size * done // num_rows)
+            if text_field in names:
+                yield from batch.select([text_field]).to_pylist()
+            else:
+                yield from itertools.repeat(SkippedRow("missing_text", names), batch.num_rows)
+            file.read_up_to(int(size * fraction))
     except UnicodeDecodeError as error:
         raise DataError(f"{path}: holds text that is not UTF-8 ({error}); write it as UTF-8") from None
     except pyarrow.ArrowException as error:

@@ -16,11 +16,13 @@ from typing import Any, cast
 
 import numpy as np
 
+from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig, TokenFilesConfig
 from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache, Tokens, TokenSplit
 from llama_c4.data.cache_match import file_differences, is_enough, refuse, setting_differences
 from llama_c4.data.packing import pack_stream
 from llama_c4.data.preparation_display import PreparationDisplay
+from llama_c4.data.provenance import read_provenance
 from llama_c4.data.shards import EncodedBatch, FullShards, SplitWriter, disk_faults
 from llama_c4.data.sources import row_settings, token_file_settings
 from llama_c4.data.text_preparation import TextPreparation, ancestors_of, reaches, train_target
@@ -68,6 +70,14 @@ class TokenFilesPreparation:
         settings, source = token_file_settings(self._data, vocab_size=self._vocab_size), self._source()
         work.resume({"settings": settings}, base=None)
         is_packed = self._data.longest_document is not None
+        source.check_metadata(self._display.warn)
+        splits = {
+            "validation": self._write(work, "validation", source.stream("validation"), source),
+            "train": self._write(work, "train", source.rows() if is_packed else source.stream("train"), source),
+        }
+        overlap = asdict(work.overlap(splits, self._data.document_begin))
+        skipped = source.selection.skipped_names()
+        work.write_provenance({"overlap": overlap, "packing": source.packing, "skipped_files": skipped})
         return {
             **settings,
             **(row_settings(self._data, context_length=self._context_length) if is_packed else {}),
@@ -78,10 +88,7 @@ class TokenFilesPreparation:
             "entropy_floor": None,
             "ancestors": ancestors_of(base),
             "validation_complete": self._targets["validation"] is None,
-            "splits": {
-                "validation": self._write(work, "validation", source.stream("validation"), source),
-                "train": self._write(work, "train", source.rows() if is_packed else source.stream("train"), source),
-            },
+            "splits": splits,
         }
 
     def _source(self) -> TokenFiles:
@@ -125,6 +132,16 @@ class PackedTextPreparation:
         asked = {**asdict(cast("Any", self._data)), "cache_dir": None, "train_tokens": None, "prepare_processes": None}
         work.resume({**self._rows, "data": asked, "vocab_size": self._vocab_size}, base=None)
         text = self._prepared(work.path / INNER, self._target)
+        fingerprint = text.manifest["tokenizer"]["fingerprint"]
+        if (
+            base is not None
+            and base.manifest["tokenizer"]["fingerprint"] != fingerprint
+            and self._data.tokenizer == "train"
+        ):
+            raise DataError(
+                f"data.cache_dir={base.path}: cannot be extended, because data.tokenizer={self._data.tokenizer} now "
+                f"gives another tokenizer. Prepare a new data.cache_dir."
+            )
         train = self._pack(work, text)
         while not reaches(train, self._target):  # documents were cut
             assert self._target is not None
@@ -134,6 +151,8 @@ class PackedTextPreparation:
         with disk_faults(work.path):
             for name in (TOKENIZER, *(shard.path.name for shard in text.validation.shards)):
                 shutil.copyfile(text.path / name, work.path / name)
+        packing = {"read": text.train.num_tokens, "kept": train["tokens"]}
+        work.write_provenance({**read_provenance(text.path), "packing": packing})
         manifest = {key: value for key, value in text.manifest.items() if key != "identity"}
         splits = {"validation": manifest["splits"]["validation"], "train": train}
         return {**manifest, **self._rows, "ancestors": ancestors_of(base), "splits": splits}

@@ -30,24 +30,28 @@ from llama_c4.data.sample import SampleCorpus
 from llama_c4.data.tokenizer import Tokenizer, read_tokenizer, train_tokenizer
 from llama_c4.data.tokenizer_sample import sample_texts
 
+OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_tokens": False}
+"""Source settings that a manifest omits at these values, which keeps cache identities stable across versions."""
 
-def build_source(data: TextConfig, *, working: Path) -> DocumentSource:
+
+def build_source(data: TextConfig, *, working: Path, legacy: bool = False) -> DocumentSource:
     """The corpus of a configuration.
 
     Args:
         data: The configuration.
         working: Folder for files that exist only while the corpus is read.
+        legacy: See `provenance.is_legacy`.
     Raises:
         DataError: Local files that are not there.
     """
     if isinstance(data, C4Config):
         return HubDataset(data.dataset, data.dataset_config, revision=data.revision)
     if isinstance(data, HubConfig):
-        return HubCorpus(data)
+        return HubCorpus(data, legacy=legacy)
     if isinstance(data, C4FilesConfig):
-        return find_c4_files(data.files, data.validation_files)
+        return find_c4_files(data.files, data.validation_files, legacy=legacy)
     if isinstance(data, FilesConfig):
-        return FilesCorpus(data)
+        return FilesCorpus(data, legacy=legacy)
     if isinstance(data, CustomDataConfig):
         return CustomCorpus(data)
     return SampleCorpus(document_bytes=data.document_bytes, holdout_every=data.holdout_every, working=working)
@@ -98,9 +102,12 @@ def _train(source: DocumentSource, data: TextConfig, *, vocab_size: int) -> Toke
 
 def no_document(data: TextConfig, split: str) -> DataError:
     """What is said about a split without any text."""
-    if isinstance(data, FilesConfig) and data.validation_files is None:
-        way = "it takes two documents at least: add texts, part a long one with data.separator='' (blank lines), or "
-        way += "name held-out ones with data.validation_files"
+    if isinstance(data, FilesConfig) and data.validation_files is None and data.holdout_fraction is None:
+        way = "it takes two documents at least"
+        way += "" if data.separator is None else f", and data.separator='{data.separator}' did not produce them"
+        way += ". Hold out the end of a single text with data.holdout_fraction=0.1, or set data.validation_files."
+        if data.separator not in ("\n", r"\n"):
+            way += r" For one document per line, use 'data.separator=\n'."
     else:
         way = "it needs some in both splits"
     place = f"data.files={data.files}" if isinstance(data, C4FilesConfig | FilesConfig) else f"data={data.name}"
@@ -111,11 +118,16 @@ def text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) 
     """What decides the tokens of a text cache, but for the tokenizer and the files; part of the manifest."""
     return {
         "dtype": DTYPE,
-        "source": source.settings(),
+        "source": source.settings() | _optional_settings(data),
         "shuffle": {"documents": data.shuffle_documents, "seed": data.shuffle_seed},
         "shard_tokens": data.shard_tokens,
         "vocab_size": vocab_size,
     }
+
+
+def _optional_settings(data: TextConfig | TokenFilesConfig) -> dict[str, Any]:
+    values = {name: getattr(data, name, default) for name, default in OPTIONAL_SETTINGS.items()}
+    return {name: value for name, value in values.items() if value != OPTIONAL_SETTINGS[name]}
 
 
 def row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | None = None) -> dict[str, Any]:
@@ -134,7 +146,7 @@ def token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str,
     """What decides the tokens of a cache of token files, but for the files; part of the manifest."""
     return {
         "dtype": DTYPE,
-        "source": {"kind": data.name, "document_begin": data.document_begin},
+        "source": {"kind": data.name, "document_begin": data.document_begin, **_optional_settings(data)},
         "shuffle": None,
         "shard_tokens": data.shard_tokens,
         "vocab_size": vocab_size,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import Generic, TypeVar
@@ -27,12 +27,26 @@ class FileSelection(Generic[File]):
     validation: list[File] = field(default_factory=list)
     skipped: dict[File, str] = field(default_factory=dict)
 
+    def files(self, split: str) -> list[File]:
+        """Return the files of a split. Without validation files, both splits are drawn from the training files."""
+        return self.train if split == "train" else self.validation or self.train
+
     def replace_validation(self, files: Sequence[File]) -> None:
         """Validate on `files`, and skip the other files that are named as validation data."""
         self.skipped |= dict.fromkeys(self.validation, "unused validation split")
         self.validation = list(files)
         for file in files:
             self.skipped.pop(file, None)
+
+    def skip_others(self, files: Iterable[File], reason: str) -> None:
+        """Record the files that are neither used nor already skipped."""
+        known = {*self.train, *self.validation, *self.skipped}
+        self.skipped |= {file: reason for file in files if file not in known}
+
+    def skipped_names(self) -> dict[str, str]:
+        """Map the relative name of each skipped file to the reason."""
+        names = relative_names([*self.train, *self.skipped])
+        return {names[file]: reason for file, reason in self.skipped.items()}
 
 
 def infer_split(name: str) -> str | None:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.schema import C4Config, HubConfig, TextConfig
-from llama_c4.data.cache import FORMAT, VERSION, TokenCache
+from llama_c4.config.schema import C4Config, FilesConfig, HubConfig, TextConfig
+from llama_c4.data.c4_files import C4Files
+from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache
 from llama_c4.data.cache_match import (
     check_tokenizer_file,
     file_differences,
@@ -32,8 +34,11 @@ from llama_c4.data.documents import (
     shuffle_documents,
 )
 from llama_c4.data.encode_pool import Encoder, batches_of, build_encoder, warn_of_forced_cuts
+from llama_c4.data.files import FilesCorpus
 from llama_c4.data.hub import newest_commit
+from llama_c4.data.hub_corpus import HubCorpus
 from llama_c4.data.preparation_display import PreparationDisplay
+from llama_c4.data.provenance import is_legacy
 from llama_c4.data.shards import Cursor, EncodedBatch, FullShards, SplitWriter
 from llama_c4.data.sources import (
     build_source,
@@ -69,6 +74,7 @@ class TextPreparation:
             "validation": data.validation_tokens,
         }
         self._display = display
+        self._legacy = is_legacy(Path(data.cache_dir))
 
     def is_enough(self, cache: TokenCache) -> bool:
         return is_enough(cache.train, self._targets["train"]) and is_enough(
@@ -77,26 +83,30 @@ class TextPreparation:
 
     def check_base(self, cache: TokenCache) -> None:
         check_tokenizer_file(cache, self._data)
-        source = build_source(self._data, working=Path())
+        source = build_source(self._data, working=Path(), legacy=self._legacy)
         settings = text_settings(self._data, source, vocab_size=self._vocab_size)
         differences = setting_differences(cache.manifest, settings | row_settings(self._data))
         differences += tokenizer_differences(cache.manifest, self._data, fetch=True)
+        if isinstance(source, HubCorpus) and source.folder is not None and not differences:
+            differences = self._dataset_differences(cache, source)
         refuse(cache, differences + file_differences(cache, source.files))
         cache.verify()
         kept_tokenizer(cache.path, cache.manifest["tokenizer"])
 
     def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        source = build_source(self._data, working=work.path / "corpus")
+        source = build_source(self._data, working=work.path / "corpus", legacy=self._legacy)
         settings = text_settings(self._data, source, vocab_size=self._vocab_size)
-        if work.resume({**settings, "tokenizer": self._request()}, base=base.identity if base is not None else None):
+        request = {**settings, "tokenizer": self._request(), **_file_signature(source)}
+        if work.resume(request, base=base.identity if base is not None else None):
             self._display.note(f"continuing what lies in {work.path}")
         if isinstance(self._data, HubConfig) and self._data.revision is None:
             data = replace(cast("Any", self._data), revision=self._commit(self._data.dataset, work, base))
-            source = build_source(data, working=work.path)
+            source = build_source(data, working=work.path, legacy=self._legacy)
             settings = text_settings(data, source, vocab_size=self._vocab_size)
         tokenizer, record = self._tokenizer(work, base, source)
         with build_encoder(tokenizer, processes=self._processes()) as encoder:
             splits = {name: self._split(name, work, base, source, encoder) for name in SPLITS}
+        self._record_provenance(work, source, splits, tokenizer.eos_id)
         return {
             **settings,
             "format": FORMAT,
@@ -108,6 +118,40 @@ class TextPreparation:
             "validation_complete": splits["validation"]["complete"],
             "splits": splits,
         }
+
+    def _dataset_differences(self, cache: TokenCache, source: HubCorpus) -> list[str]:
+        """Compare a local `data=hub` folder with the cache. Without recorded hashes, only timestamps are known."""
+        if not self._legacy:
+            return file_differences(cache, source.local_files)
+        prepared = min(shard.path.stat().st_mtime_ns for shard in cache.validation.shards)
+        paths = (file.path for split in SPLITS for file in source.local_files(split))
+        if newer := next((path for path in paths if path and path.stat().st_mtime_ns > prepared), None):
+            self._display.warn(
+                f"{newer} is newer than {cache.path}. If its text changed, prepare a new data.cache_dir."
+            )
+        return []
+
+    def _record_provenance(
+        self, work: WorkingFolder, source: DocumentSource, splits: dict[str, Any], eos_id: int
+    ) -> None:
+        """Record files and duplicates. Too many duplicates reject only a new cache: runs may depend on an old one."""
+        data, overlap = self._data, work.overlap(splits, eos_id)
+        is_new = not (Path(data.cache_dir) / TOKENIZER).exists()
+        if is_new and isinstance(data, FilesConfig | HubConfig) and overlap.share > data.max_duplicates:
+            work.reset()
+            raise DataError(
+                f"data.max_duplicates={data.max_duplicates:g}: {overlap.describe()}. Remove the copies (such as a file "
+                "next to its compressed version), or set data.max_duplicates=1 to accept them."
+            )
+        record: dict[str, Any] = {"legacy": self._legacy, "overlap": asdict(overlap)}
+        if isinstance(source, FilesCorpus | HubCorpus | C4Files):
+            record["skipped_files"] = source.selection.skipped_names()
+        if isinstance(source, HubCorpus):
+            record["dataset_files"] = {
+                name: source.file_records(name, text_bytes=None if split["complete"] else split["text_bytes"])
+                for name, split in splits.items()
+            }
+        work.write_provenance(record)
 
     def _commit(self, dataset: str, work: WorkingFolder, base: TokenCache | None) -> str | None:
         """The commit that was taken before, or else the newest one; None for a folder, which has none."""
@@ -276,6 +320,20 @@ class TextPreparation:
             if reached:
                 return False
         return True
+
+
+def _file_signature(source: DocumentSource) -> dict[str, str]:
+    """Identify the validation files. That split is finished first and is not read again when a preparation resumes."""
+    files: list[object]
+    if isinstance(source, FilesCorpus):
+        # Shared files are compared only by name, so that replacing a corrupt training file keeps the progress.
+        separate = bool(source.selection.validation)
+        files = [(file.name, file.num_bytes if separate else None) for file in source.files("validation") or []]
+    elif isinstance(source, HubCorpus) and source.folder is not None:
+        files = [*source.file_records("validation", text_bytes=0)]
+    else:
+        return {}
+    return {"validation_files": hashlib.sha256(repr(files).encode()).hexdigest()}
 
 
 def _shuffle_bound(old: dict[str, Any] | None) -> ByteBound:

@@ -1,6 +1,8 @@
-"""Token files in the layout of the data set kjj0/fineweb10B-gpt2, and the fixed sets that are published beside them.
+"""Read the token files of llm.c, modded-nanogpt and nanoGPT, and published fixed sets.
 
-fineweb_train_000001.bin …, fineweb_val_000000.bin
+train.bin, val.bin (nanoGPT)
+    little-endian uint16 tokens without a header
+NAME_train_000001.bin …, NAME_val_000000.bin (llm.c)
     256 little-endian int32, of which the first three are 20240520, the version 1 and the number of tokens; then the
     tokens, little-endian uint16. A begin token stands before every document, and documents run on from one file
     into the next.
@@ -10,8 +12,9 @@ train_tokens.npy
 
 from __future__ import annotations
 
+import glob
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -20,28 +23,44 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TokenFilesConfig
 from llama_c4.data.cache import Tokens
 from llama_c4.data.documents import SourceFile
-from llama_c4.data.local_files import readable
+from llama_c4.data.local_files import find_files, readable
+from llama_c4.data.nanogpt_meta import META, read_vocab_size
 from llama_c4.data.packing import pack
 from llama_c4.data.set_files import TOKENS
+from llama_c4.data.split_names import FileSelection, infer_split, relative_names, select_by_name
 
 MAGIC, VERSION = 20240520, 1
 _HEADER_INTS = 256
 _PIECE_TOKENS = 1 << 24
+_LLAMA3_MAGIC = 20240801
+_NANOGPT_NAMES = ("train.bin", "val.bin")
 _NAMES = {"train": "fineweb_train_*.bin", "validation": "fineweb_val_*.bin"}
 
 
-def read_token_file(path: Path) -> Tokens:
+def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
     """The tokens of a file, uint16 [n], mapped and not read.
 
+    Args:
+        path: The file.
+        raw: Accept a file without a header.
     Raises:
         DataError: It cannot be read, or is not what the layout says.
     """
     with readable(path):
         size = path.stat().st_size
         header = np.fromfile(path, "<i4", count=_HEADER_INTS)
-        if len(header) < _HEADER_INTS or header[0] != MAGIC:
-            found = f"begins with {header[0]}" if len(header) else "is empty"
-            raise DataError(f"{path}: {found}, and a token file with {MAGIC}; fetch it again, or remove it")
+        magic = int(header[0]) if len(header) else None
+        if magic == _LLAMA3_MAGIC:
+            raise DataError(f"{path}: contains uint32 Llama 3 tokens; expected uint16. Tokenize with GPT-2 instead.")
+        if magic is None or (magic == MAGIC and len(header) < _HEADER_INTS):
+            raise DataError(f"{path}: is truncated ({size} bytes). Download or write it again.")
+        if magic != MAGIC:
+            if raw:
+                return _read_raw(path, header.tobytes())
+            raise DataError(
+                f"{path}: begins with {magic}; expected the llm.c header {MAGIC}. For uint16 tokens without a header, "
+                "set data.raw_tokens=true. Otherwise download the file again."
+            )
         if header[1] != VERSION:
             raise DataError(
                 f"{path}: is of version {header[1]}, and version {VERSION} alone can be read; fetch the files of "
@@ -53,6 +72,20 @@ def read_token_file(path: Path) -> Tokens:
         if size == header.nbytes:
             return np.empty(0, np.uint16)
         return np.asarray(np.memmap(path, "<u2", "r", offset=header.nbytes))
+
+
+def _read_raw(path: Path, head: bytes) -> Tokens:
+    """Map a headerless file, unless it evidently does not contain uint16 tokens."""
+    if head.startswith(b"version https://git-lfs"):
+        raise DataError(f"{path}: is a Git LFS pointer. Run `git lfs pull`.")
+    if path.stat().st_size % 2 or head.startswith((b"\x93NUMPY", b"PK\x03\x04", b"\x1f\x8b\x08")):
+        raise DataError(f"{path}: is truncated or not raw uint16. Write it with tokens.astype('uint16').tofile(path).")
+    tokens = np.asarray(np.memmap(path, "<u2", "r"))
+    # In wider integers, the upper 16 bits of any realistic token id are nearly zero.
+    low, high = tokens[: 1 << 16 : 2], tokens[1 : 1 << 16 : 2]
+    if len(high) >= 64 and (high.max() == 0 or (high.max() < 4 and low.max() > 255)):
+        raise DataError(f"{path}: appears to contain 32- or 64-bit tokens. Convert them with astype('uint16').")
+    return tokens
 
 
 def write_token_file(path: Path | str, tokens: np.ndarray) -> None:
@@ -67,6 +100,8 @@ class TokenFiles:
 
     Attributes:
         read: Split → the files that were opened so far, hashed.
+        selection: The files of each split, and the skipped files.
+        packing: Tokens `read` and `kept` by sequence packing so far.
 
     Args:
         vocab_size: V; no token may lie beyond it.
@@ -77,16 +112,24 @@ class TokenFiles:
 
     def __init__(self, data: TokenFilesConfig, *, vocab_size: int, context_length: int) -> None:
         if data.files is None:
-            raise DataError(
-                "data.files=null: name the folder of fineweb_train_*.bin and fineweb_val_*.bin, data.files=FOLDER"
-            )
+            raise DataError("data.files=null: name the folder of the .bin token files, data.files=FOLDER")
         self._data, self._vocab_size, self._row_tokens = data, vocab_size, context_length + 1
-        rows = Path(data.files).expanduser() / TOKENS
-        self._paths = {
-            "train": [rows] if rows.exists() else _find(data.files, "train"),
-            "validation": _find(data.validation_files or data.files, "validation"),
-        }
+        self.selection = _select(data.files, data.validation_files)
+        self._paths = {"train": self.selection.train, "validation": self.selection.validation}
+        self.packing = {"read": 0, "kept": 0}
         self.read: dict[str, list[SourceFile]] = {"train": [], "validation": []}
+
+    def check_metadata(self, warn: Callable[[str], None]) -> None:
+        """Compare the model's vocabulary with nanoGPT's `meta.pkl`, if there is one. Padding it is allowed."""
+        path = self.selection.train[0].with_name(META)
+        if not path.is_file():
+            return
+        size = read_vocab_size(path)
+        message = f"model.vocab_size={self._vocab_size}: {path} declares {size} tokens. Set model.vocab_size={size}"
+        if size > self._vocab_size:
+            raise DataError(f"{message}.")
+        if size < self._vocab_size:
+            warn(f"{message} unless the padding is intended.")
 
     def files(self, split: str) -> list[SourceFile]:
         """All files of a split."""
@@ -96,7 +139,7 @@ class TokenFiles:
         """Packed rows [n, T + 1], a file after the other; a row never spans two. What a file's last row lacks is
         dropped with it."""
         longest, begin = self._data.longest_document, self._data.document_begin
-        assert longest is not None
+        assert longest is not None and begin is not None
         for path in self._paths["train"]:
             if path.name == TOKENS:
                 yield from self._rows_of_set(path)
@@ -105,9 +148,12 @@ class TokenFiles:
             if not (tokens == begin).any():
                 raise DataError(
                     f"{path}: has no token {begin}, with which documents begin by data.document_begin={begin}; set the "
-                    "one that stands before every document"
+                    "one that stands before every document, or use data=tokens to read a stream without documents"
                 )
-            yield pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
+            rows = pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
+            self.packing["read"] += tokens.size
+            self.packing["kept"] += rows.size
+            yield rows
 
     def stream(self, split: str) -> Iterator[Tokens]:
         """All tokens of a split, as they lie in the files."""
@@ -117,7 +163,7 @@ class TokenFiles:
             yield self._read(path, split)
 
     def _read(self, path: Path, split: str) -> Tokens:
-        tokens = read_token_file(path)
+        tokens = read_token_file(path, raw=self._data.raw_tokens or path.name in _NANOGPT_NAMES)
         self._check(path, tokens, split)
         return tokens
 
@@ -151,10 +197,47 @@ class TokenFiles:
         self.read[split].append(SourceFile(path.name, path.stat().st_size, digest))
 
 
-def _find(folder: str, split: str) -> list[Path]:
-    found = sorted((place := Path(folder).expanduser()).glob(_NAMES[split]))
-    if not found:
-        key = "data.files" if split == "train" else "data.validation_files"
-        missing = f"no {_NAMES[split]} there" if place.is_dir() else "is no folder"
-        raise DataError(f"{folder}: {missing}; name the folder that holds {_NAMES[split]}, {key}=FOLDER")
-    return found
+def _select(location: str, validation_location: str | None) -> FileSelection[Path]:
+    """Assign token files to splits. Fixed sets and the published FineWeb names take precedence over other files."""
+    folder, files = Path(location).expanduser(), _find(location)
+    if not files and not (folder / TOKENS).exists():
+        raise DataError(f"data.files={location}: no token files found. Set data.files=FOLDER, a file or a glob.")
+    if validation_location is not None:
+        validation = _find_validation(validation_location, explicit=True)
+    else:
+        validation = _find_validation(location) or _find_validation(str(files[0].parent if files else folder))
+    if not validation:
+        raise DataError(
+            f"{validation_location or location}: no validation file found, such as val.bin or fineweb_val_*.bin. "
+            "Set data.validation_files=FOLDER, a file or a glob."
+        )
+    selection = select_by_name(relative_names(files), explicit=not folder.is_dir())
+    if preferred := [*folder.glob(TOKENS)] or sorted(folder.glob(_NAMES["train"])):
+        selection = FileSelection(train=preferred)
+    held_out = {path.resolve() for path in validation}
+    selection.train = [path for path in selection.train if path.resolve() not in held_out]
+    if not selection.train:
+        raise DataError(f"data.files={location}: contains only validation or test files. Add training files.")
+    selection.replace_validation(validation)
+    selection.skip_others(files, "in no split")
+    return selection
+
+
+def _find_validation(location: str, *, explicit: bool = False) -> list[Path]:
+    """Find files named as validation data; in an explicit location, other names count too."""
+    folder, names = Path(location).expanduser(), relative_names(_find(location))
+    if explicit and not folder.is_dir():
+        return list(names)
+    named = [path for path, name in names.items() if infer_split(name) == "validation"]
+    unnamed = [path for path, name in names.items() if explicit and infer_split(name) is None]
+    return sorted(folder.glob(_NAMES["validation"])) or named or unnamed
+
+
+def _find(location: str) -> list[Path]:
+    """List a file, the matches of a glob, or the .bin files in a folder and its split subfolders."""
+    folder = Path(location).expanduser()
+    if not folder.is_dir():
+        return find_files(location)
+    root = glob.escape(str(folder))
+    nested = [path for path in find_files(f"{root}/*/*.bin") if infer_split(path.parent.name)]
+    return find_files(f"{root}/*.bin") + nested

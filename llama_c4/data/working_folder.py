@@ -11,6 +11,8 @@ from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import MANIFEST, TOKENIZER, Shard, TokenCache, manifest_identity, partial_path
+from llama_c4.data.duplicates import Overlap, measure_overlap
+from llama_c4.data.provenance import PROVENANCE
 from llama_c4.data.shards import FullShards, disk_faults
 from llama_c4.runtime.durable import json_text, move, replace_file, sync_folder
 from llama_c4.runtime.lock import LOCK_FILE, FolderBusy, FolderLock
@@ -48,8 +50,7 @@ class WorkingFolder:
         except (OSError, ValueError, KeyError, TypeError, DataError):
             usable = False
         if not usable:
-            self._clear()
-            self._journal = {}
+            self.reset()
             self._save({**wanted, "full_shards": {}, "finished": {}})
         return usable
 
@@ -88,11 +89,25 @@ class WorkingFolder:
         """Note that a split is done."""
         self._keep("finished", split, record)
 
+    def write_provenance(self, record: dict[str, Any]) -> None:
+        """Write the `provenance.json` that is published with the cache."""
+        _write_json(self.path / PROVENANCE, record)
+
+    def overlap(self, splits: dict[str, Any], separator: int | None) -> Overlap:
+        """Count duplicates between the finished splits, given their manifest records."""
+        train, validation = (map(self._locate, splits[name]["shards"]) for name in ("train", "validation"))
+        return measure_overlap(train, validation, separator)
+
+    def reset(self) -> None:
+        """Delete all progress, so that the next preparation cannot resume from it."""
+        self._clear()
+        self._journal = {}
+
     def publish(self, manifest: dict[str, Any]) -> TokenCache:
         """Turn the folder into the cache, or move its shards into the one that it extends; the manifest comes last."""
         manifest = {**manifest, "identity": manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
-        self._clear(keep={*shards, TOKENIZER, _JOURNAL})
+        self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL})
         with disk_faults(self._cache_path):
             if (self._cache_path / MANIFEST).exists():
                 self._move_into_cache(shards, manifest)
@@ -120,7 +135,7 @@ class WorkingFolder:
 
     def _move_into_cache(self, shards: Collection[str], manifest: dict[str, Any]) -> None:
         """Readers of the old manifest go on undisturbed: no file that it names is touched."""
-        for name in shards:
+        for name in (*shards, PROVENANCE):
             if (self.path / name).exists():
                 (self.path / name).rename(self._cache_path / name)
         sync_folder(self._cache_path)
@@ -130,11 +145,15 @@ class WorkingFolder:
     def _is_unharmed(self) -> bool:
         """Hash what lies here: the journal's promise must hold after a crash of the machine, too."""
         for shard in self._shards():
-            here, there = self.path / shard["file"], self._cache_path / shard["file"]
-            found = Shard(here if here.exists() else there, shard["tokens"], shard["sha256"])
+            found = Shard(self._locate(shard), shard["tokens"], shard["sha256"])
             found.check_size()
             found.check_hash()
         return True
+
+    def _locate(self, shard: dict[str, Any]) -> Path:
+        """Find a shard in the working folder or in the cache that is being extended."""
+        path = self.path / shard["file"]
+        return path if path.exists() else self._cache_path / shard["file"]
 
     def _shards(self) -> Collection[dict[str, Any]]:
         """The manifest's records of the shards that the journal knows."""

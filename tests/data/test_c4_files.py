@@ -78,7 +78,7 @@ def test_a_glob_never_trains_on_the_validation_files(tmp_path: Path) -> None:
     source = find_c4_files(f"{tmp_path}/*.json.gz", None)
     assert names(source, "train") == ["c4-train.0-of-2.json.gz", "c4-train.1-of-2.json.gz"]
     source = find_c4_files(f"{tmp_path}/*.json.gz", f"{tmp_path}/c4-train.1-*")
-    assert names(source, "train") == ["c4-train.0-of-2.json.gz", "c4-validation.0-of-1.json.gz"]
+    assert names(source, "train") == ["c4-train.0-of-2.json.gz"]
     assert names(source, "validation") == ["c4-train.1-of-2.json.gz"]
 
 

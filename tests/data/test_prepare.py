@@ -393,6 +393,6 @@ def test_a_cache_is_two_bytes_a_token_and_little_more(data: C4FilesConfig) -> No
     tokens = cache.train.num_tokens + cache.validation.num_tokens
     assert sum(map(len, shard_bytes(cache).values())) == 2 * tokens
     assert sorted(path.name for path in cache.path.iterdir()) == sorted(
-        [*shard_bytes(cache), MANIFEST, "places.json", "tokenizer.json"]
+        [*shard_bytes(cache), MANIFEST, "places.json", "provenance.json", "tokenizer.json"]
     )
     assert json.loads((cache.path / MANIFEST).read_text()) == cache.manifest

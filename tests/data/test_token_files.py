@@ -121,7 +121,8 @@ def test_rows_of_another_length_are_refused(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("place", "value", "message"),
     [
-        (0, 1, "begins with 1, and a token file with 20240520; fetch it again"),
+        (0, 1, "begins with 1; .*20240520.*data.raw_tokens=true"),
+        (0, 20240801, "contains uint32"),
         (1, 2, "is of version 2, and version 1 alone"),
         (2, 1501, "has 4024 bytes, and its header says 4026; fetch it again"),
         (-1, 65535, "holds the token 65535, beyond model.vocab_size=16; set model.vocab_size"),
@@ -142,9 +143,9 @@ def test_missing_files_and_another_begin_are_told(folder: Path) -> None:
     with pytest.raises(DataError, match=r"data.document_begin=12; set the one"):
         prepared(folder, "data.document_begin=12", "model.document_begin=12")
     (folder / "fineweb_val_000000.bin").unlink()
-    with pytest.raises(DataError, match=r"no fineweb_val_\*.bin there; .*data.validation_files=FOLDER"):
+    with pytest.raises(DataError, match=r"fineweb_val_\*.bin.*data.validation_files=FOLDER"):
         prepared(folder)
-    with pytest.raises(DataError, match=r"nowhere: is no folder; .*data.files=FOLDER"):
+    with pytest.raises(DataError, match=r"nowhere: .*data.files=FOLDER"):
         prepared(folder / "nowhere")
     with pytest.raises(DataError, match=r"data.files=null: name the folder"):
         prepared(folder, "data.files=null")

@@ -1,0 +1,65 @@
+"""Count validation documents that also occur, token for token, in the training split."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+_CHUNK_BYTES = 1 << 22
+
+
+@dataclass(frozen=True)
+class Overlap:
+    """Counts of non-empty documents.
+
+    Attributes:
+        train, validation: Documents per split.
+        duplicates: Validation documents that are also training documents.
+        share: Their share of the validation tokens. Counting tokens keeps repeated headings from dominating.
+    """
+
+    train: int
+    validation: int
+    duplicates: int
+    share: float
+
+    def describe(self) -> str:
+        """Format the counts for a message."""
+        return (
+            f"{self.duplicates:,} of {self.validation:,} validation documents also occur in the training split "
+            f"({self.share:.1%} of the validation tokens)"
+        )
+
+
+def measure_overlap(train: Iterable[Path], validation: Iterable[Path], separator: int | None) -> Overlap:
+    """Compare the shards of two splits in one pass; memory grows only with the number of validation documents."""
+    unseen = Counter(_fingerprints(validation, separator))
+    num_validation, num_tokens = unseen.total(), sum(length * count for (length, _), count in unseen.items())
+    num_train = duplicate_tokens = 0
+    for length, digest in _fingerprints(train, separator):
+        num_train += 1
+        duplicate_tokens += length * unseen.pop((length, digest), 0)
+    return Overlap(num_train, num_validation, num_validation - unseen.total(), duplicate_tokens / max(num_tokens, 1))
+
+
+def _fingerprints(shards: Iterable[Path], separator: int | None) -> Iterator[tuple[int, bytes]]:
+    """Yield the token count and hash of each non-empty document."""
+    length, digest = 0, hashlib.sha256()
+    for shard in shards:
+        with shard.open("rb") as file:
+            while chunk := file.read(_CHUNK_BYTES):
+                tokens, start = np.frombuffer(chunk, "<u2"), 0
+                for end in [] if separator is None else np.flatnonzero(tokens == separator).tolist():
+                    digest.update(chunk[2 * start : 2 * end])
+                    if length + end > start:
+                        yield length + end - start, digest.digest()
+                    length, digest, start = 0, hashlib.sha256(), end + 1
+                digest.update(chunk[2 * start :])
+                length += len(tokens) - start
+    if length:
+        yield length, digest.digest()

@@ -1,0 +1,45 @@
+"""Read `provenance.json`, which records how a cache was prepared.
+
+It is separate from the manifest because the manifest's hash is the cache identity. All keys are optional:
+
+    legacy          true if the cache extends one that had no such file; see `is_legacy`
+    skipped_files   file name → reason
+    dataset_files   `data=hub`: split → `name` of each file; for a local folder also `bytes` and `sha256`
+    overlap         the fields of `duplicates.Overlap`
+    packing         training tokens `read` and `kept` by sequence packing
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.described import MANIFEST
+from llama_c4.config.errors import DataError
+
+PROVENANCE = "provenance.json"
+
+
+def read_provenance(cache_dir: Path) -> dict[str, Any]:
+    """Read the record of a cache. Raises DataError if it is corrupt."""
+    path = cache_dir / PROVENANCE
+    try:
+        record = json.loads(path.read_bytes())
+        if not isinstance(record, dict):
+            raise ValueError("expected a JSON object")
+    except (FileNotFoundError, NotADirectoryError):
+        return {"legacy": (cache_dir / MANIFEST).exists()}
+    except (OSError, ValueError) as error:
+        raise DataError(
+            f"{path}: cannot be read ({error}). Restore it, or remove the cache and prepare it again."
+        ) from None
+    return record
+
+
+def is_legacy(cache_dir: Path) -> bool:
+    """Check whether a cache was prepared without split names and inline separators.
+
+    Such a cache is verified and extended under the same rules, so that its runs can resume.
+    """
+    return bool(read_provenance(cache_dir).get("legacy"))
