@@ -30,6 +30,7 @@ from llama_c4.data.cache_match import (
     check_document_token,
     taken_on_trust,
 )
+from llama_c4.data.summary import split_warnings
 from llama_c4.optim.lr_schedule import last_extensible_target
 from llama_c4.plan import TrainingPlan
 from llama_c4.run.estimate import plan_of
@@ -108,6 +109,8 @@ def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
     if typed & {"data.files", "data.tokenizer"} or "data.cache_dir" not in typed:  # the folder alone: as it is
         for line in taken_on_trust(work.cache, config.data):
             _tell(line)
+    for warning in split_warnings(work.cache):
+        _tell(f"warning: {warning}")
     return work
 
 
