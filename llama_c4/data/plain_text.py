@@ -39,7 +39,7 @@ def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *
 
 def _isolate(lines: Iterator[bytes], marker: bytes) -> Iterator[bytes]:
     """Yield every occurrence of the marker as a separate line."""
-    for line in lines:
+    for line in (part for block in lines for part in block.splitlines(keepends=True)):  # a lone CR ends a line too
         start = 0
         while (end := line.find(marker, start)) >= 0:
             if line[start:end].strip():

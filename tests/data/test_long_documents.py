@@ -105,7 +105,7 @@ def test_reading_never_decodes_a_whole_document(tmp_path: Path, name: str) -> No
 @pytest.mark.parametrize(
     ("separator", "joints"),
     [
-        ("<|endoftext|>", ["<|endoftext|>", "\n<|endoftext|>\r\n", "<|endoftext|>\n", "\n<|endoftext|>"]),
+        ("<|endoftext|>", ["<|endoftext|>", "\n<|endoftext|>\r\n", "<|endoftext|>\n", "\r<|endoftext|>\r"]),
         (r"\n", ["\n", "\r\n", "\r", "\n \n"]),
         (r"\n\n", ["\n\n", "\r\n\r\n\r\n"]),
         ("%", ["\n%\n"]),
