@@ -58,7 +58,7 @@ def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str 
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
         if former != config and has_run(former, suffix=suffix):
-            if len(defaults) > len(recent):  # `warn_uncorrected` reports the recent ones, once per sweep
+            if set(defaults) - CORRECTIONS.keys():  # `warn_uncorrected` reports the corrections, once per sweep
                 changes = "; ".join(recipe_differences(former, config))
                 print(
                     f"note: {run_folder(former)} keeps the earlier preset it started with ({changes})", file=sys.stderr
