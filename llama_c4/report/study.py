@@ -116,6 +116,11 @@ def study_of(places: Sequence[Path]) -> LossTable:
     runs = [run for run in runs if _loss(run, scope) is not None]
     if not runs:
         raise CheckpointError(f"no run is finished: {'; '.join(warnings)}")
+    automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
+    precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
+    if len(precisions) > 1:
+        examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
+        warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
     recipes = recipes_of(runs)
     sides = [[run for run in own if _loss(run, scope) is not None] for own in each]
     if len(recipes) == 1 and len(places) > 1 and _overlap(sides):
@@ -172,10 +177,13 @@ def _study(recipes: Sequence[RecipeRuns], scope: Scope, warnings: list[str]) -> 
             weights.setdefault(draw, set()).add(starts[run.path]["initial_weights"])
     data = "same blocks in the same order" if are_known else "same data by their settings"
     have_one_start = all(len(found) == 1 for found in weights.values())
+    shared = f"same initial weights, {data}" if have_one_start else f"{data}, other initial weights"
+    if not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
+        shared = ""  # what a seed determines in another program is unknown
     return LossTable(
         losses,
         measured="whole validation split" if scope == "full" else "validation subset",
-        shared=f"same initial weights, {data}" if have_one_start else f"{data}, other initial weights",
+        shared=shared,
         text=_text_error(*recipes) if scope == "full" and len(recipes) == 2 else None,
         apart=_apart(runs, starts),
         warnings=warnings,

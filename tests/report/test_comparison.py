@@ -193,3 +193,10 @@ def test_a_loss_on_a_subset_is_not_compared_with_one_on_all(tmp_path, capsys):
     (other / "result.json").write_text(json.dumps(result | {"loss": None, "num_targets": None}))
     assert "other has its loss on the validation subset alone" in compared(capsys, tmp_path, code=2)
     assert "validation subset: one recipe" in compared(capsys, other)
+
+
+def test_runs_whose_automatic_precisions_differ_cause_a_warning(tmp_path, capsys):
+    for lr, precision in ((0.001, "float32"), (0.002, "bfloat16")):
+        run = write_run(tmp_path, f"lr{lr}", lr=lr)
+        (run / "environment.json").write_text(json.dumps({"precision": precision}))
+    assert "runtime.precision=auto" in compared(capsys, tmp_path)
