@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.evidence.distributions import t_quantile
-from llama_c4.evidence.noise import NEAR
+from llama_c4.evidence.noise import NEAR, PRIOR_DF
 from llama_c4.report.ledger import RunSummary
 
 Points = NDArray[np.float64]
@@ -91,10 +91,10 @@ class Spread:
 
 
 def intervals(groups: Sequence[Sequence[Curve]]) -> list[Spread | None]:
-    """How sure the means of some groups of losses are, each group the seeds of a recipe.
+    """Compute pointwise 95% CIs of the mean loss of each group of curves (the seeds of one recipe).
 
-    At each x the noise is that of all groups within `NEAR` of the lowest mean; further ones have their own. There is no
-    band where fewer than `LEAST_FREEDOM` degrees of freedom say it, and none at all where that is so everywhere.
+    At each x, groups within `NEAR` of the lowest mean use the larger of their own and their pooled variance, and have
+    no band if the pool has fewer than `LEAST_FREEDOM` degrees of freedom. Other groups use their own variance.
     """
     several = [_common(group) for group in groups if len(group) > 1]
     x = np.unique(np.concatenate([x for x, _ in several])) if several else np.empty(0)
@@ -117,6 +117,8 @@ def _interval(own: Points, y: Points, x: Points, lowest: Points, squares: Points
     is_near = mean <= lowest[at] + NEAR
     known = np.where(is_near, freedom[at], len(y) - 1)
     variance = np.where(is_near, squares[at], y.var(axis=0) * len(y)) / known
+    # As in `moderate`: pooling must not hide an unstable recipe.
+    variance, known = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(known, PRIOR_DF + len(y) - 1)
     reach = np.sqrt(variance / len(y))
     for one in np.unique(known):
         reach[known == one] *= t_quantile(0.975, float(one))

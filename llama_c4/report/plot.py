@@ -172,4 +172,4 @@ class Plot:
     def spread(self, lines: Sequence[Line]) -> str:
         """What bands and bars around the mean of several seeds are; empty where there are none."""
         found = [one.spread.is_interval for one in self.drawn(lines) if one.spread is not None]
-        return ("95% interval of the mean" if any(found) else "range over the seeds") if found else ""
+        return ("95% CI, assuming similar sds" if any(found) else "range over the seeds") if found else ""

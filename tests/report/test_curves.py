@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.report.curves import Curve, curve, since
+from llama_c4.report.curves import Curve, curve, intervals, since
 from llama_c4.report.ledger import read_run
 from tests.report.conftest import BATCH_TOKENS, inf_at_60, nan_at_5_to_9, write_run
 
@@ -58,3 +58,10 @@ def test_a_short_curve_is_not_thinned() -> None:
 
 def test_the_last_part_of_a_curve_begins_at_its_start() -> None:
     assert since(of(9, 8, 7, 6), 3).y.tolist() == [7, 6]
+
+
+def test_the_band_of_a_noisier_recipe_has_the_documented_coverage():
+    rng, x = np.random.default_rng(0), np.arange(4000.0)
+    groups = [[Curve(x, rng.normal(3, sd, len(x))) for _ in range(3)] for sd in [0.0035] * 5 + [0.007]]
+    *others, noisier = [np.mean((band.low <= 3) & (band.high >= 3)) for band in intervals(groups)]
+    assert min(others) > 0.95 and noisier == pytest.approx(0.91, abs=0.015)

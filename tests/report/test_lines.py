@@ -44,7 +44,7 @@ def test_where_enough_seeds_say_the_noise_a_band_is_the_interval_of_the_mean(tmp
                 loss=lambda u, m=gap, w=width, s=seed: healthy(u) + m + w * s,
             )
     lines = lines_of(scan(tmp_path))
-    assert PLOTS[0].spread(lines) == "95% interval of the mean"
+    assert PLOTS[0].spread(lines) == "95% CI, assuming similar sds"
     near, _, far = [one for one in PLOTS[0].drawn(lines) if one.layer.kind == "final_validation"]
     assert near.spread is not None and far.spread is not None
     deviation = np.std([0, 1, 5], ddof=1) / 3**0.5
