@@ -8,6 +8,7 @@ from llama_c4.checkpoint.places import TOKENIZER_FILE, TOKENIZER_INFO_FILE, run_
 from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
+from llama_c4.config.wording import show
 from llama_c4.data.hub import download_tokenizer
 from llama_c4.data.tokenizer import Tokenizer, kept_tokenizer, read_tokenizer
 from llama_c4.data.tokenizer_json import as_utf8, parse, vocabulary_of
@@ -17,6 +18,7 @@ from llama_c4.runtime.durable import json_text
 
 GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
 GPT2_END_OF_TEXT = 50256
+EOS_TOKENS = ("<|endoftext|>", "</s>")
 
 
 def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
@@ -73,13 +75,20 @@ def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int
             raise DataError(f"{GPT2}: cannot download its {TOKENIZER_FILE} ({reason}); copy it to {file}") from error
     else:
         raise DataError(
-            f"data.document_begin={data.document_begin}: these token files are not GPT-2's ({GPT2_END_OF_TEXT}), so "
-            f"their tokenizer is unknown; copy its {TOKENIZER_FILE} to {file}"
+            f"data.document_begin={show(data.document_begin)}: the tokenizer of these token files is unknown (GPT-2's "
+            f"is used for {GPT2_END_OF_TEXT}); copy its {TOKENIZER_FILE} to {file}"
         )
-    tokens = {index: token for token, index in vocabulary_of(parse(as_utf8(content), name), name).items()}
-    if data.document_begin not in tokens or len(tokens) > vocab_size:
+    settings = parse(as_utf8(content), name)
+    tokens = {index: token for token, index in vocabulary_of(settings, name).items()}
+    separator = data.document_begin
+    if separator is None:
+        special = [token["id"] for token in settings.get("added_tokens") or () if token.get("special")]
+        separator = next((index for index in special if len(special) == 1 or tokens[index] in EOS_TOKENS), None)
+    if separator is None:
+        raise DataError(f"{name}: generation needs an end-of-text token; add the special token {EOS_TOKENS[0]}")
+    if separator not in tokens or len(tokens) > vocab_size:
         raise DataError(
             f"{name}: has {len(tokens)} entries; expected at most model.vocab_size={vocab_size}, including "
-            f"data.document_begin={data.document_begin}. Copy the tokenizer of the token files to {file}"
+            f"data.document_begin={separator}. Copy the tokenizer of the token files to {file}"
         )
-    return Tokenizer(content, eos_token=tokens[data.document_begin], name=name)
+    return Tokenizer(content, eos_token=tokens[separator], name=name)

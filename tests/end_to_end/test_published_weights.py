@@ -187,3 +187,10 @@ def test_records_without_weights_are_named_by_their_own_folder(
         assert capsys.readouterr().err.startswith("theirs: a published run without weights")
     with pytest.raises(CheckpointError, match="theirs: a published run without weights"):
         load("theirs")
+
+
+def test_token_files_without_a_separator_use_the_tokenizers_special_token(tmp_path: Path) -> None:
+    (tmp_path / "tokenizer.json").write_bytes(train_tokenizer(["A boat"], vocab_size=300, eos_token="<end>").data)
+    weights = Weights(path=tmp_path / "model.safetensors", weights={}, workers={})
+    config = compose_config(["data=tokens", f"data.files={tmp_path}"])
+    assert model_tokenizer.find_tokenizer(config, weights).eos_token == "<end>"
