@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Collection, Iterable, Sequence
+from functools import lru_cache
 from pathlib import Path
+from typing import Any
 
 from llama_c4.config.compose import choices_of, compose_config, load_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder
+from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, settings_of_kind
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 
 _DEMO = (
@@ -42,7 +44,7 @@ def as_begun(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
 
 
 def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str = "") -> RunConfig | None:
-    """Find the configuration of a run that an earlier release started from the same overrides.
+    """Find the configuration of a run that an earlier release started from the same overrides, seeds aside.
 
     Args:
         config: The overrides as composed today.
@@ -64,7 +66,34 @@ def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str 
                     f"note: {run_folder(former)} keeps the earlier preset it started with ({changes})", file=sys.stderr
                 )
             return former
+        # A new seed must not split an existing recipe in two, for example in a `trial` loop.
+        is_correction = set(defaults) <= CORRECTIONS.keys()
+        if (
+            is_correction
+            and _has_other_seed(former)
+            and not (_has_other_seed(config) or has_run(config, suffix=suffix))
+        ):
+            return former
     return None
+
+
+def _has_other_seed(config: RunConfig) -> bool:
+    """Check whether another folder in `run.output_dir` has a run that differs at most in its seeds."""
+    folder, recipe = run_folder(config), _drop_seeds(config)
+    paths = (path for path in folder.parent.glob("*/config.yaml") if path.parent != folder)
+    return any(_read_recipe(path.absolute(), path.stat().st_mtime_ns) == recipe for path in paths)
+
+
+@lru_cache(maxsize=16384)  # every job of a sweep looks at the same folders
+def _read_recipe(path: Path, mtime_ns: int) -> dict[str, Any] | None:
+    try:
+        return _drop_seeds(load_config(path))
+    except ConfigError:
+        return None
+
+
+def _drop_seeds(config: RunConfig) -> dict[str, Any]:
+    return settings_of_kind(config, "recipe") | {"runtime.seed": None, "runtime.data_seed": None}
 
 
 def has_run(config: RunConfig, *, suffix: str = "") -> bool:

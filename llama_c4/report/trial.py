@@ -81,7 +81,7 @@ def trial(
             _add_runs(tried, new, against.rule)
         decision = _decide(against.rule, tried, new)
         tried.verdict = decision.verdict
-        return _record(new, stream, against, decision) | {"warnings": _warnings(against, options, new)}
+        return _record(new, stream, against, decision) | {"warnings": _warnings(against, options, base, new)}
 
 
 @dataclass(frozen=True)
@@ -291,13 +291,22 @@ def _finite(value: float) -> float | None:
     return None if math.isinf(value) else value
 
 
-def _warnings(against: Against, options: _Options, new: _Recipe) -> list[str]:
+def _warnings(against: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
     rule, stored = against.rule, asdict(_Options.stored_in(against))
     warnings = [
         f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
         for key, value in asdict(options).items()
         if value != stored[key]
     ]
+    before, after = (recipe.runs[0].settings for recipe in (base, new))
+    version = before.get("optim.decay_version", 1)
+    if before.get("optim.name") == after.get("optim.name") == "normuon" and version != after.get(
+        "optim.decay_version", 1
+    ):
+        warnings.append(
+            "The baseline and the change use different weight decay rules, so the gain includes that difference. "
+            f"Train the change with optim.decay_version={version}, or retrain the baseline."
+        )
     if options.freedom and not options.noise:
         warnings.append(f"freedom={options.freedom:g} has no effect without --noise.")
     if len(new.finite) > 1 and len(set(new.finite)) == 1:

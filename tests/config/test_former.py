@@ -154,3 +154,12 @@ def test_compose_and_cfg_show_and_log_the_values_that_a_run_resumes_with(capsys)
     assert main(["train", "experiment=demo", "--cfg", "job", "--package", "training.batch_tokens"]) == 0
     output = capsys.readouterr()
     assert output.out == "8192\n" and output.err.count("training.batch_tokens") == 2
+
+
+def test_a_new_seed_keeps_the_decay_rule_of_its_recipe():
+    begin(["optim=normuon", "optim.decay_version=1", "runtime.seed=1"], "finished")
+    assert llama_c4.compose("optim=normuon", "runtime.seed=2").optim.decay_version == 1
+    for override in ("optim.lr=0.01", "optim.decay_version=2", "run.output_dir=other"):
+        assert llama_c4.compose("optim=normuon", "runtime.seed=2", override).optim.decay_version == 2
+    begin(["optim=normuon", "runtime.seed=3"], "finished")
+    assert llama_c4.compose("optim=normuon", "runtime.seed=2").optim.decay_version == 2

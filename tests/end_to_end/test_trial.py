@@ -58,3 +58,11 @@ def test_a_loop_that_is_killed_ends_as_one_that_is_not(
     capsys.readouterr()
     assert loop(words, changes)["best"] == "trials/2"  # asked again, nothing is trained
     assert "keep: trials/2 gains" in capsys.readouterr().out
+
+
+def test_a_change_with_another_decay_rule_than_its_baseline_causes_a_warning(micro, tmp_path):
+    for version in (1, 2):
+        overrides = [*micro, "optim=normuon", f"optim.decay_version={version}", f"run.name=v{version}"]
+        llama_c4.train(llama_c4.compose(*overrides))
+    answer = llama_c4.trial(tmp_path / "runs/v1", tmp_path / "runs/v2", noise=0.01)
+    assert any("optim.decay_version=1" in warning for warning in answer["warnings"])
