@@ -1,6 +1,6 @@
 """The texts of local files, packed or not, in any encoding that names itself: the one place that reads them.
 
-What a file is, its first bytes tell. Gzip, zstd, xz and bzip2 are unpacked; parquet, Arrow and JSON are rows; a
+The first bytes determine the format. Gzip, zstd, xz and bzip2 are unpacked; parquet, Arrow and JSON are rows; a
 byte-order mark names UTF-8, UTF-16 or UTF-32. All else is UTF-8, or an error that names the file.
 """
 

@@ -13,7 +13,7 @@ File = TypeVar("File", bound=str | PurePath)
 
 _KEYWORDS = {
     **dict.fromkeys(("train", "training"), "train"),
-    **dict.fromkeys(("validation", "valid", "val", "dev"), "validation"),
+    **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
 }
 _DELIMITERS = re.compile(r"[-._ =0-9]+")
@@ -73,6 +73,19 @@ def relative_names(files: Sequence[File]) -> dict[File, str]:
     return {file: "/".join(path[depth:]) for file, path in zip(files, parts, strict=True)}
 
 
+def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
+    """Find undelimited keywords in names that are otherwise equal, such as `TinyTrain.txt` and `TinyValid.txt`."""
+    groups: dict[tuple[str, str], dict[File, str]] = {}
+    for file, name in names.items():
+        for keyword, split in _KEYWORDS.items():
+            prefix, match, suffix = re.sub(r"\d+", "", name.lower()).rpartition(keyword)
+            if match:
+                groups.setdefault((prefix, suffix), {})[file] = split
+    return {
+        file: split for group in groups.values() if {"train"} < set(group.values()) for file, split in group.items()
+    }
+
+
 def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[File]:
     """Assign files to splits by name. Test files are skipped.
 
@@ -84,6 +97,7 @@ def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[F
         explicit: Whether a file name or glob chose the files. If all belong to one split, they are then trained on.
     """
     splits = {file: infer_split(name) for file, name in names.items()}
+    splits |= _match_counterparts({file: name for file, name in names.items() if splits[file] is None})
     if explicit and len(set(splits.values())) == 1:
         return FileSelection(train=list(names))
     named = [split for split in splits.values() if split is not None]

@@ -34,6 +34,12 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         line = "one token stream" if cache.eos_id is None else counted(split.num_documents or num_scanned, "document")
         line += f" from {_format_files([file['name'] for file in files])}" if files else ""
         lines.append(f"{split.name}: {line}" + ("" if split.complete else "; stopped at the requested token count"))
+    if isinstance(data, FilesConfig) and _shares_files(cache, data):
+        first = cache.manifest["splits"]["validation"]["files"][0]["name"]
+        held_out = f"the first of every {data.holdout_every} documents, starting in {first}"
+        if data.holdout_fraction is not None:
+            held_out = f"the last {100 * data.holdout_fraction:g}% of each document"
+        lines.append(f"both splits are drawn from the same files: validation gets {held_out}")
     skipped = defaultdict(list)
     for name, reason in provenance.get("skipped_files", {}).items():
         skipped[reason].append(name)
@@ -76,12 +82,14 @@ def split_warnings(cache: TokenCache) -> list[str]:
     return [message]
 
 
-def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
+def _shares_files(cache: TokenCache, data: FilesConfig) -> bool:
     train, validation = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
-    shares_files = data.validation_files is None and all(
-        train[0][key] == validation[0][key] for key in ("name", "bytes")
-    )
-    is_interleaved = shares_files and data.holdout_fraction is None
+    return data.validation_files is None and all(train[0][key] == validation[0][key] for key in ("name", "bytes"))
+
+
+def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
+    train = cache.manifest["splits"]["train"]["files"]
+    is_interleaved = _shares_files(cache, data) and data.holdout_fraction is None
     if not is_interleaved and data.holdout_every != _DEFAULT_HOLDOUT_EVERY:
         yield f"data.holdout_every={data.holdout_every}: has no effect with validation files or data.holdout_fraction."
     num_documents = cache.train.num_documents + (cache.validation.num_documents if is_interleaved else 0)
