@@ -19,6 +19,7 @@ from llama_c4.report.telling import MAX_WORDS
 _SEPARATE = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
+_VERSION = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
 # Versions (v1.10, 2.1.10) and digits followed by letters (hashes, 20m) are text.
 _NUMBER_IN_NAME = re.compile(
     rf"(?<![A-Za-z\d.])(?!v\d)([A-Za-z]*|[A-Za-z][\w.]{{0,80}}=-?)((?>{NUMBER}))(?![A-Za-z\d.])"
@@ -95,12 +96,48 @@ def identify_runs(
             listed = ", ".join(repr(header[index]) for index in chosen)
             warnings.append(f"runs are grouped into recipes by {listed}; --recipe-column selects other columns")
 
+    warnings += _check_ignored_columns(rows, columns, recipes)
+    if len(columns.recipe) == 1:
+        warnings += _separate_versions(recipes, [row.cells[columns.recipe[0]] for row in rows], seeds)
     by_case = defaultdict(list)
     for recipe in dict.fromkeys(recipes):
         by_case[recipe.casefold()].append(repr(recipe))
     if similar := [" and ".join(group) for group in by_case.values() if len(group) > 1]:
         warnings.append(f"recipes that differ only in case are kept separate: {'; '.join(similar)}")
     return recipes, seeds, warnings
+
+
+def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]) -> list[str]:
+    """Warn about columns named like metrics, such as grad_acc or z_loss, whose few values suggest a hyperparameter."""
+    used = {*columns.recipe, *columns.settings, *columns.status, columns.over, columns.name}
+    used |= {columns.loss, columns.seed, columns.data_seed}
+    suspects = []
+    for index, name in enumerate(columns.header):
+        if columns.is_native or index in used or config_key(name):
+            continue
+        cells = [row.cells[index] for row in rows]
+        if 2 * len(set(cells)) <= len(rows) and _splits(cells, recipes):
+            suspects.append(repr(name))
+    return [f"runs of one recipe differ in the ignored {', '.join(suspects)}; {_SEPARATE}"] if suspects else []
+
+
+def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str]) -> list[str]:
+    """Warn where names such as 2.1 and 2.10 were merged, and separate them in place if they share a seed."""
+    positions = defaultdict(list)
+    for position, recipe in enumerate(recipes):
+        positions[recipe].append(position)
+    warnings = []
+    for group in positions.values():
+        if len({tuple(_VERSION.findall(spellings[position])) for position in group}) == 1:
+            continue
+        listed = " and ".join(dict.fromkeys(repr(spellings[position]) for position in group))
+        if len({seeds[position] for position in group}) == len(group):
+            warnings.append(f"{listed} are one recipe; if they are versions, write them like v2.10")
+            continue
+        warnings.append(f"{listed} share a seed, so they are read as different versions")
+        for position in group:
+            recipes[position] = spellings[position]
+    return warnings
 
 
 def normalize_number(text: str, has_decimal_comma: bool) -> str:

@@ -6,9 +6,11 @@ import math
 import re
 from collections import Counter, defaultdict
 from pathlib import Path
+from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.wording import MISSING, counted
+from llama_c4.evidence.difference import rounding_step
 from llama_c4.report.table_columns import Columns, normalize
 from llama_c4.report.table_file import Row
 
@@ -49,7 +51,8 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
     skipped: dict[str, list[Row]] = defaultdict(list)
     complete = []
     for row in rows:
-        is_comment = row.cells[0].startswith("#") and len(row.cells) != len(header)
+        is_numbered = len(row.cells) == len(header) and 0 in (*columns.recipe, columns.name)  # a name such as #360
+        is_comment = re.match(r"#(?!\d)" if is_numbered else "#", row.cells[0])
         if is_comment or row.cells == header or (len(row.cells) == 1 < width):
             skipped["comment or repeated header"].append(row)
         elif len(row.cells) < width or any(row.cells[len(header) :]):
@@ -75,6 +78,11 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
         f"skipped {counted(len(group), 'row')} ({reason}): {list_rows(group, columns)}"
         for reason, group in skipped.items()
     ]
+    if failed := sum(len(group) for reason, group in skipped.items() if reason.endswith("failed run")):
+        warnings.append(
+            f"{failed} of {failed + len(runs)} runs failed; results cover finished runs only and favor unstable recipes. "
+            "Write nan as the loss of a run that diverged"
+        )
     if unknown:
         warnings.append(f"unknown status, treated as finished: {list_rows(unknown, columns)}")
     return runs, losses, warnings
@@ -142,6 +150,9 @@ def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
     seed = columns.count if columns.seed is None else columns.seed
     if seed is None:
         return lines
+    if len({row.cells[seed] for row in rows}) == 1:  # with one seed, only its value identifies a summary
+        losses = [loss for line, cells in rows if line not in lines and (loss := parse_number(cells[columns.loss]))]
+        lines = {line for line, cells in rows if line in lines and _is_aggregate(cells[columns.loss], losses)}
     are_numbered = any(parse_number(row.cells[seed]) is not None for row in rows)
     for line, cells in rows:
         if cells[seed].lower() in EMPTY:
@@ -153,6 +164,16 @@ def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
         if is_summary:
             lines.add(line)
     return lines
+
+
+def _is_aggregate(text: str, losses: list[float]) -> bool:
+    """Check whether a cell may be a summary statistic of the losses, rounded to its own precision."""
+    if (value := parse_number(text)) is None or len(losses) < 2:
+        return True
+    tolerance = max(0.51 * rounding_step([value]), 1e-6)
+    statistics = (fmean(losses), median(losses), min(losses), max(losses), sum(losses), len(losses))
+    is_spread = value <= max(losses) - min(losses)
+    return is_spread or any(abs(value - statistic) <= tolerance for statistic in statistics)
 
 
 def _has_summary_keyword(text: str) -> bool:

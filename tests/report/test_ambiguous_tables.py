@@ -1,0 +1,38 @@
+"""Rows and columns of loss tables that have two plausible readings."""
+
+import pytest
+
+from llama_c4.report.loss_table import read_table
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(rows, header="recipe,seed,loss"):
+        (tmp_path / "losses.csv").write_text("\n".join([header, *rows.split()]))
+        table = read_table(tmp_path / "losses.csv")
+        return {name: len(runs) for name, runs in table.losses.items()}, " ".join(table.warnings)
+
+    return read
+
+
+@pytest.mark.parametrize(
+    ("rows", "counts", "warning"),
+    [
+        ("a,1,3.3 #a,2,2.0 #360,1,3.4", {"a": 1, "#360": 1}, "line 3"),
+        ("cls,1,3.4 last,1,3.5 mean,1,3.2 max,1,3.3", {"cls": 1, "last": 1, "mean": 1, "max": 1}, ""),
+        ("cls,1,3.4 last,1,3.5 mean,1,3.45 std,1,0.07", {"cls": 1, "last": 1}, "line 4"),
+        ("torch=2.1,1,3.4 torch=2.10,1,3.5", {"torch=2.1": 1, "torch=2.10": 1}, "torch=2.10"),
+        ("wd=1.2,1,3.4 wd=1.20,2,3.5", {"wd=1.2": 2}, "wd=1.20"),
+        ("a,1,3.4 b,1,3.3 b,2,0 b,3,failed", {"a": 1, "b": 1}, "2 of 4"),
+    ],
+)
+def test_ambiguous_rows(read, rows, counts, warning):
+    recipes, warnings = read(rows)
+    assert recipes == counts and warning in warnings
+
+
+@pytest.mark.parametrize("column", ["grad_acc", "z_loss", "opt/momentum"])
+def test_a_hyperparameter_named_like_a_metric_is_reported(read, column):
+    header = f"optimizer,seed,{column},val_loss"
+    assert column in read("a,1,1,3.3 a,2,1,3.31 b,1,1,3.32 b,2,8,3.4", header)[1]
+    assert column not in read("a,1,0.1,3.3 a,2,0.2,3.31 b,1,0.3,3.32 b,2,0.4,3.4", header)[1]
