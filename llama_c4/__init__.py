@@ -32,8 +32,9 @@ def __getattr__(name: str) -> Any:
     if name not in _PLACES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from llama_c4.runtime.imports import uninterrupted
+    from llama_c4.runtime.process_state import library_call
 
-    with uninterrupted():
+    with library_call(), uninterrupted():
         globals()[name] = value = getattr(import_module(_PLACES[name]), name)
     return value
 

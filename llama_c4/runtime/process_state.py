@@ -7,6 +7,7 @@ restored on exit, and `auto` selects no irreversible setting.
 from __future__ import annotations
 
 import os
+import random
 import signal
 import sys
 import threading
@@ -25,9 +26,10 @@ _cleanup: ContextVar[ExitStack | None] = ContextVar("cleanup", default=None)
 
 @contextmanager
 def library_call() -> Iterator[None]:
-    """Restore signal handlers, `VARIABLES`, `sys.path` and everything passed to `undo_after_call` on exit."""
+    """Restore `random`, signal handlers, `VARIABLES`, `sys.path` and everything passed to `undo_after_call` on exit."""
     with ExitStack() as stack:
         stack.callback(_cleanup.reset, _cleanup.set(stack))
+        stack.callback(random.setstate, random.getstate())  # importing rich draws from it
         for name in VARIABLES:
             stack.callback(_restore_variable, name, os.environ.get(name))
         if "" not in sys.path:

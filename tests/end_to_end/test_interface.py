@@ -108,3 +108,14 @@ def test_a_stop_is_an_exception_and_the_same_call_goes_on(
     assert json.loads((place / "status.json").read_text())["state"] == "interrupted"
     assert llama_c4.train(config) == place
     assert json.loads((place / "status.json").read_text())["state"] == "finished"
+
+
+@pytest.mark.slow
+def test_the_first_calls_of_a_process_keep_its_random_state(micro):
+    script = f"""
+import random, llama_c4
+before = random.getstate()
+llama_c4.load(llama_c4.train(llama_c4.compose(*{micro!r})))
+assert random.getstate() == before
+"""
+    subprocess.run([sys.executable, "-c", script], check=True)
