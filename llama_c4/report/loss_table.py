@@ -53,8 +53,9 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         if (first := first_lines.setdefault((recipe, seed), row.line)) != row.line:
             repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first}"
             if not columns.is_native or options.recipe_column or "recipe" not in header.cells:
+                fix = "Remove one row" if seed or columns.count is not None else "Add a column `seed`"
                 raise DataError(
-                    f"{where}: {repeated}. Remove one row, or name the columns that distinguish them with "
+                    f"{where}: {repeated}. {fix}, or name the columns that distinguish them with "
                     "--recipe-column and --seed-column."
                 )
             skipped.append(f"skipped line {row.line}: {repeated}")  # such as one run at two thread counts

@@ -116,14 +116,18 @@ def find_columns(header: list[str], options: TableOptions, over: str | None, whe
     status = matching(_STATUS) if options.status_column is None else [given(options.status_column, "--status-column")]
     warnings = []
     if loss is None:
-        candidates = ([index for index in matching(pattern) if not config_key(header[index])] for pattern in _LOSS)
+        # Keras and Hugging Face's Trainer call the training loss `loss`; next to `recipe` it is our own format's loss.
+        has_training_loss = matching(_VALIDATION_LOSS) and "recipe" not in names
+        patterns = _LOSS[1:] if has_training_loss else _LOSS
+        candidates = ([index for index in matching(pattern) if not config_key(header[index])] for pattern in patterns)
         if (loss := take(next(filter(None, candidates), []), "--loss-column")) is None:
             raise DataError(
                 f"{where}: no loss column among {_closest('loss', header)}. "
                 "Name it with --loss-column NAME, or start the table with the header recipe,seed,loss."
             )
         if names[loss] not in _LOSS[:3] or (names[loss] == "loss" and matching(_LOSS[-1])):
-            warnings.append(f"losses are read from column {header[loss]!r}; --loss-column selects another")
+            others = "".join(f", not {header[index]!r}" for index in matching(_LOSS[-1])[:3])
+            warnings.append(f"losses are read from column {header[loss]!r}{others}; --loss-column selects another")
     seed = detect(*_SEED, flag="--seed-column") if seed is None else seed
     count = detect("seeds") if seed is None else None
     if not recipe and (column := detect("recipe", flag="--recipe-column")) is not None:

@@ -158,6 +158,8 @@ def _parse_json_lines(path: Path, lines: list[tuple[int, str]]) -> tuple[Row, li
             record = json.loads(line, object_pairs_hook=_reject_repeated_keys)
             if not isinstance(record, dict):
                 raise ValueError("not an object")
+            if record and all(isinstance(value, dict) and "0" in value for value in record.values()):
+                raise ValueError("it holds columns, not one run")
             records[number] = flat(record)
         except (ValueError, RecursionError) as error:
             raise DataError(

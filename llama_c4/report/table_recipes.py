@@ -19,6 +19,7 @@ from llama_c4.report.telling import MAX_WORDS
 _SEPARATE = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
+_LENGTH = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
 _VERSION = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
 # Versions (v1.10, 2.1.10) and digits followed by letters (hashes, 20m) are text.
 _NUMBER_IN_NAME = re.compile(
@@ -108,17 +109,22 @@ def identify_runs(
 
 
 def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]) -> list[str]:
-    """Warn about columns named like metrics, such as grad_acc or z_loss, whose few values suggest a hyperparameter."""
+    """Warn about unequal training lengths, and about metric-like names (grad_acc, z_loss) with few values."""
     used = {*columns.recipe, *columns.settings, *columns.status, columns.over, columns.name}
     used |= {columns.loss, columns.seed, columns.data_seed}
-    suspects = []
+    suspects, warnings = [], []
     for index, name in enumerate(columns.header):
         if columns.is_native or index in used or config_key(name):
             continue
         cells = [row.cells[index] for row in rows]
-        if 2 * len(set(cells)) <= len(rows) and _splits(cells, recipes):
+        if _LENGTH.fullmatch(normalize(name)):
+            if len(lengths := {parse_number(cell) or 0.0 for cell in cells if cell}) > 1:
+                warnings.append(f"training lengths differ: {name!r} ranges from {min(lengths):g} to {max(lengths):g}")
+        elif 2 * len(set(cells)) <= len(rows) and _splits(cells, recipes):
             suspects.append(repr(name))
-    return [f"runs of one recipe differ in the ignored {', '.join(suspects)}; {_SEPARATE}"] if suspects else []
+    if suspects:
+        warnings.append(f"runs of one recipe differ in the ignored {', '.join(suspects)}; {_SEPARATE}")
+    return warnings
 
 
 def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str]) -> list[str]:

@@ -80,8 +80,8 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
     ]
     if failed := sum(len(group) for reason, group in skipped.items() if reason.endswith("failed run")):
         warnings.append(
-            f"{failed} of {failed + len(runs)} runs failed; results cover finished runs only and favor unstable recipes. "
-            "Write nan as the loss of a run that diverged"
+            f"{failed} of {failed + len(runs)} runs failed; results cover finished runs only and favor unstable "
+            "recipes. Write nan as the loss of a run that diverged"
         )
     if unknown:
         warnings.append(f"unknown status, treated as finished: {list_rows(unknown, columns)}")

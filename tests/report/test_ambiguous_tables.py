@@ -2,6 +2,7 @@
 
 import pytest
 
+from llama_c4.config.errors import DataError
 from llama_c4.report.loss_table import read_table
 
 
@@ -36,3 +37,19 @@ def test_a_hyperparameter_named_like_a_metric_is_reported(read, column):
     header = f"optimizer,seed,{column},val_loss"
     assert column in read("a,1,1,3.3 a,2,1,3.31 b,1,1,3.32 b,2,8,3.4", header)[1]
     assert column not in read("a,1,0.1,3.3 a,2,0.2,3.31 b,1,0.3,3.32 b,2,0.4,3.4", header)[1]
+
+
+def test_unequal_training_lengths_are_reported(read):
+    assert "1000 to 2000" in read("a,1,3.4,1000 b,1,3.3,2000", "recipe,seed,loss,_step")[1]
+
+
+@pytest.mark.parametrize(("first", "expected"), [("optimizer", 3.5), ("recipe", 3.0)])
+def test_the_validation_loss_is_preferred_to_a_training_loss(first, expected, tmp_path):
+    (tmp_path / "t.csv").write_text(f"{first},seed,loss,eval_loss\na,1,3.0,3.5\nb,1,3.1,3.4")
+    table = read_table(tmp_path / "t.csv")
+    assert list(table.losses["a"].values()) == [expected] and "eval_loss" in table.warnings[0]
+
+
+def test_column_oriented_json_is_rejected_with_the_pandas_call(read):
+    with pytest.raises(DataError, match="orient='records'"):
+        read("", '{"recipe":{"0":"a","1":"b"},"loss":{"0":3.3,"1":3.4}}')
