@@ -1,10 +1,14 @@
 """Where `llama-c4` and `python -m llama_c4` start: Ctrl-C while modules are imported is as quiet as later."""
 # PYTHON_ARGCOMPLETE_OK
 
+import codecs
+import io
 import sys
 
 
 def main() -> int:
+    if isinstance(sys.stdout, io.TextIOWrapper) and codecs.lookup(sys.stdout.encoding).name != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")  # output contains characters such as Δ and ±
     try:
         from llama_c4.commands.main import main as run
     except KeyboardInterrupt:

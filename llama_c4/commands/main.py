@@ -61,7 +61,7 @@ def build_parser() -> ArgumentParser:
     for name, command in COMMANDS.items():
         subparser = subparsers.add_parser(
             name,
-            help=command.does,
+            help=command.does.replace("%", "%%"),
             description=command.does,
             epilog="\n  ".join(["examples:", *command.examples]),
             formatter_class=RawDescriptionHelpFormatter,

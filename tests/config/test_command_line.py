@@ -242,3 +242,14 @@ def test_the_shell_is_offered_choices_of_ones_own(tmp_path: Path) -> None:
 def test_the_completion_script_is_valid_bash() -> None:
     script = run("-m", "llama_c4", "completion", "bash").stdout
     assert "llama-c4" in script and subprocess.run(["bash", "-n"], input=script, text=True).returncode == 0
+
+
+def test_the_main_help_lists_the_commands(capsys):
+    assert main(["--help"]) == 0
+    assert "response" in capsys.readouterr().out
+
+
+def test_output_survives_an_ascii_terminal(monkeypatch):
+    monkeypatch.setenv("PYTHONIOENCODING", "ascii")
+    result = subprocess.run([sys.executable, "-m", "llama_c4", "train", "--help"], capture_output=True, check=True)
+    assert b"\\u2026" in result.stdout
