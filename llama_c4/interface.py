@@ -79,7 +79,9 @@ def train(config: RunConfig) -> Path:
         work = None if words is None else prepared(config, words)
     with uninterrupted():
         run_training = import_training()
-    code, place = run_training(config, work=work), run_folder(config)
+        from llama_c4.runtime.preserve import default_torch_modes
+    with default_torch_modes():
+        code, place = run_training(config, work=work), run_folder(config)
     if code == EXIT_INTERRUPTED:
         raise KeyboardInterrupt(f"{place}: stopped; the same call continues")
     if code:

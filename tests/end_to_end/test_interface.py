@@ -12,11 +12,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch
 
 import llama_c4
 from llama_c4.config.errors import StoppedError
 from llama_c4.runtime.stop import StopRequest
 from tests.end_to_end.conftest import ROOT
+from tests.end_to_end.runs import assert_same, final_parts
 
 NAMES = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
 """Promised from now on: names are added here and never taken away."""
@@ -119,3 +121,11 @@ llama_c4.load(llama_c4.train(llama_c4.compose(*{micro!r})))
 assert random.getstate() == before
 """
     subprocess.run([sys.executable, "-c", script], check=True)
+
+
+def test_training_ignores_and_restores_the_callers_autocast_and_grad_mode(micro):
+    plain = llama_c4.train(llama_c4.compose(*micro, "run.name=plain"))
+    with torch.inference_mode(), torch.autocast("cpu"):
+        nested = llama_c4.train(llama_c4.compose(*micro))
+        assert torch.is_inference_mode_enabled() and torch.is_autocast_enabled("cpu")
+    assert_same(final_parts(nested), final_parts(plain))
