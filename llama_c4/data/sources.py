@@ -106,7 +106,7 @@ def no_document(data: TextConfig, split: str) -> DataError:
         way = "it takes two documents at least"
         way += "" if data.separator is None else f", and data.separator='{data.separator}' did not produce them"
         way += ". Hold out the end of a single text with data.holdout_fraction=0.1, or set data.validation_files."
-        way += " Files named test or eval are skipped unless it selects them." if data.split_by_name else ""
+        way += " Files named test or eval are skipped unless data.split_by_name=false." if data.split_by_name else ""
         if data.separator not in ("\n", r"\n"):
             way += r" For one document per line, use 'data.separator=\n'."
     else:

@@ -16,6 +16,7 @@ _KEYWORDS = {
     **dict.fromkeys(("validation", "valid", "val", "dev", "heldout", "holdout"), "validation"),
     **dict.fromkeys(("test", "testing", "eval", "evaluation"), "test"),
 }
+AMBIGUOUS = "ambiguous name"
 _DELIMITERS = re.compile(r"[-._ =0-9]+")
 
 
@@ -61,8 +62,7 @@ def infer_split(name: str) -> str | None:
         splits = [_KEYWORDS[word] for word in words if word in _KEYWORDS]
         if splits:
             partial = splits[-1]
-            stem = set(_DELIMITERS.split(component.partition(".")[0])) - {"", "of"}
-            exact = partial if stem <= _KEYWORDS.keys() else exact
+            exact = partial if _is_bare_keyword(component) else exact
     return exact or partial
 
 
@@ -73,8 +73,14 @@ def relative_names(files: Sequence[File]) -> dict[File, str]:
     return {file: "/".join(path[depth:]) for file, path in zip(files, parts, strict=True)}
 
 
+def _is_bare_keyword(name: str) -> bool:
+    """Check whether a component of the path has only split keywords and numbers, like `val-00001-of-00002.jsonl`."""
+    stems = (set(_DELIMITERS.split(part.partition(".")[0])) - {"", "of"} for part in PurePath(name.lower()).parts)
+    return any(stem and stem <= _KEYWORDS.keys() for stem in stems)
+
+
 def _match_counterparts(names: dict[File, str]) -> dict[File, str]:
-    """Find undelimited keywords in names that are otherwise equal, such as `TinyTrain.txt` and `TinyValid.txt`."""
+    """Find split keywords in names that are otherwise equal, such as `TinyTrain.txt` and `TinyValid.txt`."""
     groups: dict[tuple[str, str], dict[File, str]] = {}
     for file, name in names.items():
         for keyword, split in _KEYWORDS.items():
@@ -101,10 +107,16 @@ def select_by_name(names: dict[File, str], *, explicit: bool) -> FileSelection[F
     if explicit and len(set(splits.values())) == 1:
         return FileSelection(train=list(names))
     named = [split for split in splits.values() if split is not None]
-    is_presplit = {"train"} < set(named) and 2 * len(named) >= len(names)
+    # A keyword is deliberate if it is a whole name (val.txt) or has a counterpart (wiki.train.txt, wiki.valid.txt).
+    deliberate = {*_match_counterparts(names), *(file for file, name in names.items() if _is_bare_keyword(name))}
+    has_training_split = any(splits[file] == "train" for file in deliberate)
+    is_presplit = has_training_split and len(set(named)) > 1 and 2 * len(named) >= len(names)
+    are_rare = 10 * len(named) < len(names)
     selection = FileSelection[File]()
     for file, split in splits.items():
-        if split == "validation":
+        if split in ("validation", "test") and are_rare and file not in deliberate:
+            selection.skipped[file] = AMBIGUOUS  # Val_Kilmer.txt must not become the whole validation split
+        elif split == "validation":
             selection.validation.append(file)
         elif split == "test":
             selection.skipped[file] = "test split"

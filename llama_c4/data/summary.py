@@ -12,9 +12,12 @@ from llama_c4.data.duplicates import Overlap, measure_overlap
 from llama_c4.data.local_files import has_row_suffix, uncompressed_name
 from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.rows import skipped_rows
-from llama_c4.data.split_names import infer_split
+from llama_c4.data.split_names import AMBIGUOUS, infer_split
+from llama_c4.data.tokenizer import kept_tokenizer
 
 _LISTED_FILES = 6
+_COMMON_SEPARATOR = "<|endoftext|>"
+_SEARCHED_TOKENS = 1 << 16
 _NOTABLE_OVERLAP = 0.01
 _DEFAULT_HOLDOUT_EVERY = 20
 
@@ -46,6 +49,11 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
     lines += [f"skipped, {reason}: {_format_files(names)}" for reason, names in skipped.items()]
     if skipped and isinstance(data, FilesConfig):
         lines.append("to train on skipped files, select them with a glob and set data.split_by_name=false")
+    if AMBIGUOUS in skipped:
+        warnings.append(
+            f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and went unused. Select validation data with "
+            "data.validation_files, or treat all files as one corpus with data.split_by_name=false."
+        )
     if rows := skipped_rows(cache.manifest):
         lines.append(rows)
     if (packing := provenance.get("packing")) and (dropped := packing["read"] - packing["kept"]) > 0:
@@ -99,6 +107,13 @@ def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]
             f"data.separator='{data.separator}': did not split any training file. It must match a whole line of a "
             "plain text file. For one document per line, use 'data.separator=\\n'."
         )
+    if data.separator is None and not any(has_row_suffix(file["name"]) for file in train):
+        tokenizer = kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+        if _COMMON_SEPARATOR in tokenizer.decode(cache.train.read(0, min(cache.train.num_tokens, _SEARCHED_TOKENS))):
+            yield (
+                f"{_COMMON_SEPARATOR} occurs in the files and was encoded as ordinary text. To split documents there, "
+                f"prepare a new cache with 'data.separator={_COMMON_SEPARATOR}'."
+            )
 
 
 def _format_files(names: Sequence[str]) -> str:
