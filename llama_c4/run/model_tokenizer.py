@@ -10,7 +10,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
 from llama_c4.config.wording import show
 from llama_c4.data.hub import download_tokenizer
-from llama_c4.data.tokenizer import Tokenizer, kept_tokenizer, read_tokenizer
+from llama_c4.data.tokenizer import UNUSED, Tokenizer, kept_tokenizer, read_tokenizer
 from llama_c4.data.tokenizer_json import as_utf8, parse, vocabulary_of
 from llama_c4.report.reading import read_json
 from llama_c4.run.build import trained_cache_of
@@ -83,6 +83,7 @@ def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int
     separator = data.document_begin
     if separator is None:
         special = [token["id"] for token in settings.get("added_tokens") or () if token.get("special")]
+        special = [index for index in special if not tokens[index].startswith(UNUSED)]
         separator = next((index for index in special if len(special) == 1 or tokens[index] in EOS_TOKENS), None)
     if separator is None:
         raise DataError(f"{name}: generation needs an end-of-text token; add the special token {EOS_TOKENS[0]}")
