@@ -19,7 +19,7 @@ ADAPTERS = {
     "omegaconf": {"config/compose.py", "config/grammar.py", "config/hydra_files.py"},
     "wandb": {"metrics/wandb_process.py"},
     "wandb_workspaces": {"metrics/wandb_workspace.py"},
-    "datasets": {"data/hub.py"},
+    "datasets": {"data/dataset_folder.py", "data/hub.py", "data/hub_corpus.py"},
     "tokenizers": {"data/detokenize.py", "data/document_encoder.py", "data/tokenizer.py"},
     "matplotlib": {f"report/{name}.py" for name in ("figures", "fonts", "legend", "pen")},
     "sotu": set(),
@@ -84,6 +84,8 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "runtime/context.py",
         "runtime/imports.py",
         "runtime/launched.py",
+        "runtime/process_state.py",
+        "data/document_encoder.py",
         "commands/completion.py",
         "config/sweep_limit.py",
     } | {f for f in users if f.startswith(("benchmark/", "launch/"))}

@@ -124,6 +124,7 @@ BREAKING: list[tuple[list[str], str]] = [
     (["evaluation.per_worker=true"], "set evaluation.per_worker=auto, or choose topology=packed"),
     ([*PACKED, "dynamics=basic"], "set dynamics=off, or choose topology=sync"),
     ([*PACKED, "dynamics.on_event=[line]"], "dynamics.line measure the updates of one model"),
+    (["data=tokens", "data.files=tokens", "data.longest_document=64"], "data.longest_document=null"),
     (["dynamics=archive"], "set dynamics.token_losses=null, or data.fixed_tokens=NUMBER"),
     (["training.checkpoint_policy=explicit"], "training.checkpoint_epochs=[1,2]"),
     (

@@ -35,8 +35,8 @@ def test_ambiguous_rows(read, rows, counts, warning):
 @pytest.mark.parametrize("column", ["grad_acc", "z_loss", "opt/momentum"])
 def test_a_hyperparameter_named_like_a_metric_is_reported(read, column):
     header = f"optimizer,seed,{column},val_loss"
-    assert column in read("a,1,1,3.3 a,2,1,3.31 b,1,1,3.32 b,2,8,3.4", header)[1]
-    assert column not in read("a,1,0.1,3.3 a,2,0.2,3.31 b,1,0.3,3.32 b,2,0.4,3.4", header)[1]
+    assert f"ignored {column!r}" in read("a,1,1,3.3 a,2,1,3.31 b,1,1,3.32 b,2,8,3.4", header)[1]
+    assert f"ignored {column!r}" not in read("a,1,0.1,3.3 a,2,0.2,3.31 b,1,0.3,3.32 b,2,0.4,3.4", header)[1]
 
 
 def test_unequal_training_lengths_are_reported(read):
