@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-_CHUNK_BYTES = 1 << 22
+_CHUNK_BYTES = 1 << 18
 
 
 @dataclass(frozen=True)
