@@ -7,9 +7,8 @@ import math
 import shutil
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, cast
 
 from llama_c4.checkpoint.places import PUBLISHED_ANALYSES, SUMS_FILE, TOKENIZER_FILE, state_files
@@ -83,25 +82,35 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
 
 
 def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
-    """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums."""
+    """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums.
+
+    The run's subfolder appears last. After a kill at any earlier point, the same command completes the export.
+    """
+    staging, readme = to / ".export", to / "README.md"
+    shutil.rmtree(staging, ignore_errors=True)  # left by a killed export; the caller holds the lock
     if (to / card.run).exists():
         raise CheckpointError(f"{to / card.run}: exists already and is not overwritten; choose another folder")
-    with TemporaryDirectory(prefix=".export-", dir=to) as temporary, ExitStack() as rollback:
-        staging, readme = Path(temporary), to / "README.md"
+    staging.mkdir()
+    try:
         set_root = to if (to / "dataset").exists() else staging
         _write_run(run_dir, config, staging / card.run, fixed_set=set_root / "dataset")
-        text = (readme.read_bytes() if readme.exists() else b"") + b"\n" + run_section(staging, card).encode()
+        text, section = readme.read_bytes() if readme.exists() else b"", run_section(staging, card).encode()
+        if section not in text:
+            text += b"\n" + section
         (staging / readme.name).write_bytes(text)
-        sums = [line + b"\n" for line in (to / SUMS_FILE).read_bytes().splitlines() if line[66:] != b"README.md"]
+        folders = [name for name in ("dataset", card.run) if (staging / name).exists()]
+        replaced = (b"README.md\n", *(f"{name}/".encode() for name in folders))
+        lines = (line + b"\n" for line in (to / SUMS_FILE).read_bytes().splitlines())
+        sums = [line for line in lines if not line[66:].startswith(replaced)]  # 64 hex digits, 2 spaces, path
         for path in sorted(filter(Path.is_file, staging.rglob("*"))):
             sync_file(path)
             sums.append(checksum_line(path, staging).encode())
-        for name in ("dataset", card.run):
-            if (staging / name).exists():
-                (to / name).parent.mkdir(parents=True, exist_ok=True)
-                rollback.callback(shutil.rmtree, (staging / name).rename(to / name))
         replace_files({readme: text, to / SUMS_FILE: b"".join(sums)})
-        rollback.pop_all()
+        for name in folders:
+            (to / name).parent.mkdir(parents=True, exist_ok=True)
+            (staging / name).rename(to / name)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
     print(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(sums)} files")
 
 

@@ -23,6 +23,7 @@ from llama_c4.report.card import ANALYSES
 from llama_c4.run import publish
 from llama_c4.run.loaded import load
 from llama_c4.run.publish import folder_name
+from llama_c4.runtime.durable import replace_files
 from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.runs import assert_same, final_parts, records
 
@@ -224,7 +225,20 @@ def test_rungs_of_a_custom_shape_are_added_to_one_tree(
         assert export("a") == 1
     assert export("other_set") == 2 and checksums(tree) == before
 
-    assert [export(name) for name in ("a", "b", "a")] == [0, 0, 2]
+    # A copy taken mid-export is what a kill at that moment leaves behind.
+    def snapshot(contents: dict[Path, bytes]) -> None:
+        shutil.copytree(tree, tmp_path / "killed_before")
+        replace_files(contents)
+        shutil.copytree(tree, tmp_path / "killed_after")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(publish, "replace_files", snapshot)
+        assert export("a") == 0
+    for killed in (tmp_path / "killed_before", tmp_path / "killed_after"):
+        assert main(["export", str(tmp_path / "a"), "--as", "dataset", "--to", str(killed)]) == 0
+        assert checksums(killed) == checksums(tree)
+
+    assert [export(name) for name in ("b", "a")] == [0, 2]
     assert sorted(path.parent.name for path in tree.glob("batch_ladder/*/fixed_set")) == ["batch_112", "batch_224"]
     expected = [f"{digest}  {name}" for name, digest in checksums(tree).items() if name != "SHA256SUMS"]
     assert sorted((tree / "SHA256SUMS").read_text().splitlines()) == sorted(expected)
