@@ -73,10 +73,13 @@ def _locate(path: Path) -> tuple[Path | None, int | None]:
 
 
 def _remove_stale_conversions(view: Path, weights: dict[int, Path]) -> None:
-    """Delete converted checkpoints whose source has changed or is gone; a conversion keeps its source's mtime."""
-    sources = {view / final_path(step): file.stat().st_mtime_ns for step, file in weights.items()}
-    for file in state_files(view):
-        if not file.is_symlink() and file.stat().st_mtime_ns != sources.get(file):
+    """Delete converted checkpoints whose source has changed; a conversion keeps its source's mtime.
+
+    Checkpoints without a source are kept, because they cannot be recreated.
+    """
+    for step, source in weights.items():
+        file = view / final_path(step)
+        if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
             file.unlink(missing_ok=True)
 
 

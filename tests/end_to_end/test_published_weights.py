@@ -83,7 +83,7 @@ def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) ->
     assert converted_steps() == [5, 10]
     Path("theirs/full_batch/checkpoints/step_000010/model.safetensors").unlink()
     opened(Path("theirs"), at="all")
-    assert converted_steps() == [5]
+    assert converted_steps() == [5, 10]  # without its source, the conversion is the only copy
 
 
 def test_analyse_converts_the_checkpoint_that_it_is_asked_for(weights: dict[str, Tensor]) -> None:
