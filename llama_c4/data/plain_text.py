@@ -15,6 +15,11 @@ _BLANK_LINE = ("\n\n", r"\n\n")
 _SPECIAL_TOKEN = re.compile(r"<\S+>|\[[A-Z]+\]")
 
 
+def matches_legacy_rule(separator: str | None) -> bool:
+    """Check whether `split_documents` gives the same documents with and without `legacy`."""
+    return not separator or not (separator in (*_NEWLINE, *_BLANK_LINE) or _SPECIAL_TOKEN.fullmatch(separator))
+
+
 def split_documents(path: Path, lines: Iterator[bytes], separator: str | None, *, legacy: bool) -> Iterator[bytes]:
     """Yield the documents of a file, with Unix line endings and without trailing whitespace.
 

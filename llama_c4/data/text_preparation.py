@@ -37,6 +37,7 @@ from llama_c4.data.encode_pool import Encoder, batches_of, build_encoder, warn_o
 from llama_c4.data.files import FilesCorpus
 from llama_c4.data.hub import newest_commit
 from llama_c4.data.hub_corpus import HubCorpus
+from llama_c4.data.plain_text import matches_legacy_rule
 from llama_c4.data.preparation_display import PreparationDisplay
 from llama_c4.data.provenance import is_legacy
 from llama_c4.data.shards import Cursor, EncodedBatch, FullShards, SplitWriter
@@ -96,7 +97,10 @@ class TextPreparation:
     def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         source = build_source(self._data, working=work.path / "corpus", legacy=self._legacy)
         settings = text_settings(self._data, source, vocab_size=self._vocab_size)
-        request = {**settings, "tokenizer": self._request(), **_file_signature(source)}
+        request = {**settings, "tokenizer": self._request()}
+        # Journals of version 0.1.0 have no file signature.
+        if not (work.was_started_with(request) and self._matches_legacy_reading(source)):
+            request |= _file_signature(source)
         if work.resume(request, base=base.identity if base is not None else None):
             self._display.note(f"continuing what lies in {work.path}")
         if isinstance(self._data, HubConfig) and self._data.revision is None:
@@ -118,6 +122,19 @@ class TextPreparation:
             "validation_complete": splits["validation"]["complete"],
             "splits": splits,
         }
+
+    def _matches_legacy_reading(self, source: DocumentSource) -> bool:
+        """Check whether the legacy rules give each split of a local source the same documents."""
+        data = self._data
+        try:
+            if isinstance(source, FilesCorpus) and isinstance(data, FilesConfig):
+                same_files = FilesCorpus(data, legacy=True).selection == source.selection
+                return same_files and (self._legacy or matches_legacy_rule(data.separator))
+            if isinstance(source, HubCorpus) and isinstance(data, HubConfig) and source.folder is not None:
+                return HubCorpus(data, legacy=True).selection == source.selection
+        except DataError:  # the legacy rules cannot read this folder
+            return False
+        return True
 
     def _dataset_differences(self, cache: TokenCache, source: HubCorpus) -> list[str]:
         """Compare a local `data=hub` folder with the cache. Without recorded hashes, only timestamps are known."""

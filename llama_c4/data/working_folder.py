@@ -37,6 +37,13 @@ class WorkingFolder:
         self._cache_path = cache_path
         self._journal: dict[str, Any] = {}
 
+    def was_started_with(self, settings: dict[str, Any]) -> bool:
+        """Check whether the folder holds an interrupted preparation with exactly these settings."""
+        try:
+            return json.loads((self.path / _JOURNAL).read_bytes())["settings"] == settings
+        except (OSError, ValueError, KeyError, TypeError):
+            return False
+
     def resume(self, settings: dict[str, Any], *, base: str | None) -> bool:
         """Take up the work that lies here if it is of these settings and unharmed; else clear the folder.
 

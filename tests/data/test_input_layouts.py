@@ -26,6 +26,7 @@ from llama_c4.data.nanogpt_meta import read_vocab_size
 from llama_c4.data.provenance import PROVENANCE, read_provenance
 from llama_c4.data.token_files import write_token_file
 from llama_c4.data.tokenizer import kept_tokenizer
+from llama_c4.data.working_folder import WorkingFolder
 from llama_c4.run.tokens import prepared
 from tests.data.small_corpus import documents_of
 
@@ -318,3 +319,21 @@ def test_hub_cache_snapshot_of_symbolic_links_is_read(source: tuple[str, ...]) -
     cache = prepare(*source)
     assert decode(cache) == [texts("b.jsonl"), texts("a.jsonl")]
     assert read_provenance(cache.path)["skipped_files"].keys() == {"README.md", "c.jsonl"}
+
+
+@pytest.mark.parametrize(
+    ("source", "names", "resumes"), [(FILES, "ab", True), (HUB, "ab", True), (FILES, ("train", "val"), False)]
+)
+def test_a_preparation_interrupted_in_version_0_1_resumes_if_its_splits_are_right(source, names, resumes, monkeypatch):
+    for name in names:
+        write_rows(f"{name}.jsonl")
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(text_preparation, "is_legacy", lambda _: True)
+        patch.setattr(text_preparation, "_file_signature", lambda _: {})
+        patch.setattr(WorkingFolder, "publish", lambda *_: 1 / 0)
+        prepare(*source)
+    resets, reset = [], WorkingFolder.reset
+    monkeypatch.setattr(WorkingFolder, "reset", lambda self: resets.append(reset(self)))
+    cache = prepare(*source)
+    assert (not resets) == resumes
+    assert cache.identity == prepare(*source, "data.cache_dir=uninterrupted").identity
