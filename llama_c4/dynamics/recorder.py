@@ -204,6 +204,7 @@ class DynamicsRecorder:
 
     def _record(self, seen: Snapshot, names: Collection[str], events: Collection[str]) -> None:
         assert seen.weights is not None
+        failed: list[str] = []
         set_lr(self._run.optimizer, seen.lr)  # as it is, but after a resume
         with preserve_state(self._model), weights_at(self._parameters, self._layout, seen.weights):
             if left := [name for name in names if name in STATISTICS and name not in self._found]:
@@ -214,10 +215,10 @@ class DynamicsRecorder:
                         self._raise_if_stopped()
                         steps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
                         self._waiting.begin(f"{name} of update {seen.number}", steps=steps)
-                        with self._timed(name), self._skip_on_error(name, seen.number):
+                        with self._timed(name), self._skip_on_error(name, seen.number, failed):
                             self._found[name] = STATISTICS[name](moment)
             if "token_losses" in names:
-                with self._timed("token_losses"), self._skip_on_error("token_losses", seen.number):
+                with self._timed("token_losses"), self._skip_on_error("token_losses", seen.number, failed):
                     losses = self._run.token_losses(self._model, self._unfinished.state_of("token_losses"))
                     self._files.write_token_losses(seen.number, losses)
         with self._timed("files"):
@@ -227,18 +228,21 @@ class DynamicsRecorder:
                 arrays |= self._found[name].arrays
             self._write(seen, names, arrays)
             row = self._head(seen, events) | numbers
+            if failed:
+                row["failed"] = " ".join(failed)
             self._files.add_row(row)
             self.rows += 1
         self._show(row)
 
     @contextmanager
-    def _skip_on_error(self, name: str, update: int) -> Iterator[None]:
-        """Warn about a failed measurement instead of ending the run. Stop requests and write errors propagate."""
+    def _skip_on_error(self, name: str, update: int, failed: list[str]) -> Iterator[None]:
+        """Warn about a failed measurement and append it to `failed`. Stop requests and write errors propagate."""
         try:
             yield
         except (Stopped, TrainingError):
             raise
-        except Exception as error:
+        except Exception as error:  # measurements are optional: no error in one may end training
+            failed.append(name)
             self._warn(f"warning: dynamics.{name} is missing for update {update}: {type(error).__name__}: {error}")
 
     def _raise_if_stopped(self) -> None:

@@ -29,4 +29,6 @@ def test_a_failing_statistic_does_not_change_training(micro, tmp_path, monkeypat
     run = tmp_path / "runs/micro"
     assert_same(final_parts(run), final_parts(tmp_path / "runs/plain"))
     assert (run / "run.log").read_text().count("no convergence") == 2
-    assert len((run / "dynamics/scalars.jsonl").read_text().splitlines()) == 20
+    rows = [json.loads(line) for line in (run / "dynamics/scalars.jsonl").read_text().splitlines()]
+    assert [row.get("failed") for row in rows] == 2 * ["singular_values", *9 * [None]]
+    assert main(["report", str(run), "--out", str(tmp_path / "report.html")]) == 0
