@@ -135,7 +135,7 @@ def stream_rows(
                 continue
             except DataError:
                 raise
-            except Exception as error:
+            except Exception as error:  # HTTP, fsspec and Arrow errors share no base class; retried or re-raised
                 failures = 1 if place.given > given else failures + 1
                 delays = READ_DELAYS_SECONDS if place.given else OPEN_DELAYS_SECONDS
                 if not _is_transient(error) or failures > len(delays):

@@ -148,7 +148,7 @@ class TokenFiles:
             if not (tokens == begin).any():
                 raise DataError(
                     f"{path}: has no token {begin}, with which documents begin by data.document_begin={begin}; set the "
-                    "one that stands before every document, or use data=tokens to read a stream without documents"
+                    "one that precedes every document, or use data=tokens to read a stream without documents"
                 )
             rows = pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
             self.packing["read"] += tokens.size
