@@ -114,6 +114,11 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     precision = _resolve_precision(config.precision, device, ranks)
     if device.type == "cuda":
         _check_architecture(config.device, device)
+        # Run backward on the calling thread, as on CPU; a process has only one GPU. Autograd's device thread releases
+        # gradients after backward returns, and aborts the process if Python is exiting by then:
+        # https://github.com/pytorch/pytorch/issues/38228
+        undo_after_call(torch.autograd.set_multithreading_enabled, torch.autograd.is_multithreading_enabled())
+        torch.autograd.set_multithreading_enabled(False)
     allocator = configure_allocator(config.allocator, on_cpu=device.type == "cpu")
     mkl = configure_mkl(config.mkl, on_cpu=device.type == "cpu")
     threads = config.threads or max(1, usable_threads() // ranks.local_size)
