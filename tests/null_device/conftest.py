@@ -29,6 +29,7 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Device:
         "PYTHONDONTWRITEBYTECODE": "",
         "TRITON_LIBCUDA_PATH": str(libraries),
         "TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.mktemp("compiled")),  # what a run has compiled serves the next
+        "TRITON_CACHE_DIR": str(tmp_path_factory.mktemp("triton")),  # instead of ~/.triton
         "OMP_NUM_THREADS": "1",
     }
 

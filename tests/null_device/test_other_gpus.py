@@ -19,7 +19,12 @@ def start(device: Device, folder: Path, model: str, **variables: str) -> dict:
 
 
 def test_20m_trains_in_8_gb_without_bfloat16_and_without_a_compiler(device: Device, tmp_path: Path) -> None:
-    no_compiler = {"CC": "/bin/false", "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "compiled")}
+    # Both caches must be empty: Triton does not need a C compiler once its driver module is cached.
+    no_compiler = {
+        "CC": "/bin/false",
+        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "compiled"),
+        "TRITON_CACHE_DIR": str(tmp_path / "triton"),
+    }
     result = start(device, tmp_path, "model=20m", NULL_DEVICE_SM="75", NULL_DEVICE_MIB="7800", **no_compiler)
     assert result["code"] == 0, result["output"]
     assert "runtime.compile=auto" in result["output"] and "Python.h" in result["output"]
