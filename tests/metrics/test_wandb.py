@@ -7,6 +7,7 @@ import json
 import math
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -199,16 +200,19 @@ def test_a_network_that_does_not_answer_holds_a_run_for_a_moment_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
-    monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
-    run = Sink(tmp_path / "run", settings=ONLINE, close_seconds=0.5)
-    run.sink.write(train(1))
-    run.sink.close(0)
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        monkeypatch.setenv("WANDB_BASE_URL", f"http://127.0.0.1:{silent_server.getsockname()[1]}")
+        run = Sink(tmp_path / "run", settings=ONLINE, close_seconds=0.5)
+        run.sink.write(train(1))
+        run.sink.close(0)
     assert len(run.messages) == 1 and "it was not done 0.5 seconds after the run" in run.messages[0]
 
 
+@pytest.mark.usefixtures("wandb_server")
 def test_online_without_a_key_is_told_with_the_reason_of_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv("WANDB_API_KEY", raising=False)
-    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("WANDB_API_KEY")
     run = Sink(tmp_path / "run", settings=ONLINE)
     assert "No API key configured" in run.until_told()
 
@@ -347,17 +351,19 @@ def test_a_workspace_of_some_runs_compares_them_by_what_was_swept(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_a_workspace_needs_a_project_and_a_network(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+@pytest.mark.usefixtures("wandb_server")
+def test_a_workspace_needs_a_project_and_an_api_key(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     pytest.importorskip("wandb_workspaces")
     assert main(["wandb-workspace", "mine"]) == 2
     assert "mine: is not ENTITY/PROJECT" in capsys.readouterr().err
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.delenv("WANDB_API_KEY", raising=False)
-    monkeypatch.setenv("WANDB_BASE_URL", "http://127.0.0.1:9")
-    assert main(["wandb-workspace", "lab/mine"]) == 1
-    assert "lab/mine: W&B saved no workspace" in capsys.readouterr().err
+    monkeypatch.delenv("WANDB_API_KEY")
+    # In a new process, because wandb caches the credentials of earlier tests.
+    command = [sys.executable, "-m", "llama_c4", "wandb-workspace", "lab/mine"]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert "lab/mine: W&B saved no workspace" in result.stderr and "API key" in result.stderr
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
