@@ -77,9 +77,6 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True) -> R
     missing = {group: fault for group, fault in faults_of.items() if fault is not None}
     chosen = {group: choice for group, choice in request.choices.items() if group not in missing}
     faults = [*request.faults, *missing.values()]
-    faults += [
-        f"{o.text}: Hydra's own settings have no effect on a single run; add -m, or leave it out" for o in request.hydra
-    ]
     if axes := _axes_of(request):
         faults.append(f"{chosen['sweep'].text} varies {', '.join(axes)}, and this is one run; add -m, or set them")
     composed = _composed(tuple(choice.for_hydra for choice in chosen.values()), own_files(request.folders))
@@ -348,7 +345,7 @@ def _resolve(config: DictConfig, prefix: str = "") -> tuple[Tree, dict[str, str]
     open_keys: dict[str, str] = {}
     for name in map(str, config):
         key = f"{prefix}{name}"
-        if key in ("preset", CONTROL):
+        if key in ("preset", "launch", CONTROL):
             continue
         try:
             value = config[name]

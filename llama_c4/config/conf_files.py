@@ -80,7 +80,9 @@ def group_choices() -> dict[str, tuple[str, ...]]:
     """Every group with the choices that the project has."""
     folders = sorted(folder for root in (conf_dir(), sweeps_dir()) for folder in root.iterdir() if folder.is_dir())
     choices = {
-        f.name: {p.stem for p in f.iterdir() if is_choice(p)} for f in folders if f.name not in (LAUNCH, "hydra")
+        f.name: {p.stem for p in f.iterdir() if is_choice(p)}
+        for f in folders
+        if f.name not in (LAUNCH, "hydra") and f.name[0] != "_"
     }
     if choice_file(conf_dir(), TUNED).is_file():
         choices["runtime"].add("tuned")

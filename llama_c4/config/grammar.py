@@ -46,7 +46,7 @@ def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
         raise ConfigError(*faults)
     swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
     check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
-    return [[*split_folders(overrides)[0], *job] for job in product(*axes)]
+    return [[*split_folders(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
 
 
 def _parse(parser: OverridesParser, override: Override) -> ParsedOverride:

@@ -78,16 +78,21 @@ class YamlFolder(ConfigSource):
         home = "" if package == "_global_" else f"{package or group}.".lstrip(".")
         tree: Any = OmegaConf.to_container(config, resolve=False)
         faults = [f"{key} stands there twice; leave one of them out" for key in nest(tree)]
-        faults += misplaced(tree, group, _own.get()) if group and not home else ()
+        faults += misplaced(tree, group, _own.get()) if group not in ("", "hydra") and not home else ()
         if faults:
             raise ConfigError(*(f"{path}: {fault}" for fault in faults))
         _say_once(tree, home)
         _note_cache(tree, home)
         config = OmegaConf.create(tree)
-        return ConfigResult(self.provider, f"{self.scheme()}://{self.path}", config, {"package": package})
+        # is_schema_source stops Hydra from validating a launcher file against an installed plugin's of the same name.
+        is_launcher = config_path.startswith("hydra/launcher/submitit_")
+        return ConfigResult(self.provider, self.full_path(), config, {"package": package}, is_schema_source=is_launcher)
 
     def _file(self, config_path: str) -> Path:
-        return choice_file(Path(self.path), config_path.removesuffix(".yaml"))
+        name = config_path.removesuffix(".yaml")
+        # Many labs already have a hydra/launcher/slurm.yaml, which replaces the built-in file.
+        replacements = [folder / f"{name}.yaml" for folder in _own.get() if name.startswith("hydra/launcher/")]
+        return next(filter(Path.is_file, replacements), None) or choice_file(Path(self.path), name)
 
 
 def _say_once(tree: dict[str, Any], home: str) -> None:
@@ -142,7 +147,7 @@ class SearchPath(SearchPathPlugin):
         for element in search_path.get_path():
             if element.path == str(conf_dir()):
                 element.path = f"{YamlFolder.scheme()}://{element.path}"
-                for folder in reversed((sweeps_dir(), *_own.get())):
+                for folder in reversed((sweeps_dir(), *_own.get(), conf_dir() / "_plugins")):
                     place = f"{YamlFolder.scheme()}://{folder}"
                     search_path.append("llama-c4", place, anchor=SearchPathQuery(provider=element.provider))
                 return

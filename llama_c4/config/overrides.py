@@ -171,9 +171,6 @@ def _fault_of_characters(text: str, key: str) -> str | None:
 
 def _fault_of_place(text: str, key: str) -> str | None:
     """Why no value can be put at a key; unknown keys are left to the schema, which knows the variant."""
-    if key.startswith(HYDRAS_PLACES):
-        way = "a run lies in run.output_dir under run.name, and relative paths start where the command is typed"
-        return f"{text}: has no effect; {way}: set run.output_dir, or leave it out"
     if key.startswith(("hydra.", "hydra/")) or key in group_choices():
         return None
     head, _, tail = key.partition(".")

@@ -29,6 +29,7 @@ class Job:
     overrides: tuple[str, ...]
     label: str
     config: RunConfig
+    hydra_job_num: int = 0
 
 
 def split_launcher(overrides: Sequence[str], *, known: Collection[str]) -> tuple[str | None, list[str]]:
@@ -68,6 +69,7 @@ def plan_jobs(
     *,
     check: Callable[[RunConfig], object] = lambda config: None,
     earlier: Sequence[Job] = (),
+    job_nums: Sequence[int] | None = None,
 ) -> list[Job]:
     """Plan jobs from their overrides, which have the same keys; see `plan_sweep`.
 
@@ -78,6 +80,7 @@ def plan_jobs(
         earlier: Jobs of the same sweep that these jobs extend.
     """
     labels = _labels(expanded)
+    job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
     jobs, faults = [], []
     inherited = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
@@ -89,7 +92,7 @@ def plan_jobs(
             if config.run.on_finished == "refuse":
                 config = _with_run(config, on_finished="skip")
             check(config)
-            jobs.append(Job(number, tuple(job), label, config))
+            jobs.append(Job(number, tuple(job), label, config, job_nums[number]))
         except ConfigError as error:
             faults += [(f"job {number} ({label})", fault) for fault in error.faults]
     if faults:
