@@ -3,6 +3,7 @@
 # as its published recipe; other groups refer to it, so that a choice on the command line always wins. The topology
 # stands behind the model and the training, because its recipe and its budget win over theirs.
 defaults:
+  - optional _cli: hydra # in _plugins/, which only our own commands search
   - model: 20m
   - optim: adamw
   - lr_schedule: cosine
@@ -20,36 +21,8 @@ defaults:
   - experiment: null
   - sweep: null
   - control: none
-  - override hydra/hydra_logging: none
-  - override hydra/job_logging: none
 
 run:
   output_dir: outputs
   name: null
   on_finished: refuse
-
-# Hydra only composes and sweeps: it writes no files, changes no folder and prints nothing of its own.
-hydra:
-  output_subdir: null
-  run:
-    dir: .
-  sweep:
-    dir: .
-    subdir: .
-  job:
-    name: train
-    chdir: false
-  help:
-    app_name: train.py
-    header: |
-      train.py is powered by Hydra. It trains a model:
-
-        python train.py model=20m optim.lr=2e-3             a size by its name, a setting by its key
-        python train.py -m model=20m optim.lr=1e-3,2e-3     a sweep: a run for each value
-        python train.py --config-dir my/conf experiment=x   the settings in my/conf/experiment/x.yaml
-        python train.py --resume outputs/RUN                on from where a run was stopped
-
-      docs/configuration.md explains groups and keys; `llama-c4 --help` lists the other commands.
-    footer: |-
-      --cfg job prints the configuration of a command, --info how it is composed, --hydra-help Hydra's flags.
-  mode: null

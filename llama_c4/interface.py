@@ -5,10 +5,14 @@ Mistakes are exceptions, and the process goes on; what the commands print is pri
 
 from __future__ import annotations
 
+import reprlib
 from pathlib import Path
 
+from omegaconf import DictConfig
+
 from llama_c4.config.command import overrides_of
-from llama_c4.config.compose import compose_config
+from llama_c4.config.compose import check_single_run, compose_config
+from llama_c4.config.dict_config import convert_dict_config
 from llama_c4.config.errors import ConfigError, StoppedError
 from llama_c4.config.former import as_begun
 from llama_c4.config.identity import run_folder
@@ -30,16 +34,21 @@ def compose(*words: str) -> RunConfig:
     if not all(isinstance(word, str) for word in words):
         raise ConfigError("compose takes each word by itself: compose('model=50m', 'optim.lr=1e-3'), or compose(*LIST)")
     overrides = joined(words)
+    check_single_run(overrides)
     return as_begun(compose_config(overrides), overrides)
 
 
-def _check_composed(call: str, config: object) -> None:
+def _to_run_config(call: str, config: object) -> RunConfig:
+    if isinstance(config, DictConfig):
+        return convert_dict_config(config)
     if not isinstance(config, RunConfig):
-        raise ConfigError(f"{call}({config!r}): is no configuration; type {call}(compose('experiment=demo'))")
+        example = f"{call}(compose('experiment=demo'))"
+        raise ConfigError(f"{call}({reprlib.repr(config)}): expected a DictConfig or a RunConfig, as in {example}")
+    return config
 
 
 @library_call()
-def prepare(config: RunConfig) -> Path:
+def prepare(config: RunConfig | DictConfig) -> Path:
     """Make the token cache of a run, or check the one that is there; returns its folder.
 
     Raises:
@@ -47,13 +56,13 @@ def prepare(config: RunConfig) -> Path:
     """
     from llama_c4.commands.prepare import run_preparation
 
-    _check_composed("prepare", config)
+    config = _to_run_config("prepare", config)
     run_preparation(config, verify=False)
     return Path(config.data.cache_dir)
 
 
 @library_call()
-def train(config: RunConfig) -> Path:
+def train(config: RunConfig | DictConfig) -> Path:
     """Train to the end of the budget, or on from where an earlier call was stopped; returns the run folder.
 
     Ctrl-C and the stop button of a notebook end it soon, with a state from which the same call goes on. Signals reach
@@ -69,7 +78,7 @@ def train(config: RunConfig) -> Path:
     from llama_c4.runtime.imports import uninterrupted
     from llama_c4.runtime.stop import EXIT_INTERRUPTED
 
-    _check_composed("train", config)
+    config = _to_run_config("train", config)
     work = None
     if not is_done(config):
         try:

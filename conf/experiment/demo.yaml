@@ -8,9 +8,14 @@ model:
   init_std: 0.06 # the published 0.02 is small for a width of 128: some seeds then end far above others
 lr_schedule:
   warmup_steps: 64
+  warmup_fraction: null
 training:
   total_tokens: 655360
+  tokens_per_parameter: null
+  total_updates: null
   epoch_tokens: 131072
+  epoch_tokens_per_parameter: null
+  epoch_updates: null
   batch_tokens: 1024
   micro_batch_size: 4
 evaluation:

@@ -12,7 +12,11 @@ data:
   fixed_tokens: 32768
 training:
   total_updates: 60
+  tokens_per_parameter: null
+  total_tokens: null
   epoch_updates: 5
+  epoch_tokens_per_parameter: null
+  epoch_tokens: null
 evaluation:
   subset_blocks: 128
   forward_tolerance: 0.02

@@ -14,7 +14,11 @@ data:
   shuffle_blocks: false
 training:
   total_updates: 2372
+  tokens_per_parameter: null
+  total_tokens: null
   epoch_updates: 100
+  epoch_tokens_per_parameter: null
+  epoch_tokens: null
 evaluation:
   context_length: 262144
   subset_blocks: 40 # all of it

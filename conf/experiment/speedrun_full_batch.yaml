@@ -17,7 +17,11 @@ data:
   shuffle_blocks: true # where controls take small batches of them
 training:
   total_updates: 350
+  tokens_per_parameter: null
+  total_tokens: null
   epoch_updates: 5
+  epoch_tokens_per_parameter: null
+  epoch_tokens: null
   checkpoint_policy: interval
   checkpoint_every_epochs: 10
 evaluation:

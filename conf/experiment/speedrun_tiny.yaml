@@ -8,7 +8,11 @@ defaults:
 
 training:
   total_tokens: 655360
+  tokens_per_parameter: null
+  total_updates: null
   epoch_tokens: 131072
+  epoch_tokens_per_parameter: null
+  epoch_updates: null
 evaluation:
   subset_blocks: 32
   batch_size: 8

@@ -13,7 +13,11 @@ data:
 training:
   batch_tokens: ${data.fixed_tokens}
   total_updates: 350
+  tokens_per_parameter: null
+  total_tokens: null
   epoch_updates: 10
+  epoch_tokens_per_parameter: null
+  epoch_tokens: null
 evaluation:
   sampled_train_tokens: ${data.fixed_tokens}
 logging:

@@ -25,7 +25,8 @@ from llama_c4.config.conf_files import group_choices, sweeps_dir
 from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import fields_of, leaves, nullable_branches, setting_of
-from llama_c4.config.overrides import read_overrides, suggest_keys
+from llama_c4.config.override_hints import suggest_keys
+from llama_c4.config.overrides import read_overrides
 from llama_c4.config.own_folders import CONFIG_DIR
 from llama_c4.config.schema import STRICT, Seed
 from llama_c4.config.sweep_limit import check_sweep_size

@@ -153,7 +153,7 @@ def as_word(flag: str, words: Sequence[str]) -> str:
         words: All that was typed, it among them.
     """
     from llama_c4.config.fields import leaves
-    from llama_c4.config.overrides import suggest_keys
+    from llama_c4.config.override_hints import suggest_keys
 
     name, _, value = flag.lstrip("-").partition("=")
     name = name.replace("-", "_")

@@ -75,7 +75,11 @@ def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
     words = sys.argv[1:] if argv is None else argv
     if words and words[0] not in COMMANDS and (near := get_close_matches(words[0], COMMANDS, n=2)):
         parser.error(f"there is no command {words[0]}; did you mean {' or '.join(near)}?")
-    args, extra = parser.parse_known_args(argv)
+    if words and words[0] in ("train", "prepare", "preflight") and any("=" in word for word in words):
+        from llama_c4.config.overrides import translate_flags
+
+        words = translate_flags(words)
+    args, extra = parser.parse_known_args(words)
     if args.command is None:
         parser.print_help(sys.stderr)
         return 2

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import re
-from argparse import ArgumentParser, Namespace
+from argparse import SUPPRESS, Action, ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -16,14 +15,18 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.runtime.imports import importing_torch
 from llama_c4.runtime.launched import told_once
 
-_OWN_FILES = "a file of your own is an experiment: --config-dir DIR experiment=NAME"
-OF_HYDRA = {
-    **dict.fromkeys(("--config-name", "-cn", "--config-path", "-cp"), _OWN_FILES),
-    "--experimental-rerun": "a run goes on with --resume RUN_FOLDER",
+_USE_EXPERIMENT = "select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER"
+UNSUPPORTED_FLAGS = {
+    ("--config-name", "-cn"): _USE_EXPERIMENT,
+    ("--config-path", "-cp"): _USE_EXPERIMENT,
+    ("--experimental-rerun",): "use --resume RUN_FOLDER",
 }
-"""Flags of Hydra that mean nothing here, with what to type instead."""
-SHOW_SETTINGS = {"job", "all", "config"}
-"""Of what `--cfg` and `--info` can show, that which has the settings of a run."""
+"""Flags of Hydra → the alternative."""
+
+
+class _RejectFlag(Action):
+    def __call__(self, parser: ArgumentParser, namespace: Namespace, values: object, flag: str | None = None) -> None:
+        raise ConfigError(f"{flag}: is not supported; {self.const}")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -37,6 +40,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="go on with the run in this folder, as its config.yaml says; KEY=VALUE may change how it is computed and "
         "observed, not its recipe (with training.extend=true a larger budget)",
     )
+    for flags, alternative in UNSUPPORTED_FLAGS.items():
+        parser.add_argument(*flags, action=_RejectFlag, nargs="?", const=alternative, help=SUPPRESS)
     shown = parser.add_argument_group("instead of training")
     shown.add_argument("--cfg", "-c", choices=["job", "hydra", "all"], help="print the configuration")
     shown.add_argument("--package", "-p", metavar="GROUP", help="with --cfg: this part of it, such as optim")
@@ -47,24 +52,45 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    if args.info is not None and "=" in args.info:  # an override behind a flag that may have a value
+    from llama_c4.config.hydra_compose import constant_timestamps
+
+    if args.cfg or args.info or args.package or args.resolve:
+        _show(args)
+        return 0
+    if args.resume is not None:
+        if args.multirun:
+            raise ConfigError("--resume continues one run and -m starts a sweep; remove one of them")
+        return train_on(args.resume, args.rest)
+    with constant_timestamps():
+        return (train_sweep if args.multirun or _is_multirun(args.rest) else train_one)(args.rest)
+
+
+def _is_multirun(overrides: Sequence[str]) -> bool:
+    """Check whether an override or a config file sets `hydra.mode=MULTIRUN`."""
+    from hydra.types import RunMode
+
+    from llama_c4.config.hydra_compose import compose_command
+
+    with told_once():
+        return compose_command(overrides).config.hydra.mode == RunMode.MULTIRUN
+
+
+def _show(args: Namespace) -> None:
+    from llama_c4.commands.show_config import print_config, print_info
+
+    if args.info is not None and "=" in args.info:  # argparse took an override for the flag's optional value
         args.info, args.rest = "all", [args.info, *args.rest]
-    flags = _hydra_flags(args)
-    if flags and args.cfg is args.info is None:
-        raise ConfigError(f"{flags[0]}: says how --cfg prints; type --cfg job {' '.join(flags)}")
-    if flags:
-        if args.multirun or args.resume:
-            other = "-m makes many; leave it and the commas out, or type" if args.multirun else "--resume has its own;"
-            ways = "llama-c4 preflight -m …" if args.multirun else f"read {args.resume}/config.yaml"
-            raise ConfigError(f"{' '.join(flags)}: shows the configuration of one run, and {other} {ways}")
-        if args.cfg in ("job", "all") and args.info is None and _print_run_config(args):
-            return 0
-        return _show(flags, args.rest)
-    if args.resume is None:
-        return (train_sweep if args.multirun else train_one)(args.rest)
-    if args.multirun:
-        raise ConfigError("--resume goes on with one run and -m makes many; leave one of them out")
-    return train_on(args.resume, args.rest)
+    if args.cfg is None and (args.package or args.resolve):
+        flag = f"--package {args.package}" if args.package else "--resolve"
+        raise ConfigError(f"{flag}: applies only to --cfg; type --cfg job {flag}")
+    if args.cfg and args.info:
+        raise ConfigError("--cfg and --info cannot be combined; remove one of them")
+    if args.resume:
+        raise ConfigError(f"--resume takes its configuration from the run; read {args.resume}/config.yaml")
+    if args.info:
+        print_info(args.rest, args.info)
+    else:
+        print_config(args.rest, args.cfg, package=args.package, resolve=args.resolve)
 
 
 def train_main(argv: Sequence[str]) -> int:
@@ -77,23 +103,22 @@ def train_main(argv: Sequence[str]) -> int:
 
 
 def _train_py(argv: Sequence[str]) -> int:
+    from llama_c4.commands.show_config import print_completion_script, print_help
+    from llama_c4.config.overrides import translate_flags
+
     parser = ArgumentParser(prog="train.py", add_help=False, allow_abbrev=False)
     add_arguments(parser)
     parser.add_argument("--version", action="version", version=f"llama-c4 {__version__}")
-    for names in (("--help", "-h"), ("--hydra-help",), ("--shell-completion", "-sc")):
-        parser.add_argument(*names, action="store_true")
-    flags = [word.split("=")[0] for word in argv if word.startswith("-")]
-    unknown = [flag for flag in flags if flag in OF_HYDRA]
-    args, extra = parser.parse_known_args([] if unknown else argv)
-    unknown += [word for word in extra if word.startswith("-")]
-    if unknown:
-        known = ", ".join(action.option_strings[0] for action in parser._actions if action.option_strings)
-        reasons = [
-            f"{flag}: is nothing that train.py can do; "
-            f"{OF_HYDRA.get(flag) or (flag in argv and as_word(flag, argv)) or f'it has {known}'}"
-            for flag in unknown
-        ]
-        raise ConfigError(*reasons)
+    parser.add_argument("--help", "-h", action="store_true", help="list the config groups and settings")
+    parser.add_argument("--hydra-help", action="store_true", help="list these flags and Hydra's config groups")
+    parser.add_argument("--shell-completion", "-sc", action="store_true", help="with install=bash: print a script")
+    args, extra = parser.parse_known_args(translate_flags(argv))
+    parser._actions[:] = [action for action in parser._actions if action.help != SUPPRESS]  # Hydra's help lists all
+    if unknown := [argument for argument in extra if argument.startswith("-")]:
+        known = "train.py has " + ", ".join(action.option_strings[0] for action in parser._actions[1:])
+        raise ConfigError(
+            *(f"{flag}: unknown option; {(flag in argv and as_word(flag, argv)) or known}" for flag in unknown)
+        )
     args.rest = [*folder_words(args), *args.rest, *extra]
     if args.shell_completion:
         if queries := [word for word in args.rest if word.startswith("query=")]:
@@ -102,19 +127,22 @@ def _train_py(argv: Sequence[str]) -> int:
         scripts = [word for word in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", word)]
         if len(scripts) != 1:
             raise ConfigError("--shell-completion: prints a script for one shell; type -sc install=bash, zsh or fish")
-        return _let_hydra(["--shell-completion", *scripts], [])
+        print_completion_script(scripts[0])
+        return 0
     if args.help or args.hydra_help:
-        return _show(["--help" if args.help else "--hydra-help"], args.rest)
+        print_help(args.rest, parser, about_hydra=not args.help, resolve=args.resolve)
+        return 0
     return run(args)
 
 
 def train_one(overrides: Sequence[str]) -> int:
     """Train the run that the overrides describe. Returns its exit code."""
-    from llama_c4.config.compose import compose_config
+    from llama_c4.config.compose import check_single_run, compose_config
     from llama_c4.config.former import as_begun
     from llama_c4.run.tokens import prepared
 
     with told_once():
+        check_single_run(overrides)
         config = as_begun(compose_config(overrides), overrides)
         work = prepared(config, overrides)  # missing tokens are told before torch is imported
         return import_training()(config, work=work)
@@ -163,75 +191,6 @@ def import_training() -> Callable[..., int]:
         from llama_c4.run.train import run_training
 
     return run_training
-
-
-def _hydra_flags(args: Namespace) -> list[str]:
-    """What was asked of Hydra instead of training, as it takes it."""
-    values = {"--cfg": args.cfg, "--package": args.package, "--info": args.info}
-    given = [word for flag, value in values.items() if value is not None for word in (flag, value)]
-    return [*given, *(["--resolve"] if args.resolve else [])]
-
-
-def _print_run_config(args: Namespace) -> bool:
-    """Print the configuration that would train, which includes settings derived after Hydra's composition.
-
-    Returns:
-        False if the request is for something that only Hydra has: a sweep file, or a package such as `hydra`.
-    """
-
-    from llama_c4.config.compose import compose_config, format_config, with_sweep_axes
-    from llama_c4.config.former import as_begun
-
-    if with_sweep_axes(args.rest) != args.rest:
-        return False
-    package = None if args.package == "_global_" else args.package
-    text = format_config(as_begun(compose_config(args.rest), args.rest), package)
-    if text is None:
-        return False
-    if args.cfg == "all" and package is None:
-        _show(["--cfg", "hydra", *(["--resolve"] if args.resolve else [])], args.rest)
-    print(text, end="")
-    return True
-
-
-def _show(flags: list[str], overrides: Sequence[str]) -> int:
-    """Let Hydra do one of its own commands, such as `--cfg job`.
-
-    Raises:
-        ConfigError: An override is faulty, or the flags do not go together.
-    """
-    from llama_c4.config.overrides import read_overrides
-
-    request = read_overrides(overrides)
-    if request.faults:
-        raise ConfigError(*request.faults)
-    of_cache = _check_shown(list(overrides)) if SHOW_SETTINGS & {*flags} else []
-    displaced = [f"{key}=null" for key in request.displaced]
-    return _let_hydra([*request.for_hydra, *displaced, *of_cache, *flags], request.folders)
-
-
-def _let_hydra(words: list[str], folders: Sequence[Path]) -> int:
-    from llama_c4.launch.sweep import run_hydra
-
-    logging.raiseExceptions = False  # Hydra prints through logging, which would show a traceback where a pipe closes
-    try:
-        run_hydra(words, lambda config: None, folders=folders)
-    except ValueError as error:
-        raise ConfigError(f"{' '.join(words)}: {error}; see llama-c4 train --help") from error
-    return 0
-
-
-def _check_shown(overrides: list[str]) -> list[str]:
-    """Refuse what a run would refuse: Hydra alone shows a mistyped key as if it were a setting.
-
-    Returns:
-        What the token cache of the run adds to the overrides.
-    """
-    from llama_c4.config.compose import with_sweep_axes, words_of_cache
-
-    if with_sweep_axes(overrides) != overrides:  # the file of a sweep is no single run, and is shown as it is
-        return []
-    return words_of_cache(overrides)
 
 
 COMMANDS = [

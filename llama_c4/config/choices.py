@@ -1,49 +1,96 @@
-"""Messages about choices of groups: those that there are not, and what they may have meant."""
+"""Explain group choices and defaults lists that Hydra has rejected."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from pathlib import Path
+from typing import Any
 
-from llama_c4.config.conf_files import choices_of, group_choices, sweeps_dir
-from llama_c4.config.fields import fields_of, leaves, variants_of
-from llama_c4.config.overrides import Override, split_top_level, sweep_fault
+from llama_c4.config.conf_files import CONTROL, choices_of, group_choices, sweeps_dir
+from llama_c4.config.fields import branches, fields_of, variants_of
+from llama_c4.config.overrides import Override, resolve_alias
 from llama_c4.config.own_folders import CONFIG_DIR
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.wording import path_word
+from llama_c4.config.wording import path_word, show
 
 # The choice that brings the keys of a variant with several names; the name is typed beside it.
 STARTING_CHOICES = {"topology": "packed4_awc"}
-# Words of other systems for a group or a setting.
-OTHER_NAMES = {
-    "optimizer": "optim",
-    "schedule": "lr_schedule",
-    "scheduler": "lr_schedule",
-    "lr_scheduler": "lr_schedule",
-    "dataset": "data",
-    "wandb": "logging.wandb.mode",
+PLUGIN_PACKAGES = {
+    "optuna": "'llama-c4[optuna]'",
+    "colorlog": "hydra-colorlog",
+    **{name: f"hydra-{name}-launcher" for name in ("joblib", "ray", "rq")},
+    **{name: f"hydra-{name}-sweeper" for name in ("ax", "nevergrad")},
 }
+"""Choice of one of Hydra's groups → the package that provides it."""
+_ENTRY = re.compile(r"(override )?\s*/?(\w+)\s*[:=]\s*([^\s_/$\[][^/.]*)")
+"""An entry of a defaults list that selects one file of a top-level group."""
 
 
-def fault_of_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None:
-    """Why a group has no such choice, with those it has; None where it has it."""
+def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None:
+    """Explain an invalid choice of a built-in group; None if it is valid or Hydra's own message is sufficient."""
     group, value = choice.key, choice.value.strip().strip("'\"")
+    if (name := group.partition("@")[0]) != group and name in group_choices():
+        return f"{choice.text}: the package of this group is fixed; type {name}={value}"
+    if "/" in group and not choice.is_hydra and not any((folder / name).is_dir() for folder in folders):
+        return f"{choice.text}: there is no config group {name}; the groups are {', '.join(sorted(group_choices()))}"
+    if group not in group_choices() or value.startswith("["):
+        return None
     names = choices_of(group, folders)
+    if choice.prefix == "~":
+        is_required = group in fields_of(RunConfig)
+        return f"{choice.text}: {group} is required; choose one of {', '.join(names)}" if is_required else None
     if value in names:
         return None
-    name = value.removesuffix(".yaml")
-    if (stem := name if name in names else name.rpartition("/")[2]) in names:
-        return f"{group}={value}: a choice is named without folder and ending; type {group}={stem}"
+    if (stem := value.rpartition("/")[2]) in names:
+        return f"{choice.text}: a choice is named without its folder; type {group}={stem}"
     if campaign := _campaign(group, stem, folders):
         return f"{group}={value}: {campaign}"
-    if len(split_top_level(choice.value)) > 1 or re.match(r"(choice|glob|range|sort|shuffle)\(", value):
-        return sweep_fault(choice)
-    found = "".join(f"; {_not_in(folder / group, name)}" for folder in folders)
+    where = "".join(f"; {_not_in(folder / group, value)}" for folder in folders)
     if not folders and group in ("experiment", "sweep"):
-        found = f"; files of your own are found with {CONFIG_DIR}=FOLDER"
-    return f"{group}={value} is not a choice of {group}; it has {', '.join(names)}{found}{_meant(group, value, names)}"
+        where = f"; files of your own are found with {CONFIG_DIR}=FOLDER"
+    return f"{group}={value} is not a choice of {group}; it has {', '.join(names)}{where}{_meant(group, value, names)}"
+
+
+def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> Iterator[str]:
+    """Yield a hint for each suspicious entry in the defaults list of a `_global_` file of `file_group`."""
+    if not isinstance(entries, list) or any(isinstance(entry, dict) and len(entry) != 1 for entry in entries):
+        yield "defaults is a list; write each choice on a line of its own, such as `- override /model: tiny`"
+        return
+    for entry in entries:
+        text = ": ".join(map(show, *entry.items())) if isinstance(entry, dict) else str(entry)
+        if not (match := _ENTRY.fullmatch(text)):
+            continue
+        is_override, group, choice = match.groups()
+        is_custom = any((folder / parent / group).is_dir() for folder in folders for parent in ("", file_group))
+        if choice == "null" or (group not in group_choices() and (is_custom or not is_override)):
+            continue
+        if not (similar := get_close_matches(resolve_alias(group), group_choices(), n=1)):
+            yield f"`{text}`: there is no group {group}; the groups are {', '.join(group_choices())}"
+            continue
+        fix = _suggest_entry(similar[0], choice, file_group, folders, "- {}")
+        if fix != f"write `- {text}`" or isinstance(entry, str):
+            yield f"`{text}` in the defaults: {fix}"
+
+
+def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Path]) -> Iterator[str]:
+    """Yield an error for each section that a `_global_` file replaces with one value, as in `model: tiny`."""
+    for key, value in tree.items():
+        value = "off" if value is False else value
+        if key in group_choices() and isinstance(value, str) and "${" not in value:
+            fix = _suggest_entry(key, value, file_group, folders, "defaults: [{}]")
+            yield f"`{key}: {value}` is a choice, not a setting: {fix}"
+        elif key in branches() and not isinstance(value, dict) and "${" not in str(value):
+            yield f"`{key}: {show(value)}`: {key} holds keys; write `{key}.KEY: VALUE`, or leave it out"
+
+
+def _suggest_entry(group: str, choice: str, file_group: str, folders: Sequence[Path], template: str) -> str:
+    if error := explain_choice(Override(choice, group, choice), folders):
+        return error
+    if group in ("sweep", CONTROL) and group != file_group:
+        return f"no file chooses it; type {group}={choice} in the command"
+    return f"write `{template.format(choice if group == file_group else f'override /{group}: {choice}')}`"
 
 
 def _campaign(group: str, name: str, folders: Sequence[Path]) -> str:
@@ -52,10 +99,7 @@ def _campaign(group: str, name: str, folders: Sequence[Path]) -> str:
         place = folder / f"{name}.yaml"
         if group in ("experiment", "sweep") and place.is_file() and re.search("^stages:", place.read_text(), re.M):
             own = f" {CONFIG_DIR} {path_word(folder)}" if folder in folders else ""
-            return (
-                f"is a campaign, a sweep in stages; type llama-c4 campaign {name}{own} --on slurm, or --on local for "
-                "this machine"
-            )
+            return f"is a campaign; type llama-c4 campaign {name}{own} hydra/launcher=submitit_slurm, or submitit_local"
     return ""
 
 
@@ -97,12 +141,3 @@ def way_to(group: str, name: str) -> str:
     """What to type for a variant: `lr_schedule=wsd`, `topology=packed4_awc topology.name=complete`."""
     choice = choice_for(group, name)
     return f"{group}={choice}" if choice == name else f"{group}={choice} {group}.name={name}"
-
-
-def own_word(key: str, value: str | None) -> str:
-    """What to type for a word that other systems have; empty where it is none."""
-    own = OTHER_NAMES.get(key)
-    if own is None:
-        return ""
-    known = group_choices().get(own) or leaves()[own][0].choices
-    return f"{own}={value if value in known else '|'.join(known)}"

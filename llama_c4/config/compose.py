@@ -1,8 +1,8 @@
-"""Overrides → `RunConfig`.
+"""Turn overrides into a `RunConfig` in three steps.
 
-Hydra composes the groups of `conf/`; the keys from the command line are set over the result before interpolations are
-resolved, so that a choice of the user always wins. The plain tree is then checked against schema and rules, all faults
-at once. After that a configuration is a frozen tree of dataclasses, and nobody sees OmegaConf again.
+1. Compose the config with Hydra (`hydra_compose.py`) and resolve its interpolations.
+2. Apply the defaults of the token cache and the settings that presets derive from others.
+3. Validate the result against the schema and the rules, and report all errors together (`validate.py`).
 """
 
 from __future__ import annotations
@@ -11,32 +11,30 @@ import contextlib
 import copy
 import dataclasses
 import os
-import pickle
 import re
+import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import cache
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
-from hydra import compose
-from hydra.errors import HydraException
-from omegaconf import DictConfig, ListConfig, OmegaConf
-from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.choices import fault_of_choice
-from llama_c4.config.conf_files import CONTROL, WIDEN, group_choices
+from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
 from llama_c4.config.control import apply_control, drop_archive
 from llama_c4.config.described import CUT, described
 from llama_c4.config.dotted import at, flat, put
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import added_settings, coerce_value, leaf_of, leaves, nullable_branches
-from llama_c4.config.grammar import parse_values, unreadable
-from llama_c4.config.hydra_files import hydra_started, noting_cache
-from llama_c4.config.overrides import Override, Request, read_overrides
-from llama_c4.config.own_folders import NO_FILES, OwnFiles, own_files, split_folders
+from llama_c4.config.fields import added_settings, fields_of, leaf_of, leaves, nullable_branches
+from llama_c4.config.hydra_compose import Composition, compose_command, current_config, merge_defaults
+from llama_c4.config.hydra_node import apply_directories, check_mode
+from llama_c4.config.override_hints import explain_sweep
+from llama_c4.config.overrides import SWEEP_PARAMS, Override, read_overrides, resolve_alias
+from llama_c4.config.own_folders import split_folders
+from llama_c4.config.resolve import resolve_settings
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validate import Tree, TreeCheck
-from llama_c4.config.wording import show
+from llama_c4.config.variables import check_extra_nodes
 from llama_c4.config.wording import typed as typed_value
 from llama_c4.config.workers import follow_batch
 from llama_c4.config.yaml_text import parse_tree, read_tree, write_tree
@@ -63,66 +61,121 @@ HOMES = {
 }
 
 
-def compose_config(overrides: Sequence[str], *, follows_cache: bool = True) -> RunConfig:
-    """The configuration of one run.
+def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_num: int | None = None) -> RunConfig:
+    """Compose and validate the configuration of one run.
 
     Args:
-        overrides: Choices of groups (`model=50m`) and values of keys (`optim.lr=1e-3`), as typed.
-        follows_cache: Whether the token cache in a `data.cache_dir` that the user names sets what is not typed.
+        overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`), as typed.
+        follows_cache: Whether the token cache in an explicit `data.cache_dir` provides defaults.
+        job_num: `hydra.job.num` for a job of a sweep; None for a single run.
     Raises:
-        ConfigError: With every fault: of the overrides, of the schema, of the rules.
+        ConfigError: With all errors in the overrides, files and resulting settings.
     """
-    request = read_overrides(overrides)
-    faults_of = {group: fault_of_choice(choice, request.folders) for group, choice in request.choices.items()}
-    missing = {group: fault for group, fault in faults_of.items() if fault is not None}
-    chosen = {group: choice for group, choice in request.choices.items() if group not in missing}
-    faults = [*request.faults, *missing.values()]
-    if axes := _axes_of(request):
-        faults.append(f"{chosen['sweep'].text} varies {', '.join(axes)}, and this is one run; add -m, or set them")
-    composed = _composed(tuple(choice.for_hydra for choice in chosen.values()), own_files(request.folders))
-    fallback = composed.tree
-    config: DictConfig = pickle.loads(composed.config)
-    typed: dict[str, str] = {}
-    values, more = parse_values(request.values.values(), has_workers="num_workers" in fallback["topology"])
-    faults += more
-    for key in request.displaced:
-        branch, _, name = key.rpartition(".")
-        if name in config[branch].keys():  # noqa: SIM118 - `in` asks for a value, too
-            OmegaConf.update(config, key, None)
-    for key, value in values.items():
+    composition = compose_command(overrides, job_num=job_num)
+    config, request, applied = composition.config, composition.request, composition.applied
+    unknown_nodes, node_errors = check_extra_nodes(composition)
+    errors = [*composition.errors, *node_errors, *_check_one_run(composition, is_job=job_num is not None)]
+    with current_config(config):
+        tree, unresolved = resolve_settings(config, [*fields_of(RunConfig), *unknown_nodes])
         try:
-            OmegaConf.update(config, key, value, merge=False, force_add=True)
-            typed[key] = request.values[key].value.strip()
-        except (OmegaConfBaseException, ValueError) as error:
-            faults.append(unreadable(request.values[key], error))
-    tree, open_keys = _resolve(config)
-    _expand_home(tree)
+            apply_directories(config, tree["run"], request, applied, is_sweep=job_num is not None)
+        except ConfigError as error:
+            errors += error.faults
+
+    expand_home(tree)
+    if follows_cache and (corpus := apply_cache_defaults(tree, unresolved, _list_explicit_keys(composition))):
+        return compose_config([*overrides, f"data={corpus}"], job_num=job_num)
+    errors += apply_presets(config, tree, {*applied, *request.choices}, composition.defaults.choices)
+
+    for key, reason in unresolved.items():
+        errors.append(
+            f"{key}={applied[key]} has no value: {reason}" if key in applied else f"{key} has no value: {reason}"
+        )
+    fallback = composition.defaults.settings | ({"trainer": tree["trainer"]} if config.get(CONTROL) else {})
+    skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
+    unsure = {*(request.values.keys() - applied.keys()), *unresolved, *_keys_set_by(skipped_groups)}
+    return TreeCheck(tree, applied, fallback, is_saved=False, faults=errors, unsure=unsure).finish()
+
+
+def _check_one_run(composition: Composition, *, is_job: bool) -> list[str]:
+    """List errors for sweep axes that still have several values."""
+    request, has_workers = composition.request, "num_workers" in composition.defaults.settings["topology"]
+    errors = [explain_sweep(o.key, o.value, has_workers=has_workers) for o in request.task if o.is_sweep]
+    if is_job:
+        errors += check_mode(request, is_sweep=True)
+        if axes := ", ".join(read_sweep_axes(composition)):
+            errors.append(f"a swept file varies {axes} in {SWEEP_PARAMS}; sweep one such file at a time, or set them")
+    elif "sweep" in request.choices and (axes := ", ".join(read_sweep_axes(composition))):
+        errors.append(f"{request.choices['sweep'].text} varies {axes}, and this is one run; add -m, or set them")
+    return errors
+
+
+def check_single_run(overrides: Sequence[str]) -> None:
+    """Reject overrides that apply only to sweeps, and point out such settings in files, which serve both modes."""
+    composition = compose_command(overrides)
+    if errors := check_mode(composition.request, is_sweep=False):
+        raise ConfigError(*errors)
+    choices = composition.defaults.choices
+    unused = [f"{group}={choices[group]}" for group in ("hydra/launcher", "hydra/sweeper") if choices[group] != "basic"]
+    if "sweep" not in composition.request.choices and read_sweep_axes(composition):
+        unused.append(SWEEP_PARAMS)
+    if composition.config.get(LAUNCH):
+        unused.append(f"{LAUNCH}.*")
+    if unused:
+        print(f"note: this is one run in this process; add -m to use {' and '.join(unused)}", file=sys.stderr)
+
+
+def _list_explicit_keys(composition: Composition) -> set[str]:
+    """List the keys and groups that beat a token cache: the overrides, and those of a file that names the cache."""
+    keys = {*composition.applied, *composition.request.choices}
+    for file in () if "data.cache_dir" in keys else composition.defaults.files:
+        cache_dir = file.settings.get("data.cache_dir")
+        # Default cache folders are named after the settings that a cache would provide.
+        if cache_dir is not None and not re.search(r"\$\{(data|model)\.", str(cache_dir)):
+            groups = [str(key) for entry in file.defaults if isinstance(entry, dict) for key in entry]
+            keys.update(file.settings, (group.split()[-1].strip("/") for group in groups))
+    return keys
+
+
+def apply_cache_defaults(tree: Tree, unresolved: dict[str, str], explicit: Collection[str]) -> str | None:
+    """Take the settings that are not explicit from the token cache's manifest, in place.
+
+    Returns:
+        A choice of the `data` group to compose with instead, if the cache holds another corpus.
+    """
+    defaults = described(tree, explicit)
+    corpus = defaults.pop("data.name", None)
+    if corpus != at(tree, "data.name") and corpus in group_choices()["data"]:
+        if "data" not in explicit:
+            return corpus
+        defaults = {CUT: defaults[CUT]}  # opening the cache reports the mismatch
+    for key, value in defaults.items():
+        put(tree, key, value)
+        unresolved.pop(key, None)
+    return None
+
+
+def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], choices: Mapping[str, str]) -> list[str]:
+    """Derive the settings that YAML cannot express, in place, and return any errors.
+
+    Args:
+        config: The unresolved config.
+        tree: Its resolved settings.
+        explicit: The overridden keys and groups.
+        choices: Config group → selected file.
+    """
+    errors = []
     if at(tree, "optim.name") == "normuon":  # custom optimizer files may predate this key
         tree["optim"].setdefault("decay_version", 2)
-    if follows_cache:
-        said = {*typed, *chosen} if "data.cache_dir" in typed else {*typed, *chosen, *composed.beside_cache}
-        known = described(tree, said)
-        kind = known.pop("data.name", None)
-        if kind != at(tree, "data.name") and kind in group_choices()["data"]:
-            if "data" not in said:
-                return compose_config([*overrides, f"data={kind}"])
-            known = {CUT: known[CUT]}  # another corpus is asked for, which is told when the cache is opened
-        for key, value in known.items():
-            put(tree, key, value)
-            open_keys.pop(key, None)
-    for key, reason in open_keys.items():
-        faults.append(f"{key}={typed[key]} has no value: {reason}" if key in typed else f"{key} has no value: {reason}")
-    if CONTROL in chosen and config[CONTROL]:
-        faults += apply_control(chosen[CONTROL].value.strip(), _resolve(config[CONTROL])[0], tree, typed)
+    if config.get(CONTROL):
+        errors = apply_control(choices[CONTROL], resolve_settings(config[CONTROL])[0], tree, explicit)
         if OmegaConf.select(config, "preset.metrics_only_controls"):
-            drop_archive(tree, {*typed, *chosen}, dynamics=composed.choices["dynamics"])
-        fallback = {**fallback, "trainer": tree["trainer"]}
-    follow_batch(tree, typed)
+            drop_archive(tree, explicit, dynamics=choices["dynamics"])
+    follow_batch(tree, explicit)
     is_preset_size = OmegaConf.is_interpolation(config.training, "micro_batch_size")
-    if not is_preset_size and FIT_MICRO_BATCH not in typed:
+    if not is_preset_size and FIT_MICRO_BATCH not in explicit:
         put(tree, FIT_MICRO_BATCH, False)
-    unsure = {*(request.values.keys() - typed.keys()), *open_keys, *_keys_set_by(missing)}
-    return TreeCheck(tree, typed, fallback, is_saved=False, faults=faults, unsure=unsure).finish()
+    return errors
 
 
 def words_of_cache(overrides: Sequence[str]) -> list[str]:
@@ -149,56 +202,22 @@ def defaults_of(choices: Sequence[str]) -> Tree:
     Args:
         choices: Such as `model=50m`; each must be one that the group has.
     """
-    return copy.deepcopy(_composed(tuple(choices)).tree)
-
-
-def launcher_of(overrides: Sequence[str]) -> str:
-    """The launcher that the choices of a sweep's job bring, `basic` unless one of their files names another."""
-    return choices_of(overrides)["hydra/launcher"]
+    return copy.deepcopy(merge_defaults(read_overrides(choices))[0].settings)
 
 
 def choices_of(overrides: Sequence[str]) -> Mapping[str, str]:
-    """Group → its choice, whether typed, brought by another choice or usual."""
-    return _files_of(overrides).choices
+    """Return config group → selected file, whether selected by an override, by another file or by default."""
+    return merge_defaults(read_overrides(overrides))[0].choices
 
 
 def widen_of(overrides: Sequence[str]) -> object:
-    """How often the files of a sweep's job let its grid grow, unchecked; None where they say nothing."""
-    return _files_of(overrides).widen
-
-
-def read_hydra_settings(overrides: Sequence[str]) -> Tree:
-    """Return the `hydra.*` settings that the selected config files change, by dotted key."""
-    defaults = flat(_composed((), NO_FILES).hydra, "hydra.")
-    return {
-        key: value
-        for key, value in flat(_files_of(overrides).hydra, "hydra.").items()
-        if value != defaults.get(key) and not key.startswith(("hydra.runtime.", "hydra.overrides."))
-    }
-
-
-def _files_of(overrides: Sequence[str]) -> Composed:
-    request = read_overrides(overrides)
-    return _composed(tuple(choice.for_hydra for choice in request.choices.values()), own_files(request.folders))
+    """Return the unchecked `widen` setting of a job's config files, or None."""
+    return compose_command(overrides).config.get(WIDEN)
 
 
 def to_yaml(config: RunConfig) -> str:
     """The whole configuration, resolved; `load_config` reads back exactly the same."""
     return write_tree(dataclasses.asdict(cast("Any", config)))
-
-
-def format_config(config: RunConfig, package: str | None = None) -> str | None:
-    """Format a configuration, or its part at a dotted key, as Hydra's `--cfg` does; None if the key does not exist."""
-    tree = dataclasses.asdict(cast("Any", config))
-    if package is None:
-        return OmegaConf.to_yaml(tree)
-    parent, _, name = package.rpartition(".")
-    if not isinstance(branch := at(tree, parent), dict) or name not in branch:
-        return None
-    value = branch[name]
-    return (
-        f"# @package {package}\n{OmegaConf.to_yaml(value)}" if isinstance(value, dict | tuple) else f"{show(value)}\n"
-    )
 
 
 def load_config(path: Path | str, overrides: Sequence[str] = ()) -> RunConfig:
@@ -208,7 +227,7 @@ def load_config(path: Path | str, overrides: Sequence[str] = ()) -> RunConfig:
         ConfigError: No such file, or any fault in it or in the overrides.
     """
     path = Path(path).expanduser()
-    return _changed(read_tree(path / "config.yaml" if path.is_dir() else path), overrides)
+    return restore_config(read_tree(path / "config.yaml" if path.is_dir() else path), overrides)
 
 
 def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> RunConfig:
@@ -217,10 +236,11 @@ def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> R
     Raises:
         ConfigError: As `load_config`.
     """
-    return _changed(parse_tree(text, source=source), overrides)
+    return restore_config(parse_tree(text, source=source), overrides)
 
 
-def _changed(saved: Tree, overrides: Sequence[str]) -> RunConfig:
+def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
+    """Validate the resolved settings of a run, possibly from an earlier version, with value overrides."""
     request = read_overrides(overrides)
     faults = list(request.faults)
     for word in (*split_folders(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
@@ -230,84 +250,44 @@ def _changed(saved: Tree, overrides: Sequence[str]) -> RunConfig:
     tree = copy.deepcopy(saved)
     for key, value in (dict.fromkeys(request.displaced) | values).items():
         put(tree, key, value)
-    _expand_home(tree)
+    expand_home(tree)
     typed = {key: request.values[key].value.strip() for key in values}
     unsure = request.values.keys() - typed.keys()
     return TreeCheck(tree, typed, saved, is_saved=True, faults=faults + more, unsure=unsure).finish()
 
 
 def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
-    """Dotted key → value of overrides that stand alone, and the faults of those that have none."""
-    typed = {override.key: override.value for override in overrides}
-    values, faults = parse_values(overrides)
-    tree, open_keys = _resolve(OmegaConf.create(values))
-    return tree, faults + [f"{key}={typed[key]} has no value: {reason}" for key, reason in open_keys.items()]
+    """Resolve overrides that have no config to refer to; return dotted key → value, and the errors."""
+    values, errors = {}, []
+    for override in overrides:
+        try:
+            if override.is_sweep:
+                errors.append(explain_sweep(override.key, override.value))
+            else:
+                values[override.key] = override.parse_value()
+        except ConfigError as error:
+            errors += error.faults
+    tree, unresolved = resolve_settings(OmegaConf.create(values))
+    texts = {override.key: override.text for override in overrides}
+    return tree, errors + [f"{texts.get(key, key)} has no value: {reason}" for key, reason in unresolved.items()]
 
 
 def with_sweep_axes(overrides: Sequence[str]) -> list[str]:
-    """The overrides with the axes of the sweep that `sweep=NAME` chooses before them; what is typed replaces an axis.
-
-    Raises:
-        ConfigError: The file of the sweep cannot be composed.
-    """
-    return [*(f"{key}={value}" for key, value in _axes_of(read_overrides(overrides)).items()), *overrides]
+    """Prepend the axes of `hydra.sweeper.params` to a command's overrides; raises ConfigError for an invalid file."""
+    return [*(f"{key}={value}" for key, value in read_sweep_axes(compose_command(overrides)).items()), *overrides]
 
 
-def _axes_of(request: Request) -> dict[str, str]:
-    """Key → values of the chosen sweep, in Hydra's grammar, but for those that are typed; empty without a sweep."""
-    choice = request.choices.get("sweep")
-    if choice is None or fault_of_choice(choice, request.folders) is not None:
-        return {}
-    typed = {*request.values, *request.displaced, *request.choices}
-    axes = _sweep_axes(choice.for_hydra, own_files(request.folders))
-    return {key: value for key, value in axes.items() if key not in typed}
-
-
-@cache
-def _sweep_axes(choice: str, own: OwnFiles) -> dict[str, str]:
-    params = _hydra_compose([choice], own).hydra.sweeper.params or {}
-    return {str(key): str(value) for key, value in params.items()}
-
-
-class Composed(NamedTuple):
-    """What choices of groups bring.
-
-    Attributes:
-        config: With open interpolations, pickled: that copies it several times as fast as deepcopy, and sweeps have
-            hundreds of jobs.
-        tree: Resolved; never changed.
-        choices: Group → choice.
-        widen: As a sweep's file says it, unchecked; None where none does.
-        hydra: Hydra's own node, unresolved.
-    """
-
-    config: bytes
-    tree: Tree
-    choices: Mapping[str, str]
-    widen: object
-    beside_cache: frozenset[str]
-    hydra: Tree
-
-
-@cache
-def _composed(choices: tuple[str, ...], own: OwnFiles = NO_FILES) -> Composed:
-    """The groups composed by Hydra, kept for the next job."""
-    with noting_cache() as beside_cache:
-        config = _hydra_compose(choices, own)
-    OmegaConf.set_struct(config, False)
-    hydra = cast("Tree", OmegaConf.to_container(config.pop("hydra")))
-    chosen = {str(group): str(choice) for group, choice in hydra["runtime"]["choices"].items()}
-    widen = config.pop(WIDEN, None)
-    return Composed(pickle.dumps(config), _resolve(config)[0], chosen, widen, frozenset(beside_cache), hydra)
-
-
-def _hydra_compose(choices: Sequence[str], own: OwnFiles) -> DictConfig:
+def read_sweep_axes(composition: Composition) -> dict[str, str]:
+    """Return key → values, in Hydra's grammar, for the entries of `hydra.sweeper.params` that are not overridden."""
+    request = composition.request
+    overridden = {*request.values, *request.displaced, *request.choices}
     try:
-        with hydra_started(own.folders):
-            return compose("train", overrides=list(choices), return_hydra_config=True)
-    except (HydraException, OmegaConfBaseException, ValueError, RecursionError) as error:
-        reason = " ".join(re.split(r"\n(Available options|Config search path)", str(error))[0].split())
-        raise ConfigError(f"{' '.join(choices)}: cannot be composed: {reason.rstrip('.')}; mend its file") from error
+        params = OmegaConf.select(composition.config, SWEEP_PARAMS) or {}
+        axes = {str(key): str(value) for key, value in params.items()}
+    except (OmegaConfBaseException, AttributeError) as error:
+        reason = str(error).splitlines()[0]
+        raise ConfigError(f"{SWEEP_PARAMS}: expected entries such as `optim.lr: 1e-3,2e-3` ({reason})") from error
+    return {key: value for key, value in axes.items() if resolve_alias(key.lstrip("+")) not in overridden}
 
 
 def _with_added_settings(saved: Tree) -> Tree:
@@ -324,7 +304,8 @@ def _with_added_settings(saved: Tree) -> Tree:
     return tree
 
 
-def _expand_home(tree: Tree) -> None:
+def expand_home(tree: Tree) -> None:
+    """Expand a leading `~` in path settings, in place."""
     for key in PATH_KEYS:
         above, _, name = key.rpartition(".")
         if isinstance(value := at(tree, key), str) and value.startswith("~"):
@@ -336,41 +317,3 @@ def _keys_set_by(groups: Iterable[str]) -> set[str]:
     together."""
     homes = tuple(home for group in groups for home in HOMES.get(group, (f"{group}.",)))
     return {key for key in (*leaves(), *nullable_branches()) if key.startswith(homes)}
-
-
-def _resolve(config: DictConfig, prefix: str = "") -> tuple[Tree, dict[str, str]]:
-    """The plain tree of a composed configuration without what is no setting of a run, and why keys that are not in it
-    have no value."""
-    tree: Tree = {}
-    open_keys: dict[str, str] = {}
-    for name in map(str, config):
-        key = f"{prefix}{name}"
-        if key in ("preset", "launch", CONTROL):
-            continue
-        try:
-            value = config[name]
-            if isinstance(value, DictConfig):
-                tree[name], inner = _resolve(value, f"{key}.")
-                open_keys |= inner
-            elif value is None and OmegaConf.is_interpolation(config, name):
-                source = cast("Tree", OmegaConf.to_container(config, resolve=False))
-                followed = str(source[name]).strip("${}")
-                open_keys[key] = f"it follows from {followed}, which is null; set {followed}=VALUE"
-            else:
-                plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
-                tree[name] = coerce_value(key, plain)
-        except OmegaConfBaseException as error:
-            open_keys[key] = _why_open(key, error)
-    return tree, open_keys
-
-
-def _why_open(key: str, error: OmegaConfBaseException) -> str:
-    reason = str(error).splitlines()[0]
-    if "preset." in reason:
-        return f"the chosen model brings no recipe of its own; choose model=SIZE, or set {key}=VALUE"
-    if isinstance(error, InterpolationToMissingValueError):
-        source = reason.split()[-1]
-        return f"it follows from {source}, which has none; set {source}=VALUE"
-    if isinstance(error, MissingMandatoryValue):
-        return f"the YAML leaves it open (???); set {key}=VALUE"
-    return f"{reason}; set {key}=VALUE"

@@ -82,7 +82,7 @@ def group_choices() -> dict[str, tuple[str, ...]]:
     choices = {
         f.name: {p.stem for p in f.iterdir() if is_choice(p)}
         for f in folders
-        if f.name not in (LAUNCH, "hydra") and f.name[0] != "_"
+        if f.name not in (LAUNCH, "hydra", "wandb") and f.name[0] != "_"
     }
     if choice_file(conf_dir(), TUNED).is_file():
         choices["runtime"].add("tuned")

@@ -12,6 +12,7 @@ from typing import Any
 from llama_c4.config.compose import choices_of, compose_config, load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, settings_of_kind
+from llama_c4.config.overrides import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 
 _DEMO = (
@@ -43,7 +44,9 @@ def as_begun(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
     return former or config
 
 
-def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str = "") -> RunConfig | None:
+def find_former_run(
+    config: RunConfig, overrides: Sequence[str], *, suffix: str = "", job_num: int | None = None
+) -> RunConfig | None:
     """Find the configuration of a run that an earlier release started from the same overrides, seeds aside.
 
     Args:
@@ -56,7 +59,7 @@ def find_former_run(config: RunConfig, overrides: Sequence[str], *, suffix: str 
         recent.append("training.micro_batch_size=4")  # runtime=cpu used to raise it, and it is part of this recipe
     for defaults in filter(None, dict.fromkeys([(*former_words(overrides), *recent), tuple(recent)])):
         try:
-            former = compose_config([*defaults, *overrides])
+            former = compose_config([*defaults, *overrides], job_num=job_num)
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
         if former != config and has_run(former, suffix=suffix):
@@ -115,7 +118,7 @@ def superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str
         _NORMUON: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
         _SMALL_BATCH: choices_of(overrides)["topology"] == "packed4_awc_reciprocal",
     }
-    given = {override.lstrip("+").partition("=")[0] for override in overrides}
+    given = {override.key for override in read_overrides(overrides).task}
     return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in given]
 
 
@@ -128,10 +131,12 @@ def uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[st
     return [default for default in superseded_defaults(config, overrides) if is_used[default]]
 
 
-def with_defaults(config: RunConfig, overrides: Sequence[str], defaults: Collection[str]) -> RunConfig:
+def with_defaults(
+    config: RunConfig, overrides: Sequence[str], defaults: Collection[str], *, job_num: int | None = None
+) -> RunConfig:
     """Compose a command with those of the given superseded defaults that apply to it."""
     applied = [default for default in superseded_defaults(config, overrides) if default in defaults]
-    return compose_config([*applied, *overrides]) if applied else config
+    return compose_config([*applied, *overrides], job_num=job_num) if applied else config
 
 
 def warn_uncorrected(defaults: Iterable[str]) -> None:

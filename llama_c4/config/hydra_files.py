@@ -1,4 +1,4 @@
-"""The YAML files as Hydra sees them: the project's first, then a user's own, each read as people save it."""
+"""Hydra's search path and config source: the built-in YAML files first, then the user's."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,30 +19,61 @@ from hydra.core.singleton import Singleton
 from hydra.plugins.config_source import ConfigResult, ConfigSource
 from hydra.plugins.search_path_plugin import SearchPathPlugin
 from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
 from llama_c4.config.alternatives import displaced
-from llama_c4.config.conf_files import LAUNCH, choice_file, conf_dir, is_choice, sweeps_dir
+from llama_c4.config.choices import explain_sections
+from llama_c4.config.conf_files import LAUNCH, choice_file, conf_dir, group_choices, is_choice, sweeps_dir
 from llama_c4.config.dotted import at, flat, put
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.own_words import misplaced, nest
+from llama_c4.config.fields import branches
 from llama_c4.config.yaml_text import read_text, reason_of
 
-EVERYWHERE = ("experiment", "sweep")
-"""Groups whose files hold settings of any other one, and do so without a line `# @package _global_` as well."""
+GLOBAL_GROUPS = ("experiment", "sweep")
+"""Groups whose files default to `# @package _global_`."""
 Names = list[str]
 _PACKAGE = re.compile(r"\s*#\s*@package:?\s+(\S+)\s*")
-_CACHE = "data.cache_dir"
-_FOLLOWS = re.compile(r"\$\{(data|model)\.")
-"""In the usual folders of caches, whose names follow from the settings that a cache would decide."""
-_APPLICATION_STATE = ("GlobalHydra", "JobRuntime", "VersionBase")
-"""The singletons that initializing Hydra changes."""
-_own: ContextVar[Sequence[Path]] = ContextVar("own", default=())
-_beside_cache: ContextVar[set[str] | None] = ContextVar("beside_cache", default=None)
+_APPLICATION_STATE = ("GlobalHydra", "JobRuntime", "VersionBase", "HydraConfig")
+"""The singletons that belong to one Hydra application."""
+
+
+@dataclass(frozen=True)
+class LoadedFile:
+    """A YAML file that Hydra has read.
+
+    Attributes:
+        group: Its top-level config group.
+        package: The dotted key under which its settings are merged; empty for `_global_`.
+        defaults: Its defaults list, unchecked.
+        settings: Full dotted key → unresolved value.
+    """
+
+    path: Path
+    group: str
+    package: str
+    defaults: Any
+    settings: dict[str, Any]
+
+
+@dataclass
+class FileLog:
+    """The user's config folders, and the files that Hydra has looked for and read."""
+
+    folders: Sequence[Path]
+    requested: set[str] = field(default_factory=set)
+    loaded: list[LoadedFile] = field(default_factory=list)
+
+
+_log: ContextVar[FileLog | None] = ContextVar("file_log", default=None)
 
 
 class YamlFolder(ConfigSource):
-    """A folder of YAML files. Hydra's own source knows a package only from the first line of a file."""
+    """A config source that also accepts byte-order marks, dotted keys and comments above `# @package`."""
+
+    def __init__(self, provider: str, path: str) -> None:
+        super().__init__(provider, path)
+        self.folders = log.folders if (log := _log.get()) else ()
 
     @staticmethod
     def scheme() -> str:
@@ -54,137 +86,131 @@ class YamlFolder(ConfigSource):
         return (Path(self.path) / config_path).is_dir()
 
     def is_config(self, config_path: str) -> bool:
-        return self._file(config_path).is_file()
+        if log := _log.get():
+            log.requested.add(config_path.removesuffix(".yaml"))
+        return self._find(config_path).is_file()
 
     def list(self, config_path: str, results_filter: ObjectType | None) -> Names:
-        """The groups below a place and its choices, without the files that are part of others."""
-        found = sorted((Path(self.path) / config_path).iterdir())
-        groups = [path.name for path in found if path.is_dir() and path.name != LAUNCH and path.name[0] != "_"]
-        choices = [path.stem for path in found if is_choice(path)]
+        """List groups and choices, except those whose names start with an underscore."""
+        paths = sorted((Path(self.path) / config_path).iterdir())
+        not_groups = (Path(self.path) / LAUNCH, sweeps_dir() / "wandb")
+        groups = [path.name for path in paths if path.is_dir() and path not in not_groups and path.name[0] not in "_."]
+        choices = [path.stem for path in paths if is_choice(path)]
         return (results_filter != ObjectType.CONFIG) * groups + (results_filter != ObjectType.GROUP) * choices
 
     def load_config(self, config_path: str) -> ConfigResult:
-        """Raises ConfigError, which names the file, where it holds no settings."""
-        path = self._file(config_path)
-        text = read_text(path)
+        """Read a file; raises ConfigError, which names it."""
+        path = self._find(config_path)
+        self._check_shadowing(path, config_path)
+        subfolder = config_path.rpartition("/")[0]
+        group = subfolder.partition("/")[0]
         try:
+            text = read_text(path)
             config = OmegaConf.load(io.StringIO(text))
-        except (YAMLError, RecursionError, ValueError) as error:
-            raise ConfigError(f"{path}: is no YAML ({reason_of(error, text)}); write KEY: VALUE") from error
-        if not text.strip() or not isinstance(config, DictConfig):
+        except OSError as error:
+            raise ConfigError(f"{path}: cannot be read ({error.strerror or error})") from error
+        except (YAMLError, OmegaConfBaseException, RecursionError, ValueError) as error:
+            raise ConfigError(f"{path}: is not valid YAML ({reason_of(error, text)}); write KEY: VALUE") from error
+        if not isinstance(config, DictConfig) or (not text.strip() and group in group_choices()):
             raise ConfigError(f"{path}: holds no settings; write KEY: VALUE")
-        package = _package_in(text) or ("_global_" if config_path.split("/")[0] in EVERYWHERE else None)
-        group = config_path.rpartition("/")[0].partition("/")[0]
-        home = "" if package == "_global_" else f"{package or group}.".lstrip(".")
+
+        header = read_package(text) or ("_global_" if group in GLOBAL_GROUPS else None)
+        package = header or (subfolder.replace("/", ".") if group == "hydra" else group)
+        package = package.removeprefix("_global_").lstrip(".")
+        prefix = f"{package}." if package else ""
         tree: Any = OmegaConf.to_container(config, resolve=False)
-        faults = [f"{key} stands there twice; leave one of them out" for key in nest(tree)]
-        faults += misplaced(tree, group, _own.get()) if group not in ("", "hydra") and not home else ()
-        if faults:
-            raise ConfigError(*(f"{path}: {fault}" for fault in faults))
-        _say_once(tree, home)
-        _note_cache(tree, home)
-        config = OmegaConf.create(tree)
+        errors = [f"{key} is set twice; remove one" for key in _nest_dotted_keys(tree)]
+        errors += explain_sections(tree, group, self.folders) if group and not package else ()
+        if errors:
+            raise ConfigError(*(f"{path}: {error}" for error in errors))
+        defaults = tree.get("defaults", [])
+        for entry in defaults if isinstance(defaults, list) else ():
+            if isinstance(entry, dict):  # YAML reads the choice `off` as false
+                entry.update({key: "off" for key, value in entry.items() if value is False})
+        # A file that sets the budget in one unit replaces the unit of the files it extends.
+        for key in displaced({key: value for key, value in flat(tree, prefix).items() if value is not None}):
+            put(tree, key.removeprefix(prefix), None)
+        if log := _log.get():
+            settings = flat({key: value for key, value in tree.items() if key != "defaults"}, prefix)
+            log.loaded.append(LoadedFile(path, group, package, defaults, settings))
+        if tree != OmegaConf.to_container(config, resolve=False):
+            config = OmegaConf.create(tree)
         # is_schema_source stops Hydra from validating a launcher file against an installed plugin's of the same name.
         is_launcher = config_path.startswith("hydra/launcher/submitit_")
-        return ConfigResult(self.provider, self.full_path(), config, {"package": package}, is_schema_source=is_launcher)
+        return ConfigResult(self.provider, self.full_path(), config, {"package": header}, is_schema_source=is_launcher)
 
-    def _file(self, config_path: str) -> Path:
+    def _find(self, config_path: str) -> Path:
         name = config_path.removesuffix(".yaml")
         # Many labs already have a hydra/launcher/slurm.yaml, which replaces the built-in file.
-        replacements = [folder / f"{name}.yaml" for folder in _own.get() if name.startswith("hydra/launcher/")]
+        replacements = [folder / f"{name}.yaml" for folder in self.folders if name.startswith("hydra/launcher/")]
         return next(filter(Path.is_file, replacements), None) or choice_file(Path(self.path), name)
 
-
-def _say_once(tree: dict[str, Any], home: str) -> None:
-    """Null for what the file displaces, such as another way to say the budget: it wins over those that it builds on.
-
-    Args:
-        tree: What the file holds; changed in place.
-        home: Where its keys belong, such as `training.`.
-    """
-    given = {key: value for key, value in flat(tree, home).items() if value is not None}
-    for key in displaced(given):
-        put(tree, key.removeprefix(home), None)
+    def _check_shadowing(self, path: Path, config_path: str) -> None:
+        """Reject a user's file that Hydra would skip for the selected built-in one, unless it is a copy."""
+        if Path(self.path) in self.folders or config_path.rpartition("/")[0].split("/")[0] not in group_choices():
+            return
+        for other in (folder / f"{config_path.removesuffix('.yaml')}.yaml" for folder in self.folders):
+            if other.is_file() and other.read_bytes() != path.read_bytes():
+                raise ConfigError(f"{other} would never be read, because a built-in file has that name; rename it")
 
 
-def _note_cache(tree: dict[str, Any], home: str) -> None:
-    """Note what the file says, if it names a token cache; see `noting_cache`."""
-    noted = _beside_cache.get()
-    place = at(tree, _CACHE.removeprefix(home)) if _CACHE.startswith(home) else None
-    if noted is None or place is None or _FOLLOWS.search(str(place)):
-        return
-    choices = [
-        str(key).split()[-1].strip("/") for one in tree.get("defaults", []) if isinstance(one, dict) for key in one
-    ]
-    noted.update(choices, flat({key: value for key, value in tree.items() if key != "defaults"}, home))
+def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:
+    """Move values with dotted keys into their sections, in place; return the keys that were set in both forms."""
+    duplicates = []
+    for section in (tree, *(tree[name] for name in branches() if isinstance(tree.get(name), dict))):
+        for key in [key for key in section if isinstance(key, str) and "." in key]:
+            value = section.pop(key)
+            duplicates += [key] if at(section, key) is not None else []
+            put(section, key, value)
+    return duplicates
 
 
-@contextmanager
-def noting_cache() -> Iterator[set[str]]:
-    """The keys and groups of the files, read in here, that name a token cache: they were typed there, so to speak."""
-    noted = set[str]()
-    token = _beside_cache.set(noted)
-    try:
-        yield noted
-    finally:
-        _beside_cache.reset(token)
-
-
-def _package_in(text: str) -> str | None:
-    """Where the settings of a file belong, by a line `# @package NAME` above them."""
+def read_package(text: str) -> str | None:
+    """Return NAME from a `# @package NAME` line above a file's settings."""
     for line in text.splitlines():
-        if found := _PACKAGE.fullmatch(line):
-            return found[1]
+        if match := _PACKAGE.fullmatch(line):
+            return match[1]
         if line.strip() and not line.lstrip().startswith(("#", "---", "%")):
             return None
     return None
 
 
 class SearchPath(SearchPathPlugin):
-    """Puts the folders of this program where it told Hydra its main one; other programs keep theirs."""
+    """Extend the search path of any Hydra application whose primary config folder is ours."""
 
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
+        log = _log.get()
+        folders = (sweeps_dir(), *log.folders, conf_dir() / "_plugins") if log else (sweeps_dir(),)
         for element in search_path.get_path():
             if element.path == str(conf_dir()):
                 element.path = f"{YamlFolder.scheme()}://{element.path}"
-                for folder in reversed((sweeps_dir(), *_own.get(), conf_dir() / "_plugins")):
-                    place = f"{YamlFolder.scheme()}://{folder}"
-                    search_path.append("llama-c4", place, anchor=SearchPathQuery(provider=element.provider))
+                for folder in reversed(folders):
+                    url = f"{YamlFolder.scheme()}://{folder}"
+                    search_path.append("llama-c4", url, anchor=SearchPathQuery(provider=element.provider))
                 return
 
 
-for _plugin in (YamlFolder, SearchPath):
-    Plugins.instance().register(_plugin)
-
-
 def behaviour() -> dict[str, str]:
-    """What Hydra has to be told: 1.3 behaves as 1.1 did unless it is asked for its own ways, and 1.4 warns of that."""
+    """Return the `version_base` argument that Hydra 1.3 needs and Hydra 1.4 warns about."""
     return {"version_base": "1.3"} if hydra.__version__.startswith("1.3.") else {}
 
 
 @contextmanager
-def hydra_finds(folders: Sequence[Path]) -> Iterator[None]:
-    """Hydra, when it starts in here, finds a user's own files as well."""
-    token = _own.set(folders)
-    try:
-        yield
-    finally:
-        _own.reset(token)
-
-
-@contextmanager
-def hydra_started(folders: Sequence[Path]) -> Iterator[None]:
+def hydra_started(folders: Sequence[Path]) -> Iterator[FileLog]:
     """Initialize Hydra with the built-in and the user's config folders, and restore the caller's Hydra afterwards."""
-    # Hydra has no public way to nest: Singleton.set_state would rediscover plugins and forget those registered by hand.
-    instances = Singleton._instances
+    for plugin in (YamlFolder, SearchPath):  # each time: launchers call Singleton.set_state, which forgets them
+        Plugins.instance().register(plugin)
+    instances = Singleton._instances  # Hydra has no public way to nest applications
 
     def detach() -> dict[type, Any]:
         return {cls: instances.pop(cls) for cls in list(instances) if cls.__name__ in _APPLICATION_STATE}
 
-    saved = detach()
+    saved, log = detach(), FileLog(folders)
+    token = _log.set(log)
     try:
-        with hydra_finds(folders), hydra.initialize_config_dir(str(conf_dir()), **behaviour()):
-            yield
+        with hydra.initialize_config_dir(str(conf_dir()), **behaviour()):
+            yield log
     finally:
+        _log.reset(token)
         detach()
         instances.update(saved)

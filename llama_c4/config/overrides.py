@@ -1,84 +1,116 @@
-"""The text of command-line overrides: what kind each one is, and the form in which Hydra keeps it as it was meant.
+"""Parse overrides with Hydra's grammar, after resolving aliases and quoting the values of text settings.
 
-An override is a choice of a group (`model=50m`) or a value of a key (`optim.lr=1e-3`). `+` and `++` before a key mean
-the same as nothing: every key is checked against the schema, so none can be added. A value of a text field is put in
-quotes before Hydra parses it, because its grammar would read a name such as `1E234` as a number.
+Without the quotes, Hydra would read `run.name=1E234` as a number. `+` and `++` are optional for built-in groups and
+settings, because the schema decides which keys exist.
 """
 
 from __future__ import annotations
 
+import ast
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from difflib import get_close_matches
+from functools import lru_cache
 from pathlib import Path
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import Override as ParsedOverride
+from hydra.errors import HydraException
+from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.alternatives import displaced
-from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
+from llama_c4.config.conf_files import LAUNCH, group_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import branches, is_text_key, is_text_list, leaves, nullable_branches, setting_of
-from llama_c4.config.own_folders import folders_of, is_folder_word
-from llama_c4.config.wording import odd_characters, visible
+from llama_c4.config.fields import branches, coerce_value, is_text_key, is_text_list, leaves, nullable_branches
+from llama_c4.config.override_hints import explain_spaces, explain_syntax, explain_unassignable
+from llama_c4.config.own_folders import folders_of, split_folders
+from llama_c4.config.wording import typed
 
-# Other spellings of a key, from the seed documents and the published commands.
-ALIASES = {"training.tokens_per_parameters": "training.tokens_per_parameter"}
-# What a size or a topology brings as its recipe, with the setting that a user changes instead.
-PRESET_KEYS = {
-    "lr": "optim.lr",
-    "beta1": "optim.beta1",
-    "beta2": "optim.beta2",
-    "batch_tokens": "training.batch_tokens",
-    "micro_batch_size": "training.micro_batch_size",
-    "packed_total_tokens": "training.total_tokens",
-    "packed_epoch_tokens": "training.epoch_tokens",
+ALIASES = {
+    "optimizer": "optim",
+    "schedule": "lr_schedule",
+    "scheduler": "lr_schedule",
+    "lr_scheduler": "lr_schedule",
+    "dataset": "data",
+    "training.tokens_per_parameters": "training.tokens_per_parameter",
 }
+"""Alternative names of a group, which also apply to its keys, or of a setting."""
+SWEEP_PARAMS = "hydra.sweeper.params"
+_HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
 _TEXT_FUNCTIONS = re.compile(r"(choice|shuffle|sort|tag|str)\((.*)\)", re.DOTALL)
-HYDRAS_PLACES = ("hydra.job.chdir", "hydra.run.", "hydra.sweep.", "hydra.output_subdir")
-"""Settings of Hydra for the folders of jobs."""
-_SPACED = re.compile(r"[^\0]*(?:(?:\0[=,]\0?|[=,]\0)(?![^\0]*=)[^\0]+)+")
-"""Words, a NUL between two, that are one with spaces around `=` or `,`."""
 _NOT_TEXT = re.compile(r"(?<![^,(\s])([-+]?\.?\d[\d_.]*(e[-+]?\d+)?|true|false|inf|nan)(?![^,)\s])", re.IGNORECASE)
 """A choice such as `1e-3`, which Hydra parses as a number or boolean unless it is quoted."""
-_KEY = re.compile(r"[A-Za-z_][\w-]*([./][\w-]+)*")
 
 
 @dataclass(frozen=True)
 class Override:
-    """One override: the canonical key, the value as it was typed, and the value in quotes where it is text."""
+    """One command-line override.
+
+    Attributes:
+        text: The argument as typed, for messages.
+        key: Dotted key or config group, with aliases resolved.
+        value: The text after `=`.
+        prefix: `+`, `++`, `~` or empty.
+        is_group: Whether it selects a file of a config group.
+    """
 
     text: str
     key: str
     value: str
-
-    @property
-    def is_group(self) -> bool:
-        return self.key in group_choices()
+    prefix: str = ""
+    is_group: bool = False
 
     @property
     def is_hydra(self) -> bool:
-        return self.key.startswith(("hydra.", "hydra/"))
+        return re.split("[./]", self.key)[0] == "hydra"
 
     @property
     def for_hydra(self) -> str:
-        """The override in Hydra's grammar: forced where it is a key, text in quotes."""
+        """The override as Hydra's parser receives it."""
+        if self.prefix == "~":
+            return f"~{self.key}"
+        value = self.value
         if self.is_group:
-            return f"{self.key}={_NOT_TEXT.sub(lambda match: repr(match[0]), self.value)}"
-        if self.is_hydra:
-            return f"{self.key}={self.value}"
-        is_text, lists = is_text_key(self.key), is_text_list(self.key)
-        return f"++{self.key}={quote_text(self.value, lists=lists) if is_text else self.value}"
+            value = _NOT_TEXT.sub(lambda match: repr(match[0]), value)
+        elif is_text_key(self.key):
+            value = quote_text(value, lists=is_text_list(self.key))
+        return f"{self.prefix}{self.key}={value}"
+
+    @property
+    def is_sweep(self) -> bool:
+        return self.parse().is_sweep_override()
+
+    def parse(self) -> ParsedOverride:
+        """Parse the override; raises ConfigError with a hint if Hydra cannot."""
+        try:
+            return _parse(self.for_hydra)
+        except (HydraException, OmegaConfBaseException, ValueError, RecursionError) as error:
+            raise ConfigError(explain_syntax(self.text, self.key, error)) from error
+
+    def parse_value(self) -> Any:
+        return coerce_value(self.key, self.parse().value())
+
+
+@lru_cache(maxsize=4096)  # the jobs of a sweep share most of their overrides
+def _parse(text: str) -> ParsedOverride:
+    parsed = OverridesParser.create().parse_overrides([text])[0]
+    if not parsed.is_sweep_override():
+        OmegaConf.create({"value": parsed.value()})  # checks the syntax of interpolations
+    return parsed
 
 
 @dataclass
 class Request:
-    """What a list of overrides asks for, and what is wrong with it as text.
+    """A command's overrides by kind. The last override of a key wins, as in Hydra.
 
     Attributes:
-        folders: A user's own, whose YAML files are choices too.
-        choices: Group → its override, the last one typed.
-        values: Dotted key → its override, the last one typed.
-        hydra: Overrides of Hydra's own settings.
-        faults: One message for every override that cannot be used; it appears nowhere else.
+        folders: The user's config folders.
+        choices: Config group → override.
+        values: Dotted key → override.
+        hydra: Overrides of Hydra's own groups and settings.
+        faults: An error message for each invalid override, which the other attributes omit.
     """
 
     folders: list[Path] = field(default_factory=list)
@@ -88,144 +120,110 @@ class Request:
     faults: list[str] = field(default_factory=list)
 
     @property
+    def task(self) -> list[Override]:
+        """The overrides of the run's configuration, which Hydra calls task overrides."""
+        return [*self.choices.values(), *self.values.values()]
+
+    @property
     def displaced(self) -> list[str]:
-        """The keys that are null because another one says the same thing, as `training.total_tokens` the budget."""
+        """The keys that become null because an alternative is set, such as another unit of the budget."""
         values = {key: o.value.strip() for key, o in self.values.items()}
         return displaced({key: None if value.lower() == "null" else value for key, value in values.items()})
 
-    @property
-    def for_hydra(self) -> list[str]:
-        return [o.for_hydra for o in (*self.choices.values(), *self.values.values(), *self.hydra)]
 
-
-def read_overrides(texts: Iterable[str]) -> Request:
-    """Sort overrides into choices, values and Hydra's own; a repeated one replaces the former, as in Hydra."""
+def read_overrides(arguments: Iterable[str]) -> Request:
+    """Parse a command's overrides and collect all errors."""
     request = Request()
-    texts = list(texts)
-    if spaced := _SPACED.findall("\0".join(texts)):
-        ways = {words.replace("\0", " "): words.replace("\0", "") for words in spaced}
-        request.faults += [f"{text}: no spaces stand around = and ,; type {word}" for text, word in ways.items()]
-        texts = [text for text in _SPACED.sub("", "\0".join(texts)).split("\0") if text]
+    folder_arguments, texts = split_folders(list(arguments))
+    for text in folder_arguments:
+        try:
+            request.folders += folders_of(text)
+        except ConfigError as error:
+            request.faults += error.faults
+    errors: list[str] = []
     for text in texts:
-        if is_folder_word(text):
-            try:
-                request.folders += folders_of(text)
-            except ConfigError as error:
-                request.faults += error.faults
-            continue
-        if fault := _fault_of_text(text):
-            request.faults.append(fault)
-            continue
-        name = _name_in(text)
-        override = Override(text, ALIASES.get(name, name), text.split("=", 1)[1])
-        former = request.values.get(override.key)
-        if former is not None and _name_in(former.text) != name:
-            request.faults.append(_set_twice(text, former))
-        elif override.is_hydra:
-            request.hydra.append(override)
-        else:
-            (request.choices if override.is_group else request.values)[override.key] = override
-    for whole in sorted(nullable_branches() & request.values.keys()):
-        single = [one.text for one in request.values.values() if one.key.startswith(f"{whole}.")]
-        request.faults += [_set_twice(text, request.values[whole]) for text in single]
+        try:
+            _add_override(request, text)
+        except ConfigError as error:
+            errors += error.faults
+    if errors:
+        request.faults += explain_spaces(texts) or errors
+    for section in sorted(nullable_branches() & request.values.keys()):
+        inside = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
+        request.faults += [f"{text}: {request.values[section].text} sets it as well; remove one" for text in inside]
     return request
 
 
-def _name_in(text: str) -> str:
-    return text.lstrip("+").split("=", 1)[0].strip()
+def _add_override(request: Request, text: str) -> None:
+    override = _normalize(text, request.folders)
+    key, value = override.key, override.parse().value()
+    if isinstance(value, dict) and (key == "hydra" or key in branches().keys() - nullable_branches()):
+        for name, item in value.items():  # Hydra merges a dictionary into its section
+            _add_override(request, f"{key}.{name}={typed(item)}")
+    elif override.is_hydra:
+        request.hydra.append(override)
+    elif override.is_group:
+        request.choices[key] = override
+    elif key not in leaves() and (reason := explain_unassignable(key)):
+        raise ConfigError(f"{text}: {reason}")
+    else:
+        request.values[key] = override
 
 
-def _set_twice(text: str, other: Override) -> str:
-    return f"{text}: {other.text} sets it as well; leave one of them out"
+def _normalize(text: str, folders: Sequence[Path]) -> Override:
+    """Split an argument into prefix, key and value, and translate the spellings that Hydra itself would reject."""
+    if (escaped := text.encode("utf-8", "backslashreplace").decode()) != text:
+        raise ConfigError(f"{escaped}: is not UTF-8 text; type the value in UTF-8")
+    head, equals, value = text.partition("=")
+    key = head.lstrip("+~")
+    prefix, key = head.removesuffix(key), key.strip()
+    if prefix == "~" and equals:
+        raise ConfigError(f"{text}: a deletion takes no value; type ~{key}")
+    if (prefix != "~" and not equals) or text.endswith("\r"):  # quoting would hide the carriage return from Hydra
+        raise ConfigError(explain_syntax(text, key, ValueError()))
+
+    group_dirs = [folder / key for folder in folders if re.fullmatch(r"[\w-]{1,200}", key) and key != LAUNCH]
+    if not any(path.stem == value for group_dir in group_dirs for path in group_dir.glob("*.yaml")):
+        key = resolve_alias(key)
+    is_built_in = key in group_choices() or bool(_HYDRA_GROUP.fullmatch(key))
+    if (value == "None" and key in {*leaves(), *nullable_branches()} and not is_text_key(key)) or value[:2] == "{'":
+        value = _translate_python_value(value)
+    if value[:1] != "{" and (is_built_in or re.search("[/@]", key) or any(map(Path.is_dir, group_dirs))):
+        prefix = "~" if prefix == "~" or value == "null" else "" if is_built_in else prefix[:1]
+        return Override(text, key, value.removesuffix(".yaml"), prefix, is_group=True)
+    if prefix == "~" and (key in leaves() or key in nullable_branches()):  # every setting exists, so it becomes null
+        return Override(text, key, "null")
+    if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":
+        value = typed(value)
+    return Override(text, key, value, prefix)
 
 
-def _fault_of_text(text: str) -> str | None:
-    """Why an override cannot be used whatever the configuration says; None where it can."""
+def resolve_alias(key: str) -> str:
+    """Return the standard name of a config group or dotted key."""
+    root, dot, rest = key.partition(".")
+    return ALIASES.get(key) or f"{ALIASES.get(root, root)}{dot}{rest}"
+
+
+def translate_flags(arguments: Iterable[str]) -> list[str]:
+    """Turn `--optim.lr=0.002`, the form that a W&B agent passes, into `optim.lr=0.002`; keep all other arguments."""
+    translated = []
+    for argument in arguments:
+        flag = re.fullmatch(r"--([+\w./@]+)=(.*)", argument, re.DOTALL)
+        if flag and (not flag[1].isidentifier() or resolve_alias(flag[1]) in {*group_choices(), *branches()}):
+            argument = f"{flag[1]}={_translate_python_value(flag[2])}"
+        translated.append(argument)
+    return translated
+
+
+def _translate_python_value(text: str) -> str:
+    """Rewrite Python's `str()` of None, a list or a dictionary in Hydra's grammar."""
+    if text != "None" and not text.startswith(("[", "{")):
+        return text
     try:
-        text.encode("utf-8")
-    except UnicodeEncodeError:
-        return f"{text.encode('utf-8', 'backslashreplace').decode()}: is not UTF-8 text; type the value in UTF-8"
-    if text.startswith("~"):
-        return (
-            f"{text}: no key can be taken away, a configuration has them all; set the key, to null where it allows that"
-        )
-    if "=" not in text:
-        return f"{text}: is not KEY=VALUE; {_instead_of(text)}"
-    key = _name_in(text)
-    if "@" in key:
-        return f"{text}: the place of a group is fixed; type {key.split('@')[0]}={text.split('=', 1)[1]}"
-    if not _KEY.fullmatch(key):
-        return f"{text}: {key!r} is not a key; type GROUP=CHOICE or a dotted key such as optim.lr=0.001"
-    return _fault_of_place(text, key) or _fault_of_characters(text, key)
-
-
-def _fault_of_characters(text: str, key: str) -> str | None:
-    """Characters that came with a paste or a script from Windows; texts may have any but a line's end."""
-    value = text.split("=", 1)[1]
-    odd = odd_characters(value[-1:] if is_text_key(key) and value.endswith("\r") else "" if is_text_key(key) else value)
-    if not odd:
-        return None
-    way = "save the script with the line ends of Unix" if "\r" in odd else "type it anew with the keyboard's characters"
-    return f"{visible(text)}: {' and '.join(odd.values())} cannot be part of a value; {way}"
-
-
-def _fault_of_place(text: str, key: str) -> str | None:
-    """Why no value can be put at a key; unknown keys are left to the schema, which knows the variant."""
-    if key.startswith(("hydra.", "hydra/")) or key in group_choices():
-        return None
-    head, _, tail = key.partition(".")
-    if head == LAUNCH:
-        choice = text.split("=", 1)[1] if key == head else "slurm"
-        return f"{text}: is of the jobs of a sweep and this is one run; add -m hydra/launcher={choice}, or leave it out"
-    if head == WIDEN:
-        return f"{text}: is of the grid of a sweep and this is one run; add -m, or leave it out"
-    if head == "preset":
-        ways = [PRESET_KEYS[tail]] if tail in PRESET_KEYS else list(PRESET_KEYS.values())
-        return f"{text}: preset is what a size or a topology brings and cannot be set; set {' or '.join(ways)} itself"
-    if head == CONTROL:
-        return f"{text}: {CONTROL} is what a control brings and cannot be set; choose {CONTROL}=NAME"
-    if "/" in key:
-        return (
-            f"{text}: no group is called {key.rsplit('/', 1)[0]}; the groups are {', '.join(sorted(group_choices()))}"
-        )
-    if key in branches().keys() - nullable_branches():
-        inner = [k for k in leaves() if k.startswith(f"{key}.")]
-        return f"{text}: {key} holds keys and is no value; set them one by one: {', '.join(inner)}"
-    leaf = next((k for k in leaves() if key.startswith(f"{k}.") and k != setting_of(key)), None)
-    return None if leaf is None else f"{text}: {leaf} is a single value and holds no keys; type {leaf}=VALUE"
-
-
-def _instead_of(word: str) -> str:
-    for group, names in group_choices().items():
-        if word in (group, *names):
-            return f"type {group}={word if word in names else '|'.join(names)}"
-    return f"type {suggest_keys(word) or 'GROUP=CHOICE or a dotted key such as optim.lr'}=VALUE"
-
-
-def suggest_keys(key: str) -> str:
-    """Keys that a mistyped one may have meant, joined by `or`; empty where nothing is near."""
-    known = [*leaves(), *group_choices()]
-    last = key.rsplit(".", 1)[-1]
-    same_end = [k for k in known if k.rsplit(".", 1)[-1] == last]
-    ends = {k.rsplit(".", 1)[-1]: k for k in known}
-    near_end = [ends[e] for e in get_close_matches(last, ends, n=2, cutoff=0.75)]
-    nearest = get_close_matches(key, same_end, n=1, cutoff=0.85)  # many groups of Adam have the same settings
-    return " or ".join(nearest or same_end[:3] or get_close_matches(key, known, n=2, cutoff=0.75) or near_end)
-
-
-def sweep_fault(override: Override, *, has_workers: bool = False) -> str:
-    """The message for several values where one run was asked for, perhaps one of packed workers."""
-    found = leaves().get(override.key, ())
-    ways = ["add -m to run one job a value"]
-    if any(int in leaf.types for leaf in found) and re.fullmatch(r"\d{1,3}(,\d{3})+", override.value):
-        ways = [f"type {override.key}={override.value.replace(',', '')}", f"or {ways[0]}"]
-    if has_workers and any(leaf.is_per_worker for leaf in found):
-        ways.append(f"or put one for each worker in brackets: {override.key}=[{override.value}]")
-    if any(leaf.is_list for leaf in found):
-        ways.append(f"or put a list in brackets: {override.key}=[{override.value}]")
-    if is_text_key(override.key):
-        ways.append(f"or put a text with commas in quotes: {override.key}='\"{override.value}\"'")
-    return f"{override.key}={override.value} is several values and this is one run; {', '.join(ways)}"
+        value = ast.literal_eval(text)
+    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+        return text
+    return text if isinstance(value, tuple) else typed(value)  # a tuple is a sweep of lists
 
 
 def quote_text(raw: str, *, lists: bool = True) -> str:

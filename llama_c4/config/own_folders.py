@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import NamedTuple
 
-from llama_c4.config.conf_files import conf_dir, group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
 
 CONFIG_DIR = "--config-dir"
@@ -43,7 +41,7 @@ def folders_of(text: str) -> list[Path]:
     """The folders that a word names.
 
     Raises:
-        ConfigError: One is not there, or has a file that one of the project hides.
+        ConfigError: A folder does not exist.
     """
     key, _, value = text.partition("=")
     if key == CONFIG_DIR:
@@ -55,11 +53,6 @@ def folders_of(text: str) -> list[Path]:
         if not folder.is_dir():
             way = "name one that has your YAML files as conf/ has them, such as DIR/experiment/mine.yaml"
             raise ConfigError(f"{text}: {folder.absolute()} is no folder; {way}")
-        if hidden := _hidden_in(folder):
-            raise ConfigError(
-                f"{text}: {', '.join(map(str, hidden[:3]))} would never be read, as the project has another file of "
-                "that name, which comes first; give yours a name of its own"
-            )
     return [folder.absolute() for folder in folders]
 
 
@@ -73,31 +66,3 @@ def _folder_at(place: str) -> Path:
     except (ImportError, ValueError):
         spec = None
     return Path(next(iter(spec.submodule_search_locations or ()), place)) if spec is not None else Path(place)
-
-
-def _files_in(folder: Path) -> list[Path]:
-    """Those of groups: the folder may hold anything else too, such as thousands of runs."""
-    return [path for group in group_choices() for path in sorted((folder / group).rglob("*.yaml"))]
-
-
-def _hidden_in(folder: Path) -> list[Path]:
-    """Files that Hydra would pass over for one of the project, copies apart."""
-    roots = [root for root in (conf_dir(), sweeps_dir()) if root.resolve() != folder.resolve()]
-    pairs = [(path, root / path.relative_to(folder)) for path in _files_in(folder) for root in roots]
-    return [path for path, other in pairs if other.is_file() and other.read_bytes() != path.read_bytes()]
-
-
-class OwnFiles(NamedTuple):
-    """A user's own folders, with the times of their files: what was composed of them holds until one changes."""
-
-    folders: tuple[Path, ...] = ()
-    times: tuple[tuple[Path, int], ...] = ()
-
-
-NO_FILES = OwnFiles()
-
-
-def own_files(folders: Sequence[Path]) -> OwnFiles:
-    """What the folders hold now."""
-    found = (path for folder in folders for path in _files_in(folder))
-    return OwnFiles(tuple(folders), tuple((path, path.stat().st_mtime_ns) for path in found))

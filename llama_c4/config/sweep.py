@@ -3,19 +3,29 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 from collections.abc import Callable, Collection, Sequence
+from fractions import Fraction
+from itertools import product
 from pathlib import Path
 from typing import Any, cast
+
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.override_parser.types import RangeSweep
+from hydra.errors import HydraException
 
 from llama_c4.config.compose import compose_config, with_sweep_axes
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.former import find_former_run, has_run, uncorrected_defaults, warn_uncorrected, with_defaults
-from llama_c4.config.grammar import expand_sweep
+from llama_c4.config.hydra_compose import constant_timestamps
+from llama_c4.config.hydra_files import hydra_started
 from llama_c4.config.identity import recipe_identity, run_folder, run_label, settings_of_kind
+from llama_c4.config.overrides import Override, read_overrides
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.rules import MAX_NAME_BYTES
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep_limit import check_sweep_size
 from llama_c4.config.wording import show
 
 LAUNCHER_ALIASES = {"submitit_slurm": "slurm", "submitit_local": "local"}
@@ -64,6 +74,50 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
     return plan_jobs(expand_sweep(with_sweep_axes(overrides)), check=check)
 
 
+def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
+    """List each job's overrides: the product of all axes, with the last varying fastest, as in Hydra's basic sweeper.
+
+    Raises:
+        ConfigError: An override is invalid or continuous, or the sweep has too many jobs.
+    """
+    request = read_overrides(overrides)
+    errors, axes = list(request.faults), []
+    with hydra_started(request.folders):
+        for override in request.task:
+            try:
+                axes.append(_expand_axis(override))
+            except ConfigError as error:
+                errors += error.faults
+    if errors:
+        raise ConfigError(*errors)
+    swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
+    check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
+    return [[*split_folders(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
+
+
+def _expand_axis(override: Override) -> list[str]:
+    if override.prefix == "~":
+        return [override.for_hydra]
+    parsed = dataclasses.replace(override.parse(), config_loader=GlobalHydra.instance().config_loader())  # for glob()
+    key = parsed.get_key_element()
+    if not parsed.is_sweep_override():
+        return [f"{key}={parsed.get_value_element_as_str()}"]
+    fix = f"list the values: {override.key}=A,B"
+    if not parsed.is_discrete_sweep():
+        raise ConfigError(f"{override.text}: a grid needs discrete values; add hydra/sweeper=optuna, or {fix}")
+    try:
+        if isinstance(sweep := parsed.value(), RangeSweep) and sweep.step:  # may be too long to list
+            start, stop, step = (Fraction(str(number)) for number in (sweep.start, sweep.stop, sweep.step))
+            check_sweep_size(math.ceil((stop - start) / step), override.text)
+        axis = [f"{key}={value}" for value in parsed.sweep_string_iterator()]
+    except (HydraException, ValueError, TypeError) as error:
+        raise ConfigError(f"{override.text}: cannot be expanded ({error}); {fix}") from error
+    if not axis:
+        raise ConfigError(f"{override.text}: has no values; {fix}")
+    return axis
+
+
+@constant_timestamps()
 def plan_jobs(
     expanded: list[list[str]],
     *,
@@ -78,6 +132,7 @@ def plan_jobs(
 
     Args:
         earlier: Jobs of the same sweep that these jobs extend.
+        job_nums: Each job's `hydra.job.num`; by default they continue after `earlier`.
     """
     labels = _labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
@@ -85,8 +140,8 @@ def plan_jobs(
     inherited = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
-            config = compose_config(job)
-            if former := find_former_run(config, job, suffix=_name_suffix(label)):
+            config = compose_config(job, job_num=job_nums[number])
+            if former := find_former_run(config, job, suffix=_name_suffix(label), job_num=job_nums[number]):
                 config = former
                 inherited.update(uncorrected_defaults(former, job))
             if config.run.on_finished == "refuse":
@@ -100,7 +155,7 @@ def plan_jobs(
     warn_uncorrected(inherited)
     for index, planned in enumerate(jobs):
         if inherited and not has_run(planned.config, suffix=_name_suffix(planned.label)):
-            config = with_defaults(planned.config, planned.overrides, inherited)
+            config = with_defaults(planned.config, planned.overrides, inherited, job_num=planned.hydra_job_num)
             config = _with_run(config, on_finished=planned.config.run.on_finished)
             jobs[index] = dataclasses.replace(planned, config=config)
     return _with_own_folders(jobs)
@@ -112,7 +167,7 @@ def _name_suffix(label: str) -> str:
 
 def _labels(expanded: list[list[str]]) -> list[str]:
     """What varies in each job, as typed: `optim.lr=0.001 runtime.seed=2`; all of it where nothing varies."""
-    expanded = [split_folders(job)[1] for job in expanded]
+    expanded = [[o for o in split_folders(job)[1] if not re.match(r"[+~]*hydra[./]", o)] for job in expanded]
     varying = [len(set(values)) > 1 for values in zip(*expanded, strict=True)]
     shown = varying if any(varying) else [True] * len(varying)
     return [

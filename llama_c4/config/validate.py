@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
-from llama_c4.config.choices import choice_for, own_word, way_to
+from llama_c4.config.choices import choice_for, way_to
 from llama_c4.config.conf_files import LAUNCH, conf_dir, group_choices
 from llama_c4.config.dotted import at
 from llama_c4.config.errors import ConfigError
@@ -29,13 +29,16 @@ from llama_c4.config.fields import (
     setting_of,
     variants_of,
 )
-from llama_c4.config.overrides import suggest_keys
+from llama_c4.config.override_hints import suggest_keys
+from llama_c4.config.overrides import resolve_alias
 from llama_c4.config.rules import check_rules
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.wording import show, visible
 from llama_c4.config.yaml_text import read_tree
 
 Tree = dict[str, Any]
+FREE_FORM = "vars"
+"""The top-level node that may hold anything, such as notes."""
 UNKNOWN = "unexpected_keyword_argument"
 
 PARAMETERS = "parameters are float32 (float64 with runtime.precision=float64); runtime.precision=bfloat16 is autocast"
@@ -62,7 +65,8 @@ ELSEWHERE = {
     "max_epochs": PASSES,
     "dropout": "the model has none",
     "name": "a run is named by run.name",
-    "launcher": "the jobs of a sweep have one, as -m hydra/launcher=slurm",
+    "launcher": "the jobs of a sweep have one, as -m hydra/launcher=submitit_slurm",
+    "wandb": "it is logging.wandb.mode",
 }
 
 _LETTERS = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
@@ -184,11 +188,13 @@ class TreeCheck:
             ways = " or ".join(f"{group}={choice_for(group, form[0])}" for form in owners)
             way = f"choose the variant with {ways}, or leave the key out"
             return f"{text} belongs to {names}, and this is {group}.name={self.tree[group]['name']}; {way}"
-        if own := own_word(key, self.typed.get(key)):
-            return f"{text}: there is no setting {key}; type {own}"
+        if resolve_alias(key) != key:
+            return f"{text}: aliases apply only on the command line; in files it is {resolve_alias(key)}"
         hint = ELSEWHERE.get(key.rsplit(".", 1)[-1])
         near = f"launch.{key}" if key in read_tree(conf_dir() / LAUNCH / "slurm.yaml") else suggest_keys(key)
         way = f": {hint}" if hint else f"; did you mean {near}?" if near else "; leave it out"
+        if group not in fields_of(RunConfig) and not (hint or near):
+            way += f", or rename it to {FREE_FORM}.{key} to record it with the run"
         return f"{text}: there is no setting {key}{way}"
 
     def _wrong_value(self, leaf: Leaf, value: Any, entry: int | None) -> str:

@@ -18,7 +18,9 @@ from llama_c4.checkpoint.run_folder import RESULT_FILE, check_same_run, check_us
 from llama_c4.config.alternatives import ALTERNATIVES
 from llama_c4.config.command import override
 from llama_c4.config.compose import compose_config, load_config, words_of_cache
+from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError, DataError, UserError
+from llama_c4.config.fields import leaves
 from llama_c4.config.identity import recipe_differences, run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import dealt_workers
@@ -97,7 +99,7 @@ def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
     """
     plan = plan_of(config)
     # As a user types them: jobs of a sweep have signs and quotes of Hydra's grammar.
-    words = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", word.lstrip("+")) for word in overrides]
+    words = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(word)) for word in overrides]
     command = _prepare(words)
     try:
         work = Prepared(plan, _enough(config, plan, words, command=command))
@@ -112,6 +114,11 @@ def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
     for warning in split_warnings(work.cache):
         _tell(f"warning: {warning}")
     return work
+
+
+def _drop_plus(text: str) -> str:
+    """Remove `+` from an override unless it is required, as it is for custom groups and variables."""
+    return text.lstrip("+") if text.lstrip("+").partition("=")[0] in {*leaves(), *group_choices()} else text
 
 
 @cache

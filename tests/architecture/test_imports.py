@@ -15,8 +15,8 @@ PACKAGE = ROOT / "llama_c4"
 
 # library → the files that may import it; one adapter a library.
 ADAPTERS = {
-    "hydra": {"config/compose.py", "config/grammar.py", "config/hydra_files.py", "launch/sweep.py"},
-    "omegaconf": {"config/compose.py", "config/grammar.py", "config/hydra_files.py"},
+    "hydra": {"config/compose.py", "config.sweep.py", "config/hydra_files.py", "launch/sweep.py"},
+    "omegaconf": {"config/compose.py", "config.sweep.py", "config/hydra_files.py"},
     "wandb": {"metrics/wandb_process.py"},
     "wandb_workspaces": {"metrics/wandb_workspace.py"},
     "datasets": {"data/dataset_folder.py", "data/hub.py", "data/hub_corpus.py"},

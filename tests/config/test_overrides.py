@@ -12,8 +12,8 @@ from llama_c4.config.completion import complete_override
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.grammar import expand_sweep
 from llama_c4.config.overrides import quote_text, read_overrides, split_top_level
+from llama_c4.config.sweep import expand_sweep
 
 PARSER = OverridesParser.create()
 # Bare words: anything that does not use the grammar's own signs for lists, sweeps, functions, quotes and escapes.

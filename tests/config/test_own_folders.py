@@ -14,8 +14,7 @@ from llama_c4.campaign.definition import open_definition
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.grammar import expand_sweep
-from llama_c4.config.sweep import plan_sweep
+from llama_c4.config.sweep import expand_sweep, plan_sweep
 from llama_c4.launch.sweep import read_sweep
 
 ROOT = Path(__file__).resolve().parents[2]

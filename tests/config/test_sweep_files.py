@@ -11,10 +11,9 @@ import pytest
 from llama_c4.config.compose import compose_config, with_sweep_axes
 from llama_c4.config.conf_files import group_choices, sweeps_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.grammar import expand_sweep
 from llama_c4.config.identity import recipe_identity
 from llama_c4.config.schema import PackedConfig, RunConfig
-from llama_c4.config.sweep import plan_sweep
+from llama_c4.config.sweep import expand_sweep, plan_sweep
 from llama_c4.config.workers import num_workers
 from llama_c4.launch.sweep import run_sweep
 from llama_c4.model.accounting import num_parameters

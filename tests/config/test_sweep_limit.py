@@ -6,7 +6,7 @@ import pytest
 
 from llama_c4.campaign.definition import open_definition
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.grammar import expand_sweep
+from llama_c4.config.sweep import expand_sweep
 
 KEYS = ("optim.lr", "optim.eps", "optim.weight_decay", "optim.grad_clip")
 

@@ -1,0 +1,120 @@
+"""Hydra's flags that print instead of training: `--cfg`, `--info`, `--help`, `--hydra-help` and `--shell-completion`.
+
+They do not go through `hydra.main`, whose argument parser fails on Python 3.14 in Hydra 1.3.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import sys
+from argparse import ArgumentParser
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, cast
+
+from hydra.core.global_hydra import GlobalHydra
+from hydra.errors import HydraException
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.compose import compose_config, with_sweep_axes, words_of_cache
+from llama_c4.config.dotted import at
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.former import as_begun
+from llama_c4.config.hydra_compose import compose_hydra, current_config
+from llama_c4.config.hydra_files import hydra_started
+from llama_c4.config.identity import run_folder
+from llama_c4.config.overrides import read_overrides
+from llama_c4.config.validate import FREE_FORM
+from llama_c4.config.variables import list_extra_nodes
+from llama_c4.config.wording import show
+
+INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "plugins", "searchpath")
+
+
+def print_config(overrides: Sequence[str], kind: str, *, package: str | None, resolve: bool) -> None:
+    """Print the `job` config, Hydra's own, or `all`. A single run's settings are those that would train."""
+    config, run = compose_hydra(overrides), {}
+    if _is_sweep(overrides):
+        print("note: swept keys show their defaults; `llama-c4 preflight -m` checks each job", file=sys.stderr)
+    else:
+        run_config = as_begun(compose_config(overrides), overrides)
+        config.hydra.runtime.output_dir = str(run_folder(run_config).absolute())
+        run = dataclasses.asdict(cast("Any", run_config))
+    package = "" if package in (None, "_global_") else str(package)
+    names = [str(name) for name in config if kind in ("all", "hydra" if name == "hydra" else "job")]
+    if package:
+        names = [name for name in names if name == package.split(".")[0]]
+    elif run:
+        names = [name for name in ("hydra", *run, FREE_FORM, *list_extra_nodes(config)) if name in names]
+    tree = {name: run[name] if name in run else _convert_node(config, name, resolve=resolve) for name in names}
+    if not package:
+        if kind == "hydra":
+            del tree["hydra"]["help"], tree["hydra"]["hydra_help"]
+        print(OmegaConf.to_yaml(tree), end="")
+        return
+    parent, _, name = package.rpartition(".")
+    if not isinstance(section := at(tree, parent), dict) or name not in section:
+        raise ConfigError(f"--package {package}: --cfg {kind} has no such key; --cfg all lists them")
+    if isinstance(value := section[name], dict | list | tuple):
+        print(f"# @package {package}\n{OmegaConf.to_yaml(value)}", end="")
+    else:
+        print(show(value))
+
+
+def _convert_node(config: DictConfig, name: str, *, resolve: bool) -> Any:
+    try:
+        with current_config(config):
+            node = config[name]
+            return (
+                OmegaConf.to_container(node, resolve=resolve, enum_to_str=True) if OmegaConf.is_config(node) else node
+            )
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"{error.full_key} has no value: {str(error).splitlines()[0]}") from error
+
+
+def _is_sweep(overrides: Sequence[str]) -> bool:
+    return any(override.is_sweep for override in read_overrides(with_sweep_axes(overrides)).task)
+
+
+def print_info(overrides: Sequence[str], topic: str) -> None:
+    """Print how Hydra composes a command."""
+    if topic not in INFO_TOPICS:
+        raise ConfigError(f"--info {topic}: expected one of {', '.join(INFO_TOPICS)}")
+    if topic in ("all", "config") and not _is_sweep(overrides):  # Hydra would show a mistyped key like a setting
+        overrides = [*overrides, *words_of_cache(overrides)]
+    with _open_hydra(overrides) as (hydra, arguments):
+        hydra.show_info(topic, config_name="train", overrides=arguments)
+
+
+def print_help(overrides: Sequence[str], parser: ArgumentParser, *, about_hydra: bool, resolve: bool) -> None:
+    """Fill in and print the template of `hydra.help` or `hydra.hydra_help`."""
+    config = compose_hydra(overrides)
+    shown = OmegaConf.masked_copy(config, [str(name) for name in config if name != "hydra"])
+    with _open_hydra(overrides) as (hydra, _), current_config(config):
+        print(hydra.get_help(config.hydra["hydra_help" if about_hydra else "help"], shown, parser, resolve=resolve))
+
+
+def print_completion_script(action: str) -> None:
+    """Print Hydra's shell script for an action such as `install=bash`."""
+    with _open_hydra([]) as (hydra, _):
+        hydra.shell_completion(config_name="train", overrides=[action])
+
+
+@contextmanager
+def _open_hydra(overrides: Sequence[str]) -> Iterator[tuple[Any, list[str]]]:
+    """Yield the Hydra application, and the single-valued overrides in the form that it accepts."""
+    compose_hydra(overrides)
+    request = read_overrides(overrides)
+    arguments = [f"++{key}=null" for key in request.displaced] + [
+        o.for_hydra if o.is_group or o.prefix == "~" else f"++{o.for_hydra.lstrip('+')}"
+        for o in (*request.task, *request.hydra)
+        if not o.is_sweep
+    ]
+    logging.raiseExceptions = False  # Hydra prints through logging, which would show a traceback when a pipe closes
+    with hydra_started(request.folders):
+        try:
+            yield GlobalHydra.instance().hydra, arguments
+        except (HydraException, OmegaConfBaseException) as error:
+            raise ConfigError(" ".join(str(error).split())) from error

@@ -1,0 +1,69 @@
+"""Resolve a config's interpolations key by key, so that every failure can be reported."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from omegaconf import DictConfig, ListConfig, OmegaConf
+from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
+
+from llama_c4.config.fields import coerce_value, leaves
+
+
+def resolve_settings(
+    config: DictConfig, names: Iterable[str] | None = None, prefix: str = ""
+) -> tuple[dict[str, Any], dict[str, str]]:
+    """Convert a config to nested dictionaries.
+
+    Args:
+        names: The top-level keys to convert; None for all.
+        prefix: The config's own dotted key, with a trailing dot.
+    Returns:
+        The resolved settings, and dotted key → reason for those that have no value.
+    """
+    tree: dict[str, Any] = {}
+    unresolved: dict[str, str] = {}
+    for name in map(str, config) if names is None else names:
+        key = f"{prefix}{name}"
+        try:
+            value = config[name]
+            if isinstance(value, DictConfig):
+                tree[name], inner = resolve_settings(value, prefix=f"{key}.")
+                unresolved |= inner
+            elif value is None and (source := _null_source(config, name, key)):
+                unresolved[key] = f"it follows from {source}, which is null; set {source}=VALUE"
+            else:
+                plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
+                tree[name] = coerce_value(key, plain)
+        except OmegaConfBaseException as error:
+            unresolved[key] = _explain(key, error)
+    return tree, unresolved
+
+
+def read_unresolved(config: DictConfig, name: str) -> Any:
+    """Return a value of a config without resolving its interpolations."""
+    return dict(config.items_ex(resolve=False, keys=[name])).get(name)
+
+
+def _null_source(config: DictConfig, name: str, key: str) -> str | None:
+    """Return the key that a null setting interpolates, unless the setting may take null from a user's variable."""
+    if not OmegaConf.is_interpolation(config, name):
+        return None
+    source = str(read_unresolved(config, name)).strip("${}")
+    is_nullable = key not in leaves() or any(type(None) in leaf.types for leaf in leaves()[key])
+    if is_nullable and source not in leaves() and not source.startswith(("preset.", "hydra:")):
+        return None
+    return "hydra.run.dir" if source == "hydra:runtime.output_dir" else source
+
+
+def _explain(key: str, error: OmegaConfBaseException) -> str:
+    reason = str(error).splitlines()[0]
+    if "preset." in reason:
+        return f"the chosen model has no default recipe; choose model=SIZE, or set {key}=VALUE"
+    if isinstance(error, InterpolationToMissingValueError):
+        source = reason.split()[-1]
+        return f"it follows from {source}, which has none; set {source}=VALUE"
+    if isinstance(error, MissingMandatoryValue):
+        return f"the YAML leaves it open (???); set {key}=VALUE"
+    return f"{reason}; set {key}=VALUE"
