@@ -1,1 +1,1 @@
-# With -m, llama_c4/launch/sweep.py runs the jobs. The file lets others say `override /hydra/launcher: packed`.
+_target_: hydra_plugins.llama_c4_launcher.PackedLauncher
