@@ -25,7 +25,6 @@ from llama_c4.config.overrides import read_overrides
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_faults
-from llama_c4.launch.hydra_settings import check_launcher_settings
 from llama_c4.launch.settings import warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
 from llama_c4.run.estimate import check_job
@@ -77,7 +76,6 @@ def check_resources(candidates: Mapping[str, Sequence[CandidateRun]], stages: Se
     """Reject launcher settings that would be dropped (ConfigError) and warn about GPUs that would stay idle."""
     for stage in stages:
         if runs := candidates.get(stage.name):
-            check_launcher_settings(on, runs[0].overrides, (run.overrides for run in runs))
             warn_about_idle_gpus(stage.resources, [run.config for run in runs])
 
 

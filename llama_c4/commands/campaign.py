@@ -33,11 +33,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     from llama_c4.campaign.commands import run_campaign
     from llama_c4.config.own_folders import split_folders
-    from llama_c4.launch.hydra_settings import check_launcher_settings
     from llama_c4.launch.settings import split_launch
 
     about_jobs, others = split_launch(split_folders(args.rest)[1])
-    check_launcher_settings(args.on, others, jobs=())
     if others:
         raise ConfigError(f"{others[0]}: the runs of a campaign follow from its file; change it there, or leave it out")
     return run_campaign(

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
-from typing import Any
 
-import hydra
 from hydra.core.utils import configure_log
 from omegaconf import DictConfig
 
 from llama_c4.config.compose import choices_of, with_sweep_axes
-from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.hydra_compose import compose_hydra
-from llama_c4.config.hydra_files import behaviour, hydra_finds
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.wording import counted
 from llama_c4.launch.basic_sweep import Train, run_basic_sweep
@@ -159,14 +154,3 @@ def _open_caches(jobs: Sequence[Job]) -> list[Prepared | None]:
     if errors:
         raise ConfigError(*errors)
     return works
-
-
-def run_hydra(argv: list[str], task: Callable[[Any], None], *, folders: Sequence[Path]) -> None:
-    """Let Hydra call a task, or do one of its own commands, as if `argv` were typed behind `train.py`."""
-    former = sys.argv
-    sys.argv = [former[0], *argv]
-    try:
-        with hydra_finds(folders):
-            hydra.main(config_path=str(conf_dir()), config_name="train", **behaviour())(task)()
-    finally:
-        sys.argv = former
