@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 
@@ -13,6 +14,7 @@ RESCUE_FOLDER = "rescue"
 EXPORT_FOLDER = "checkpoints"
 WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.yaml"
+HYDRA_FILE = "hydra.yaml"
 STATUS_FILE = "status.json"
 STATE_FILE = "state.pt"
 TOKENIZER_FILE, TOKENIZER_INFO_FILE = "tokenizer.json", "tokenizer_info.json"
@@ -55,6 +57,11 @@ def lone_weights(path: Path) -> Path | None:
     file = path / WEIGHTS_FILE if path.is_dir() else path
     is_lone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
     return file if is_lone and not (file.parent / STATUS_FILE).is_file() else None
+
+
+def is_hydra_output(folder: Path) -> bool:
+    """Return whether a folder is a `hydra.output_subdir`, whose config.yaml does not make it a run folder."""
+    return all(os.access(folder / name, os.F_OK) for name in (HYDRA_FILE, "overrides.yaml"))
 
 
 def config_beside(path: Path) -> Path | None:

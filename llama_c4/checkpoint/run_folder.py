@@ -24,7 +24,14 @@ from pathlib import Path
 from typing import Any, Literal
 
 from llama_c4.checkpoint.header import BUDGET_KEYS
-from llama_c4.checkpoint.places import CONFIG_FILE, EXPORT_FOLDER, RESCUE_FOLDER, STATUS_FILE, state_files
+from llama_c4.checkpoint.places import (
+    CONFIG_FILE,
+    EXPORT_FOLDER,
+    RESCUE_FOLDER,
+    STATUS_FILE,
+    is_hydra_output,
+    state_files,
+)
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.wording import now
 from llama_c4.runtime.durable import (
@@ -295,7 +302,10 @@ def check_usable(path: Path) -> None:
     names = {entry.name for entry in path.iterdir()}
     lock = path / LOCK_FILE
     is_ours = LOCK_FILE in names and (lock.stat().st_size == 0 or "pid" in read_holder(lock))
-    if names and not is_ours and not {CONFIG_FILE, STATUS_FILE} <= names:
+    # A Hydra application may train into its own output directory, which already holds .hydra/ and NAME.log.
+    others = [name for name in names if not is_hydra_output(path / name)]
+    is_free = len(others) <= 1 and all(name.endswith(".log") and (path / name).is_file() for name in others)
+    if not is_free and not is_ours and not {CONFIG_FILE, STATUS_FILE} <= names:
         listed = ", ".join(sorted(names)[:5])
         raise CheckpointError(f"{path} is no run folder and not empty ({listed}); choose another run.name")
 

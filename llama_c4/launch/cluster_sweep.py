@@ -1,8 +1,7 @@
 """`-m hydra/launcher=slurm|local|debug`: the jobs of a sweep as one stage of a cluster.
 
-Hydra's own launchers take the job's function pickled with all state of Hydra, know neither detaching nor honest exit
-codes, and must be found in the namespace `hydra_plugins`, which editable installs hide. So `hydra/launcher` is read
-here: all jobs are composed and checked first, their resolved configurations are files, and a job gets its number.
+All jobs are composed and validated first. Their resolved configurations and Hydra settings are stored as files, and a
+submitted job receives only its index.
 
 The folder of a sweep is named after what it trains, so the same command finds it again: it submits what did not end
 well, watches what still runs, and starts nothing twice.
@@ -26,6 +25,9 @@ from llama_c4.launch.forecast_table import forecast_table
 from llama_c4.launch.places import SlotPlace, make_folders
 from llama_c4.launch.settings import LaunchConfig
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, SlotStatus, Stage
+from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.run.hydra_description import describe_jobs
+from llama_c4.run.hydra_settings import check_jobs
 from llama_c4.runtime.durable import write_json, write_text
 
 STAGE = "sweep"
@@ -66,12 +68,15 @@ def sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
 
 def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
     """The resolved configuration of every job, and the list of them, which comes last."""
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    check_jobs(hydra_jobs)
     make_folders(folder, STAGE)
     place = SlotPlace(folder, STAGE, 0)
     configs = place.plan.parent / "configs"
     configs.mkdir(exist_ok=True)
     for job in jobs:
         write_text(configs / f"{job.number:03d}.yaml", to_yaml(job.config))
+    store_jobs(place.plan.parent, hydra_jobs)
     runs = [
         {
             "config": str((configs / f"{job.number:03d}.yaml").relative_to(folder)),

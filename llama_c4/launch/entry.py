@@ -7,6 +7,7 @@ training: 0 ended well, 1 or 2 failed, 75 or 130 stopped with a state to go on f
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import os
 import sys
 from collections.abc import Sequence
@@ -30,15 +31,23 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
         SystemExit: 75 or 130, a signal or a deadline stopped it.
         UserError, TrainingError: As `llama_c4.run.train.run_training`.
     """
-    from llama_c4.config.compose import load_config
+    from llama_c4.launch.stored_jobs import load_job
+    from llama_c4.run.hydra_job import run_hydra_job
 
-    with importing_torch():
-        import torch._dynamo  # noqa: F401  torch's optimizers import it
+    place = SlotPlace(folder, stage, slot)
+    job = load_job(folder / read_json(place.plan)["runs"][slot]["config"])
+    if (record := read_record(place)) is not None:
+        job = dataclasses.replace(job, scheduler_id=record.job)
 
-        from llama_c4.run.train import run_training
+    def train() -> int:
+        with importing_torch():
+            import torch._dynamo  # noqa: F401  torch's optimizers import it
 
-    plan = read_json(SlotPlace(folder, stage, slot).plan)
-    code = run_training(load_config(folder / plan["runs"][slot]["config"], ["run.on_finished=skip"]))
+            from llama_c4.run.train import run_training
+
+        return run_training(job.config)
+
+    code = run_hydra_job(job, train)
     if code:
         raise SystemExit(code)
 

@@ -5,15 +5,20 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.config.wording import counted
 from llama_c4.launch.packing import plan_packs
-from llama_c4.run.pack import PackedRun, run_pack
+from llama_c4.run.hydra_description import describe_jobs
+from llama_c4.run.hydra_job import activate_jobs
 from llama_c4.run.tokens import Prepared
 from llama_c4.runtime.stop import EXITS_OF_STOPPED
+
+if TYPE_CHECKING:  # it imports torch, which must follow hydra.job.env_set
+    from llama_c4.run.pack import PackedRun
 
 
 def run_packed_sweep(jobs: Sequence[Job], works: Sequence[Prepared | None]) -> tuple[int, list[str]]:
@@ -25,7 +30,17 @@ def run_packed_sweep(jobs: Sequence[Job], works: Sequence[Prepared | None]) -> t
         jobs, works: As `open_data` takes and gives them.
     Returns:
         The exit code (0, 1 where a job failed, 75 or 130 stopped) and a line for every job that failed.
+    Raises:
+        ConfigError: A Hydra setting is invalid, or jobs in one process cannot share it.
     """
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    with activate_jobs(hydra_jobs, _run_packs, packed=True):
+        return _run_packs(jobs, works)
+
+
+def _run_packs(jobs: Sequence[Job], works: Sequence[Prepared | None]) -> tuple[int, list[str]]:
+    from llama_c4.run.pack import PackedRun
+
     of = {job.label: job for job in jobs}
     packs = plan_packs([PackedRun(job.label, job.config, work) for job, work in zip(jobs, works, strict=True)])
     sizes = ", ".join(str(len(pack)) for pack in packs)
@@ -48,6 +63,8 @@ def run_packed_sweep(jobs: Sequence[Job], works: Sequence[Prepared | None]) -> t
 
 def _run(pack: Sequence[PackedRun]) -> tuple[dict[str, int], str]:
     """Exit codes, and why there are none. No exception gets past: the next pack has nothing to do with it."""
+    from llama_c4.run.pack import run_pack
+
     try:
         return run_pack(pack), ""
     except (UserError, TrainingError) as error:

@@ -22,7 +22,7 @@ from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import describe_cache
 from llama_c4.data.loader import BlockStream
 from llama_c4.evaluation.probe import full_record
-from llama_c4.metrics.console import open_log
+from llama_c4.metrics.console import PlainSink, open_log
 from llama_c4.metrics.records import to_strict
 from llama_c4.metrics.sinks import FINAL, Display
 from llama_c4.metrics.throughput import TrainingClock
@@ -38,6 +38,8 @@ from llama_c4.run.build import (
     which_of,
 )
 from llama_c4.run.estimate import loss_form_of
+from llama_c4.run.hydra_job import find_active_job
+from llama_c4.run.hydra_logging import ProgressStream
 from llama_c4.run.probes import Shared, Trained, probes_of
 from llama_c4.run.samples import write_samples
 from llama_c4.run.storage import build_logger, build_states, header_of, parts_of, weights_digest
@@ -126,7 +128,9 @@ class Run:
             cast("SyncEngine", engine).observer = recorder
         self.environment = environment(self.runtime)
         self._log = open_log(folder.path / "run.log", plan=self.plan, final_targets=shared.final_targets)
-        displays = [self._log] if screen is None else [screen, self._log]
+        displays: list[Display] = [self._log] if screen is None else [screen, self._log]
+        if (active := find_active_job(folder.path)) is not None and active.settings.logging:
+            displays.append(PlainSink(ProgressStream(), plan=self.plan, final_targets=shared.final_targets))
         self.logger = build_logger(
             config, shared, folder, clock, displays=displays, recorder=recorder, on_best=self._write_best
         )

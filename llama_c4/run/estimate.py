@@ -89,8 +89,10 @@ def check_optimizer(optim: OptimConfig) -> None:
     """
     if isinstance(optim, CustomOptimConfig):
         from llama_c4.optim.build import checked_custom
+        from llama_c4.run.hydra_job import scratch_job
 
-        checked_custom(optim)
+        with scratch_job():
+            checked_custom(optim)
 
 
 def tuned_recipe(config: RunConfig) -> str:

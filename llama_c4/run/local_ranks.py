@@ -14,6 +14,7 @@ from pathlib import Path
 
 from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.schema import RunConfig
+from llama_c4.run.hydra_job import HydraJob, find_active_job
 from llama_c4.runtime.launched import environment_with, variables_of_ranks
 
 ENTRY = """
@@ -63,17 +64,23 @@ def start_local_ranks(config: RunConfig, place: Path) -> Iterator[None]:
         _end(started)
 
 
-def read_order() -> tuple[RunConfig, Path]:
+def read_order() -> tuple[RunConfig, Path, HydraJob | None]:
     """In a process that rank 0 has started: which run it belongs to. From here on it ends when rank 0 has."""
     order = json.loads(sys.stdin.readline())
     threading.Thread(target=_end_with_the_first_rank, daemon=True).start()
-    return parse_config(order["config"], source=Path(order["place"])), Path(order["place"])
+    place = Path(order["place"])
+    config = parse_config(order["config"], source=place)
+    return config, place, order["job"] and HydraJob(config=config, resume=place, **order["job"])
 
 
 def _tell(process: subprocess.Popen[str], config: RunConfig, place: Path) -> None:
     assert process.stdin is not None
+    active, job = find_active_job(place), None
+    if active is not None:
+        job = {name: getattr(active.job, name) for name in ("settings", "overrides", "num", "scheduler_id")}
+        job["inherits_env"] = True
     with suppress(BrokenPipeError):  # it has ended already, which the group will tell
-        process.stdin.write(json.dumps({"config": to_yaml(config), "place": str(place)}) + "\n")
+        process.stdin.write(json.dumps({"config": to_yaml(config), "place": str(place), "job": job}) + "\n")
         process.stdin.flush()
 
 

@@ -34,6 +34,7 @@ from llama_c4.plan import Progress, Update
 from llama_c4.run.build import check_tuning, packed_engine_of, set_up_run, stream_of
 from llama_c4.run.course import Run, memory_told
 from llama_c4.run.estimate import plan_of
+from llama_c4.run.hydra_job import start_job
 from llama_c4.run.memory_fit import apply_settings, check_memory
 from llama_c4.run.probes import Shared, shared_of
 from llama_c4.run.storage import claim
@@ -186,6 +187,8 @@ def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
             engine.recorder.tell = print
         folders = [stack.enter_context(claim(config, run_folder(config))) for config in configs]
         shared = shared_of(packed.evaluation, work, runtime, stop)
+        for config, folder in zip(configs, folders, strict=True):
+            stack.enter_context(start_job(config, folder.path))
         final_targets = len(jobs) * shared.final_targets
         screen = build_display(configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=final_targets)
         pack_screen = None if screen is None else PackScreen(screen, [job.label for job in jobs])

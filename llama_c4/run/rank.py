@@ -29,14 +29,12 @@ def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engin
     """Train along with rank 0.
 
     Returns:
-        0 finished, or there was nothing to do; 75 or 130 stopped.
+        0 finished; 75 or 130 stopped.
     Raises:
         TrainingError: the run cannot go on, or another rank has ended.
     """
     ranks, progress = shared.runtime.ranks, Progress()
     start = ranks.from_first(None)
-    if start is None:
-        return 0
     if start.state is not None:
         parts = read_state(start.state).parts
         engine.load_state_dict(parts["engine"])

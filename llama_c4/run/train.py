@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import gc
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from pathlib import Path
 
 from llama_c4.checkpoint.run_folder import tell_finished
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import CustomOptimConfig, RunConfig
 from llama_c4.config.workers import entries
+from llama_c4.data.cache import TokenCache
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.run.build import check_tuning, engine_of, set_up_run, stream_of
 from llama_c4.run.course import Run
 from llama_c4.run.estimate import plan_of
+from llama_c4.run.hydra_job import find_active_job, run_hydra_job, scratch_job, start_job
 from llama_c4.run.local_ranks import read_order, start_local_ranks
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.probes import recorder_of, shared_of
@@ -49,6 +53,9 @@ def run_training(
         tell_finished(place)
         return 0
     work = work or Prepared(plan_of(config), cache_of(config))
+    active = find_active_job(place)
+    if active is not None and active.settings.chdir:  # both are accessed after the working directory has changed
+        place, work = active.folder, Prepared(work.plan, TokenCache(work.cache.path.absolute(), work.cache.manifest))
     plan, cache = work.plan, work.cache
     with ExitStack() as stack:
         if stop is None:
@@ -65,18 +72,29 @@ def run_training(
         config, runtime = set_up_run(config, ranks=ranks, folder=place)
         check_tuning(config, runtime)
         check_memory(config, runtime)
-        seed_global_generators(entries(config.runtime.seed, 1)[0])
+        seed = entries(config.runtime.seed, 1)[0]
+        seed_global_generators(seed)
         stream = stream_of(config, cache, plan, runtime)
         stack.callback(stream.close)
-        engine = engine_of(config, runtime, plan)
+        has_user_code = isinstance(config.optim, CustomOptimConfig)
+        with scratch_job(active) if has_user_code else nullcontext():
+            engine = engine_of(config, runtime, plan)
         shared = shared_of(config.evaluation, work, runtime, stop)
-        if not ranks.is_first:
-            return follow(config, shared, stream, engine)
-        folder = stack.enter_context(claim(config, place))
-        if folder.is_finished:
-            tell_finished(place)
-            ranks.from_first(None)
+        folder = stack.enter_context(claim(config, place)) if ranks.is_first else None
+        if ranks.from_first(folder is not None and folder.is_finished):
+            if ranks.is_first:
+                tell_finished(place)
             return 0
+        stack.enter_context(start_job(config, place))
+        if has_user_code:
+            # The first engine validated the user's class before anything was written. Its constructor may have kept
+            # or used the output directory, which exists only now.
+            del engine
+            gc.collect()
+            seed_global_generators(seed)
+            engine = engine_of(config, runtime, plan)
+        if folder is None:
+            return follow(config, shared, stream, engine)
         screen = build_display(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets
         )
@@ -90,9 +108,10 @@ def run_local_rank() -> int:
     Returns:
         As `run_training`; 1 or 2 after an error, which only this process has met if it comes so far.
     """
-    config, place = read_order()
+    config, place, job = read_order()
+    train = partial(run_training, config, resume=place)
     try:
-        return run_training(config, resume=place)
+        return train() if job is None else run_hydra_job(job, train)
     except (UserError, TrainingError) as error:
         let_the_first_tell()
         print(error, file=sys.stderr)

@@ -1,0 +1,55 @@
+"""Store the Hydra settings of a stage's jobs, so that submitted jobs do not need the user's config files.
+
+stages/STAGE/configs/NNN.yaml   the run settings of a job, written by the sweep or campaign
+stages/STAGE/hydra.json         each distinct set of Hydra settings once, and the overrides of each job
+stages/STAGE/.env_copy.json     values of `hydra.job.env_copy`, readable only by the owner
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.errors import TrainingError
+from llama_c4.run.hydra_description import HydraJob, describe_config
+from llama_c4.runtime.durable import read_json, replace_file, write_failure, write_json
+
+SETTINGS_FILE = "hydra.json"
+ENV_FILE = ".env_copy.json"
+
+
+def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
+    """Store the Hydra settings of jobs, in the order of their config files. Raises TrainingError if writing fails."""
+    if copied_env := {name: value for job in jobs for name, value in job.copied_env.items()}:
+        try:
+            with replace_file(stage_folder / ENV_FILE) as file:
+                os.fchmod(file.fileno(), 0o600)
+                file.write(json.dumps(copied_env).encode())
+        except OSError as error:
+            raise TrainingError(write_failure(stage_folder / ENV_FILE, error, needed_bytes=0)) from error
+    else:
+        (stage_folder / ENV_FILE).unlink(missing_ok=True)
+    indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
+    entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]
+    write_json(stage_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
+
+
+def load_job(config_file: Path) -> HydraJob:
+    """Load the job of a stage's config file. A stage without stored Hydra settings gets the defaults."""
+    config = load_config(config_file, ["run.on_finished=skip"])
+    stage_folder, index = config_file.parent.parent, int(config_file.stem)
+    if not (stage_folder / SETTINGS_FILE).exists():
+        return describe_config(config, job_num=index)
+    stored = read_json(stage_folder / SETTINGS_FILE)
+    entry = stored["jobs"][index]
+    return HydraJob(
+        config=config,
+        settings=stored["settings"][entry["settings"]],
+        overrides=tuple(entry["overrides"]),
+        num=entry["num"],
+        # If the file was deleted or belongs to another user, the job's own environment must provide the variables.
+        copied_env=read_json(stage_folder / ENV_FILE) if os.access(stage_folder / ENV_FILE, os.R_OK) else {},
+    )
