@@ -74,12 +74,13 @@ def train(config: RunConfig | DictConfig) -> Path:
         TrainingError: It cannot go on, or was stopped otherwise (`StoppedError`); its folder says why.
     """
     from llama_c4.commands.train import import_training
+    from llama_c4.run.hydra_job import describe_job, run_hydra_job
     from llama_c4.run.tokens import is_done, prepared
     from llama_c4.runtime.imports import uninterrupted
     from llama_c4.runtime.stop import EXIT_INTERRUPTED
 
     config = _to_run_config("train", config)
-    work = None
+    work = words = None
     if not is_done(config):
         try:
             words = overrides_of(config)
@@ -90,7 +91,8 @@ def train(config: RunConfig | DictConfig) -> Path:
         run_training = import_training()
         from llama_c4.runtime.preserve import default_torch_modes
     with default_torch_modes():
-        code, place = run_training(config, work=work), run_folder(config)
+        code = run_hydra_job(describe_job(config, words or []), lambda: run_training(config, work=work))
+    place = run_folder(config)
     if code == EXIT_INTERRUPTED:
         raise KeyboardInterrupt(f"{place}: stopped; the same call continues")
     if code:

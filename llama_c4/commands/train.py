@@ -139,13 +139,14 @@ def train_one(overrides: Sequence[str]) -> int:
     """Train the run that the overrides describe. Returns its exit code."""
     from llama_c4.config.compose import check_single_run, compose_config
     from llama_c4.config.former import as_begun
+    from llama_c4.run.hydra_job import describe_job, run_hydra_job
     from llama_c4.run.tokens import prepared
 
     with told_once():
         check_single_run(overrides)
         config = as_begun(compose_config(overrides), overrides)
         work = prepared(config, overrides)  # missing tokens are told before torch is imported
-        return import_training()(config, work=work)
+        return run_hydra_job(describe_job(config, overrides), lambda: import_training()(config, work=work))
 
 
 def train_sweep(overrides: Sequence[str]) -> int:
@@ -166,6 +167,7 @@ def train_on(folder: Path, overrides: Sequence[str]) -> int:
     from llama_c4.checkpoint.places import run_folder_of
     from llama_c4.checkpoint.run_folder import tell_finished
     from llama_c4.config.compose import load_config
+    from llama_c4.run.hydra_job import describe_resumed_job, run_hydra_job
     from llama_c4.run.published import continued
     from llama_c4.run.tokens import is_finished
 
@@ -180,7 +182,7 @@ def train_on(folder: Path, overrides: Sequence[str]) -> int:
         if config.run.on_finished != "restart" and is_finished(config, folder):  # its tokens may be gone
             tell_finished(folder)
             return 0
-        return import_training()(config, resume=folder)
+        return run_hydra_job(describe_resumed_job(config, folder), lambda: import_training()(config, resume=folder))
 
 
 def import_training() -> Callable[..., int]:
