@@ -96,18 +96,14 @@ def fill_runtime(config: DictConfig, request: Request, job_num: int | None) -> l
     """Set the values that Hydra derives for each job, and return any errors."""
     hydra = config.hydra
     job = hydra.job
-    hydra.overrides.task = [override.for_hydra for override in request.task]
+    hydra.overrides.task = task = [override.for_hydra for override in request.task]
     hydra.overrides.hydra = [override.for_hydra for override in request.hydra]
     hydra.runtime.cwd = str(Path.cwd())
     job.num, job.id = job_num or 0, str(job_num or 0)
     if job_num is not None:
         hydra.mode = RunMode.MULTIRUN
     try:
-        style = job.config.override_dirname
-        excluded = set(style.exclude_keys)
-        # A value that interpolates the directory name cannot be part of it.
-        items = [o.for_hydra for o in request.task if o.key not in excluded and "${hydra" not in o.value]
-        job.override_dirname = style.item_sep.join(sorted(items)).replace("'", "").replace("=", style.kv_sep)
+        job.override_dirname = format_override_dirname(job.config.override_dirname, task)
         for name in filter(os.environ.__contains__, job.env_copy):
             job.env_set[name] = os.environ[name]
         errors = _check_environment(job.env_copy)
@@ -117,6 +113,14 @@ def fill_runtime(config: DictConfig, request: Request, job_num: int | None) -> l
         with suppress(ConfigError):  # `apply_directories` reports it; a sweeper's config may lack the swept values
             hydra.runtime.output_dir = str(Path(*(_resolve_dir(config, key) for key in keys)).absolute())
     return errors
+
+
+def format_override_dirname(style: DictConfig, task: Iterable[str]) -> str:
+    """Join task overrides as `hydra.job.config.override_dirname` specifies."""
+    excluded = set(style.exclude_keys)
+    # A value that interpolates the directory name cannot be part of it.
+    items = [text for text in task if text.partition("=")[0].lstrip("+~") not in excluded and "${hydra" not in text]
+    return str(style.item_sep).join(sorted(items)).replace("'", "").replace("=", style.kv_sep)
 
 
 def apply_directories(
