@@ -61,7 +61,9 @@ def lone_weights(path: Path) -> Path | None:
 
 def is_hydra_output(folder: Path) -> bool:
     """Return whether a folder is a `hydra.output_subdir`, whose config.yaml does not make it a run folder."""
-    return all(os.access(folder / name, os.F_OK) for name in (HYDRA_FILE, "overrides.yaml"))
+    # Unlike Path.exists, os.access does not raise for a folder without search permission.
+    names = {name for name in (HYDRA_FILE, "overrides.yaml", "metrics.jsonl") if os.access(folder / name, os.F_OK)}
+    return names == {HYDRA_FILE, "overrides.yaml"}
 
 
 def config_beside(path: Path) -> Path | None:

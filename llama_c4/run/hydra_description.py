@@ -5,7 +5,8 @@ from __future__ import annotations
 import dataclasses
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,8 +16,11 @@ from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.command import overrides_of
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import compose_hydra
+from llama_c4.config.hydra_compose import compose_hydra, current_config
+from llama_c4.config.hydra_node import UNSET_DIR, format_override_dirname
 from llama_c4.config.identity import run_folder
+from llama_c4.config.overrides import read_overrides
+from llama_c4.config.resolve import read_unresolved
 from llama_c4.config.schema import RunConfig
 
 _RUN_NODES = tuple(field.name for field in dataclasses.fields(cast("Any", RunConfig)))
@@ -29,7 +33,7 @@ class HydraJob:
     """A run with its Hydra settings. Picklable.
 
     Attributes:
-        settings: YAML of the `hydra` node and the user's extra top-level nodes. Interpolations are unresolved, so it
+        settings: YAML of the `hydra` node and the user's extra top-level nodes. Only `${now:...}` is resolved, so it
             holds no values from the environment.
         overrides: `hydra.overrides.task`.
         num: `hydra.job.num`; None in a single run.
@@ -82,18 +86,25 @@ def describe_jobs(runs: Iterable[tuple[RunConfig, Sequence[str], int | None]]) -
         if key not in composed:
             composed[key] = _extract_settings(compose_hydra(overrides, job_num=num))
         settings, copied_env = composed[key]
-        task = tuple(text for text in overrides if not re.match(r"--config-dir|[-+~]*hydra[./]", text))
+        task = tuple(override.for_hydra for override in read_overrides(overrides).task)
         jobs.append(HydraJob(config=config, settings=settings, overrides=task, num=num, copied_env=copied_env))
     return jobs
 
 
 def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
     tree = cast("dict[str, Any]", OmegaConf.to_container(full_config, enum_to_str=True))
-    names = list(full_config.hydra.job.env_copy)
+    with current_config(full_config):
+        names = list(full_config.hydra.job.env_copy)
     # Hydra copies the values into env_set, from where they would reach hydra.yaml and the files of callbacks.
     tree["hydra"]["job"]["env_set"] |= {name: f"${{oc.env:{name}}}" for name in names}
     settings = {name: node for name, node in tree.items() if name not in (*_RUN_NODES, *_INTERNAL_NODES)}
     settings |= {name: tree[name] for name in _INTERNAL_NODES if name in tree and f"${{{name}" in str(settings)}
+
+    def format_timestamp(match: re.Match[str]) -> str:
+        full_config._timestamp = match[0]  # this config's resolver cache holds the time of the command
+        return str(full_config._timestamp)
+
+    settings = _map_text(settings, partial(re.sub, r"(?<!\\)\$\{now:[^${},]+\}", format_timestamp))
     return OmegaConf.to_yaml(settings), {name: os.environ[name] for name in names if name in os.environ}
 
 
@@ -111,10 +122,15 @@ def build_full_config(job: HydraJob) -> DictConfig:
     hydra.run.dir = hydra.runtime.output_dir = _escape(str(job.folder))
     if job.num is not None:
         hydra.job.num, hydra.job.id = job.num, job.scheduler_id or str(job.num)
-        hydra.sweep.dir, hydra.sweep.subdir = _escape([str(job.folder.parent), job.folder.name])
+        if read_unresolved(hydra.sweep, "subdir") == UNSET_DIR:
+            hydra.sweep.subdir = _escape(job.folder.name)
+        if read_unresolved(hydra.sweep, "dir") == UNSET_DIR:
+            hydra.sweep.dir = _escape(str(job.folder.parent))
     full_config = OmegaConf.create(build_run_nodes(job.config))
     full_config.merge_with(settings)
     full_config.hydra = hydra
+    job_node = full_config.hydra.job
+    job_node.override_dirname = format_override_dirname(job_node.config.override_dirname, job.overrides)
     return full_config
 
 
@@ -124,8 +140,12 @@ def build_run_nodes(config: RunConfig) -> dict[str, Any]:
 
 
 def _escape(value: Any) -> Any:
+    return _map_text(value, partial(re.sub, r"(\\*)\$\{", r"\1\1\\${"))
+
+
+def _map_text(value: Any, convert: Callable[[str], str]) -> Any:
     if isinstance(value, Mapping):
-        return {key: _escape(item) for key, item in value.items()}
+        return {key: _map_text(item, convert) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_escape(item) for item in value]
-    return re.sub(r"(\\*)\$\{", r"\1\1\\${", value) if isinstance(value, str) else value
+        return [_map_text(item, convert) for item in value]
+    return convert(value) if isinstance(value, str) else value

@@ -26,7 +26,7 @@ from omegaconf import DictConfig, OmegaConf
 from llama_c4.checkpoint.places import STATUS_FILE
 from llama_c4.checkpoint.run_folder import RESULT_FILE, read_status
 from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
-from llama_c4.config.hydra_compose import compose_hydra
+from llama_c4.config.hydra_compose import compose_hydra, current_config
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.metrics.records import from_strict
@@ -36,7 +36,6 @@ from llama_c4.run.hydra_output import select_task_config, warn_about_dropped_set
 from llama_c4.run.hydra_settings import (
     JobSettings,
     check_job_settings,
-    expose_config,
     importable_launch_directory,
     load_callbacks,
     load_job_callbacks,
@@ -97,7 +96,7 @@ def run_hydra_job(job: HydraJob, train: Callable[[], int]) -> int:
     Raises:
         ConfigError: A Hydra setting is invalid; nothing was written.
     """
-    with activate_jobs([job], train) as (active,), expose_config(active.full_config):
+    with activate_jobs([job], train) as (active,), current_config(active.full_config):
         if job.num is not None or not active.callbacks.callbacks:
             return train()
         arguments = {"config": active.full_config, "config_name": active.full_config.hydra.job.config_name}
@@ -125,18 +124,18 @@ def activate_jobs(
     """
     configs, settings = [build_full_config(job) for job in jobs], []
     for job, config in zip(jobs, configs, strict=True):
-        with environment_with(job.copied_env), expose_config(config):
+        with environment_with(job.copied_env), current_config(config):
             settings.append(read_job_settings(config))
     if packed:
         _check_packable(settings)
-    shared, is_rank_zero = settings[0], own_place().rank == 0
+    shared, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, own_place().rank == 0
     with ExitStack() as stack:
         if is_rank_zero:
             _warn_about_late_variables(shared.env)
         stack.enter_context(environment_with({} if jobs[0].inherits_env else shared.env))
         stack.enter_context(importable_launch_directory())
-        if jobs[0].num is None and is_rank_zero:
-            with expose_config(configs[0]):
+        if not in_sweep and is_rank_zero:
+            with current_config(configs[0]):
                 hydra_logging = read_logging(configs[0], "hydra.hydra_logging")
             if hydra_logging:
                 stack.enter_context(configure_logging("hydra.hydra_logging", hydra_logging))
@@ -144,8 +143,10 @@ def activate_jobs(
         handlers = stack.enter_context(configure_logging("hydra.job_logging", shared.logging, shared.verbose))
         log, active = JobLog(handlers, jobs[0].folder), []
         for job, config, job_settings in zip(jobs, configs, settings, strict=True):
-            with expose_config(config):
-                callbacks = load_job_callbacks(config, in_sweep=job.num is not None) if is_rank_zero else Callbacks()
+            with current_config(config):
+                callbacks = (
+                    load_job_callbacks(config, in_sweep=in_sweep, packed=packed) if is_rank_zero else Callbacks()
+                )
             active.append(ActiveJob(job, job.folder, config, job_settings, callbacks, log, task))
         stack.callback(_active.reset, _active.set(active))
         yield active
@@ -197,7 +198,7 @@ def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
     full_config, settings = active.full_config, active.settings
     if config != active.job.config:
         full_config.merge_with(build_run_nodes(config))
-    with expose_config(full_config), contextlib.chdir(folder) if settings.chdir else contextlib.nullcontext():
+    with current_config(full_config), contextlib.chdir(folder) if settings.chdir else contextlib.nullcontext():
         if own_place().rank > 0:
             yield
             return
@@ -233,7 +234,7 @@ def scratch_job(active: ActiveJob | None = None) -> Iterator[None]:
             full_config.hydra.run.dir = full_config.hydra.runtime.output_dir = scratch
         else:
             full_config = build_full_config(dataclasses.replace(active.job, resume=Path(scratch)))
-        stack.enter_context(expose_config(full_config))
+        stack.enter_context(current_config(full_config))
         if active is not None and active.settings.chdir:
             stack.enter_context(contextlib.chdir(scratch))
         yield

@@ -92,8 +92,10 @@ def _hide_existing_handlers() -> Iterator[None]:
         module._handlers.update(names)
 
 
-def place_log_files(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """Anchor relative log file names in the run folder, and delay opening the files.
+def place_log_files(settings: dict[str, Any], folder: Path, *, chdir: bool) -> dict[str, Any]:
+    """Make log file names absolute, and delay opening the files.
+
+    A bare name, as in the colorlog plugin, is in the run folder. Other paths are relative to the working directory.
 
     Raises:
         ConfigError: A log file would replace a file of the run.
@@ -101,7 +103,9 @@ def place_log_files(settings: dict[str, Any], folder: Path) -> dict[str, Any]:
     handlers = settings.get("handlers")
     for name, handler in handlers.items() if isinstance(handlers, dict) else ():
         if isinstance(handler, dict) and "filename" in handler:
-            path = folder / str(handler["filename"])
+            path = Path(str(handler["filename"]))
+            is_in_folder = path.absolute().is_relative_to(folder)
+            path = folder / path if (chdir or len(path.parts) <= 1) and not is_in_folder else path.absolute()
             appends_to_run_log = path == folder / "run.log" and handler.get("mode", "a") == "a"
             if path.is_relative_to(folder) and is_reserved(path.relative_to(folder)) and not appends_to_run_log:
                 raise ConfigError(

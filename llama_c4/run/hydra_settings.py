@@ -13,13 +13,13 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from hydra._internal.callbacks import Callbacks
-from hydra.core.hydra_config import HydraConfig
 from hydra.experimental.callback import Callback
 from hydra.utils import instantiate
-from omegaconf import DictConfig, OmegaConf, read_write
+from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.hydra_compose import current_config
 from llama_c4.run.hydra_description import HydraJob, build_full_config
 from llama_c4.run.hydra_logging import JobLog, configure_logging, place_log_files
 from llama_c4.run.hydra_output import locate_output
@@ -51,19 +51,6 @@ class JobSettings:
     output: Path | None
 
 
-@contextmanager
-def expose_config(full_config: DictConfig) -> Iterator[None]:
-    """Make `HydraConfig.get()` return this config's `hydra` node."""
-    instance = HydraConfig.instance()
-    previous = instance.cfg
-    with read_write(full_config.hydra):  # restores the flag that set_config changes
-        instance.set_config(full_config)
-        try:
-            yield
-        finally:
-            instance.cfg = previous
-
-
 def resolve_setting(full_config: DictConfig, key: str) -> Any:
     """Resolve a key to plain containers. Raises ConfigError if an interpolation has no value."""
     try:
@@ -88,7 +75,7 @@ def read_logging(full_config: DictConfig, key: str) -> dict[str, Any] | None:
 
 
 def read_job_settings(full_config: DictConfig) -> JobSettings:
-    """Resolve the job settings of an exposed config. Raises ConfigError for an invalid value."""
+    """Resolve the job settings of the current config. Raises ConfigError for an invalid value."""
     folder = Path(full_config.hydra.runtime.output_dir)
     env = {str(name): str(value) for name, value in resolve_setting(full_config, "hydra.job.env_set").items()}
     for name, value in env.items():
@@ -100,11 +87,12 @@ def read_job_settings(full_config: DictConfig) -> JobSettings:
         raise ConfigError(f"hydra.verbose={verbose}: expected true, false, a logger name or a list of logger names.")
     resolve_setting(full_config, "hydra.job.name")
     logging = read_logging(full_config, "hydra.job_logging")
+    chdir = bool(resolve_setting(full_config, "hydra.job.chdir"))
     return JobSettings(
         env=env,
-        logging=logging and place_log_files(logging, folder),
+        logging=logging and place_log_files(logging, folder, chdir=chdir),
         verbose=verbose,
-        chdir=bool(resolve_setting(full_config, "hydra.job.chdir")),
+        chdir=chdir,
         output=locate_output(folder, resolve_setting(full_config, "hydra.output_subdir")),
     )
 
@@ -112,12 +100,9 @@ def read_job_settings(full_config: DictConfig) -> JobSettings:
 def check_job_settings(full_config: DictConfig) -> None:
     """Validate the settings of jobs that start later, without writing files. Raises ConfigError."""
     config = copy.deepcopy(full_config)
-    with read_write(config.hydra):
-        if OmegaConf.is_missing(config.hydra.runtime, "output_dir"):
-            config.hydra.runtime.output_dir = str(Path("RUN").absolute())
-        if OmegaConf.is_missing(config.hydra.job, "num"):
-            config.hydra.job.num, config.hydra.job.id = 0, "0"
-    with expose_config(config), importable_launch_directory():
+    if OmegaConf.is_missing(config.hydra.runtime, "output_dir"):
+        config.hydra.runtime.output_dir = str(Path("RUN").absolute())
+    with current_config(config), importable_launch_directory():
         try:
             settings = read_job_settings(config)
         except _UnsetVariableError:  # variables such as SLURM_JOB_ID exist only in the job, which validates again
@@ -141,21 +126,28 @@ def load_callbacks(full_config: DictConfig) -> Callbacks:
     While the caller holds the result, sweep jobs in this process that have the same callback settings use the same
     instances. A callback can therefore collect results in `on_job_end` and report them in `on_multirun_end`.
     """
-    with expose_config(full_config), importable_launch_directory():
+    with current_config(full_config), importable_launch_directory():
         callbacks = _instantiate_callbacks(full_config)
         _live_callbacks[repr(resolve_setting(full_config, "hydra.callbacks"))] = callbacks
     return callbacks
 
 
-def load_job_callbacks(full_config: DictConfig, *, in_sweep: bool) -> Callbacks:
-    """Return the running sweep's callbacks if the exposed config has the same, and new instances otherwise."""
+def load_job_callbacks(full_config: DictConfig, *, in_sweep: bool, packed: bool) -> Callbacks:
+    """Return the running sweep's callbacks if the current config has the same, and new instances otherwise.
+
+    Packed jobs overlap in time, so each gets shallow copies: an attribute assigned in `on_job_start` belongs to the
+    job, and a list that collects results remains shared.
+    """
     shared = _live_callbacks.get(repr(resolve_setting(full_config, "hydra.callbacks")))
-    return shared if in_sweep and shared is not None else _instantiate_callbacks(full_config)
+    if shared is None or not in_sweep:
+        return _instantiate_callbacks(full_config)
+    callbacks = Callbacks()
+    callbacks.callbacks = [copy.copy(callback) if packed else callback for callback in shared.callbacks]
+    return callbacks
 
 
 def _instantiate_callbacks(full_config: DictConfig) -> Callbacks:
     callbacks = Callbacks()
-    callbacks.callbacks = []
     for name, settings in resolve_setting(full_config, "hydra.callbacks").items():
         key = f"hydra.callbacks.{name}"
         if settings is None:  # turns off a callback that a file defines
