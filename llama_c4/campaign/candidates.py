@@ -28,6 +28,8 @@ from llama_c4.config.sweep import merge_faults
 from llama_c4.launch.settings import warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
 from llama_c4.run.estimate import check_job
+from llama_c4.run.hydra_description import HydraJob, describe_jobs
+from llama_c4.run.hydra_settings import check_jobs
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +101,13 @@ def candidates_of(definition: CampaignDefinition, stage: str, folder: Path) -> l
     told += [] if faults or found[0].config.evaluation.full_at_end else [_NO_LOSS]
     if told:
         raise ConfigError(*(f"stages.{stage}: {fault}" for fault in told))
+    check_jobs(describe_candidates(found))
     return found
+
+
+def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
+    """Compose the Hydra settings of a stage's runs; `hydra.job.num` is the index of the candidate."""
+    return describe_jobs((run.config, run.overrides, num) for num, run in enumerate(candidates))
 
 
 _NO_LOSS = "evaluation.full_at_end=false leaves no loss to rank by; set evaluation.full_at_end=true"
@@ -108,7 +116,7 @@ _NO_LOSS = "evaluation.full_at_end=false leaves no loss to rank by; set evaluati
 def _last_of_each(words: tuple[str, ...]) -> tuple[str, ...]:
     """The words without those that a later one of the same key replaces; faulty ones stay, to be told."""
     request = read_overrides(words)
-    kept = [*request.choices.values(), *request.values.values()]
+    kept = [*request.choices.values(), *request.values.values(), *request.hydra]
     return words if request.faults else (*split_folders(words)[0], *(override.text for override in kept))
 
 

@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from llama_c4.campaign.candidates import CandidateRun
+from llama_c4.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.campaign.places import candidates_file, plan_file, runs_folder, stage_folder
 from llama_c4.campaign.promotion import key_of, restricted
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity
+from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.runtime.durable import make_folder, read_json, write_json, write_text
 
 
@@ -61,6 +62,7 @@ def write_candidates(
                 overrides=candidate.overrides,
             )
         )
+    store_jobs(stage_folder(folder, stage), describe_candidates(candidates))
     write_json(candidates_file(folder, stage), _as_tree(planned))
     return planned
 
