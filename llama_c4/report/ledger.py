@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from llama_c4.checkpoint.places import SUMS_FILE, state_files
+from llama_c4.checkpoint.places import SUMS_FILE, is_hydra_output, state_files
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.fields import added_settings, leaves, setting_of
 from llama_c4.metrics.records import Record
@@ -312,6 +312,8 @@ def _runs_of_jobs(folder: Path) -> list[Path]:
 
 def run_folders(folder: Path) -> Iterator[Path]:
     """The folders that `scan` reads."""
+    if is_hydra_output(folder):
+        return
     if is_published(folder):
         yield folder
         return

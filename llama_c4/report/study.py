@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from llama_c4.checkpoint.places import is_hydra_output
 from llama_c4.checkpoint.validation_sums import read_validation_sums
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.fields import added_settings
@@ -143,7 +144,8 @@ def study_of(places: Sequence[Path]) -> LossTable:
 def _noise_beside(places: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
     """Estimate the variance from sibling run folders whose losses are near the best of `runs`."""
     folders = {place.resolve().parent for place in places if (place / "config.yaml").is_file()}
-    beside = [read_run(file.parent) for folder in folders for file in sorted(folder.glob("*/config.yaml"))]
+    siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
+    beside = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
     best = min((loss for run in runs if (loss := final_loss(run)) is not None and math.isfinite(loss)), default=None)
     near = [] if best is None else recipes_near(best, [runs[0], *beside])
     return moderated({recipe.label: recipe.losses for recipe in near})
