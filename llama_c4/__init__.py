@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from llama_c4.report.trial import trial
     from llama_c4.run.loaded import load
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
 
 _PLACES = {

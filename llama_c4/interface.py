@@ -6,16 +6,20 @@ Mistakes are exceptions, and the process goes on; what the commands print is pri
 from __future__ import annotations
 
 import reprlib
+import sys
 from pathlib import Path
 
 from omegaconf import DictConfig
 
 from llama_c4.config.command import overrides_of
-from llama_c4.config.compose import check_single_run, compose_config
+from llama_c4.config.compose import compose_config
 from llama_c4.config.dict_config import convert_dict_config
 from llama_c4.config.errors import ConfigError, StoppedError
 from llama_c4.config.former import as_begun
+from llama_c4.config.hydra_compose import merge_defaults
+from llama_c4.config.hydra_node import RUN_DIRS, reject_hydra_overrides
 from llama_c4.config.identity import run_folder
+from llama_c4.config.overrides import read_overrides
 from llama_c4.config.own_folders import joined
 from llama_c4.config.schema import RunConfig
 from llama_c4.runtime.process_state import library_call
@@ -34,8 +38,13 @@ def compose(*words: str) -> RunConfig:
     if not all(isinstance(word, str) for word in words):
         raise ConfigError("compose takes each word by itself: compose('model=50m', 'optim.lr=1e-3'), or compose(*LIST)")
     overrides = joined(words)
-    check_single_run(overrides)
-    return as_begun(compose_config(overrides), overrides)
+    reject_hydra_overrides(overrides, "compose()", allowed=RUN_DIRS)
+    config = as_begun(compose_config(overrides), overrides)
+    files = merge_defaults(read_overrides(overrides))[0].files
+    keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
+    if unused := sorted(key for key in keys - {*RUN_DIRS} if key.startswith("hydra.")):
+        print(f"note: {', '.join(unused)}: applied by `llama-c4 train`, not by compose()", file=sys.stderr)
+    return config
 
 
 def _to_run_config(call: str, config: object) -> RunConfig:

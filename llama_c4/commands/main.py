@@ -13,6 +13,7 @@ import argcomplete
 from llama_c4 import __version__
 from llama_c4.commands.command import Command, as_word, folder_words
 from llama_c4.commands.guard import guarded
+from llama_c4.config.spellings import translate_flags
 
 FILES = (
     "prepare",
@@ -75,9 +76,7 @@ def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
     words = sys.argv[1:] if argv is None else argv
     if words and words[0] not in COMMANDS and (near := get_close_matches(words[0], COMMANDS, n=2)):
         parser.error(f"there is no command {words[0]}; did you mean {' or '.join(near)}?")
-    if words and words[0] in ("train", "prepare", "preflight") and any("=" in word for word in words):
-        from llama_c4.config.overrides import translate_flags
-
+    if words and words[0] in ("train", "prepare", "preflight"):
         words = translate_flags(words)
     args, extra = parser.parse_known_args(words)
     if args.command is None:

@@ -12,6 +12,7 @@ from llama_c4.commands.command import Command, add_config_dir, add_overrides, as
 from llama_c4.commands.completion import offer_words
 from llama_c4.commands.guard import guarded
 from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.spellings import translate_flags
 from llama_c4.runtime.imports import importing_torch
 from llama_c4.runtime.launched import told_once
 
@@ -103,9 +104,6 @@ def train_main(argv: Sequence[str]) -> int:
 
 
 def _train_py(argv: Sequence[str]) -> int:
-    from llama_c4.commands.show_config import print_completion_script, print_help
-    from llama_c4.config.overrides import translate_flags
-
     parser = ArgumentParser(prog="train.py", add_help=False, allow_abbrev=False)
     add_arguments(parser)
     parser.add_argument("--version", action="version", version=f"llama-c4 {__version__}")
@@ -127,9 +125,13 @@ def _train_py(argv: Sequence[str]) -> int:
         scripts = [word for word in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", word)]
         if len(scripts) != 1:
             raise ConfigError("--shell-completion: prints a script for one shell; type -sc install=bash, zsh or fish")
+        from llama_c4.commands.show_config import print_completion_script
+
         print_completion_script(scripts[0])
         return 0
     if args.help or args.hydra_help:
+        from llama_c4.commands.show_config import print_help
+
         print_help(args.rest, parser, about_hydra=not args.help, resolve=args.resolve)
         return 0
     return run(args)

@@ -10,9 +10,10 @@ from typing import Any
 
 from llama_c4.config.conf_files import CONTROL, choices_of, group_choices, sweeps_dir
 from llama_c4.config.fields import branches, fields_of, variants_of
-from llama_c4.config.overrides import Override, resolve_alias
+from llama_c4.config.overrides import Override
 from llama_c4.config.own_folders import CONFIG_DIR
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.spellings import resolve_alias
 from llama_c4.config.wording import path_word, show
 
 # The choice that brings the keys of a variant with several names; the name is typed beside it.

@@ -29,10 +29,11 @@ from llama_c4.config.fields import added_settings, fields_of, leaf_of, leaves, n
 from llama_c4.config.hydra_compose import Composition, compose_command, current_config, merge_defaults
 from llama_c4.config.hydra_node import apply_directories, check_mode
 from llama_c4.config.override_hints import explain_sweep
-from llama_c4.config.overrides import SWEEP_PARAMS, Override, read_overrides, resolve_alias
+from llama_c4.config.overrides import SWEEP_PARAMS, Override, read_overrides
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.resolve import resolve_settings
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.spellings import resolve_alias
 from llama_c4.config.validate import Tree, TreeCheck
 from llama_c4.config.variables import check_extra_nodes
 from llama_c4.config.wording import typed as typed_value

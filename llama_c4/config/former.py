@@ -5,12 +5,15 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 from llama_c4.config.compose import choices_of, compose_config, load_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.hydra_compose import merge_defaults
+from llama_c4.config.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
 from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, settings_of_kind
 from llama_c4.config.overrides import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
@@ -39,9 +42,42 @@ CORRECTIONS = {_NORMUON: "optim.decay_version=2", _SMALL_BATCH: "topology=packed
 
 def as_begun(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
     """Return the configuration that an earlier release gave this command if that run exists, or else `config`."""
+    if unset := keep_former_directories([overrides], is_sweep=False):
+        overrides = [*overrides, *unset]
+        config = compose_config(overrides)
     former = find_former_run(config, overrides)
     warn_uncorrected(uncorrected_defaults(former, overrides) if former else ())
     return former or config
+
+
+def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) -> list[str]:
+    """Return overrides that unset a file's `hydra.*.dir` if a version that ignored it started one of these jobs."""
+    keys = SWEEP_DIRS if is_sweep else RUN_DIRS
+    unset = [f"{key}={UNSET_DIR}" for key in keys]
+    for overrides in jobs:
+        request = read_overrides(overrides)
+        with suppress(ConfigError):  # the caller reports invalid jobs
+            files = merge_defaults(request)[0].files
+            is_in_file = any(file.settings.get(key, UNSET_DIR) != UNSET_DIR for file in files for key in keys)
+            if not is_in_file or any(override.key in keys for override in request.hydra):
+                continue
+            config = compose_config([*overrides, *unset])
+            if has_run(config) and _ignored_directories(folder := run_folder(config)):
+                print(
+                    f"warning: keeping {folder}, which was started by a version that ignored {keys[0]}. "
+                    f"Set {keys[0]} on the command line to train there from scratch.",
+                    file=sys.stderr,
+                )
+                return unset
+    return []
+
+
+def _ignored_directories(folder: Path) -> bool:
+    try:
+        first_attempt = json.loads((folder / "lineage.jsonl").read_text().partition("\n")[0])
+        return first_attempt["code_version"].startswith(("0.1.", "0.2."))
+    except (OSError, ValueError, KeyError):
+        return False
 
 
 def find_former_run(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
@@ -17,7 +17,7 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.hydra_files import LoadedFile
-from llama_c4.config.overrides import SWEEP_PARAMS, Override, Request
+from llama_c4.config.overrides import SWEEP_PARAMS, Override, Request, read_overrides
 from llama_c4.config.resolve import read_unresolved
 
 UNSET_DIR = "."
@@ -194,3 +194,9 @@ def check_mode(request: Request, *, is_sweep: bool) -> list[str]:
         elif node == "mode" and override.value.endswith("MULTIRUN") != is_sweep:
             errors.append(f"{override.text}: this is {'a sweep' if is_sweep else 'a single run'}; remove the override")
     return errors
+
+
+def reject_hydra_overrides(overrides: Sequence[str], caller: str, *, allowed: Collection[str] = ()) -> None:
+    """Raise ConfigError for `hydra` overrides given to something that starts no Hydra job."""
+    if unused := [override.text for override in read_overrides(overrides).hydra if override.key not in allowed]:
+        raise ConfigError(*(f"{text}: applies to `llama-c4 train`, not to {caller}; remove it" for text in unused))

@@ -6,7 +6,6 @@ settings, because the schema decides which keys exist.
 
 from __future__ import annotations
 
-import ast
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -26,17 +25,9 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import branches, coerce_value, is_text_key, is_text_list, leaves, nullable_branches
 from llama_c4.config.override_hints import explain_spaces, explain_syntax, explain_unassignable
 from llama_c4.config.own_folders import folders_of, split_folders
+from llama_c4.config.spellings import resolve_alias, translate_python_value
 from llama_c4.config.wording import typed
 
-ALIASES = {
-    "optimizer": "optim",
-    "schedule": "lr_schedule",
-    "scheduler": "lr_schedule",
-    "lr_scheduler": "lr_schedule",
-    "dataset": "data",
-    "training.tokens_per_parameters": "training.tokens_per_parameter",
-}
-"""Alternative names of a group, which also apply to its keys, or of a setting."""
 SWEEP_PARAMS = "hydra.sweeper.params"
 _HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
 _TEXT_FUNCTIONS = re.compile(r"(choice|shuffle|sort|tag|str)\((.*)\)", re.DOTALL)
@@ -179,7 +170,8 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     prefix, key = head.removesuffix(key), key.strip()
     if prefix == "~" and equals:
         raise ConfigError(f"{text}: a deletion takes no value; type ~{key}")
-    if (prefix != "~" and not equals) or text.endswith("\r"):  # quoting would hide the carriage return from Hydra
+    # Hydra accepts an empty key, and a carriage return inside the quotes that text gets.
+    if not key or (prefix != "~" and not equals) or text.endswith("\r"):
         raise ConfigError(explain_syntax(text, key, ValueError()))
 
     group_dirs = [folder / key for folder in folders if re.fullmatch(r"[\w-]{1,200}", key) and key != LAUNCH]
@@ -187,7 +179,7 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
         key = resolve_alias(key)
     is_built_in = key in group_choices() or bool(_HYDRA_GROUP.fullmatch(key))
     if (value == "None" and key in {*leaves(), *nullable_branches()} and not is_text_key(key)) or value[:2] == "{'":
-        value = _translate_python_value(value)
+        value = translate_python_value(value)
     if value[:1] != "{" and (is_built_in or re.search("[/@]", key) or any(map(Path.is_dir, group_dirs))):
         prefix = "~" if prefix == "~" or value == "null" else "" if is_built_in else prefix[:1]
         return Override(text, key, value.removesuffix(".yaml"), prefix, is_group=True)
@@ -196,34 +188,6 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":
         value = typed(value)
     return Override(text, key, value, prefix)
-
-
-def resolve_alias(key: str) -> str:
-    """Return the standard name of a config group or dotted key."""
-    root, dot, rest = key.partition(".")
-    return ALIASES.get(key) or f"{ALIASES.get(root, root)}{dot}{rest}"
-
-
-def translate_flags(arguments: Iterable[str]) -> list[str]:
-    """Turn `--optim.lr=0.002`, the form that a W&B agent passes, into `optim.lr=0.002`; keep all other arguments."""
-    translated = []
-    for argument in arguments:
-        flag = re.fullmatch(r"--([+\w./@]+)=(.*)", argument, re.DOTALL)
-        if flag and (not flag[1].isidentifier() or resolve_alias(flag[1]) in {*group_choices(), *branches()}):
-            argument = f"{flag[1]}={_translate_python_value(flag[2])}"
-        translated.append(argument)
-    return translated
-
-
-def _translate_python_value(text: str) -> str:
-    """Rewrite Python's `str()` of None, a list or a dictionary in Hydra's grammar."""
-    if text != "None" and not text.startswith(("[", "{")):
-        return text
-    try:
-        value = ast.literal_eval(text)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
-        return text
-    return text if isinstance(value, tuple) else typed(value)  # a tuple is a sweep of lists
 
 
 def quote_text(raw: str, *, lists: bool = True) -> str:

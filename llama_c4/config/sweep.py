@@ -17,7 +17,14 @@ from hydra.errors import HydraException
 
 from llama_c4.config.compose import compose_config, with_sweep_axes
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.former import find_former_run, has_run, uncorrected_defaults, warn_uncorrected, with_defaults
+from llama_c4.config.former import (
+    find_former_run,
+    has_run,
+    keep_former_directories,
+    uncorrected_defaults,
+    warn_uncorrected,
+    with_defaults,
+)
 from llama_c4.config.hydra_compose import constant_timestamps
 from llama_c4.config.hydra_files import hydra_started
 from llama_c4.config.identity import recipe_identity, run_folder, run_label, settings_of_kind
@@ -134,6 +141,8 @@ def plan_jobs(
         earlier: Jobs of the same sweep that these jobs extend.
         job_nums: Each job's `hydra.job.num`; by default they continue after `earlier`.
     """
+    unset = keep_former_directories(expanded, is_sweep=True)
+    expanded = [[*job, *unset] for job in expanded]
     labels = _labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
     jobs, faults = [], []

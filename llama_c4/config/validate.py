@@ -30,9 +30,9 @@ from llama_c4.config.fields import (
     variants_of,
 )
 from llama_c4.config.override_hints import suggest_keys
-from llama_c4.config.overrides import resolve_alias
 from llama_c4.config.rules import check_rules
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.spellings import resolve_alias
 from llama_c4.config.wording import show, visible
 from llama_c4.config.yaml_text import read_tree
 

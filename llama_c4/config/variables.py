@@ -14,8 +14,8 @@ from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
 from llama_c4.config.dotted import at
 from llama_c4.config.fields import fields_of, leaves
 from llama_c4.config.hydra_compose import Composition
-from llama_c4.config.overrides import ALIASES
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.spellings import ALIASES
 from llama_c4.config.validate import ELSEWHERE, FREE_FORM
 
 

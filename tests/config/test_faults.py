@@ -24,25 +24,22 @@ ROOT = Path(__file__).resolve().parents[2]
 BROKEN: list[tuple[list[str], list[str]]] = [
     (["optim.lr"], ["optim.lr: is not KEY=VALUE", "optim.lr=VALUE"]),
     (["50m"], ["50m", "model=50m"]),
-    (["optim.lr", "=", "1e-3"], ["no spaces stand around = and ,; type optim.lr=1e-3"]),
-    (["optim.lr=1e-3,", "2e-3", ",3e-3"], ["type optim.lr=1e-3,2e-3,3e-3"]),
+    (["optim.lr", "=", "1e-3"], ["commas: optim.lr=1e-3"]),
+    (["optim.lr=1e-3,", "2e-3", ",3e-3"], ["optim.lr=1e-3,2e-3,3e-3"]),
     (["model"], ["model: is not KEY=VALUE", "model=20m|50m"]),
     (["=5"], ["=5", "dotted key"]),
     (["optim..lr=1"], ["optim..lr=1", "optim.lr=0.001"]),
     (["model=60m"], ["model=60m", "20m, 50m, 90m, 250m, 500m", "did you mean model=50m or model=90m?"]),
     (["time=10"], ["time=10: there is no setting time; did you mean launch.time?"]),
-    (["launcher=slurm"], ["there is no setting launcher: the jobs of a sweep have one, as -m hydra/launcher=slurm"]),
+    (["launcher=slurm"], ["there is no setting launcher: the jobs of a sweep have one, as -m hydra/launcher="]),
     (["model=30M"], ["did you mean model=20m or model=50m?"]),
     (["model=20M"], ["did you mean model=20m?"]),
     (["model=1000m"], ["did you mean model=500m?"]),
-    (["optimizer=adamw"], ["optimizer=adamw: there is no setting optimizer; type optim=adamw"]),
-    (["schedule=wsd"], ["type lr_schedule=wsd"]),
-    (["scheduler=exponential"], ["type lr_schedule=constant|cosine|"]),
-    (["wandb=offline"], ["type logging.wandb.mode=offline"]),
-    (["dataset=c4"], ["type data=c4"]),
-    (["model=tiny\r"], ["model=tiny<CARRIAGE RETURN>", "line ends of Unix"]),
-    (["run.name=mine\r"], ["run.name=mine<CARRIAGE RETURN>", "line ends of Unix"]),
-    (["optim.lr=0.002\u00a0"], ["optim.lr=0.002<NO-BREAK SPACE>", "type it anew"]),
+    (["scheduler=exponential"], ["constant, cosine,"]),
+    (["wandb=offline"], ["logging.wandb.mode"]),
+    (["model=tiny\r"], ["model=tiny<CARRIAGE RETURN>", "Unix line endings"]),
+    (["run.name=mine\r"], ["run.name=mine<CARRIAGE RETURN>", "Unix line endings"]),
+    (["optim.lr=0.002\u00a0"], ["optim.lr=0.002<NO-BREAK SPACE>", "ASCII"]),
     (["optim.lr=\u22120.1"], ["optim.lr=<MINUS SIGN>0.1"]),
     (["experiment=mine"], ["files of your own are found with --config-dir=FOLDER"]),
     (["model=null"], ["model=null", "20m, 50m"]),
@@ -51,11 +48,9 @@ BROKEN: list[tuple[list[str], list[str]]] = [
         ["data=_text"],
         ["data=_text", "c4, c4_files, custom, dclm, files, fineweb10b, fineweb_edu, hub, markov, sample,"],
     ),
-    (["experiment=null"], ["experiment=null is not a choice", "it has demo"]),
     (["experiment=dmo"], ["experiment=dmo", "did you mean experiment=demo?"]),
     (["optim.typo=1"], ["optim.typo=1", "there is no setting optim.typo"]),
     (["+optim.beta3=1"], ["optim.beta3=1", "did you mean optim.beta"]),
-    (["optimizer.lr=1"], ["optimizer.lr=1", "did you mean optim.lr?"]),
     (["lr=1"], ["lr=1", "did you mean optim.lr?"]),
     (["optim=speedrun", "optim.adam.value_embed.beta1=0"], ["did you mean optim.adam.value_embeds.beta1?"]),
     (["modle=50m"], ["modle=50m", "did you mean model?"]),
@@ -120,12 +115,10 @@ BROKEN: list[tuple[list[str], list[str]]] = [
     (["optim.name=lion"], ["optim.name=lion", "adamw, accum_adamw"]),
     (["preset.lr=0.1"], ["preset.lr=0.1", "set optim.lr"]),
     (["preset.batch_tokens=1"], ["preset.batch_tokens=1", "set training.batch_tokens"]),
-    (["~optim.lr"], ["~optim.lr", "no key can be taken away"]),
-    (["~topology"], ["~topology", "no key can be taken away"]),
+    (["~optim.lr"], ["optim.lr=null", "a finite number"]),
+    (["~topology"], ["~topology", "is required"]),
     (["model@other=20m"], ["model@other=20m", "type model=20m"]),
     (["trainer/kind=x"], ["trainer/kind=x", "the groups are"]),
-    (["hydra.run.dir=x"], ["hydra.run.dir=x", "set run.output_dir"]),
-    (["hydra.verbose=true"], ["hydra.verbose=true", "add -m"]),
     (["optim.lr=1e-3,1e-4"], ["optim.lr=1e-3,1e-4", "add -m"]),
     (["topology=packed4_awc", "optim.lr=1,2"], ["add -m", "one for each worker in brackets: optim.lr=[1,2]"]),
     (["model=20m,50m"], ["model=20m,50m", "add -m"]),
@@ -142,10 +135,6 @@ BROKEN: list[tuple[list[str], list[str]]] = [
     (["nothing=[2]", "nothing.here=1"], ["nothing.here=1"]),
     (["data.cache_dir=${nothing}"], ["data.cache_dir=", "nothing", "set data.cache_dir=VALUE"]),
     (["model=llama"], ["optim.lr has no value", "choose model=SIZE", "model.num_layers has no value"]),
-    (
-        ["training.tokens_per_parameters=1", "training.tokens_per_parameter=1"],
-        ["training.tokens_per_parameter=1: training.tokens_per_parameters=1 sets it as well", "leave one of them out"],
-    ),
     (["run.name=\udcff"], ["run.name=", "UTF-8"]),
     (["model.num_layers=" + "9" * 5000], ["model.num_layers=", "cannot be read"]),
     (["optim.lr=" + "[" * 3000], ["optim.lr=", "cannot be read"]),
@@ -177,7 +166,7 @@ BROKEN_PACKED: list[tuple[list[str], list[str]]] = [
     (["topology.adaptive_consensus=[1]"], ["topology.adaptive_consensus=[1]", "neither null nor keys"]),
     (
         ["topology.adaptive_consensus={start_frac:0.5,p:1}", f"{POWER}=2"],
-        [f"{POWER}=2: topology.adaptive_consensus={{start_frac:0.5,p:1}} sets it as well", "leave one of them out"],
+        [f"{POWER}=2: topology.adaptive_consensus={{start_frac:0.5,p:1}} sets it as well", "remove one"],
     ),
     (
         ["optim.lr=[1,2,3,-4]"],
@@ -224,7 +213,7 @@ def test_a_broken_configuration_is_refused_with_key_value_and_way_out(overrides:
 def test_one_model_is_offered_no_value_for_each_worker() -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["optim.lr=1e-3,1e-4"])
-    assert str(caught.value).endswith("this is one run; add -m to run one job a value")
+    assert str(caught.value).endswith("this is one run; add -m to run one job per value")
 
 
 @pytest.mark.parametrize("overrides", [b[0] for b in BROKEN if len(b[0]) == 1 and b[0][0] != "model=llama"])
@@ -332,10 +321,10 @@ BROKEN_FILES = {
     "size": ("defaults: [override /model: 30m]\n", "did you mean model=20m or model=50m?"),
     "control": ("defaults: [override /control: fresh]\n", "type control=fresh in the command"),
     "map": ("defaults:\n  override /model: tiny\n", "defaults is a list"),
-    "part": ("defaults: [tiny]\n", "cannot be composed: In 'experiment/part': Could not load 'experiment/tiny'; mend"),
+    "part": ("defaults: [tiny]\n", "cannot be composed: In 'experiment/part': Could not load 'experiment/tiny'"),
     "off": ("defaults: [override /dynamics: off]\n", "composed"),
     "dots": ("optim.lr: 1e-3\ntraining.total_tokens: 65536\noptim:\n  beta2: 0.9\n", "composed"),
-    "twice": ("optim.lr: 1e-3\noptim:\n  lr: 2\n", "optim.lr stands there twice"),
+    "twice": ("optim.lr: 1e-3\noptim:\n  lr: 2\n", "optim.lr is set twice"),
     "list": ("# @package _global_\n- 1\n", "list.yaml: holds no settings"),
     "text": ("# @package _global_\noptim: [\n", "line 3"),
     "quotes": (

@@ -1,14 +1,23 @@
 """Configurations and calls that Hydra users write by habit."""
 
+import json
+from pathlib import Path
+
 import hydra
 import pytest
 from hydra.core.global_hydra import GlobalHydra
 from hydra.core.utils import JobRuntime
+from hypothesis import given
+from hypothesis import strategies as st
 
 import llama_c4
 from llama_c4.commands.main import main
-from llama_c4.config.compose import parse_config
+from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.hydra_compose import compose_hydra
+from llama_c4.config.identity import run_folder
+from llama_c4.config.overrides import read_overrides
+from llama_c4.config.spellings import translate_flags
 from llama_c4.config.sweep import plan_sweep
 
 
@@ -63,3 +72,92 @@ def test_cfg_prints_the_configuration_that_runs(overrides, capsys, tmp_path):
     assert parse_config(capsys.readouterr().out, source=tmp_path) == config
     assert main(["train", *overrides, "--cfg", "job", "--package", "training.micro_batch_size"]) == 0
     assert int(capsys.readouterr().out) == config.training.micro_batch_size
+
+
+@pytest.mark.parametrize(
+    ("habit", "standard"),
+    [
+        (["optimizer=muon", "schedule=wsd", "optimizer.lr=0.1"], ["optim=muon", "lr_schedule=wsd", "optim.lr=0.1"]),
+        (["~optim.grad_clip"], ["optim.grad_clip=null"]),
+        (["optim.grad_clip=None"], ["optim.grad_clip=null"]),
+        (["experiment=null", "model=50m.yaml"], ["model=50m"]),
+        (["optim={lr:0.1,beta2:0.9}"], ["optim.lr=0.1", "optim.beta2=0.9"]),
+        (["--optim={'lr': 1e-05, 'grad_clip': None}"], ["optim.lr=1e-5", "optim.grad_clip=null"]),
+        (["--experiment=demo", "--run.name=None"], ["experiment=demo", "run.name=null"]),
+        (["--logging.wandb.tags=['a b', 'c']"], ["logging.wandb.tags=[a b,c]"]),
+        (["+note=x", "vars.anything=1"], []),
+        (["+base=0.1", "optim.lr=${base}"], ["optim.lr=0.1"]),
+        (["optim=muon", "run.name=${hydra:runtime.choices.optim}"], ["optim=muon", "run.name=muon"]),
+        (["hydra.run.dir=a/b/${optim.name}"], ["run.output_dir=a/b", "run.name=adamw"]),
+    ],
+)
+def test_habits_give_the_same_configuration(habit, standard):
+    assert llama_c4.compose(*translate_flags(habit)) == llama_c4.compose(*standard)
+
+
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats(-1e9, 1e9) | st.text("ab ,='1", max_size=5)
+
+
+@given(st.lists(SCALARS | st.lists(SCALARS, max_size=2), max_size=4))
+def test_python_lists_in_flags_keep_their_values(values):
+    assert read_overrides(translate_flags([f"--vars.x={values}"])).values["vars.x"].parse_value() == values
+
+
+def test_custom_groups_and_variables_feed_settings(tmp_path):
+    write_config(tmp_path, "cluster/lab", "scratch: /lab")
+    write_config(tmp_path, "cluster/home", "scratch: /home")
+    text = (
+        "base_lr: 0.25\nclip: null\noptim: {lr: '${base_lr}', grad_clip: '${clip}'}\nrun.output_dir: ${cluster.scratch}"
+    )
+    overrides = [write_config(tmp_path, "experiment/lab", text), "experiment=lab"]
+    jobs = plan_sweep([*overrides, "+cluster=lab,home", "base_lr=1,2"])
+    settings = [(job.config.run.output_dir, job.config.optim.lr, job.config.optim.grad_clip) for job in jobs]
+    assert settings == [(folder, lr, None) for folder in ("/lab", "/home") for lr in (1, 2)]
+    with pytest.raises(ConfigError, match=r"cluster\.scrach"):
+        llama_c4.compose(*overrides, "+cluster=lab", "cluster.scrach=x")
+
+
+@pytest.mark.parametrize("override", ["+seed=1", "+lr=0.1", "+trainig.total_tokens=1", "note=x", "+cluster=headless"])
+def test_extra_keys_that_look_like_settings_are_rejected(override, tmp_path):
+    folder = write_config(tmp_path, "cluster/headless", "optim: {lr: 0.1}")
+    with pytest.raises(ConfigError, match=override.lstrip("+").partition("=")[0]):
+        llama_c4.compose(folder, override)
+
+
+@pytest.mark.parametrize(
+    "override",
+    ["experiment=lab", "+hydra.sweeper.params.optim.lr=1,2,3", "hydra.sweeper.params={optim.lr:'1,2,3'}"],
+)
+def test_sweeper_params_come_from_any_file_or_override(override, tmp_path):
+    folder = write_config(tmp_path, "experiment/lab", "hydra: {sweeper: {params: {optim.lr: '1,2,3'}}}")
+    assert [job.config.optim.lr for job in plan_sweep([folder, override])] == [1, 2, 3]
+
+
+def test_jobs_of_a_sweep_share_their_timestamp_and_have_their_own_number():
+    jobs = plan_sweep(["optim.lr=1,2", "hydra.sweep.dir=multirun/${now:%S%f}", "hydra.sweep.subdir=${hydra:job.num}"])
+    first, second = (run_folder(job.config) for job in jobs)
+    assert (first.name, second.name, first.parent) == ("0", "1", second.parent)
+
+
+def test_a_file_selects_hydras_logging(tmp_path):
+    folder = write_config(tmp_path, "experiment/lab", "defaults: [override /hydra/job_logging: stdout]")
+    assert compose_hydra([folder, "experiment=lab"]).hydra.job_logging.root.handlers == ["console"]
+
+
+def test_overrides_of_the_run_folder_beat_a_file_but_not_each_other(tmp_path):
+    overrides = [write_config(tmp_path, "experiment/lab", "hydra.run.dir: logs/a"), "experiment=lab"]
+    assert run_folder(llama_c4.compose(*overrides, "run.name=b")) == Path("logs/b")
+    with pytest.raises(ConfigError, match=r"hydra\.run\.dir=a and run\.name=b"):
+        llama_c4.compose("hydra.run.dir=a", "run.name=b")
+
+
+@pytest.mark.parametrize(("version", "parent"), [("0.1.0 (a5199e5a6c7c)", "outputs"), (llama_c4.__version__, "logs")])
+def test_runs_started_while_hydras_directories_were_ignored_stay_in_place(version, parent, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    config = compose_config(["optim.lr=2"])
+    write_config(run := run_folder(config), "config", to_yaml(config))
+    (run / "status.json").write_text('{"state": "stopped"}')
+    (run / "lineage.jsonl").write_text(json.dumps({"code_version": version}) + "\n")
+    folder = write_config(tmp_path, "experiment/lab", "hydra: {run: {dir: logs/a}, sweep: {dir: logs}}")
+    assert llama_c4.compose(folder, "experiment=lab", "optim.lr=2").run.output_dir == parent
+    assert {job.config.run.output_dir for job in plan_sweep([folder, "experiment=lab", "optim.lr=1,2"])} == {parent}

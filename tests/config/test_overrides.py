@@ -111,8 +111,8 @@ def test_commas_in_brackets_and_quotes_do_not_sweep(override: str, count: int) -
     assert len(expand_sweep([override])) == count
 
 
-def test_hydras_own_settings_belong_to_no_job() -> None:
-    assert expand_sweep(["hydra.verbose=true", "optim.lr=1"]) == [["++optim.lr=1"]]
+def test_hydras_own_settings_reach_every_job() -> None:
+    assert expand_sweep(["hydra.verbose=true", "optim.lr=1"]) == [["optim.lr=1", "hydra.verbose=true"]]
 
 
 @pytest.mark.parametrize("override", ["optim.lr=interval(0,1)", "optim.lr=1,(", "model=glob(x*)", "oops"])

@@ -91,8 +91,9 @@ def test_a_file_that_one_of_the_project_would_hide_is_refused(folder: Path) -> N
     (folder / "model" / "50m.yaml").write_bytes((ROOT / "conf/model/50m.yaml").read_bytes())
     assert compose_config(["--config-dir=my conf", "experiment=mine"])
     (folder / "model" / "50m.yaml").write_text("# @package _global_\nmodel:\n  num_layers: 3\n")
-    with pytest.raises(ConfigError, match=r"my conf/model/50m\.yaml would never be read.*a name of its own"):
-        compose_config(["--config-dir=my conf", "experiment=mine"])
+    with pytest.raises(ConfigError, match=r"my conf/model/50m\.yaml would never be read.*rename"):
+        compose_config(["--config-dir=my conf", "model=50m"])
+    assert compose_config(["--config-dir=my conf", "experiment=mine"])  # which does not select it
 
 
 def test_commands_find_the_files_and_say_how_in_what_they_print(
@@ -116,12 +117,6 @@ def test_a_sweep_takes_its_launcher_from_a_file_unless_one_is_typed(folder: Path
         read_sweep([*words, "experiment=mine,together"])
 
 
-@pytest.mark.parametrize("setting", ["hydra.sweep.dir=/elsewhere", "hydra.run.dir=x", "hydra.job.chdir=true"])
-def test_hydras_folders_of_jobs_are_refused_with_the_project_s_own(setting: str) -> None:
-    with pytest.raises(ConfigError, match=r"has no effect.*set run\.output_dir"):
-        plan_sweep(["optim.lr=1,2", setting])
-
-
 def test_a_campaign_of_ones_own_is_found_by_its_name_and_its_runs_find_their_choices(folder: Path) -> None:
     text = "name: mine\nseeds: [1]\noverrides: [experiment=mine]\nstages:\n  only:\n    axes: {optim.lr: [0.1, 0.2]}\n"
     (folder / "two_rates.yaml").write_text(text)
@@ -130,7 +125,7 @@ def test_a_campaign_of_ones_own_is_found_by_its_name_and_its_runs_find_their_cho
     assert [(run.config.data.name, run.config.optim.lr) for run in runs] == [("markov", 0.1), ("markov", 0.2)]
     with pytest.raises(ConfigError, match=r"no such campaign file.*campaign_demo.*two_rates"):
         open_definition(Path("three_rates"), ["--config-dir=my conf"])
-    with pytest.raises(ConfigError, match=r"type llama-c4 campaign two_rates --config-dir '.*my conf' --on slurm"):
+    with pytest.raises(ConfigError, match=r"type llama-c4 campaign two_rates --config-dir '.*my conf' hydra/launcher="):
         plan_sweep(["--config-dir=my conf", "sweep=two_rates"])
 
 
