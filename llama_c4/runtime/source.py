@@ -7,15 +7,18 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from llama_c4.config.conf_files import conf_dir
+
 PACKAGE = Path(__file__).resolve().parents[1]
 
 
 def source_sha256() -> str:
-    """SHA-256 over path and content of every python file of the package and every YAML of conf/, sorted by path."""
-    conf = next((place for place in (PACKAGE.parent / "conf", PACKAGE / "conf") if place.is_dir()), None)
-    files = {f"llama_c4/{f.relative_to(PACKAGE).as_posix()}": f for f in PACKAGE.rglob("*.py")}
-    if conf is not None:
-        files |= {f"conf/{f.relative_to(conf).as_posix()}": f for f in conf.rglob("*.yaml")}
+    """Hash the paths and contents of the Python modules and of conf/. A checkout and its wheel have the same hash."""
+    files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_dir().rglob("*.yaml")}
+    for path in PACKAGE.rglob("*.py"):
+        relative = path.relative_to(PACKAGE)
+        if relative.parts[0].removesuffix(".py") not in ("conf", "sweeps"):  # modules in a checkout, folders in a wheel
+            files[f"llama_c4/{relative.as_posix()}"] = path
     digest = hashlib.sha256()
     for name in sorted(files):
         content = files[name].read_bytes()

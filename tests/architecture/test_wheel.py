@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.runtime.source import source_sha256
+
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4")
 
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, built without a network from a copy of the sources."""
+    """The wheel, built without a network from the sdist of a copy of the sources."""
     pytest.importorskip("hatchling", reason="building needs hatchling, one of the development tools")
     place = tmp_path_factory.mktemp("wheel")
     for name in SOURCES:
@@ -26,8 +28,10 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
         else:
             (place / "source").mkdir(exist_ok=True)
             shutil.copy2(ROOT / name, place / "source" / name)
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "sdist"], cwd=place / "source", check=True)
+    (sdist,) = (place / "source/dist").iterdir()
     options = ["--no-deps", "--no-build-isolation", "--no-index", "--quiet", "--wheel-dir", str(place / "out")]
-    command = [sys.executable, "-m", "pip", "wheel", *options, str(place / "source")]
+    command = [sys.executable, "-m", "pip", "wheel", "--no-cache-dir", *options, str(sdist)]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     (built,) = (place / "out").iterdir()
@@ -43,7 +47,7 @@ def test_a_wheel_holds_every_module_every_configuration_file_and_the_command(whe
     modules = {str(p.relative_to(ROOT)) for p in (ROOT / "llama_c4").rglob("*.py")}
     settings = {f"llama_c4/{p.relative_to(ROOT)}" for name in ("conf", "sweeps") for p in (ROOT / name).rglob("*.yaml")}
     assert "llama_c4/conf/train.yaml" in settings
-    assert modules | settings <= names
+    assert (modules | settings) - names == {"llama_c4/conf.py", "llama_c4/sweeps.py"}
     assert "llama-c4 = llama_c4.__main__:main" in commands
     assert {n.split("/")[0] for n in names} == {"llama_c4", entry_points.split("/")[0]}
 
@@ -61,3 +65,40 @@ def test_what_a_wheel_installs_composes_a_configuration_far_from_a_checkout(whee
     command = [sys.executable, "-c", code]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
     assert done.stdout.startswith(f"{tmp_path / 'installed' / 'llama_c4' / 'conf'} "), done.stderr
+
+
+PLAIN_HYDRA = """
+import hydra
+
+with hydra.initialize_config_module("llama_c4.conf", version_base="1.3"):
+    print(hydra.compose("train", ["model=tiny", "model.num_layers=3"]).model.num_layers)
+
+@hydra.main(config_path="pkg://llama_c4.conf", config_name="train", version_base="1.3")
+def main(config):
+    print(hydra.core.hydra_config.HydraConfig.get().runtime.choices.sweep)
+
+main()
+
+from importlib.resources import files
+from llama_c4.config.conf_files import conf_dir, sweeps_dir, tuned_files
+from llama_c4.runtime.source import source_sha256
+
+assert (files("llama_c4.conf"), files("llama_c4.sweeps")) == (conf_dir(), sweeps_dir())
+print(conf_dir(), tuned_files()[0], source_sha256(), sep="\\n")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("installed", [False, True], ids=["checkout", "wheel"])
+def test_plain_hydra_finds_the_config_packages(installed: bool, wheel: Path, tmp_path: Path) -> None:
+    root, conf, tuned = ROOT, ROOT / "conf", ROOT / "conf"
+    if installed:
+        root, conf, tuned = tmp_path / "site", tmp_path / "site/llama_c4/conf", tmp_path / ".config/llama-c4"
+        shutil.unpack_archive(wheel, root, "zip")
+        (root / "conf").mkdir()  # another distribution's package must not affect the source hash
+    (tmp_path / "app.py").write_text(PLAIN_HYDRA)
+    command = [sys.executable, "app.py", "hydra.searchpath=[pkg://llama_c4.sweeps]", "sweep=demo_lr"]
+    environment = {**os.environ, "PYTHONPATH": str(root), "HOME": str(tmp_path)}
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
+    expected = ["3", "demo_lr", str(conf), str(tuned / "runtime/tuned.yaml"), source_sha256()]
+    assert done.stdout.splitlines() == expected, done.stderr
