@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
+import inspect
+import sys
 import types
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from functools import cache, lru_cache
+from itertools import pairwise
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic.fields import FieldInfo
@@ -40,7 +44,7 @@ class Leaf:
         variants: The names of the variant that has it; empty in a group without variants.
         kind: recipe, machine or observation.
         types: Members of its type; a plain type has one, `int | None` has two.
-        doc: The docstring under the field.
+        owner: The dataclass that has the field.
         before: The value that means what runs did before the setting was added; `...` where it has always been there.
     """
 
@@ -49,8 +53,15 @@ class Leaf:
     kind: str
     info: FieldInfo
     types: tuple[Any, ...]
-    doc: str
+    owner: type
     before: Any
+
+    @property
+    def doc(self) -> str:
+        """The docstring under the field, in its class or the nearest base class."""
+        name = self.key.rpartition(".")[2]
+        bases = [base for base in self.owner.__mro__ if dataclasses.is_dataclass(base)]
+        return next(filter(None, (_read_docstrings(base.__module__).get((base.__name__, name)) for base in bases)), "")
 
     @property
     def rule(self) -> str:
@@ -94,6 +105,22 @@ class Leaf:
             elif t is type(None):
                 words.append("null")
         return words
+
+
+@cache
+def _read_docstrings(module: str) -> dict[tuple[str, str], str]:
+    """Map (class name, field name) to the docstring under the field.
+
+    Pydantic's `use_attribute_docstrings` would parse the source at import, in every command; only reports need it.
+    """
+    docstrings = {}
+    tree = ast.parse(inspect.getsource(sys.modules[module]))
+    for cls in (node for node in tree.body if isinstance(node, ast.ClassDef)):
+        for statements in pairwise(cls.body):
+            match statements:
+                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                    docstrings[cls.name, name] = inspect.cleandoc(text)
+    return docstrings
 
 
 def _number_types(annotation: Any) -> set[type]:
@@ -199,10 +226,7 @@ def _walk(
 def _leaf(key: str, variants: tuple[str, ...], cls: Any, info: FieldInfo) -> Leaf:
     extra = info.json_schema_extra if isinstance(info.json_schema_extra, dict) else {}
     plain = tuple(get_args(t)[0] if get_origin(t) is Annotated else t for t in members(info.annotation))
-    # Pydantic reads docstrings of the fields that a class defines itself, and leaves those of its bases out.
-    bases = [fields_of(base).get(key.rpartition(".")[2]) for base in cls.__mro__ if dataclasses.is_dataclass(base)]
-    doc = next((field.description for field in bases if field is not None and field.description), "")
-    return Leaf(key, variants, str(extra.get("kind", "")), info, plain, doc, extra.get("before", ...))
+    return Leaf(key, variants, str(extra.get("kind", "")), info, plain, cls, extra.get("before", ...))
 
 
 def _in_words(t: Any, bounds: Iterable[Any] = ()) -> str:

@@ -1,0 +1,27 @@
+"""Settings have the docstrings that reports show."""
+
+from llama_c4.config.fields import leaves, leaves_of
+from llama_c4.config.schema import frozen, recipe
+
+
+@frozen
+class Base:
+    inherited: int = recipe()
+    """First line.
+
+    Second line."""
+    replaced: int = recipe()
+    """Old."""
+
+
+@frozen
+class Derived(Base):
+    undocumented: int = recipe()
+    replaced: int = recipe()
+    """New."""
+
+
+def test_a_field_has_the_docstring_of_the_nearest_class() -> None:
+    docs = {leaf.key: leaf.doc for leaf in leaves_of(Derived, "")}
+    assert docs == {"inherited": "First line.\n\nSecond line.", "replaced": "New.", "undocumented": ""}
+    assert leaves()["optim.lr"][0].doc
