@@ -1,9 +1,13 @@
-"""Which code this is: a digest of its files, and the commit where it runs from a checkout. Needs no torch."""
+"""Identify the running code by a hash of its files and by its git commit. Does not import torch."""
 
 from __future__ import annotations
 
+import base64
 import hashlib
+import json
 import subprocess
+from contextlib import suppress
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -27,12 +31,34 @@ def source_sha256() -> str:
 
 
 def git_state(folder: Path) -> dict[str, Any] | None:
-    """Commit and whether files differ from it; None where the code does not run from a checkout."""
+    """Return the code's commit and whether files differ from it, or None if the commit is unknown.
+
+    Args:
+        folder: The parent of the package: a checkout, or site-packages after `pip install git+URL`.
+    """
     if not (folder / ".git").exists():
-        return None
+        return _read_installed_commit(folder)
     commit = _git(folder, "rev-parse", "HEAD")
     changed = _git(folder, "status", "--porcelain")
     return None if commit is None else {"commit": commit, "dirty": None if changed is None else bool(changed)}
+
+
+def _read_installed_commit(folder: Path) -> dict[str, Any] | None:
+    """Read the commit from direct_url.json (PEP 610), and compare the package's files with the hashes in RECORD."""
+    for distribution in metadata.distributions(name="llama-c4", path=[str(folder)]):
+        # Other kinds of installation have no vcs_info, and corrupt metadata must not fail a run.
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            commit = json.loads(distribution.read_text("direct_url.json") or "{}")["vcs_info"]["commit_id"]
+            files = [file for file in distribution.files or () if file.parts[0] == PACKAGE.name]
+            return {"commit": commit, "dirty": any(map(_is_modified, files)) if files else None}
+    return None
+
+
+def _is_modified(file: metadata.PackagePath) -> bool:
+    if file.hash is None or file.suffix == ".pyc":
+        return False
+    digest = hashlib.new(file.hash.mode, file.read_binary()).digest()
+    return base64.urlsafe_b64encode(digest).decode().rstrip("=") != file.hash.value
 
 
 def _git(folder: Path, *arguments: str) -> str | None:

@@ -9,9 +9,10 @@ import sys
 import zipfile
 from pathlib import Path
 
+import hydra
 import pytest
 
-from llama_c4.runtime.source import source_sha256
+from llama_c4.runtime.source import git_state, source_sha256
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4")
@@ -89,6 +90,9 @@ print(conf_dir(), tuned_files()[0], source_sha256(), sep="\\n")
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(
+    sys.version_info >= (3, 14) and hydra.__version__.startswith("1.3."), reason="@hydra.main needs Hydra 1.4 here"
+)
 @pytest.mark.parametrize("installed", [False, True], ids=["checkout", "wheel"])
 def test_plain_hydra_finds_the_config_packages(installed: bool, wheel: Path, tmp_path: Path) -> None:
     root, conf, tuned = ROOT, ROOT / "conf", ROOT / "conf"
@@ -102,3 +106,23 @@ def test_plain_hydra_finds_the_config_packages(installed: bool, wheel: Path, tmp
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
     expected = ["3", "demo_lr", str(conf), str(tuned / "runtime/tuned.yaml"), source_sha256()]
     assert done.stdout.splitlines() == expected, done.stderr
+
+
+@pytest.mark.slow
+def test_a_git_install_knows_its_commit_and_detects_edits(wheel: Path, tmp_path: Path) -> None:
+    source = wheel.parents[1] / "source"
+    git = ["git", "-C", str(source), "-c", "user.name=n", "-c", "user.email=e@example.org"]
+    for arguments in (["init", "-q"], ["add", *SOURCES], ["commit", "-q", "--no-gpg-sign", "-m", "initial"]):
+        subprocess.run([*git, *arguments], check=True)
+    commit = subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+    options = ["--no-deps", "--no-build-isolation", "--no-index", "--no-compile", "--quiet", "--target", str(tmp_path)]
+    subprocess.run([sys.executable, "-m", "pip", "install", *options, f"git+{source.as_uri()}"], check=True)
+    assert git_state(tmp_path) == {"commit": commit, "dirty": False}
+
+    (tmp_path / "llama_c4/plan.py").write_text("# edited")
+    assert git_state(tmp_path) == {"commit": commit, "dirty": True}
+
+    (direct_url,) = tmp_path.glob("*.dist-info/direct_url.json")
+    for content in ('{"url": "file:///a.whl", "archive_info": {}}', "{", "[]", ""):
+        direct_url.write_text(content)
+        assert git_state(tmp_path) is None
