@@ -11,7 +11,10 @@ deadline with a state to go on from, 130 the same for SIGINT.
 import sys
 from importlib.util import find_spec
 
+from llama_c4.runtime.system import exit_on_windows
+
 if __name__ == "__main__":
+    exit_on_windows()
     if find_spec("hydra") is None:
         print(f"{sys.executable} has no hydra; `source .venv/bin/activate` first, or `make setup`", file=sys.stderr)
         sys.exit(2)

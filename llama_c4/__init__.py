@@ -31,6 +31,9 @@ _PLACES = {
 def __getattr__(name: str) -> Any:
     if name not in _PLACES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from llama_c4.runtime.system import exit_on_windows
+
+    exit_on_windows()
     from llama_c4.runtime.imports import uninterrupted
     from llama_c4.runtime.process_state import library_call
 

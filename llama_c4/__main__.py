@@ -5,8 +5,11 @@ import codecs
 import io
 import sys
 
+from llama_c4.runtime.system import exit_on_windows
+
 
 def main() -> int:
+    exit_on_windows()
     if isinstance(sys.stdout, io.TextIOWrapper) and codecs.lookup(sys.stdout.encoding).name != "utf-8":
         sys.stdout.reconfigure(errors="backslashreplace")  # output contains characters such as Δ and ±
     try:

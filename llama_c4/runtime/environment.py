@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import platform
 import socket
-import sys
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -24,7 +23,7 @@ def environment(runtime: Runtime) -> dict[str, Any]:
     """Describe software, hardware, source and scheduler.
 
     Returns:
-        Plain values: versions, hardware, git (None outside a checkout), source_sha256, threads, precision, slurm, host.
+        Plain values: versions, hardware, git (None if unknown), source_sha256, threads, precision, slurm, host.
     """
     return {
         **_software(),
@@ -94,7 +93,5 @@ def _cpu_model() -> str:
     return names[0] if names else platform.processor() or platform.machine()
 
 
-def _memory_bytes() -> int | None:
-    if sys.platform == "win32":
-        return None
+def _memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
