@@ -15,8 +15,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    from llama_c4.config.hydra_node import reject_hydra_overrides
     from llama_c4.parity.command import run_parity
 
+    reject_hydra_overrides(args.rest, "parity")
     return run_parity(args.rest, skip=args.skip)
 
 

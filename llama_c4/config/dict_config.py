@@ -16,7 +16,7 @@ from hydra.core.hydra_config import HydraConfig
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.alternatives import ALTERNATIVES, displaced
-from llama_c4.config.compose import apply_cache_defaults, apply_presets, defaults_of, expand_home, restore_config
+from llama_c4.config.compose import apply_cache_defaults, apply_presets, expand_home, restore_config
 from llama_c4.config.conf_files import CONTROL, conf_dir, group_choices, sweeps_dir
 from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
@@ -68,7 +68,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
         data: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
         config.data = data | kept
         return convert_dict_config(config)
-    is_archive = tree["dynamics"] == defaults_of(["dynamics=archive"])["dynamics"] if config.get(CONTROL) else False
+    is_archive = tree["dynamics"].get("gradients") is not None  # no other choice of `dynamics` stores gradients
     choices = {CONTROL: "NAME", "dynamics": "archive" if is_archive else "", **(hydra.runtime.choices if hydra else {})}
     errors = apply_presets(config, tree, explicit, choices)
     errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]

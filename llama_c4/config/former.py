@@ -61,7 +61,7 @@ def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) ->
             is_in_file = any(file.settings.get(key, UNSET_DIR) != UNSET_DIR for file in files for key in keys)
             if not is_in_file or any(override.key in keys for override in request.hydra):
                 continue
-            config = compose_config([*overrides, *unset])
+            config = compose_config([*overrides, *unset], job_num=0 if is_sweep else None)
             if has_run(config) and _ignored_directories(folder := run_folder(config)):
                 print(
                     f"warning: keeping {folder}, which was started by a version that ignored {keys[0]}. "

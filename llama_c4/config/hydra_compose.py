@@ -18,7 +18,6 @@ from typing import Any
 
 from hydra import compose
 from hydra.core.hydra_config import HydraConfig
-from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
@@ -156,7 +155,9 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
     with hydra_started(folders) as log:
         try:
             config = compose("train", overrides=overrides, return_hydra_config=True)
-        except (HydraException, OmegaConfBaseException, ValueError, KeyError, OSError, RecursionError) as error:
+        except ConfigError:
+            raise
+        except Exception as error:  # for malformed input Hydra also raises TypeError, KeyError and AssertionError
             hints = check_files(log.loaded) or [
                 f"{file.path}: {hint}"
                 for file in log.loaded

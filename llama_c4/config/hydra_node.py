@@ -65,6 +65,8 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
     is_open = key.startswith(tuple(f"{node}." for node in (*_PLUGINS, "hydra.job.env_set")))
     OmegaConf.set_struct(config.hydra, not override.prefix)  # `+` extends dictionaries, but not Hydra's dataclasses
     try:
+        if key == SWEEP_PARAMS and config.hydra.sweeper.get("params") is None:
+            config.hydra.sweeper.params = {}  # OmegaConf cannot merge into a null dictionary
         OmegaConf.update(config, key, value, force_add=is_open)
     except (ConfigAttributeError, ConfigKeyError) as error:
         known = flat({"hydra": OmegaConf.to_container(config.hydra)})
