@@ -99,7 +99,9 @@ def _protocol(args: Namespace, more: Mapping[str, float] | None = None) -> Proto
     if faults := [f"{name}={value}: must be above 0" for name, value in numbers.items() if not value > 0]:
         raise ConfigError(*faults)
     from llama_c4.benchmark.protocol import Protocol
+    from llama_c4.config.hydra_node import reject_hydra_overrides
 
+    reject_hydra_overrides(args.rest, "benchmarks")
     return Protocol(
         warmup=args.warmup,
         windows=args.windows,

@@ -106,10 +106,8 @@ def test_python_lists_in_flags_keep_their_values(values):
 def test_custom_groups_and_variables_feed_settings(tmp_path):
     write_config(tmp_path, "cluster/lab", "scratch: /lab")
     write_config(tmp_path, "cluster/home", "scratch: /home")
-    text = (
-        "base_lr: 0.25\nclip: null\noptim: {lr: '${base_lr}', grad_clip: '${clip}'}\n"
+    text = "base_lr: 0.25\nclip: null\noptim: {lr: '${base_lr}', grad_clip: '${clip}'}\n"
     text += "run.output_dir: ${cluster.scratch}"
-    )
     overrides = [write_config(tmp_path, "experiment/lab", text), "experiment=lab"]
     jobs = plan_sweep([*overrides, "+cluster=lab,home", "base_lr=1,2"])
     settings = [(job.config.run.output_dir, job.config.optim.lr, job.config.optim.grad_clip) for job in jobs]

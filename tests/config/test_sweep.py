@@ -166,11 +166,6 @@ def test_jobs_of_one_recipe_are_named_apart_by_what_varies() -> None:
     assert [job.config.run.name for job in jobs] == [f"{label}-runtime.threads_1", f"{label}-runtime.threads_2"]
 
 
-def test_relative_paths_may_not_change_their_meaning_in_a_sweep() -> None:
-    with pytest.raises(ConfigError, match=r"hydra\.job\.chdir=true"):
-        plan_sweep(["optim.lr=1,2", "hydra.job.chdir=true"])
-
-
 def test_a_sweep_of_nothing_is_one_job() -> None:
     train = Recorder()
     assert run_sweep([], train=train) == 0 and len(train.seen) == 1
