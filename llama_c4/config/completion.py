@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from llama_c4.config.conf_files import choices_of, group_choices
+from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import branches, leaves, nullable_branches
-from llama_c4.config.overrides import read_overrides
-from llama_c4.config.own_folders import split_folders
+from llama_c4.config.own_folders import folders_of, split_folders
 
 
 def complete_override(prefix: str, before: Sequence[str] = ()) -> list[str]:
@@ -25,7 +26,11 @@ def complete_override(prefix: str, before: Sequence[str] = ()) -> list[str]:
 
 def _values(key: str, before: Sequence[str]) -> list[str]:
     if key in group_choices():
-        return list(choices_of(key, read_overrides(split_folders(before)[0]).folders))
+        folders = []
+        for argument in split_folders(before)[0]:
+            with suppress(ConfigError):
+                folders += folders_of(argument)
+        return list(choices_of(key, folders))
     if key in nullable_branches():
         return ["null"]
     return list(dict.fromkeys(choice for leaf in leaves().get(key, ()) for choice in leaf.choices))
