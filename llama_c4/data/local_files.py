@@ -7,6 +7,7 @@ byte-order mark names UTF-8, UTF-16 or UTF-32. All else is UTF-8, or an error th
 from __future__ import annotations
 
 import bz2
+import errno
 import glob
 import gzip
 import hashlib
@@ -15,6 +16,7 @@ import itertools
 import json
 import lzma
 import re
+import stat
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
@@ -94,11 +96,24 @@ def _corrupt(place: Path | str, reason: object) -> str:
 def find_files(place: str) -> list[Path]:
     """The files of a folder at any depth but hidden ones, a file, or those of a glob; shard 2 comes before shard 10."""
     path = Path(place).expanduser()
-    if path.is_file():
+    if _is_file(path):
         return [path]
     pattern = f"{glob.escape(str(path))}/**" if path.is_dir() else str(path)
     found = [Path(name) for name in glob.glob(pattern, recursive=True)]  # noqa: PTH207
-    return sorted((path for path in found if path.is_file()), key=_numeric_order)
+    return sorted(filter(_is_file, found), key=_numeric_order)
+
+
+def _is_file(path: Path) -> bool:
+    """Raise DataError for an inaccessible path, for which `Path.is_file` returns False since Python 3.14."""
+    with readable(path):
+        try:
+            return stat.S_ISREG(path.stat().st_mode)
+        except ValueError:  # a null byte in the name
+            return False
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+                return False
+            raise
 
 
 def _numeric_order(path: Path) -> list[tuple[int, int, str]]:

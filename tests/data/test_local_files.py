@@ -15,7 +15,7 @@ from pyarrow import parquet
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.documents import Reading
-from llama_c4.data.local_files import TextForm, check_file, documents_of_files
+from llama_c4.data.local_files import TextForm, check_file, documents_of_files, find_files
 
 TEXTS = ["Café — “one”", "two\nlines", "", "drei 😀"]
 ROWS = [json.dumps({"id": number, "text": text}, ensure_ascii=False) for number, text in enumerate(TEXTS)]
@@ -160,3 +160,10 @@ def test_a_file_without_a_usable_row_is_not_read_to_its_end(tmp_path: Path) -> N
     rows = written(tmp_path / "long", b'{"body": "a"}\n' * 100_000)
     with pytest.raises(DataError, match=r"long: 10\d of 10\d rows .* has the fields body"):
         texts_of(rows)
+
+
+def test_an_inaccessible_file_is_not_silently_left_out_of_a_corpus(tmp_path: Path) -> None:
+    (tmp_path / "a.jsonl").write_bytes(LINES)
+    (tmp_path / "b.jsonl").symlink_to("x" * 300)  # stat fails as with a denied permission, and for root too
+    with pytest.raises(DataError, match=r"b\.jsonl"):
+        find_files(str(tmp_path))
