@@ -84,6 +84,10 @@ def _signature(cls: type) -> inspect.Signature:
     try:
         return inspect.signature(cls, eval_str=True)
     except (NameError, AttributeError, TypeError):
+        if sys.version_info >= (3, 14):  # unquoted annotations are deferred, and would raise the same error again
+            from annotationlib import Format
+
+            return inspect.signature(cls, annotation_format=Format.STRING)
         return inspect.signature(cls)
 
 

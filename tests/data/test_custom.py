@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -68,3 +69,15 @@ def test_a_class_that_cannot_be_used_leaves_nothing_behind(tmp_path: Path) -> No
     with pytest.raises(ConfigError, match=r"data\.init_args\.documents=many is not int"):
         prepared(corpus(tmp_path / "cache", init_args={"documents": "many"}))
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs deferred annotations")
+def test_a_constructor_may_name_a_type_that_is_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "deferred_annotations.py").write_text(
+        f"from {__name__} import Numbers\n"
+        "class Corpus(Numbers):\n"
+        "    def __init__(self, documents: OnlyForTypeCheckers):\n"
+        "        super().__init__(documents)\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    assert prepared(corpus(tmp_path / "cache", class_path="deferred_annotations.Corpus")).identity
