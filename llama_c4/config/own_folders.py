@@ -7,7 +7,7 @@ Such a folder has the form of `conf/`: `DIR/experiment/mine.yaml` is `experiment
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from importlib.util import find_spec
+from importlib import import_module
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
@@ -62,7 +62,7 @@ def _folder_at(place: str) -> Path:
     if kind != "pkg":
         return Path(rest).expanduser()
     try:
-        spec = find_spec(rest.replace("/", "."))
-    except (ImportError, ValueError):
+        spec = import_module(rest.replace("/", ".")).__spec__  # as in Hydra: importing may redirect a package
+    except (ImportError, TypeError, ValueError):
         spec = None
     return Path(next(iter(spec.submodule_search_locations or ()), place)) if spec is not None else Path(place)

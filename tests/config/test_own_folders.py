@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -169,3 +170,9 @@ def test_a_space_that_came_with_a_paste_is_named(folder: Path) -> None:
     (folder / "mine.yaml").write_text("name: a\nseeds\u00a0: [1]\n")
     with pytest.raises(ConfigError, match="seeds<NO-BREAK SPACE>: there is no such key; did you mean seeds"):
         open_definition(folder / "mine.yaml")
+
+
+def test_the_search_path_may_name_the_built_in_packages(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("llama_c4.conf", "llama_c4.sweeps"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    assert compose_config(["hydra.searchpath=[pkg://llama_c4.conf,pkg://llama_c4.sweeps]"]) == compose_config([])
