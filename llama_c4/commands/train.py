@@ -141,12 +141,14 @@ def train_one(overrides: Sequence[str]) -> int:
     """Train the run that the overrides describe. Returns its exit code."""
     from llama_c4.config.compose import check_single_run, compose_config
     from llama_c4.config.former import as_begun
-    from llama_c4.run.hydra_job import describe_job, run_hydra_job
-    from llama_c4.run.tokens import prepared
 
     with told_once():
         check_single_run(overrides)
         config = as_begun(compose_config(overrides), overrides)
+        # Imported after validation, so that a config error does not wait for NumPy and tokenizers.
+        from llama_c4.run.hydra_job import describe_job, run_hydra_job
+        from llama_c4.run.tokens import prepared
+
         work = prepared(config, overrides)  # missing tokens are told before torch is imported
         return run_hydra_job(describe_job(config, overrides), lambda: import_training()(config, work=work))
 

@@ -172,6 +172,12 @@ def test_bytes_that_are_no_text_are_a_message() -> None:
     assert done.returncode == 2 and b"UTF-8" in done.stderr and b"Traceback" not in done.stderr
 
 
+def test_a_config_error_imports_no_numerical_library() -> None:
+    code = "import sys; from llama_c4.commands.main import main; code = main(['train', 'optim.lrr=1']); "
+    code += "print(code, {'numpy', 'tokenizers', 'torch'} & set(sys.modules))"
+    assert run("-c", code).stdout.strip() == "2 set()"
+
+
 def test_nothing_heavy_is_imported_before_the_configuration_is_known() -> None:
     modules = ["commands.main", *(f"config.{p.stem}" for p in (ROOT / "llama_c4" / "config").glob("[!_]*.py"))]
     code = f"import importlib, sys; [importlib.import_module('llama_c4.' + m) for m in {modules}]; "
