@@ -1,67 +1,129 @@
-"""Hydra and launcher settings never cost a run and are never dropped silently."""
+"""Every key of Hydra's own schema takes effect or is rejected by name, whether typed or set in a file."""
 
+import dataclasses
+import logging
+import typing
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import yaml
+from hydra.conf import HydraConf
+from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from llama_c4.commands.main import main
-from llama_c4.config.errors import ConfigError
-from llama_c4.launch.sweep import read_sweep
+from llama_c4.commands.train import train_main
+from llama_c4.config.dotted import put
+from tests.end_to_end import hydra_lab
+from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
 
-
-@pytest.fixture(autouse=True)
-def _working_directory(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    Path("conf").mkdir()
-
-
-def write_config(name, text):
-    path = Path("conf", f"{name}.yaml")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
+lab = hydra_lab.lab
 
 
-def test_chdir_in_a_config_file_keeps_the_runs_of_a_sweep(micro, capsys):
-    write_config("experiment/lab", "hydra: {job: {chdir: true}}")
-    overrides = [*micro, "run.output_dir=relative", "run.name=null", "optim.lr=1e-3,2e-3"]
-    assert main(["train", "-m", "--config-dir=conf", "experiment=lab", *overrides]) == 0
-    assert len(list(Path("relative").glob("*/result.json"))) == 2
-    assert "hydra.job.chdir=true" in capsys.readouterr().err
+@dataclasses.dataclass
+class Case:
+    """A changed value of a key.
+
+    Attributes:
+        value: In Hydra's override grammar.
+        effect: Standard output → whether the value took effect; None if it must be rejected.
+        arguments: The rest of the command.
+        subkey: The entry to set, if the key is an open dictionary.
+    """
+
+    value: str
+    effect: Callable[[str], object] | None = None
+    arguments: tuple[str, ...] = ()
+    subkey: str = ""
+    is_rejected_in_file: bool = False
 
 
-@pytest.mark.parametrize("launcher", ["slurm", "local", "basic"])
-@pytest.mark.parametrize(
-    ("setting", "hint"),
-    [("timeout_min=720", "launch.time=720"), ("mem_gb=32", "launch.mem=32G"), ("exclude=node1", "docs/sweeps.md")],
-)
-def test_launcher_overrides_are_rejected_with_their_equivalent(launcher, setting, hint):
-    with pytest.raises(ConfigError, match=f"hydra.launcher.{setting}.*{hint}"):
-        read_sweep([f"hydra/launcher={launcher}", f"+hydra.launcher.{setting}"])
+def creates(pattern):
+    return lambda output: list(Path().glob(pattern))
 
 
-def test_launcher_settings_in_a_file_are_rejected_by_sweeps_and_campaigns(capsys):
-    write_config("experiment/lab", "defaults: [override /hydra/launcher: slurm]\nhydra: {launcher: {partition: gpu}}")
-    write_config("study", "name: s\nseeds: [1]\noverrides: [experiment=lab]\nstages: {a: {axes: {optim.lr: [0.1]}}}")
-    for command in (["train", "-m", "experiment=lab"], ["campaign", "study", "--on", "slurm", "--dry-run"]):
-        assert main([*command, "--config-dir=conf"]) == 2
-        assert "launch.partition=gpu" in capsys.readouterr().err
+def prints(text):
+    return lambda output: text in output
 
 
-@pytest.mark.parametrize("name", ["hydra/launcher/slurm", "launch/slurm"])
-def test_a_hidden_launcher_file_is_rejected_only_if_its_launcher_is_selected(name):
-    write_config(name, "partition: gpu")
-    assert read_sweep(["--config-dir=conf"]).launcher == "basic"
-    with pytest.raises(ConfigError, match=name):
-        read_sweep(["--config-dir=conf", "hydra/launcher=slurm"])
+def job_sees(value, check):
+    return Case(value, lambda output: check(read_events("job_start")[0]), (RECORDER,))
 
 
-@pytest.mark.parametrize("prefix", ["", "+"])
-@pytest.mark.parametrize("launcher", ["slurm", "local"])
-def test_the_submitit_names_select_the_launchers(prefix, launcher):
-    assert read_sweep([f"{prefix}hydra/launcher=submitit_{launcher}"]).launcher == launcher
+def logs_with_format(group):
+    return Case("'LAB %(message)s'", prints("LAB "), (f"hydra/{group}=default",), ".formatters.simple.format")
 
 
-@pytest.mark.parametrize(("processes", "warns"), [(1, True), (4, False)])
-def test_idle_gpus_cause_a_warning(processes, warns, capsys):
-    read_sweep(["hydra/launcher=slurm", "launch.gpus=4", f"runtime.processes={processes}"])
-    assert ("runtime.processes=4" in capsys.readouterr().err) == warns
+CASES = {
+    "defaults": Case("[lab]"),
+    "mode": Case("MULTIRUN", lambda output: len(list(Path("outputs").iterdir())) == 2, ("runtime.seed=1,2",)),
+    "searchpath": Case("[file://more]", creates("outputs/found/result.json"), ("+site=a",), is_rejected_in_file=True),
+    "run.dir": Case("lab/run", creates("lab/run/result.json")),
+    "sweep.dir": Case("lab", creates("lab/*/result.json"), ("-m",)),
+    "sweep.subdir": Case("job${hydra.job.num}", creates("outputs/job0/result.json"), ("-m",)),
+    "hydra_logging": logs_with_format("hydra_logging"),
+    "job_logging": logs_with_format("job_logging"),
+    "sweeper": Case("{optim:sgd}", creates("outputs/*-sgd-*/result.json"), ("-m",), ".params"),
+    "launcher": Case("gpu", None, ("-m",), ".partition"),  # the keys of each launcher are tested in tests/launch
+    "callbacks": Case("lab_callbacks.Recorder", creates("events.jsonl"), subkey=".recorder._target_"),
+    **{
+        f"help.{name}": Case("LAB", prints("LAB"), ("--help",)) for name in ("app_name", "header", "footer", "template")
+    },
+    "hydra_help.template": Case("LAB", prints("LAB"), ("--hydra-help",)),
+    # Hydra itself uses this key only as a variable for the template.
+    "hydra_help.hydra_help": Case(
+        "LAB", prints("LAB"), ("--hydra-help", "hydra.hydra_help.template=${hydra.hydra_help.hydra_help}")
+    ),
+    "output_subdir": Case("lab", creates("outputs/*/lab/overrides.yaml")),
+    "overrides.hydra": Case("[lab]"),
+    "overrides.task": Case("[lab]"),
+    "job.name": Case("lab", creates("outputs/*/lab.log"), ("hydra/job_logging=default",)),
+    "job.chdir": job_sees("true", lambda job: job["cwd"] == job["output_dir"]),
+    **{f"job.{name}": Case("7") for name in ("override_dirname", "id", "num", "config_name")},
+    "job.env_set": job_sees("{LAB:x}", lambda job: job["variable"] == "x"),
+    "job.env_copy": Case("[PATH]", creates("outputs/**/.env_copy.json"), ("-m", "hydra/launcher=debug")),
+    "job.config.override_dirname.kv_sep": job_sees("@", lambda job: "model@tiny" in job["dirname"]),
+    "job.config.override_dirname.item_sep": job_sees("@", lambda job: "@model=tiny@" in job["dirname"]),
+    "job.config.override_dirname.exclude_keys": job_sees("[model]", lambda job: "model=" not in job["dirname"]),
+    **{f"runtime.{name}": Case("lab") for name in ("version", "version_base", "cwd", "output_dir")},
+    "runtime.config_sources": Case("[]"),
+    "runtime.choices": Case("sgd", subkey=".optim"),
+    "verbose": job_sees("[lab]", lambda job: job["level"] == logging.DEBUG),
+}
+
+
+def list_keys(schema):
+    for name, annotation in typing.get_type_hints(schema).items():
+        if dataclasses.is_dataclass(annotation):
+            yield from (f"{name}.{key}" for key in list_keys(annotation))
+        else:
+            yield name
+
+
+@pytest.mark.parametrize("source", ["typed", "file"])
+@pytest.mark.parametrize("name", list(list_keys(HydraConf)))
+def test_a_changed_value_takes_effect_or_is_rejected_by_name(lab, name, source, capsys):
+    assert name in CASES, f"hydra.{name} has no case: honour or reject the key, and add it to CASES"
+    case = CASES[name]
+    key = f"hydra.{name}{case.subkey}"
+    Path("more/site").mkdir(parents=True)
+    Path("more/site/a.yaml").write_text("# @package _global_\nrun: {name: found}")
+    adds_key = name in ("callbacks", "job.env_set")
+    setting = [f"{'+' if adds_key else ''}{key}={case.value}"]
+    if source == "file":
+        tree = {}
+        put(tree, key, OverridesParser.create().parse_override(setting[0]).value())
+        setting = write_experiment(yaml.safe_dump(tree))
+
+    code = train_main([*setting, *(text for text in lab if not text.startswith("run.")), *case.arguments])
+
+    output, errors = capsys.readouterr()
+    if case.effect is None or (source == "file" and case.is_rejected_in_file):
+        assert code == 2 and key in errors and not Path("outputs").exists()
+    else:
+        assert code == 0, errors
+        assert case.effect(output)
+
+
+def test_a_null_output_subdir_writes_no_hydra_files(lab):
+    assert train_main([*lab, "hydra.output_subdir=null"]) == 0
+    assert not list(Path("runs").rglob("hydra.yaml"))
