@@ -17,7 +17,7 @@ hydra:
   help:
     app_name: train.py
     header: |
-      train.py is powered by Hydra. It trains a model:
+      ${hydra.help.app_name} is powered by Hydra. It trains a model:
 
         python train.py model=20m optim.lr=2e-3             a size by its name, a setting by its key
         python train.py -m model=20m optim.lr=1e-3,2e-3     a sweep: a run for each value
