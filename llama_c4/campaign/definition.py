@@ -33,6 +33,7 @@ from llama_c4.config.sweep_limit import check_sweep_size
 from llama_c4.config.wording import show, visible
 from llama_c4.config.yaml_text import read_tree
 from llama_c4.evidence.difference import TIE
+from llama_c4.run.hydra_settings import is_job_setting
 
 TIES = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Of recipes with exactly the same loss the one with the lower value is better, by the first key that differs."""
@@ -457,7 +458,7 @@ def _override_faults(key: str, words: tuple[str, ...]) -> Iterator[str]:
             yield f"{key}: {override.text}: seeds are a list of their own; write seeds: [{override.value}]"
         elif override.key.startswith("run."):
             yield f"{key}: {override.text}: the campaign places its runs itself; leave it out"
-        elif override.key == "sweep" or override.is_hydra:
+        elif override.key == "sweep" or (override.is_hydra and not is_job_setting(override.key)):
             yield f"{key}: {override.text}: a campaign has axes of its own; leave it out"
 
 

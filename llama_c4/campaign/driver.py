@@ -12,9 +12,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from llama_c4.campaign.candidates import CandidateRun
+from llama_c4.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.campaign.definition import SELECT, CampaignDefinition, changes, load_definition
-from llama_c4.campaign.places import CLUSTER, DEFINITION
+from llama_c4.campaign.places import CLUSTER, DEFINITION, stage_folder
 from llama_c4.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
@@ -24,6 +24,7 @@ from llama_c4.config.yaml_text import write_tree
 from llama_c4.launch.manifest import num_submitted
 from llama_c4.launch.settings import launch_of_settings
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, Stage
+from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.report.question import FILE as QUESTION
 from llama_c4.runtime.durable import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.lock import LOCK_FILE, FolderLock
@@ -78,6 +79,8 @@ def set_up(
     with FolderLock(folder):
         if (folder / DEFINITION).exists():
             _check_same(definition, candidates, folder, on=on)
+            for stage, runs in candidates.items():  # later jobs get the current Hydra settings and copied variables
+                store_jobs(stage_folder(folder, stage), describe_candidates(runs))
             if open_campaign(folder).definition != definition:
                 write_text(folder / DEFINITION, write_tree(definition.tree()))
         else:

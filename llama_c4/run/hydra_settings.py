@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -49,6 +50,11 @@ class JobSettings:
     verbose: bool | str | list[str]
     chdir: bool
     output: Path | None
+
+
+def is_job_setting(key: str) -> bool:
+    """Return whether a `hydra` key or config group acts inside a job, whichever command launches it."""
+    return re.match(r"hydra[./](job|job_logging|callbacks|verbose|output_subdir)\b", key) is not None
 
 
 def resolve_setting(full_config: DictConfig, key: str) -> Any:
