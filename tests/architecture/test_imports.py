@@ -26,6 +26,8 @@ ADAPTERS = {
     "submitit": {"launch/submitit_adapter.py"},
     "transformers": {"benchmark/peers.py", "parity/transformers_engine.py"},
 }
+for _library in ("hydra", "omegaconf"):
+    ADAPTERS[_library] |= {f"run/hydra_{name}.py" for name in ("description", "job", "logging", "output", "settings")}
 TORCH_FREE = [
     "llama_c4.config.compose",
     "llama_c4.commands.main",
@@ -33,6 +35,8 @@ TORCH_FREE = [
     "llama_c4.data.order",
     "llama_c4.data.prepare",
     "llama_c4.run.estimate",
+    "llama_c4.run.hydra_job",
+    "llama_c4.launch.packed_sweep",
     "llama_c4.model.accounting",
     "llama_c4.optim.lr_schedule",
     "llama_c4.plan",
@@ -81,6 +85,8 @@ def test_only_the_runtime_reads_the_environment() -> None:
     assert users <= {
         "metrics/wandb_process.py",  # sets TMPDIR in its own process
         "runtime/compile_cache.py",
+        "run/hydra_description.py",
+        "run/hydra_job.py",
         "runtime/context.py",
         "runtime/imports.py",
         "runtime/launched.py",
