@@ -20,6 +20,7 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.cluster_sweep import write_plan
 from llama_c4.launch.entry import train_slot
+from llama_c4.launch.stored_jobs import load_job
 from llama_c4.report.ledger import run_folders
 from llama_c4.run import hydra_description
 from llama_c4.run.hydra_job import read_loss
@@ -101,6 +102,17 @@ def test_the_jobs_of_a_sweep_apply_everything(lab, launcher):
     assert second["jobs"] == (1 if launcher == "local" else 2)  # one process, one callback instance
 
 
+@pytest.mark.slow
+@pytest.mark.slurm
+def test_a_slurm_job_applies_everything(slurm, lab):
+    job_id = ["+note=${hydra:job.id} ${oc.env:SLURM_JOB_ID}"]
+    launcher = ["hydra/launcher=slurm", "launch.partition=main", "launch.cpus=1"]
+    assert main(["train", "-m", *write_experiment(EVERYTHING), *launcher, *lab, *job_id]) == 0
+    check_everything_applied(RUN)
+    hydra_id, slurm_id = read_events("job_start")[0]["note"].split()
+    assert hydra_id.removesuffix("_0") == slurm_id
+
+
 def test_the_runs_of_a_campaign_apply_everything(lab):
     folder, experiment = write_experiment(EVERYTHING)
     overrides = [experiment, *(text for text in lab if not text.startswith("run.")), "hydra.verbose=lab"]
@@ -114,6 +126,9 @@ def test_the_runs_of_a_campaign_apply_everything(lab):
     (run,) = run_folders(Path("study_runs"))
     check_everything_applied(run)
     assert read_events("job_start")[0]["level"] == logging.DEBUG
+    write_experiment(EVERYTHING.replace("name: lab", "name: renamed"))
+    assert main(command) == 0
+    assert "renamed" in load_job(Path("study_runs/stages/a/configs/000.yaml")).settings
 
 
 def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):

@@ -100,7 +100,9 @@ def list_keys(schema):
 
 
 @pytest.mark.parametrize("source", ["typed", "file"])
-@pytest.mark.parametrize("name", list(list_keys(HydraConf)))
+@pytest.mark.parametrize(
+    "name", [pytest.param(key, marks=[pytest.mark.slow] if "help" in key else []) for key in list_keys(HydraConf)]
+)
 def test_a_changed_value_takes_effect_or_is_rejected_by_name(lab, name, source, capsys):
     assert name in CASES, f"hydra.{name} has no case: honour or reject the key, and add it to CASES"
     case = CASES[name]

@@ -6,6 +6,7 @@ import pytest
 
 from llama_c4.launch.gpus import CUDA, HIP, ROCR, visible_gpus
 from llama_c4.launch.local import _Queue
+from llama_c4.launch.sweep import read_sweep
 from tests.launch.stages import stage_of
 
 LISTING = """GPU 0: NVIDIA A30 (UUID: GPU-aa)
@@ -35,3 +36,9 @@ def test_each_job_gets_its_own_amd_gpu(
     monkeypatch.setenv(name, "2,5")
     stage = stage_of("a", 2, "note")
     assert [_Queue(tmp_path, [stage])._environment(stage, index)[HIP] for index in (0, 1)] == expected
+
+
+@pytest.mark.parametrize(("processes", "warns"), [(1, True), (4, False)])
+def test_idle_gpus_cause_a_warning(processes, warns, capsys):
+    read_sweep(["hydra/launcher=slurm", "launch.gpus=4", f"runtime.processes={processes}"])
+    assert ("runtime.processes=4" in capsys.readouterr().err) == warns
