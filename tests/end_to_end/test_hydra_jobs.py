@@ -64,7 +64,7 @@ def check_everything_applied(run):
     assert (start["cwd"], start["variable"]) == (str(run.absolute()), f"lr{config.optim.lr}")
     assert (run / "lab.log").read_text().count(f"return value: {loss}") == 1
     assert pickle.loads((run / ".hydra/job_return.pickle").read_bytes()).return_value == loss
-    assert load_config(run / ".hydra/config.yaml") == config
+    assert read_yaml(run / "config.yaml").items() <= read_yaml(run / ".hydra/config.yaml").items()
 
 
 def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
