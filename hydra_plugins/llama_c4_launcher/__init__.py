@@ -1,0 +1,56 @@
+"""Hydra launcher plugins through which a sweeper runs llama_c4's training jobs.
+
+Hydra imports this module in every application of the environment, so it imports only Hydra and registers no configs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from hydra.core.utils import JobReturn
+from hydra.errors import CompactHydraException
+from hydra.plugins.launcher import Launcher
+from hydra.types import HydraContext, TaskFunction
+from omegaconf import DictConfig
+
+
+class TrainingLauncher(Launcher):
+    """Train a sweeper's batches. Used directly for Hydra's basic launcher and for third-party launchers.
+
+    Jobs are stored as configurations rather than pickled functions, which lets them be requeued and resumed. An
+    arbitrary task function therefore cannot run here: the task must be llama_c4's `launch.search.Search`.
+    """
+
+    def __init__(self, **settings: Any) -> None:
+        """Accept the keys of `hydra.launcher`, which the task has already validated and applies itself."""
+
+    def setup(self, *, hydra_context: HydraContext, task_function: TaskFunction, config: DictConfig) -> None:
+        launch_trials = getattr(task_function, "launch_trials", None)
+        if launch_trials is None:
+            raise CompactHydraException(
+                f"hydra.launcher._target_={__name__}.{type(self).__name__}: this launcher runs only the jobs of "
+                f"`llama-c4 train -m` and cannot call {getattr(task_function, '__name__', task_function)}(). Select "
+                "hydra/launcher=basic, or a general launcher such as hydra-submitit-launcher or hydra-joblib-launcher."
+            )
+        self._launch_trials = launch_trials
+
+    def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> Sequence[JobReturn]:
+        """Return one result per job, whose value is the final validation loss (inf if the job diverged)."""
+        return self._launch_trials(job_overrides, initial_job_idx)
+
+
+class SlurmLauncher(TrainingLauncher):
+    """Submit each batch as a SLURM job array."""
+
+
+class LocalLauncher(TrainingLauncher):
+    """Run each job in its own process on this machine."""
+
+
+class DebugLauncher(TrainingLauncher):
+    """Run the jobs in this process, with the bookkeeping of a cluster."""
+
+
+class PackedLauncher(TrainingLauncher):
+    """Train the compatible jobs of a batch together in this process."""
