@@ -15,7 +15,7 @@ import pytest
 from llama_c4.runtime.source import git_state, source_sha256
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4")
+SOURCES = ("pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4", "hydra_plugins")
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,8 @@ def test_a_wheel_holds_every_module_every_configuration_file_and_the_command(whe
     assert "llama_c4/conf/train.yaml" in settings
     assert (modules | settings) - names == {"llama_c4/conf.py", "llama_c4/sweeps.py"}
     assert "llama-c4 = llama_c4.__main__:main" in commands
-    assert {n.split("/")[0] for n in names} == {"llama_c4", entry_points.split("/")[0]}
+    assert {n.split("/")[0] for n in names} == {"llama_c4", "hydra_plugins", entry_points.split("/")[0]}
+    assert {n for n in names if n.startswith("hydra_plugins/")} == {"hydra_plugins/llama_c4_launcher/__init__.py"}
 
 
 @pytest.mark.slow
