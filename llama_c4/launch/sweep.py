@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import cycle, islice
+from pathlib import Path
 
-from hydra.core.utils import configure_log
+from hydra.types import RunMode
 from omegaconf import DictConfig
 
-from llama_c4.config.compose import choices_of, with_sweep_axes
+from llama_c4.config.compose import choices_of, widen_of, with_sweep_axes
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import compose_hydra
+from llama_c4.config.hydra_compose import UNSET_DIR, compose_hydra, current_config
+from llama_c4.config.resolve import read_unresolved
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.wording import counted
 from llama_c4.launch.basic_sweep import Train, run_basic_sweep
 from llama_c4.launch.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.forecast import open_data
 from llama_c4.launch.launcher_config import select_launcher
+from llama_c4.launch.plugin_sweep import check_plugin_launcher, run_plugin_sweep
+from llama_c4.launch.search import Search
+from llama_c4.launch.search_space import plan_examples, read_search_space
 from llama_c4.launch.settings import LaunchConfig, split_launch, warn_about_idle_gpus
-from llama_c4.launch.sweeper_config import check_sweeper
+from llama_c4.launch.sweeper_config import BASIC_SWEEPER, check_same_sweeper, check_sweeper
 from llama_c4.launch.widen import Widening, split_widen, widening_of, wider
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra_job import check_job_settings, load_callbacks
+from llama_c4.run.hydra_logging import configure_logging
+from llama_c4.run.hydra_settings import read_logging
 from llama_c4.run.tokens import Prepared
 from llama_c4.runtime.stop import EXITS_OF_STOPPED
 
@@ -40,6 +50,7 @@ class Sweep:
         jobs: A grid's jobs. For a search, one stand-in per trial, for estimates only.
         config: The full Hydra config without the swept values.
         widening: How the grid may be extended.
+        search: The search, if `hydra/sweeper` selects a sweeper plugin.
     """
 
     launcher: str | None
@@ -47,6 +58,7 @@ class Sweep:
     jobs: list[Job]
     config: DictConfig
     widening: Widening | None
+    search: Search | None
 
 
 def read_sweep(overrides: list[str]) -> Sweep:
@@ -58,15 +70,23 @@ def read_sweep(overrides: list[str]) -> Sweep:
     widen, overrides = split_widen(overrides)
     job_overrides = with_sweep_axes(split_launch(overrides)[1])
     config = compose_hydra(job_overrides)
-    check_sweeper(config)
-    jobs = plan_sweep(job_overrides, check=check_job)
+    config.hydra.mode = RunMode.MULTIRUN
+    with current_config(config):
+        check_sweeper(config)
+    space = None if config.hydra.sweeper._target_ == BASIC_SWEEPER else read_search_space(job_overrides)
+    jobs = plan_sweep(job_overrides, check=check_job) if space is None else plan_examples(space)
+    if space is not None and str(times := widen or widen_of(jobs[0].overrides) or 0) != "0":
+        raise ConfigError(f"widen={times}: applies only to grids. Set widen=0 and search a wider interval.")
     widening = widening_of(widen, jobs)
     # Jobs with the same group choices have the same Hydra settings.
     variants = list({tuple(choices_of(job.overrides).items()): job for job in jobs}.values())
-    launcher, launch = select_launcher(overrides, [job.overrides for job in variants])
+    launcher, launch = selected = select_launcher(overrides, [job.overrides for job in variants])
     for job in variants:
         job_config = compose_hydra(job.overrides, job_num=job.hydra_job_num)
         check_job_settings(job_config)
+        check_same_sweeper(config, job_config, job.label)
+        if launcher is None:
+            check_plugin_launcher(job_config)
     if launch is not None:
         warn_about_idle_gpus(launch, [job.config for job in jobs])
         if launch.detach and (size := config.hydra.sweeper.get("max_batch_size")) and size < len(jobs):
@@ -74,7 +94,11 @@ def read_sweep(overrides: list[str]) -> Sweep:
                 f"hydra.sweeper.max_batch_size={size}: a detached sweep cannot wait between batches. Remove it and "
                 "limit the launcher instead, such as with hydra.launcher.array_parallelism."
             )
-    return Sweep(launcher, launch, jobs, config, widening)
+    if space is None:
+        return Sweep(launcher, launch, jobs, config, widening, None)
+    with current_config(config):
+        search = Search(config, space, jobs, selected)
+    return Sweep(launcher, launch, list(islice(cycle(jobs), search.num_trials)), config, None, search)
 
 
 def run_sweep(overrides: list[str], *, train: Train) -> int:
@@ -90,17 +114,21 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
         0, 1 if a job failed, or the exit code of a stopped job.
     Raises:
         ConfigError: As `read_sweep`, or a token cache is missing.
-        SystemExit: A signal stopped a job in this process.
+        TrainingError: A search or a third-party launcher failed.
+        SystemExit: A signal stopped a job in this process, or as `Search.run`.
     """
     sweep = read_sweep(overrides)
     config = sweep.config
-    configure_log(config.hydra.hydra_logging, config.hydra.verbose)
-    callbacks = load_callbacks(config)
-    callbacks.on_multirun_start(config=config, config_name=config.hydra.job.config_name)
-    try:
-        return _run_grid(sweep, train)
-    finally:
-        callbacks.on_multirun_end(config=config, config_name=config.hydra.job.config_name)
+    arguments = {"config": config, "config_name": config.hydra.job.config_name}
+    if Path(read_unresolved(config.hydra.sweep, "dir")) == Path(UNSET_DIR):  # callbacks write their files there
+        config.hydra.sweep.dir = str(sweep.search.folder) if sweep.search else sweep.jobs[0].config.run.output_dir
+    with current_config(config), configure_logging("hydra.hydra_logging", read_logging(config, "hydra.hydra_logging")):
+        callbacks = load_callbacks(config)
+        callbacks.on_multirun_start(**arguments)
+        try:
+            return sweep.search.run(partial(_run_batch, sweep, train)) if sweep.search else _run_grid(sweep, train)
+        finally:
+            callbacks.on_multirun_end(**arguments)
 
 
 def _run_grid(sweep: Sweep, train: Train) -> int:
@@ -139,9 +167,12 @@ def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[in
 def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, list[str]]:
     """Run jobs with the sweep's launcher, and return the exit code and one line per failed job."""
     jobs = [replace(job, number=number) for number, job in enumerate(jobs)]
+    logging.getLogger("hydra").info("Launching %s", counted(len(jobs), "job"))
     if sweep.launcher is not None and sweep.launch is not None:
         return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
     works = _open_caches(jobs)
+    if sweep.launcher is None:
+        return run_plugin_sweep(jobs, train)
     if sweep.launcher == "packed":
         from llama_c4.launch.packed_sweep import run_packed_sweep
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import inspect
+import pkgutil
 from difflib import get_close_matches
+from typing import Any, cast
 
 from hydra.core.plugins import Plugins
 from hydra.plugins.launcher import Launcher
@@ -13,6 +15,7 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.wording import show
+from llama_c4.run.hydra_settings import importable_launch_directory
 
 BASIC_SWEEPER = "hydra._internal.core_plugins.basic_sweeper.BasicSweeper"
 OPTUNA_SWEEPER = "hydra_plugins.hydra_optuna_sweeper.optuna_sweeper.OptunaSweeper"
@@ -65,6 +68,15 @@ def check_sweeper(config: DictConfig) -> None:
         rate, direction = settings.get("max_failure_rate", 0), settings.get("direction", "minimize")
         if not isinstance(rate, int | float) or not 0 <= rate <= 1:
             errors.append(f"hydra.sweeper.max_failure_rate={show(rate)}: expected a number from 0 to 1.")
+        sampler = settings.get("sampler") or {}
+        if (seed := sampler.get("seed")) is not None and not (isinstance(seed, int) and 0 <= seed < 2**32):
+            errors.append(f"hydra.sweeper.sampler.seed={show(seed)}: expected an integer from 0 to {2**32 - 1}.")
+        if function := settings.get("custom_search_space"):
+            try:
+                with importable_launch_directory():
+                    pkgutil.resolve_name(function)
+            except (ImportError, AttributeError, ValueError) as error:
+                errors.append(f"hydra.sweeper.custom_search_space={function}: expected MODULE.FUNCTION ({error}).")
         direction = getattr(direction, "name", direction)
         if direction not in ("minimize", ["minimize"]):
             errors.append(
@@ -73,3 +85,16 @@ def check_sweeper(config: DictConfig) -> None:
             )
     if errors:
         raise ConfigError(*errors)
+
+
+def check_same_sweeper(config: DictConfig, job_config: DictConfig, label: str) -> None:
+    """Reject sweeper settings in the files of a swept group, which are read only after the sweeper has started."""
+    settings, job_settings = (
+        cast("dict[str, Any]", OmegaConf.to_container(full.hydra.sweeper)) for full in (config, job_config)
+    )
+    for key, value in job_settings.items():
+        if value != settings.get(key):
+            raise ConfigError(
+                f"{label}: a swept config file sets hydra.sweeper.{key}={value}, but a sweep has only one sweeper. "
+                "Set it on the command line, or run one sweep per file."
+            )
