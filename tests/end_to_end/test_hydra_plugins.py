@@ -75,6 +75,16 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
     assert [script["partition"] for script in slurm.scripts()] == ["gpu", "gpu"]
 
 
+@pytest.mark.slow
+@pytest.mark.slurm
+def test_a_search_runs_on_a_real_slurm(slurm, micro, monkeypatch):
+    monkeypatch.setattr("llama_c4.launch.slurm.LAST_POLL_SECONDS", 0.5)
+    launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.cpus_per_task=1"]
+    command = ["train", "-m", *micro, *SEARCH, *launcher, "hydra.sweeper.n_trials=2", "hydra.sweeper.n_jobs=1"]
+    assert main(command) == main(command) == 0
+    assert count_attempts() == [1, 1]
+
+
 def test_preflight_and_missing_data_write_nothing(micro, capsys):
     assert len(read_sweep([*micro, *SEARCH, "hydra.sweeper.n_trials=37"]).jobs) == 37
     assert main(["preflight", "-m", *micro, *SEARCH]) == 0
