@@ -14,6 +14,7 @@ defaults:
   - optional model/_recipe@preset: ${model}
   - evaluation: default
   - logging: default
+  - logger: null
   - trainer: stochastic
   - dynamics: "off"
   - runtime: auto

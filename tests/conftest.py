@@ -42,6 +42,8 @@ def pytest_configure() -> None:
     """A shell starts what runs in its background deaf to Ctrl-C, and the processes of the tests would inherit that."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    for name in [name for name in os.environ if name.startswith("WANDB_")]:
+        del os.environ[name]  # a developer's WANDB_MODE would upload every test run
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

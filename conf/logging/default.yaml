@@ -1,8 +1,9 @@
 log_every: 20
 progress: auto
-wandb:
-  mode: "off"
-  project: llama-c4
+tensorboard: false
+wandb: # WANDB_* variables fill in auto, null and [] when the run starts
+  mode: auto
+  project: null
   entity: null
   group: null
   tags: []

@@ -15,16 +15,24 @@ if TYPE_CHECKING:
 
 def add_sync_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUN", help=REPORT_HELP)
-    parser.add_argument("--offline", action="store_true", help="only write files, for `wandb sync` to upload elsewhere")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--online", action="store_true", help="upload even if WANDB_MODE is offline or disabled")
+    mode.add_argument("--offline", action="store_true", help="only write files, for `wandb sync` to upload elsewhere")
 
 
 def sync(args: Namespace) -> int:
+    from llama_c4.metrics.wandb_environment import read_mode
     from llama_c4.metrics.wandb_sink import rebuild_wandb
     from llama_c4.report.recipes import study_records
 
     failed: list[str] = []
     runs = _runs(args.rest)
-    mode: Literal["online", "offline"] = "offline" if args.offline else "online"
+    inherited_mode = None if args.online or args.offline else read_mode()
+    if inherited_mode == "off":
+        raise ConfigError("WANDB_MODE=disabled: nothing would be logged. Unset it, or add --online or --offline.")
+    if inherited_mode == "offline":
+        print("WANDB_MODE=offline: only writing files. Add --online to upload.")
+    mode: Literal["online", "offline"] = "offline" if args.offline or inherited_mode == "offline" else "online"
     studies = study_records(runs)
     for run in (run.path for run in runs):
         try:
@@ -46,16 +54,20 @@ def _runs(places: Sequence[str]) -> list[RunSummary]:
 
 
 def add_workspace_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("project", metavar="ENTITY/PROJECT")
+    parser.add_argument("project", nargs="?", metavar="ENTITY/PROJECT", help="default: WANDB_ENTITY and WANDB_PROJECT")
     parser.add_argument(
         "rest", nargs="*", metavar="RUN", help="show these runs alone, with the settings in which they differ"
     )
 
 
 def make_workspace(args: Namespace) -> int:
-    entity, _, project = args.project.partition("/")
+    from llama_c4.metrics.wandb_environment import read_variable
+    from llama_c4.metrics.wandb_run import DEFAULT_PROJECT, read_run
+
+    path = args.project or read_variable("project") or DEFAULT_PROJECT
+    entity, project = path.split("/", 1) if "/" in path else (read_variable("entity"), path)
     if not entity or not project or "/" in project:
-        raise ConfigError(f"{args.project}: is not ENTITY/PROJECT; both stand in the address of the project")
+        raise ConfigError(f"{path}: is not ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
     from llama_c4.metrics.wandb_workspace import NAME, save_workspace
     from llama_c4.report.telling import differing
 
@@ -64,7 +76,7 @@ def make_workspace(args: Namespace) -> int:
         entity,
         project,
         name=" ".join([NAME, *(run_path(place).resolve().name for place in args.rest)]),
-        runs=[run.name for run in runs],
+        runs=[stored.name if (stored := read_run(run.path)) and stored.name else run.name for run in runs],
         settings=differing([run.settings for run in runs]),
     )
     print(f"saved {address}")

@@ -853,11 +853,17 @@ class RuntimeConfig:
 
 @frozen
 class WandbConfig:
-    mode: Literal["off", "online", "offline"] = observation()
-    project: str = observation(min_length=1)
+    mode: Literal["off", "online", "offline", "auto", "enabled"] = observation()
+    """auto and enabled follow WANDB_MODE. Without it, enabled logs online, and auto logs only under `wandb agent` or
+    when resuming a run that has logged before."""
+    project: str | None = observation(min_length=1)
+    """null uses WANDB_PROJECT, or llama-c4."""
     entity: str | None = observation(min_length=1)
+    """null uses WANDB_ENTITY, or the account's default."""
     group: str | None = observation(min_length=1)
+    """null uses WANDB_RUN_GROUP."""
     tags: tuple[str, ...] = observation()
+    """An empty list uses WANDB_TAGS."""
 
 
 @frozen
@@ -866,6 +872,8 @@ class LoggingConfig:
     """Updates of one training record."""
     progress: Literal["auto", "bar", "plain", "off"] = observation()
     """auto draws a bar on a terminal and prints plain lines elsewhere."""
+    tensorboard: bool = observation(before=False, default=False)  # custom logging files may omit it
+    """Write TensorBoard events to tensorboard/ in the run folder."""
     wandb: WandbConfig
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 from llama_c4.metrics.best import BestTracker
 from llama_c4.metrics.records import Record, check_record, to_strict, worker_fields
-from llama_c4.metrics.sinks import TRAINING, Display, JsonlSink, Sink
+from llama_c4.metrics.sinks import TRAINING, Display, ExternalSink, JsonlSink, Sink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.metrics.window import StepOutcome, Window
 from llama_c4.plan import Progress, Update
@@ -25,7 +25,7 @@ class RunLogger:
         self,
         journal: JsonlSink,
         *,
-        sinks: Sequence[Sink] = (),
+        sinks: Sequence[ExternalSink] = (),
         displays: Sequence[Display] = (),
         log_every: int,
         num_updates: int,
@@ -45,7 +45,8 @@ class RunLogger:
                 `begin` with what the restored state knows, None included.
         """
         self._journal = journal
-        self._sinks = [journal, *sinks]
+        self._external_sinks = sinks
+        self._sinks: list[Sink] = [journal, *sinks]
         self._displays = list(displays)
         self._log_every = log_every
         self._num_updates = num_updates
@@ -91,6 +92,11 @@ class RunLogger:
         self._has_begun = True
         for display in self._displays:
             display.advance(update, targets)
+
+    def backfill(self) -> None:
+        """Bring the sinks up to date; call after all record files have been truncated to the checkpoint."""
+        for sink in self._external_sinks:
+            sink.backfill()
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         """After an update: add it to the window, and write the training record if it is due."""

@@ -29,6 +29,13 @@ class Sink(Protocol):
         """No more records come; the run's exit code."""
 
 
+class ExternalSink(Sink, Protocol):
+    """A copy of the records in another tool: W&B or TensorBoard."""
+
+    def backfill(self) -> None:
+        """Copy the earlier attempts' records if they are missing; called once, before the first `write`."""
+
+
 class Display(Sink, Protocol):
     """Shows people what happens."""
 

@@ -38,16 +38,17 @@ OF_PARTS = re.compile(r"consensus/.+/|dynamics/.+/.+/")
 
 
 def start_run(arguments: Mapping[str, Any]) -> Any:
-    """Begin or continue a run of W&B, with these arguments of `wandb.init`."""
+    """Begin or continue a run of W&B, with these arguments of `wandb.init` and an optional `sweep_id`."""
     import wandb
 
     known = wandb.Settings.model_fields
     run = wandb.init(
-        **arguments,
+        **{name: value for name, value in arguments.items() if name != "sweep_id"},
         resume="allow",
         allow_val_change=True,
         save_code=False,
         settings=wandb.Settings(
+            sweep_id=arguments.get("sweep_id"),
             console="off",
             silent=True,
             init_timeout=INIT_SECONDS,

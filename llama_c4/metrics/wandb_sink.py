@@ -18,22 +18,21 @@ import select
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, cast
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.schema import WandbConfig
 from llama_c4.metrics import wandb_process
-from llama_c4.metrics.records import Record, from_line
+from llama_c4.metrics.records import Record
+from llama_c4.metrics.scalars import read_history, select_scalars
+from llama_c4.metrics.wandb_environment import build_process_environment, read_variable
+from llama_c4.metrics.wandb_run import DEFAULT_PROJECT, WandbRun, apply_settings, build_init_arguments, read_run
 
 CLOSE_SECONDS = 8.0
 """How long the end of a run waits for W&B to write what is left."""
 REBUILD_SECONDS = 600.0
-DYNAMICS_FILE = "dynamics/scalars.jsonl"
-OF_LAYERS = "norm/grad/"
-"""The only dynamics of single layers and tensors that W&B gets: there are many hundreds of them."""
 _PENDING_BYTES = 64 << 20
 _READ_BYTES = 65_536
 
@@ -47,32 +46,39 @@ class WandbSink:
     def __init__(
         self,
         run_dir: Path,
+        run: WandbRun,
         *,
-        settings: WandbConfig,
-        run_id: str,
         config: Mapping[str, Any],
         written: Callable[[], int],
         message: Callable[[str], None],
+        is_new: bool = False,
         close_seconds: float = CLOSE_SECONDS,
     ) -> None:
         """Start the process; it asks W&B for a run while training begins.
 
         Args:
-            run_dir: The run folder; W&B's files go to its `wandb/`, and its name is the display name.
-            settings: Mode (online or offline), project, entity, group, tags.
-            run_id: Of the run folder: the same for every start.
+            run_dir: The run folder; W&B's files go to its `wandb/` unless WANDB_DIR is set.
             written: Counts the records of the run, over all starts, with the one that is being passed on.
             message: Told once what went wrong.
+            is_new: Whether no earlier attempt has logged to this W&B run.
         """
+        self._run_dir = run_dir
+        self._is_new = is_new
+        self._is_sweep_point = run.sweep_id is not None
         self._written = written
         self._message = message
         self._close_seconds = close_seconds
         self._feed: Feed | None = None
-        arguments = run_arguments(run_dir, settings, run_id=run_id, config=config, mode=settings.mode)
         try:
-            self._feed = Feed(arguments)
+            self._feed = Feed(build_init_arguments(run_dir, run, config))
         except OSError as error:
             self._give_up(f"its process cannot be started ({error.strerror})")
+
+    def backfill(self) -> None:
+        """Send the records of earlier attempts to a W&B run that starts in the middle of training."""
+        if self._feed is not None and self._is_new:
+            for number, record in enumerate(read_history(self._run_dir), start=1):
+                self._feed.put(log_item(record, number))
 
     def write(self, record: Record) -> None:
         """Pass a record on; it is dropped once W&B has failed."""
@@ -85,6 +91,8 @@ class WandbSink:
         if self._feed is None:
             return
         self._feed.put({"exit_code": exit_code})
+        if self._is_sweep_point and exit_code == 0:  # the search needs this loss to choose its next point
+            self._close_seconds = max(self._close_seconds, wandb_process.FAREWELL_SECONDS)
         self._feed.finish(self._close_seconds)
         self._look()
         if self._feed is not None and self._feed.answer is None:
@@ -121,7 +129,12 @@ class Feed:
         command = [sys.executable, "-P", wandb_process.__file__]
         # A session of its own: Ctrl-C and signals to the job's processes are for the run, which then closes this.
         self._process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0, start_new_session=True
+            command,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,
+            env=build_process_environment(),
         )
         assert self._process.stdin is not None and self._process.stdout is not None
         self._input, self._output = self._process.stdin, self._process.stdout
@@ -195,8 +208,8 @@ def rebuild_wandb(
 ) -> str:
     """Make one whole W&B run of a run folder's records, whatever became of the pieces that were logged on the way.
 
-    Its id is that of the run with "-rebuilt": W&B does not take steps again that a run already has. Project, entity,
-    group and tags are those of the run's own configuration.
+    Its id is that of the run with "-rebuilt": W&B does not take steps again that a run already has. It belongs to no
+    sweep. Settings that the run's config leaves unset come from the environment, then from wandb.json.
 
     Args:
         mode: online, or offline for a piece to be uploaded with `wandb sync`.
@@ -208,43 +221,36 @@ def rebuild_wandb(
         ConfigError: config.yaml is missing or cannot be read.
         TrainingError: W&B is not installed, or failed.
     """
-    records = _read_records(run_dir / "metrics.jsonl")
-    if (dynamics := run_dir / DYNAMICS_FILE).exists():
-        records = sorted([*records, *_read_records(dynamics)], key=_place)
-    config = load_config(run_dir / "config.yaml")
-    if mode == "offline" and not os.access(run_dir, os.W_OK):  # W&B would leave its files in /tmp, without a word
-        raise TrainingError(f"{run_dir}: may not be written, and W&B's files belong there; copy the run, or go online")
-    run_id = f"{_run_id_of(run_dir)}-rebuilt"
-    tree = dataclasses.asdict(cast("Any", config))
-    feed = Feed(run_arguments(run_dir, config.logging.wandb, run_id=run_id, config=tree, mode=mode))
+    records = read_history(run_dir)
+    settings = load_config(run_dir / "config.yaml").logging.wandb
+    if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # defaults, as earlier releases stored them
+        settings = dataclasses.replace(cast("Any", settings), project=None)
+    run = apply_settings(read_run(run_dir) or WandbRun(id=_run_id_of(run_dir), mode=mode), settings)
+    run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
+    upload_records(run_dir, run, records if study is None else [*records, study], seconds=seconds)
+    return run.id
+
+
+def upload_records(
+    run_dir: Path, run: WandbRun, records: Sequence[Record], *, seconds: float = REBUILD_SECONDS
+) -> None:
+    """Log a run folder's config and the given records to a W&B run, and wait until W&B has finished.
+
+    Raises:
+        TrainingError: W&B is not installed, or failed.
+    """
+    # W&B would silently leave its files in /tmp.
+    if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
+        raise TrainingError(f"{run_dir}: may not be written, and W&B's files belong there; set WANDB_DIR, or go online")
+    feed = Feed(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
     for number, record in enumerate(records, start=1):
         feed.put(log_item(record, number))
-    if study is not None:
-        feed.put(log_item(study, len(records) + 1))
     feed.put({"exit_code": 0})
     feed.finish(seconds)
     fault = feed.fault() or (None if feed.answer else f"it was not done after {seconds:g} seconds")
     if fault is not None:
         feed.abandon()
         raise TrainingError(f"{run_dir}: no whole W&B run was made of it: {fault}")
-    return run_id
-
-
-def run_arguments(
-    run_dir: Path, settings: WandbConfig, *, run_id: str, config: Mapping[str, Any], mode: str
-) -> dict[str, Any]:
-    """The first line for the process."""
-    return {
-        "dir": str(run_dir.resolve()),
-        "name": run_dir.resolve().name,
-        "id": run_id,
-        "mode": mode,
-        "project": settings.project,
-        "entity": settings.entity,
-        "group": settings.group,
-        "tags": list(settings.tags),
-        "config": dict(config),
-    }
 
 
 def log_item(record: Record, number: int) -> dict[str, Any]:
@@ -256,35 +262,10 @@ def log_item(record: Record, number: int) -> dict[str, Any]:
             without an update gets the next step from W&B.
     """
     update = record.get("update")
-    values = {
-        f"{record['kind']}/{key}": value
-        for key, value in record.items()
-        if key != "update" and isinstance(value, (int, float)) and (key.count("/") < 2 or key.startswith(OF_LAYERS))
-    }
+    values = select_scalars(record)
     if update is None:
         return {"step": None, "values": values}
     return {"step": update + number, "values": values | {"global_step": update}}
-
-
-def _place(record: Record) -> tuple[int, bool, bool]:
-    """The order in which a run tells of an update: what it trained, its dynamics, how good it is."""
-    return record.get("update", 0), record["kind"] != "train", record["kind"] != "dynamics"
-
-
-def _read_records(path: Path) -> list[dict[str, Any]]:
-    try:
-        lines = path.read_bytes().split(b"\n")
-    except OSError as error:
-        raise CheckpointError(
-            f"{path}: cannot be read ({error.strerror}); name a run folder that has records"
-        ) from error
-    records = []
-    for number, line in enumerate(lines[:-1], start=1):  # behind the last line break: still being written
-        try:
-            records.append(from_line(line))
-        except ValueError as error:
-            raise CheckpointError(f"{path}, line {number}: {error}") from error
-    return records
 
 
 def _run_id_of(run_dir: Path) -> str:

@@ -59,6 +59,7 @@ OTHER_CHANGES = {
     "runtime.processes": "2", "runtime.tuned_for": "x", "runtime.cuda_graph": "true",
     "runtime.recompute": "true",
     "logging.log_every": "1",
+    "logging.tensorboard": "true",
     "logging.progress": "plain", "logging.wandb.mode": "offline", "logging.wandb.project": "x",
     "logging.wandb.entity": "x", "logging.wandb.group": "x", "logging.wandb.tags": "[x]", "run.output_dir": "x",
     "run.name": "x", "run.on_finished": "skip",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import json
 import math
@@ -21,10 +22,10 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.schema import WandbConfig
 from llama_c4.metrics import wandb_process
 from llama_c4.metrics.sinks import JsonlSink
-from llama_c4.metrics.wandb_sink import Feed, WandbSink, log_item, rebuild_wandb, run_arguments
+from llama_c4.metrics.wandb_run import WandbRun, build_init_arguments
+from llama_c4.metrics.wandb_sink import Feed, WandbSink, log_item, rebuild_wandb
 from llama_c4.metrics.wandb_workspace import CURVES
 from tests.metrics.wandb_files import pieces, whole_piece
 from tests.metrics.wandb_server import WandbServer
@@ -32,8 +33,8 @@ from tests.metrics.wandb_server import WandbServer
 wandb = pytest.importorskip("wandb")
 
 ROOT = Path(__file__).resolve().parents[2]
-OFFLINE = WandbConfig(mode="offline", project="tests", entity=None, group="g", tags=("a", "b"))
-ONLINE = WandbConfig(mode="online", project="tests", entity=None, group=None, tags=())
+OFFLINE = WandbRun(id="abc123", mode="offline", project="tests", entity=None, group="g", tags=("a", "b"))
+ONLINE = WandbRun(id="abc123", mode="online", project="tests", entity=None, group=None, tags=())
 
 
 def train(update: int, loss: float = 3.0) -> dict[str, Any]:
@@ -43,13 +44,12 @@ def train(update: int, loss: float = 3.0) -> dict[str, Any]:
 class Sink:
     """A sink in a run folder, and what it told."""
 
-    def __init__(self, run_dir: Path, *, settings: WandbConfig = OFFLINE, run_id: str = "abc123", **more: Any) -> None:
+    def __init__(self, run_dir: Path, *, settings: WandbRun = OFFLINE, run_id: str = "abc123", **more: Any) -> None:
         run_dir.mkdir(exist_ok=True)
         self.messages: list[str] = []
         self.sink = WandbSink(
             run_dir,
-            settings=settings,
-            run_id=run_id,
+            dataclasses.replace(settings, id=run_id),
             config={"optim": {"lr": 0.1}},
             written=itertools.count(1).__next__,
             message=self.messages.append,
@@ -113,10 +113,9 @@ def test_two_runs_in_one_process_are_two_runs(tmp_path: Path) -> None:
 KILLED = """
 import os, signal, sys
 from pathlib import Path
-from llama_c4.config.schema import WandbConfig
+from llama_c4.metrics.wandb_run import WandbRun
 from llama_c4.metrics.wandb_sink import WandbSink
-settings = WandbConfig(mode="offline", project="tests", entity=None, group=None, tags=())
-sink = WandbSink(Path(sys.argv[1]), settings=settings, run_id="a", config={}, written=lambda: update, message=print)
+sink = WandbSink(Path(sys.argv[1]), WandbRun(id="a", mode="offline"), config={}, written=lambda: update, message=print)
 for update in range(1, 51):
     sink.write({"kind": "train", "update": update, "loss": 3.0})
 assert "wandb" not in sys.modules
@@ -386,7 +385,7 @@ def test_wandb_sync_takes_folders_of_runs_and_names_those_that_it_cannot(
 def test_wandb_leaves_no_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
     (temporary := tmp_path / "tmp").mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    feed = Feed(run_arguments(tmp_path, OFFLINE, run_id="abc123", config={}, mode="offline"))
+    feed = Feed(build_init_arguments(tmp_path, OFFLINE, {}))
     feed.put({} if ending == "failed" else log_item(train(1), 1))
     if ending == "abandoned":  # as when the training process is killed
         feed.abandon()

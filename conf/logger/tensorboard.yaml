@@ -1,0 +1,3 @@
+# @package logging
+# Write TensorBoard events to tensorboard/ in the run folder.
+tensorboard: true

@@ -1,0 +1,76 @@
+"""Validate and open a run's optional loggers, W&B and TensorBoard. Importable without torch."""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib.util
+from collections.abc import Callable
+from typing import Any, cast
+
+from llama_c4.checkpoint.run_folder import RunFolder
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import LoggingConfig, RunConfig
+from llama_c4.metrics.sinks import ExternalSink
+from llama_c4.metrics.wandb_environment import read_sweep_parameters, read_variable
+from llama_c4.metrics.wandb_run import WandbRun, apply_settings, load_run, resolve_mode, resolve_run, save_run
+from llama_c4.metrics.wandb_sink import WandbSink
+
+
+def check_loggers(logging: LoggingConfig) -> None:
+    """Raise ConfigError if a logger's package is missing or a WANDB_* variable is invalid."""
+    if logging.tensorboard:
+        _require_package("tensorboard", "logger=tensorboard (logging.tensorboard=true)")
+    if (mode := resolve_mode(logging.wandb)) == "off":
+        return
+    apply_settings(WandbRun(id=read_variable("id") or "", mode=mode), logging.wandb)  # validates what it reads
+    if sweep_id := read_variable("sweep_id"):
+        _require_package("wandb", f"WANDB_SWEEP_ID={sweep_id}")
+        read_sweep_parameters()
+    # With mode=online or offline, a missing package is a warning like any other W&B failure.
+    if logging.wandb.mode == "enabled":
+        _require_package("wandb", "logger=wandb (logging.wandb.mode=enabled)")
+
+
+def _require_package(package: str, setting: str) -> None:
+    spec = importlib.util.find_spec(package)
+    if spec is None or spec.origin is None:  # a log folder of that name looks like a namespace package
+        raise ConfigError(f"{setting}: {package} is not installed. Run: pip install 'llama-c4[{package}]'")
+
+
+def open_sinks(
+    config: RunConfig,
+    folder: RunFolder,
+    *,
+    standalone: bool,
+    written: Callable[[], int],
+    message: Callable[[str], None],
+) -> list[ExternalSink]:
+    """Open the loggers that the config and the environment select.
+
+    Args:
+        standalone: Whether this is the command's only run.
+        written: Returns the number of records so far, over all attempts.
+        message: Reports a warning.
+    """
+    sinks: list[ExternalSink] = []
+    if config.logging.tensorboard:
+        from llama_c4.metrics.tensorboard_sink import TensorBoardSink
+
+        sinks.append(TensorBoardSink(folder.path, message=message))
+    settings = config.logging.wandb
+    run = resolve_run(settings, folder.path, run_id=folder.run_id, standalone=standalone)
+    if (sweep_id := read_variable("sweep_id")) and (run is None or run.sweep_id != sweep_id):
+        reason = "logging.wandb.mode or WANDB_MODE turns W&B off" if run is None else "a point must be a single run"
+        message(f"warning: WANDB_SWEEP_ID={sweep_id}: this run does not report to the sweep, because {reason}.")
+    if run is None:
+        return sinks
+    for key in ("project", "entity"):
+        if (value := getattr(settings, key)) not in (None, getattr(run, key)):
+            message(f"warning: logging.wandb.{key}={value}: using the sweep's {key} {getattr(run, key)} instead.")
+    if (requested_id := read_variable("id")) not in (None, run.id):
+        message(f"WANDB_RUN_ID={requested_id} applies to a single new run; this run logs to {run.id}.")
+    stored = load_run(folder.path, run_id=folder.run_id)
+    is_new = stored is None or stored.address != run.address
+    save_run(folder.path, run)
+    tree = dataclasses.asdict(cast("Any", config))
+    return [*sinks, WandbSink(folder.path, run, config=tree, written=written, message=message, is_new=is_new)]
