@@ -106,6 +106,7 @@ class Run:
         screen: Display | None,
         phase: Phase | None = None,
         recorder: Recorder | None = None,
+        standalone: bool = False,
     ) -> None:
         """
         Args:
@@ -118,6 +119,7 @@ class Run:
             screen: Where people look.
             phase: Context of saving; None takes the run's own.
             recorder: Is shown the updates of an engine that takes an observer, measures after them, and is saved.
+            standalone: Whether this is the command's only run.
         """
         self.config, self.shared, self.folder = config, shared, folder
         self.plan, self.cache, self.runtime, self.stop = shared.plan, shared.cache, shared.runtime, shared.stop
@@ -132,7 +134,14 @@ class Run:
         if (active := find_active_job(folder.path)) is not None and active.settings.logging:
             displays.append(PlainSink(ProgressStream(), plan=self.plan, final_targets=shared.final_targets))
         self.logger = build_logger(
-            config, shared, folder, clock, displays=displays, recorder=recorder, on_best=self._write_best
+            config,
+            shared,
+            folder,
+            clock,
+            displays=displays,
+            recorder=recorder,
+            on_best=self._write_best,
+            standalone=standalone,
         )
         if isinstance(engine, GraphedEngine | GraphedFullBatchEngine):
             engine.recorder.tell = self.logger.message
@@ -219,6 +228,7 @@ class Run:
         self.logger.begin(update=self.progress.update, targets=self._targets)
         if self.recorder is not None:
             self.recorder.begin(self.progress, self.logger.message, self.logger.show)
+        self.logger.backfill()
         loaded = self.states.loaded
         digests = {} if loaded else {"initial_weights": weights_digest(self.engine)}
         if loaded is None or loaded.is_extended:

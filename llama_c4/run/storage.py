@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import Any, cast, final
+from typing import Any, final
 
 import torch
 from torch import Tensor
@@ -27,9 +26,9 @@ from llama_c4.data.loader import BlockStream
 from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
-from llama_c4.metrics.wandb_sink import WandbSink
 from llama_c4.optim.lr_schedule import last_extensible_target
 from llama_c4.plan import Progress
+from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import Shared, Trained
 from llama_c4.run.tokens import can_extend
 from llama_c4.trainer.engine import Recorder
@@ -60,6 +59,7 @@ def build_logger(
     displays: Sequence[Display],
     recorder: Recorder | None,
     on_best: Callable[[dict[str, Any] | None], None],
+    standalone: bool,
 ) -> RunLogger:
     """What writes the run's records, keeps its status and tells the displays."""
     journal = JsonlSink(folder.path / "metrics.jsonl")
@@ -69,10 +69,19 @@ def build_logger(
             state, update=update, targets=targets, total_targets=plan.total_targets
         )
     )
-    displays, sinks = [*displays, status], list[WandbSink]()
-    if config.logging.wandb.mode != "off":
-        written = lambda: journal.rows + (0 if recorder is None else recorder.rows)  # noqa: E731
-        sinks.append(_wandb_sink(config, folder, displays, written))
+    displays = [*displays, status]
+
+    def report(text: str) -> None:
+        for display in displays:
+            display.message(text)
+
+    sinks = open_sinks(
+        config,
+        folder,
+        standalone=standalone,
+        written=lambda: journal.rows + (0 if recorder is None else recorder.rows),
+        message=report,
+    )
     return RunLogger(
         journal,
         sinks=sinks,
@@ -83,24 +92,6 @@ def build_logger(
         memory=PeakMemory(runtime.peak_memory_bytes, runtime.reset_peak_memory),
         synchronize=runtime.synchronize,
         on_best=on_best,
-    )
-
-
-def _wandb_sink(
-    config: RunConfig, folder: RunFolder, displays: Sequence[Display], written: Callable[[], int]
-) -> WandbSink:
-    def tell(text: str) -> None:
-        for display in displays:
-            display.message(text)
-
-    tree = dataclasses.asdict(cast("Any", config))
-    return WandbSink(
-        folder.path,
-        settings=config.logging.wandb,
-        run_id=folder.run_id,
-        config=tree,
-        written=written,
-        message=tell,
     )
 
 

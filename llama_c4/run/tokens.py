@@ -36,11 +36,12 @@ from llama_c4.data.summary import split_warnings
 from llama_c4.optim.lr_schedule import last_extensible_target
 from llama_c4.plan import TrainingPlan
 from llama_c4.run.estimate import plan_of
+from llama_c4.run.loggers import check_loggers
 from llama_c4.runtime.launched import own_place
 
 TOTAL = "training.total_tokens"
 ANEW = "; then this prepares it: "
-NEEDLESS = ("optim", "lr_schedule", "runtime", "evaluation", "dynamics", "logging", "run.", "training.rescue")
+NEEDLESS = ("optim", "lr_schedule", "runtime", "evaluation", "dynamics", "logging", "logger", "run.", "training.rescue")
 """How words begin that have no part in what a run reads."""
 
 
@@ -94,9 +95,10 @@ def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
         config: Of the run.
         overrides: What it was composed of, for the commands in messages.
     Raises:
-        ConfigError: As `plan_of`.
+        ConfigError: As `plan_of` and `check_loggers`.
         DataError: As `cache_of`, or the cache is too small. Names the command that prepares what is missing.
     """
+    check_loggers(config.logging)
     plan = plan_of(config)
     # As a user types them: jobs of a sweep have signs and quotes of Hydra's grammar.
     words = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(word)) for word in overrides]

@@ -21,6 +21,7 @@ from llama_c4.run.course import Run
 from llama_c4.run.estimate import plan_of
 from llama_c4.run.hydra_job import find_active_job, run_hydra_job, scratch_job, start_job
 from llama_c4.run.local_ranks import read_order, start_local_ranks
+from llama_c4.run.loggers import check_loggers
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.probes import recorder_of, shared_of
 from llama_c4.run.rank import follow
@@ -33,7 +34,12 @@ from llama_c4.runtime.stop import Stop, StopRequest
 
 
 def run_training(
-    config: RunConfig, *, work: Prepared | None = None, resume: Path | None = None, stop: Stop | None = None
+    config: RunConfig,
+    *,
+    work: Prepared | None = None,
+    resume: Path | None = None,
+    stop: Stop | None = None,
+    standalone: bool = False,
 ) -> int:
     """Train to the end of the budget, or on from where an earlier start of the same run was stopped.
 
@@ -42,6 +48,7 @@ def run_training(
         work: Its plan and tokens, if they are open already.
         resume: The run folder to go on in; None takes the folder that belongs to the configuration.
         stop: Asks the run to stop; None listens to signals and the deadline of the configuration.
+        standalone: Whether this is the command's only run, and so the run that WANDB_RUN_ID names.
     Returns:
         0 finished; 75 or 130 stopped, with a state from which the same command continues.
     Raises:
@@ -52,6 +59,7 @@ def run_training(
     if work is None and resume is None and is_done(config):  # whose tokens may be gone
         tell_finished(place)
         return 0
+    check_loggers(config.logging)
     work = work or Prepared(plan_of(config), cache_of(config))
     active = find_active_job(place)
     if active is not None and active.settings.chdir:  # both are accessed after the working directory has changed
@@ -99,7 +107,9 @@ def run_training(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets
         )
         recorder = recorder_of(config, shared, stream, engine, place, clock)
-        return Run(config, shared, stream, engine, folder, clock, screen=screen, recorder=recorder).complete()
+        return Run(
+            config, shared, stream, engine, folder, clock, screen=screen, recorder=recorder, standalone=standalone
+        ).complete()
 
 
 def run_local_rank() -> int:
