@@ -27,6 +27,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_faults
 from llama_c4.launch.settings import warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
+from llama_c4.metrics.wandb_environment import read_variable
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra_description import HydraJob, describe_jobs
 from llama_c4.run.hydra_settings import check_jobs
@@ -131,7 +132,8 @@ def placed(config: RunConfig, runs: Path, *, group: str) -> RunConfig:
     # For the type checker the schema's decorator hides that these are dataclasses.
     run = dataclasses.replace(cast("Any", config.run), output_dir=str(runs.absolute()), name=None, on_finished="skip")
     data = dataclasses.replace(cast("Any", config.data), cache_dir=str(Path(config.data.cache_dir).absolute()))
-    wandb = dataclasses.replace(cast("Any", config.logging.wandb), group=config.logging.wandb.group or group)
+    group = config.logging.wandb.group or read_variable("group") or group
+    wandb = dataclasses.replace(cast("Any", config.logging.wandb), group=group)
     logging = dataclasses.replace(cast("Any", config.logging), wandb=wandb)
     return dataclasses.replace(cast("Any", config), run=run, data=data, logging=logging)
 

@@ -25,6 +25,7 @@ from llama_c4.model.accounting import num_non_embedding, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.report.ledger import RunSummary, scan
 from llama_c4.run.estimate import memory_bytes, plan_of
+from llama_c4.run.loggers import check_loggers
 from llama_c4.run.tokens import Prepared, is_done, prepared
 
 MOMENTS = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
@@ -274,6 +275,8 @@ def open_data(runs: Sequence[Planned]) -> tuple[list[Prepared | None], list[str]
     opened: dict[object, TokenCache] = {}
     faults: dict[str, tuple[dict[str, object], str]] = {}
     left = [number for number, run in enumerate(runs) if not is_done(run.config)]
+    for logging in dict.fromkeys(runs[number].config.logging for number in left):
+        check_loggers(logging)
     plans = {number: plan_of(runs[number].config) for number in left}
     for number in sorted(left, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
         config, plan = runs[number].config, plans[number]
