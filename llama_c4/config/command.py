@@ -15,6 +15,7 @@ from llama_c4.config.schema import PackedConfig, RunConfig, TopologyConfig
 from llama_c4.config.wording import typed
 
 _FOLDER_KEYS = "run."
+_FORMER_WANDB_DEFAULTS = {"logging.wandb.mode": "off", "logging.wandb.project": "llama-c4"}
 
 
 def overrides_of(config: RunConfig) -> list[str]:
@@ -29,6 +30,8 @@ def overrides_of(config: RunConfig) -> list[str]:
     usual, wanted = flat(defaults_of(choices)), flat(dataclasses.asdict(cast("Any", config)))
     if usual.get("training.micro_batch_size") != config.training.micro_batch_size:
         usual[FIT_MICRO_BATCH] = False  # the default once the size is an override
+    if _FORMER_WANDB_DEFAULTS.items() <= wanted.items():  # stored by an earlier release, not chosen by the user
+        wanted |= {key: usual[key] for key in _FORMER_WANDB_DEFAULTS}
     changed = [key for key, value in wanted.items() if key not in usual or not _is_same(usual[key], value)]
     needless = displaced({key: wanted[key] for key in changed if wanted[key] is not None})
     kept = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in needless]
