@@ -13,6 +13,7 @@ from functools import cache
 from typing import Any, cast
 
 from hydra.core.hydra_config import HydraConfig
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.alternatives import ALTERNATIVES, displaced
@@ -73,6 +74,11 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     errors = apply_presets(config, tree, explicit, choices)
     errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
     return TreeCheck(tree, {}, copy.deepcopy(tree), is_saved=False, faults=errors, unsure=set(unresolved)).finish()
+
+
+def is_multirun_job() -> bool:
+    """Check whether the caller is a job of a Hydra multirun."""
+    return HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN
 
 
 def _choose_alternatives(config: DictConfig, values: dict[str, Any], *precedence: Collection[str]) -> None:

@@ -1,0 +1,101 @@
+"""Train one point of a W&B sweep, as started by `wandb agent`. Importable without torch."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+from llama_c4.checkpoint.places import CONFIG_FILE
+from llama_c4.checkpoint.run_folder import read_status, tell_finished
+from llama_c4.config.compose import load_config
+from llama_c4.config.dict_config import is_multirun_job
+from llama_c4.config.errors import DivergedError
+from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.schema import RunConfig
+from llama_c4.metrics.scalars import read_history
+from llama_c4.metrics.wandb_environment import read_variable
+from llama_c4.metrics.wandb_run import read_run, resolve_mode, resolve_run
+from llama_c4.metrics.wandb_sink import upload_records
+from llama_c4.run.tokens import is_done
+from llama_c4.runtime.launched import own_place
+from llama_c4.runtime.lock import LOCK_FILE, FolderBusy, is_locked
+from llama_c4.runtime.stop import EXIT_STOPPED
+
+POLL_SECONDS = 5.0
+
+
+def is_sweep_point(config: RunConfig) -> bool:
+    """Check whether a W&B agent has started this process and W&B is not turned off."""
+    return read_variable("sweep_id") is not None and resolve_mode(config.logging.wandb) != "off"
+
+
+def is_standalone_call() -> bool:
+    """Check whether a Python call may take WANDB_RUN_ID: not in a multirun, nor after the caller's `wandb.init`."""
+    return not is_multirun_job() and getattr(sys.modules.get("wandb"), "run", None) is None
+
+
+def run_agent_command(config: RunConfig, train: Callable[[RunConfig], int]) -> int:
+    """Call `train_point` and return the exit code for the agent.
+
+    The agent quits after a few non-zero exit codes. Divergence and early termination are normal outcomes of a search,
+    so they return 0; status.json and the W&B run keep the real outcome.
+    """
+    try:
+        code, _ = train_point(config, train)
+    except DivergedError as error:
+        if own_place().rank == 0:
+            print(error, file=sys.stderr)
+        return 0
+    return 0 if code == EXIT_STOPPED else code
+
+
+def train_point(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[int, Path]:
+    """Train a point or, if it is already finished, upload its records to the agent's run.
+
+    Args:
+        train: Trains a standalone run and returns its exit code.
+    Returns:
+        The exit code and the run folder.
+    """
+    while True:
+        point = _choose_folder(config)
+        folder, was_done = run_folder(point), is_done(point)
+        try:
+            code = 0 if was_done else train(point)
+            break
+        except FolderBusy:
+            if own_place().size > 1:  # torchrun's other ranks cannot start again
+                raise
+            if _choose_folder(config) == point:
+                _wait_for_folder(folder)
+    if code or own_place().rank > 0:
+        return code, folder
+    if was_done:
+        tell_finished(folder)
+    run = resolve_run(point.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
+    # The stored run differs if another process finished the point while this process was starting.
+    if run is not None and (was_done or run != read_run(folder)):
+        upload_records(folder, run, read_history(folder))
+        print(f"{folder}: reported to W&B run {run.id}")
+    return 0, folder
+
+
+def _choose_folder(config: RunConfig) -> RunConfig:
+    """Accept a finished run, and append the recipe identity to a fixed run.name that another point has taken."""
+    run, saved, identity = cast("Any", config.run), run_folder(config) / CONFIG_FILE, recipe_identity(config)
+    if run.on_finished == "refuse":
+        run = dataclasses.replace(run, on_finished="skip")
+    if run.name and not config.training.extend and saved.exists() and recipe_identity(load_config(saved)) != identity:
+        run = dataclasses.replace(run, name=f"{run.name}-{identity[:8]}")
+    return dataclasses.replace(cast("Any", config), run=run)
+
+
+def _wait_for_folder(folder: Path) -> None:
+    print(f"{folder}: another process is training this point; waiting for its result", flush=True)
+    time.sleep(POLL_SECONDS)
+    while is_locked(folder / LOCK_FILE):
+        time.sleep(POLL_SECONDS)
