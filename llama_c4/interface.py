@@ -82,13 +82,27 @@ def train(config: RunConfig | DictConfig) -> Path:
         UserError: It cannot start, such as without its token cache.
         TrainingError: It cannot go on, or was stopped otherwise (`StoppedError`); its folder says why.
     """
+    from llama_c4.run.wandb_agent import is_standalone_call, is_sweep_point, train_point
+    from llama_c4.runtime.stop import EXIT_INTERRUPTED
+
+    config, standalone = _to_run_config("train", config), is_standalone_call()
+    if standalone and is_sweep_point(config):
+        code, place = train_point(config, lambda point: _train(point, standalone=True))
+    else:
+        code, place = _train(config, standalone=standalone), run_folder(config)
+    if code == EXIT_INTERRUPTED:
+        raise KeyboardInterrupt(f"{place}: stopped; the same call continues")
+    if code:
+        raise StoppedError(f"{place}: stopped; the same call continues")
+    return place
+
+
+def _train(config: RunConfig, *, standalone: bool) -> int:
     from llama_c4.commands.train import import_training
     from llama_c4.run.hydra_job import describe_job, run_hydra_job
     from llama_c4.run.tokens import is_done, prepared
     from llama_c4.runtime.imports import uninterrupted
-    from llama_c4.runtime.stop import EXIT_INTERRUPTED
 
-    config = _to_run_config("train", config)
     work = words = None
     if not is_done(config):
         try:
@@ -100,10 +114,6 @@ def train(config: RunConfig | DictConfig) -> Path:
         run_training = import_training()
         from llama_c4.runtime.preserve import default_torch_modes
     with default_torch_modes():
-        code = run_hydra_job(describe_job(config, words or []), lambda: run_training(config, work=work))
-    place = run_folder(config)
-    if code == EXIT_INTERRUPTED:
-        raise KeyboardInterrupt(f"{place}: stopped; the same call continues")
-    if code:
-        raise StoppedError(f"{place}: stopped; the same call continues")
-    return place
+        return run_hydra_job(
+            describe_job(config, words or []), lambda: run_training(config, work=work, standalone=standalone)
+        )

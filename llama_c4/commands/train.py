@@ -141,6 +141,7 @@ def train_one(overrides: Sequence[str]) -> int:
     """Train the run that the overrides describe. Returns its exit code."""
     from llama_c4.config.compose import check_single_run, compose_config
     from llama_c4.config.former import as_begun
+    from llama_c4.config.schema import RunConfig
 
     with told_once():
         check_single_run(overrides)
@@ -148,9 +149,14 @@ def train_one(overrides: Sequence[str]) -> int:
         # Imported after validation, so that a config error does not wait for NumPy and tokenizers.
         from llama_c4.run.hydra_job import describe_job, run_hydra_job
         from llama_c4.run.tokens import prepared
+        from llama_c4.run.wandb_agent import is_sweep_point, run_agent_command
 
-        work = prepared(config, overrides)  # missing tokens are told before torch is imported
-        return run_hydra_job(describe_job(config, overrides), lambda: import_training()(config, work=work))
+        def train(config: RunConfig) -> int:
+            work = prepared(config, overrides)  # missing tokens are reported before torch is imported
+            job = describe_job(config, overrides)
+            return run_hydra_job(job, lambda: import_training()(config, work=work, standalone=True))
+
+        return run_agent_command(config, train) if is_sweep_point(config) else train(config)
 
 
 def train_sweep(overrides: Sequence[str]) -> int:
@@ -186,7 +192,9 @@ def train_on(folder: Path, overrides: Sequence[str]) -> int:
         if config.run.on_finished != "restart" and is_finished(config, folder):  # its tokens may be gone
             tell_finished(folder)
             return 0
-        return run_hydra_job(describe_resumed_job(config, folder), lambda: import_training()(config, resume=folder))
+        return run_hydra_job(
+            describe_resumed_job(config, folder), lambda: import_training()(config, resume=folder, standalone=True)
+        )
 
 
 def import_training() -> Callable[..., int]:
