@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import yaml
 
 from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
 from llama_c4.campaign.candidates import all_candidates
@@ -147,10 +148,17 @@ def check_pip(words: list[str], run: Path) -> None:
     subprocess.run([sys.executable, "-c", parse, *words], check=True)
 
 
+def check_wandb(words: list[str], run: Path) -> None:
+    """Parse the arguments with W&B's own parser, without running the command."""
+    pytest.importorskip("wandb.cli.cli").cli.commands[words[0]].make_context(words[0], words[1:])
+    assert words[0] != "sweep" or (ROOT / words[1]).is_file()
+
+
 CHECKS: dict[str, Callable[[list[str], Path], None]] = {
     "python train.py": check_train_py,
     "python -m": check_module,
     "llama-c4": check_llama_c4,
+    "wandb": check_wandb,
     "make": check_make,
     "pip install": check_pip,
 }
@@ -269,7 +277,15 @@ def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
 
 CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:" in text]
 SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text]
-PRESETS = [block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS]
+WANDB_SWEEPS = [(document, text) for document, text in blocks("yaml") if text.startswith("program:")]
+PRESETS = [block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS]
+
+
+def test_wandb_sweeps_have_valid_parameters() -> None:
+    for text in [(ROOT / "sweeps/wandb/lr.yaml").read_text(), *(text for _, text in WANDB_SWEEPS)]:
+        for key, axis in yaml.safe_load(text)["parameters"].items():
+            for value in axis.get("values") or [axis[name] for name in ("value", "min", "max") if name in axis]:
+                assert train_main([f"--{key}={value}", "--cfg", "job"]) == 0
 
 
 @pytest.mark.parametrize(("document", "text"), CAMPAIGNS)
