@@ -18,6 +18,7 @@ ADAPTERS = {
     "hydra": {"config/compose.py", "config.sweep.py", "config/hydra_files.py", "launch/sweep.py"},
     "omegaconf": {"config/compose.py", "config.sweep.py", "config/hydra_files.py"},
     "wandb": {"metrics/wandb_process.py"},
+    "tensorboard": {"metrics/tensorboard_sink.py"},
     "wandb_workspaces": {"metrics/wandb_workspace.py"},
     "datasets": {"data/dataset_folder.py", "data/hub.py", "data/hub_corpus.py"},
     "tokenizers": {"data/detokenize.py", "data/document_encoder.py", "data/tokenizer.py"},
@@ -37,6 +38,7 @@ TORCH_FREE = [
     "llama_c4.run.estimate",
     "llama_c4.run.hydra_job",
     "llama_c4.launch.packed_sweep",
+    "llama_c4.run.wandb_agent",
     "llama_c4.model.accounting",
     "llama_c4.optim.lr_schedule",
     "llama_c4.plan",
@@ -83,6 +85,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         str(f.relative_to(PACKAGE)) for f in FILES if "os.environ" in f.read_text() or "os.getenv" in f.read_text()
     }
     assert users <= {
+        "metrics/wandb_environment.py",
         "metrics/wandb_process.py",  # sets TMPDIR in its own process
         "runtime/compile_cache.py",
         "run/hydra_description.py",

@@ -1,22 +1,30 @@
-"""As much of W&B's server as runs and workspaces need, on this machine: it keeps the rows of runs, and saved views."""
+"""A local mock of the W&B server, with the operations that runs, sweeps and workspaces need."""
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 from collections import defaultdict
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
+import yaml
+
 
 class WandbServer(ThreadingHTTPServer):
-    """Attributes: rows of every run id, as they were uploaded; summary of each; saved views."""
+    """Attributes: rows of every run id, as they were uploaded; summary of each; saved views; settings and exit
+    code of each run; the YAML of the sweep, and the points that no agent has taken yet."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.rows: dict[str, list[dict[str, Any]]] = defaultdict(list)
         self.summaries: dict[str, str] = {}
         self.views: list[dict[str, Any]] = []
+        self.runs: dict[str, dict[str, Any]] = defaultdict(dict)
+        self.exit_codes: dict[str, int] = {}
+        self.sweep = ""
+        self.points: list[dict[str, Any]] = []
         self.url = f"http://127.0.0.1:{self.server_port}"
 
     def answer(self, operation: str, told: dict[str, Any]) -> dict[str, Any]:
@@ -36,7 +44,22 @@ class WandbServer(ThreadingHTTPServer):
                 "wandbConfig": '{"t": 1}',
             }
             return {"model": project | {"bucket": head | known if run in self.rows else None}}
+        if operation == "UpsertSweep":
+            self.create_sweep(told["config"])
+            project["name"] = told["projectName"]
+            return {"upsertSweep": {"sweep": {"name": "sweep1", "project": project}, "configValidationWarnings": []}}
+        if operation == "SweepWithRuns":
+            return {"project": {"sweep": {"id": "1", "name": "sweep1", "config": self.sweep, "runs": {"edges": []}}}}
+        if operation == "CreateAgent":
+            return {"createAgent": {"agent": {"id": "agent1"}}}
+        if operation == "Heartbeat":
+            is_busy = json.loads(told["runState"])
+            commands = [] if is_busy else [self.points.pop(0) if self.points else {"type": "exit"}]
+            return {"agentHeartbeat": {"agent": {"id": "agent1"}, "commands": json.dumps(commands)}}
         if operation == "UpsertBucket":
+            self.runs[str(run)] |= {key: value for key, value in told.items() if value is not None}
+            project |= {"name": told.get("project"), "entity": {"id": "1", "name": told.get("entity") or "lab"}}
+            head |= {"displayName": told.get("displayName"), "sweepName": told.get("sweep")}
             return {"upsertBucket": {"bucket": head | {"project": project}, "inserted": run not in self.rows}}
         if operation == "CreateRunFiles":
             files = [{"name": name, "uploadUrl": f"{self.url}/file"} for name in told["files"]]
@@ -46,6 +69,17 @@ class WandbServer(ThreadingHTTPServer):
             return {"upsertView": {"view": {"id": "view", "name": "abc"}, "inserted": True}}
         return {"viewer": {"id": "1", "entity": "lab", "username": "me", "flags": "{}", "teams": {"edges": []}}}
 
+    def create_sweep(self, text: str) -> None:
+        """Queue the grid of a sweep, with the run ids point0, point1, …."""
+        self.sweep, sweep = text, yaml.safe_load(text)
+        for number, point in enumerate(_expand_grid(sweep)):
+            args = {key: {"value": value} for key, value in point.items()}
+            self.points.append({"type": "run", "run_id": f"point{number}", "program": sweep["program"], "args": args})
+
+    def read_config(self, run: str) -> dict[str, Any]:
+        """Return the config that a run has uploaded last."""
+        return {key: entry["value"] for key, entry in json.loads(self.runs[run]["config"]).items()}
+
     def take(self, run: str, files: dict[str, Any]) -> None:
         """Lines of a run's files, each chunk from its offset on."""
         if history := files.get("wandb-history.jsonl"):
@@ -53,6 +87,13 @@ class WandbServer(ThreadingHTTPServer):
             self.rows[run] += map(json.loads, history["content"])
         if summary := files.get("wandb-summary.json"):
             self.summaries[run] = summary["content"][-1]
+
+
+def _expand_grid(node: dict[str, Any]) -> list[Any]:
+    if "parameters" not in node:
+        return node["values"] if "values" in node else [node["value"]]
+    axes = node["parameters"]
+    return [dict(zip(axes, values, strict=True)) for values in itertools.product(*map(_expand_grid, axes.values()))]
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -67,6 +108,8 @@ class _Handler(BaseHTTPRequestHandler):
             answer = {"data": self.server.answer(name, asked.get("variables") or {})}
         elif stream := re.fullmatch(r"/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
             self.server.take(stream[1], json.loads(content).get("files") or {})
+            if (code := json.loads(content).get("exitcode")) is not None:
+                self.server.exit_codes[stream[1]] = code
         self._say(answer)
 
     def do_PUT(self) -> None:
