@@ -70,7 +70,7 @@ def test_every_choice_makes_a_valid_configuration(group: str, choice: str) -> No
 def test_every_group_of_the_schema_can_be_chosen_or_has_its_one_place() -> None:
     not_chosen = set(fields_of(RunConfig)) - set(group_choices())
     not_in_schema = set(group_choices()) - set(fields_of(RunConfig))
-    assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "experiment", "sweep", "control"})
+    assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "logger", "experiment", "sweep", "control"})
 
 
 def test_the_three_kinds_share_out_all_settings_of_a_run() -> None:
@@ -95,4 +95,5 @@ def test_the_keys_of_a_packed_run_are_shared_out_with_and_without_the_branch_tha
 
 def test_no_number_stands_in_the_schema_as_a_default() -> None:
     classes = [RunConfig, *(cls for info in fields_of(RunConfig).values() for cls in variants_of(info).values())]
-    assert [(cls, name) for cls in classes for name, info in fields_of(cls).items() if not info.is_required()] == []
+    optional = [name for cls in classes for name, info in fields_of(cls).items() if not info.is_required()]
+    assert optional == ["tensorboard"]  # custom logging files may omit it
