@@ -22,7 +22,8 @@ def preset_of(config_file: Path, overrides: Sequence[str], *, comment: str) -> s
     request = read_overrides(overrides)
     settings = dataclasses.asdict(cast("Any", load_config(config_file)))
     experiments = [o.value for group, o in request.choices.items() if group == "experiment"]
-    defaults = [*experiments, *({f"override /{g}": o.value} for g, o in request.choices.items() if g != "experiment")]
+    choices = {group: o.parse_value() for group, o in request.choices.items() if group != "experiment"}
+    defaults = [*experiments, *({f"override /{group}": choice} for group, choice in choices.items())]
     tree: dict[str, Any] = {"defaults": [*defaults, "_self_"]} if experiments else {"defaults": defaults}
     for key in request.values:
         if key != "runtime.seed":

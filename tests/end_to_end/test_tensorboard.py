@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from llama_c4.campaign.preset import preset_of
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity
@@ -90,6 +91,14 @@ def test_write_error_does_not_stop_training(micro, tmp_path):
     (folder / "tensorboard").touch()
     assert train_main([*micro, "logger=tensorboard"]) == 0
     assert (folder / "run.log").read_text().count(str(folder / "tensorboard")) == 1
+
+
+def test_campaign_preset_keeps_both_loggers(tmp_path):
+    overrides = ["logger=[wandb,tensorboard]", "model=50m", "dynamics=off"]
+    (saved := tmp_path / "config.yaml").write_text(to_yaml(compose_config(overrides)))
+    (group := tmp_path / "conf" / "experiment").mkdir(parents=True)
+    (group / "best.yaml").write_text(preset_of(saved, overrides, comment="best"))
+    assert compose_config([f"--config-dir={group.parent}", "experiment=best"]) == load_config(saved)
 
 
 def test_files_without_the_key_load_and_identities_do_not_change(tmp_path):
