@@ -18,6 +18,7 @@ from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.test_sweep import WILD
 from tests.launch.fake_slurm import FakeSlurm
 from tests.launch.stages import wait_until
+from tests.launch.test_fake_slurm import row
 
 pytest.importorskip("hydra_plugins.hydra_optuna_sweeper")
 pytest.importorskip("hydra_plugins.hydra_joblib_launcher")
@@ -69,6 +70,8 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
     assert main(command) == 0
     first, second = sorted(Path("runs/sweeps").rglob("configs/00?.yaml"))
     write_run(load_config(first), 3.0)
+    (folder,) = Path("runs/sweeps").glob("slurm-*")
+    slurm.says("squeue", row(folder, "1_0", "RUNNING") + row(folder, "1_1", "RUNNING"))
     assert main(command) == 0 and len(slurm.scripts()) == 1
     write_run(load_config(second), "diverged")
     assert main(command) == 0
@@ -77,7 +80,8 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
 
 @pytest.mark.slow
 @pytest.mark.slurm
-def test_a_search_runs_on_a_real_slurm(slurm, micro, monkeypatch):
+def test_a_search_runs_on_a_real_slurm(slurm, micro, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("llama_c4.launch.slurm.LAST_POLL_SECONDS", 0.5)
     launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.cpus_per_task=1"]
     command = ["train", "-m", *micro, *SEARCH, *launcher, "hydra.sweeper.n_trials=2", "hydra.sweeper.n_jobs=1"]

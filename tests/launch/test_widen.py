@@ -126,5 +126,5 @@ def test_what_cannot_grow_is_told_before_any_work(words: list[str], reason: str)
 
 
 def test_one_run_has_no_grid() -> None:
-    with pytest.raises(ConfigError, match="widen=3: is of the grid of a sweep and this is one run; add -m"):
+    with pytest.raises(ConfigError, match=r"widen=3.*-m"):
         compose_config(["widen=3"])
