@@ -12,6 +12,7 @@ from typing import Any, cast
 
 from hydra.conf import HydraConf
 from hydra.core.utils import setup_globals
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.command import overrides_of
@@ -117,7 +118,7 @@ def build_full_config(job: HydraJob) -> DictConfig:
     OmegaConf.set_struct(hydra, False)
     del hydra["defaults"]
     hydra.merge_with(settings.pop("hydra"))
-    hydra.mode = "RUN" if job.num is None else "MULTIRUN"
+    hydra.mode = RunMode.RUN if job.num is None else RunMode.MULTIRUN
     hydra.overrides.task = list(job.overrides)
     hydra.run.dir = hydra.runtime.output_dir = _escape(str(job.folder))
     if job.num is not None:
