@@ -213,7 +213,7 @@ def choices_of(overrides: Sequence[str]) -> Mapping[str, str]:
 
 def widen_of(overrides: Sequence[str]) -> object:
     """Return the unchecked `widen` setting of a job's config files, or None."""
-    return compose_command(overrides).config.get(WIDEN)
+    return merge_defaults(read_overrides(overrides))[0].copy().get(WIDEN)
 
 
 def to_yaml(config: RunConfig) -> str:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import pickle
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -106,7 +108,7 @@ class YamlFolder(ConfigSource):
         group = subfolder.partition("/")[0]
         try:
             text = read_text(path)
-            config = OmegaConf.load(io.StringIO(text))
+            config = pickle.loads(_parse_yaml(text))
         except OSError as error:
             raise ConfigError(f"{path}: cannot be read ({error.strerror or error})") from error
         except (YAMLError, OmegaConfBaseException, RecursionError, ValueError) as error:
@@ -152,6 +154,12 @@ class YamlFolder(ConfigSource):
         for other in (folder / f"{config_path.removesuffix('.yaml')}.yaml" for folder in self.folders):
             if other.is_file() and other.read_bytes() != path.read_bytes():
                 raise ConfigError(f"{other} would never be read, because a built-in file has that name; rename it")
+
+
+@lru_cache(maxsize=256)  # a sweep over config groups reads most files once per combination
+def _parse_yaml(text: str) -> bytes:
+    """Parse YAML to a pickled config, from which each caller gets its own copy."""
+    return pickle.dumps(OmegaConf.load(io.StringIO(text)))
 
 
 def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:

@@ -207,6 +207,8 @@ def _with_own_folders(jobs: list[Job]) -> list[Job]:
     jobs_of: dict[Path, list[Job]] = {}
     for job in jobs:
         jobs_of.setdefault(run_folder(job.config), []).append(job)
+    if len(jobs_of) == len(jobs):
+        return jobs
     own = {job.number: _named(job) if len(jobs_of[run_folder(job.config)]) > 1 else job for job in jobs}
     folders: dict[Path, Job] = {}
     for job in own.values():
