@@ -70,6 +70,14 @@ class FileLog:
 _log: ContextVar[FileLog | None] = ContextVar("file_log", default=None)
 
 
+class _SchemaFreeResult(ConfigResult):
+    """A file that Hydra must not validate against an installed plugin's schema of the same name."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Hydra skips that validation for a schema source, but resets the flag after loading.
+        super().__setattr__(name, True if name == "is_schema_source" else value)
+
+
 class YamlFolder(ConfigSource):
     """A config source that also accepts byte-order marks, dotted keys and comments above `# @package`."""
 
@@ -137,9 +145,8 @@ class YamlFolder(ConfigSource):
             log.loaded.append(LoadedFile(path, group, package, defaults, settings))
         if tree != OmegaConf.to_container(config, resolve=False):
             config = OmegaConf.create(tree)
-        # is_schema_source stops Hydra from validating a launcher file against an installed plugin's of the same name.
-        is_launcher = config_path.startswith("hydra/launcher/submitit_")
-        return ConfigResult(self.provider, self.full_path(), config, {"package": header}, is_schema_source=is_launcher)
+        result = _SchemaFreeResult if config_path.startswith("hydra/launcher/submitit_") else ConfigResult
+        return result(self.provider, self.full_path(), config, {"package": header})
 
     def _find(self, config_path: str) -> Path:
         name = config_path.removesuffix(".yaml")
