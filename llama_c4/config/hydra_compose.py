@@ -22,10 +22,10 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
-from llama_c4.config.conf_files import group_choices
+from llama_c4.config.conf_files import conf_dir, group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import fields_of
-from llama_c4.config.hydra_files import FileLog, hydra_started
+from llama_c4.config.hydra_files import GLOBAL_GROUPS, FileLog, hydra_started
 from llama_c4.config.hydra_node import UNSET_DIR as UNSET_DIR
 from llama_c4.config.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.override_hints import explain_syntax
@@ -170,8 +170,28 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
     absent = [name for name in fields_of(RunConfig) if name not in config.keys()]  # noqa: SIM118
     if errors := [*check_files(log.loaded), *(f"{source}: {name} is required; choose {name}=NAME" for name in absent)]:
         raise ConfigError(*errors)
+    _reapply_plugin_files(config, log)
     _merged[key] = MergedDefaults(config, log)
     return _merged[key]
+
+
+def _reapply_plugin_files(config: DictConfig, log: FileLog) -> None:
+    """Let `# @package _global_` files of Hydra's groups, such as a lab's launcher, win over the built-in defaults.
+
+    Hydra merges them before train.yaml, which would silently reset keys such as `hydra.sweep.dir`. Experiments, sweeps
+    and the user's other files still win.
+    """
+    defaults, explicit = set[str](), set[str]()
+    for file in (file for file in log.loaded if file.group != "hydra"):
+        is_default = file.path.is_relative_to(conf_dir()) and file.group not in GLOBAL_GROUPS
+        (defaults if is_default else explicit).update(file.settings)
+    for file in reversed(log.loaded):  # a file is loaded before the files it extends
+        for key, value in file.settings.items() if file.group == "hydra" else ():
+            if key in defaults and key not in explicit:
+                try:
+                    OmegaConf.update(config, key, value, merge=False, force_add=True)
+                except OmegaConfBaseException as error:
+                    raise ConfigError(f"{file.path}: {_summarize(error)}") from error
 
 
 def _summarize(error: Exception) -> str:
