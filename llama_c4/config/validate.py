@@ -191,7 +191,8 @@ class TreeCheck:
         if resolve_alias(key) != key:
             return f"{text}: aliases apply only on the command line; in files it is {resolve_alias(key)}"
         hint = ELSEWHERE.get(key.rsplit(".", 1)[-1])
-        near = f"launch.{key}" if key in read_tree(conf_dir() / LAUNCH / "slurm.yaml") else suggest_keys(key)
+        is_resource = key in read_tree(conf_dir() / LAUNCH / "slurm.yaml")
+        near = f"hydra.launcher.{key}" if is_resource else suggest_keys(key)
         way = f": {hint}" if hint else f"; did you mean {near}?" if near else "; leave it out"
         if group not in fields_of(RunConfig) and not (hint or near):
             way += f", or rename it to {FREE_FORM}.{key} to record it with the run"

@@ -30,7 +30,7 @@ BROKEN: list[tuple[list[str], list[str]]] = [
     (["=5"], ["=5", "dotted key"]),
     (["optim..lr=1"], ["optim..lr=1", "optim.lr=0.001"]),
     (["model=60m"], ["model=60m", "20m, 50m, 90m, 250m, 500m", "did you mean model=50m or model=90m?"]),
-    (["time=10"], ["time=10: there is no setting time; did you mean launch.time?"]),
+    (["time=10"], ["time=10: there is no setting time; did you mean hydra.launcher.time?"]),
     (["launcher=slurm"], ["there is no setting launcher: the jobs of a sweep have one, as -m hydra/launcher="]),
     (["model=30M"], ["did you mean model=20m or model=50m?"]),
     (["model=20M"], ["did you mean model=20m?"]),
