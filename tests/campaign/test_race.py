@@ -25,6 +25,9 @@ from llama_c4.config.schema import RunConfig
 from tests.campaign.conftest import run_through, states
 from tests.campaign.slots import pretend
 from tests.evidence.published import COSINE, WSD
+from tests.launch.test_fake_slurm import fake
+
+__all__ = ["fake"]
 
 
 @pytest.fixture
@@ -233,6 +236,7 @@ def test_seeds_are_named_by_the_list_and_counted_on(racing: dict[str, Any]) -> N
         parse_definition(racing, source=Path("my.yaml"))
 
 
+@pytest.mark.usefixtures("fake")
 def test_a_dry_run_tells_the_best_and_the_worst_case_and_a_race_without_noise(
     racing: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -246,6 +250,7 @@ def test_a_dry_run_tells_the_best_and_the_worst_case_and_a_race_without_noise(
     assert "stages.first.promote.seeds: 2 recipes with 2 seeds say little of the noise" in told
 
 
+@pytest.mark.usefixtures("fake")
 @pytest.mark.slow
 def test_the_risk_including_carry_is_reported_with_its_fixes(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
