@@ -6,3 +6,10 @@ parallel: null
 environment: {}
 code_change: tell
 detach: false
+timeout_min: null
+mem_gb: null
+nodes: 1
+tasks_per_node: 1
+name: null
+submitit_folder: null
+stderr_to_stdout: false

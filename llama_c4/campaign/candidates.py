@@ -25,8 +25,6 @@ from llama_c4.config.overrides import read_overrides
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_faults
-from llama_c4.launch.settings import warn_about_idle_gpus
-from llama_c4.launch.stages import Stage
 from llama_c4.metrics.wandb_environment import read_variable
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra_description import HydraJob, describe_jobs
@@ -40,12 +38,14 @@ class CandidateRun:
     Attributes:
         recipe: What it varies, without the seed.
         config: Its configuration, with a run folder in the campaign's.
+        hydra_overrides: The command's overrides of `hydra/launcher` and of Hydra's job settings.
     """
 
     recipe: Recipe
     seed: int
     overrides: tuple[str, ...]
     config: RunConfig
+    hydra_overrides: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -57,9 +57,13 @@ class CandidateRun:
         return {key: settings.get(key) for key in keys}
 
 
-def all_candidates(definition: CampaignDefinition, folder: Path) -> dict[str, list[CandidateRun]]:
+def all_candidates(
+    definition: CampaignDefinition, folder: Path, *, hydra_overrides: Sequence[str] = ()
+) -> dict[str, list[CandidateRun]]:
     """Stage → its candidates: recipes in the order of the file, their seeds varying fastest.
 
+    Args:
+        hydra_overrides: See `CandidateRun`. The `hydra/launcher` file may also configure the runs.
     Raises:
         ConfigError: With every fault of every stage; a fault of all runs of a stage is told once.
     """
@@ -67,7 +71,7 @@ def all_candidates(definition: CampaignDefinition, folder: Path) -> dict[str, li
     faults: list[str] = []
     for stage in definition.stages:
         try:
-            found[stage] = candidates_of(definition, stage, folder)
+            found[stage] = candidates_of(definition, stage, folder, hydra_overrides=hydra_overrides)
         except ConfigError as error:
             faults += error.faults
     if faults:
@@ -75,14 +79,9 @@ def all_candidates(definition: CampaignDefinition, folder: Path) -> dict[str, li
     return found
 
 
-def check_resources(candidates: Mapping[str, Sequence[CandidateRun]], stages: Sequence[Stage], *, on: str) -> None:
-    """Reject launcher settings that would be dropped (ConfigError) and warn about GPUs that would stay idle."""
-    for stage in stages:
-        if runs := candidates.get(stage.name):
-            warn_about_idle_gpus(stage.resources, [run.config for run in runs])
-
-
-def candidates_of(definition: CampaignDefinition, stage: str, folder: Path) -> list[CandidateRun]:
+def candidates_of(
+    definition: CampaignDefinition, stage: str, folder: Path, *, hydra_overrides: Sequence[str] = ()
+) -> list[CandidateRun]:
     """The candidates of one stage. Raises ConfigError with every fault."""
     recipes, seeds = definition.possible_recipes(stage), definition.seeds_of(stage)
     found: list[CandidateRun] = []
@@ -92,9 +91,14 @@ def candidates_of(definition: CampaignDefinition, stage: str, folder: Path) -> l
             shared = (*definition.overrides, *definition.stages[stage].overrides)
             words = _last_of_each((*shared, *words_of(recipe), f"runtime.seed={seed}"))
             try:
-                config = placed(compose_config(words), runs_folder(folder, stage), group=f"{definition.name}/{stage}")
+                config = compose_config([*words, *hydra_overrides])
+                config = placed(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
                 check_job(config)
-                found.append(CandidateRun(recipe=recipe, seed=seed, overrides=words, config=config))
+                found.append(
+                    CandidateRun(
+                        recipe=recipe, seed=seed, overrides=words, config=config, hydra_overrides=tuple(hydra_overrides)
+                    )
+                )
             except ConfigError as error:
                 faults += [(" ".join(words_of(recipe)) or "its only run", fault) for fault in error.faults]
     told = merge_faults(list(dict.fromkeys(faults)), len(recipes), everywhere="every run")
@@ -108,7 +112,9 @@ def candidates_of(definition: CampaignDefinition, stage: str, folder: Path) -> l
 
 def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
     """Compose the Hydra settings of a stage's runs; `hydra.job.num` is the index of the candidate."""
-    return describe_jobs((run.config, run.overrides, num) for num, run in enumerate(candidates))
+    return describe_jobs(
+        (run.config, (*run.overrides, *run.hydra_overrides), num) for num, run in enumerate(candidates)
+    )
 
 
 _NO_LOSS = "evaluation.full_at_end=false leaves no loss to rank by; set evaluation.full_at_end=true"

@@ -6,10 +6,11 @@ import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from llama_c4.campaign.candidates import CandidateRun, all_candidates, check_resources
-from llama_c4.campaign.definition import CampaignDefinition, open_definition
+from llama_c4.campaign.candidates import CandidateRun
+from llama_c4.campaign.definition import CampaignDefinition
 from llama_c4.campaign.driver import Campaign, open_campaign, set_up, stages_of, submit
 from llama_c4.campaign.race import race_lines
+from llama_c4.campaign.resources import configure_campaign
 from llama_c4.campaign.results import read_results, write_results
 from llama_c4.campaign.tables import ranking_table, status_table
 from llama_c4.config.errors import ConfigError
@@ -18,7 +19,6 @@ from llama_c4.launch.clusters import cluster_named
 from llama_c4.launch.forecast import data_faults, expected_device, forecasts, known_rates, rates_of
 from llama_c4.launch.forecast_table import forecast_table
 from llama_c4.launch.readiness import GOOD
-from llama_c4.launch.settings import typed_launch
 from llama_c4.launch.stages import Cluster, Stage
 from llama_c4.runtime.stop import EXIT_STOPPED
 
@@ -28,12 +28,11 @@ OUTPUTS = Path("outputs")
 def run_campaign(
     file: Path,
     *,
-    on: str,
+    on: str | None,
     folder: Path | None,
     rates: Sequence[str],
     dry_run: bool,
-    launch: Sequence[str] = (),
-    own: Sequence[str] = (),
+    overrides: Sequence[str] = (),
     outputs: Path = OUTPUTS,
 ) -> int:
     """Submit a campaign, or continue it; where its jobs need this process, stay until they have ended.
@@ -42,24 +41,22 @@ def run_campaign(
         file: A campaign file, or the name of one that ships.
         folder: Of the campaign; None takes outputs/campaigns/NAME.
         rates: Targets per second for the forecast, as NUMBER or STAGE=NUMBER.
-        launch: `launch.KEY=VALUE` words about its jobs, over what the file says.
-        own: Words that name a user's own folders of YAML files.
+        overrides: Config folders, the launcher and its settings, as typed.
         outputs: Where finished runs lie.
     Returns:
         0, or 1 where a job that was waited for did not end well.
     Raises:
         ConfigError: The file, a run of it, or the tokens for one are faulty; or the folder holds another campaign.
     """
-    definition, cluster = open_definition(file, own).with_resources(typed_launch(on, launch)), cluster_named(on)
-    folder = folder or outputs / "campaigns" / definition.name
-    candidates = all_candidates(definition, folder)
+    definition, folder, on, candidates, stages = configure_campaign(
+        file, overrides, outputs=outputs, folder=folder, on=on
+    )
+    cluster = cluster_named(on)
     num_jobs = {stage: definition.num_slots(stage) for stage in definition.stages}
-    stages = stages_of(definition, on=on)
-    check_resources(candidates, stages, on=on)
-    device = expected_device(is_here=cluster.is_here, gpus=stages[0].resources.gpus)
+    device = expected_device(is_here=cluster.is_here, gpus=stages[0].resources.num_gpus)
     expected = forecasts(num_jobs, candidates, given=rates_of(rates), known=known_rates(outputs), device=device)
     print(f"campaign {definition.name} in {folder}, on {on}\n{forecast_table(expected)}", flush=True)
-    for line in race_lines(definition, expected, gpus={stage.name: stage.resources.gpus or 0 for stage in stages}):
+    for line in race_lines(definition, expected, gpus={stage.name: stage.resources.num_gpus or 0 for stage in stages}):
         print(line, flush=True)
     refused = cluster.refusals(stages)
     missing = [f"stages.{stage}: {fault}" for stage, runs in candidates.items() for fault in data_faults(runs)]

@@ -39,8 +39,6 @@ TIES = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Of recipes with exactly the same loss the one with the lower value is better, by the first key that differs."""
 SELECT = "select-"
 """How the job is called that decides on some runs, before their own name."""
-OF_RUNS = ("gpus", "cpus", "mem", "time")
-"""Settings of a job that say what training needs."""
 
 Word = Annotated[str, Field(min_length=1)]
 Positive = Annotated[int, Field(gt=0)]
@@ -129,7 +127,7 @@ class CampaignDefinition:
     Attributes:
         overrides: What all runs have; a stage's own win over them.
         seeds: Of every stage that has none of its own.
-        resources: Of each training job, over the defaults of the cluster.
+        resources: Of each training job, over the launcher's settings.
     """
 
     name: Word
@@ -218,17 +216,6 @@ class CampaignDefinition:
         own, before = math.prod(map(len, self.stages[stage].axes.values())), self.stage_before(stage)
         rule = self.stages[before].promote if before else None
         return own if before is None or rule is None else own * min(promoted(rule), len(self.possible_parts(before)))
-
-    def with_resources(self, typed: Mapping[str, Any]) -> CampaignDefinition:
-        """The same with other settings of its jobs. Selections are short: they take none of what runs need, and keep
-        what the campaign gives them."""
-        stages = {
-            name: dataclasses.replace(cast("Any", stage), resources={**stage.resources, **typed})
-            for name, stage in self.stages.items()
-        }
-        of_all = {name: value for name, value in typed.items() if name not in OF_RUNS}
-        changed = {"stages": stages, "select_resources": {**of_all, **self.select_resources}}
-        return cast("CampaignDefinition", dataclasses.replace(cast("Any", self), **changed))
 
     def tree(self) -> dict[str, Any]:
         """The definition as plain nested values; `parse_definition` reads back exactly the same."""
@@ -458,6 +445,8 @@ def _override_faults(key: str, words: tuple[str, ...]) -> Iterator[str]:
             yield f"{key}: {override.text}: seeds are a list of their own; write seeds: [{override.value}]"
         elif override.key.startswith("run."):
             yield f"{key}: {override.text}: the campaign places its runs itself; leave it out"
+        elif override.key.startswith(("hydra/launcher", "hydra.launcher")):
+            yield f"{key}: {override.text}: select the launcher on the command line, and put its settings in resources"
         elif override.key == "sweep" or (override.is_hydra and not is_job_setting(override.key)):
             yield f"{key}: {override.text}: a campaign has axes of its own; leave it out"
 

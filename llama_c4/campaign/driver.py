@@ -22,7 +22,7 @@ from llama_c4.config.former import CORRECTIONS, with_defaults
 from llama_c4.config.identity import recipe_differences, recipe_identity
 from llama_c4.config.yaml_text import write_tree
 from llama_c4.launch.manifest import num_submitted
-from llama_c4.launch.settings import launch_of_settings
+from llama_c4.launch.resources import read_resources
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, Stage
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.report.question import FILE as QUESTION
@@ -113,7 +113,7 @@ def stages_of(definition: CampaignDefinition, *, on: str) -> list[Stage]:
                     call=TRAIN_CALL,
                     after=(stages[-1].name,) if stages else (),
                     condition="succeeded",
-                    resources=launch_of_settings(on, resources, key=f"stages.{name}.resources"),
+                    resources=read_resources(on, resources, key=f"stages.{name}.resources"),
                 )
             )
             if not is_last:
@@ -124,7 +124,7 @@ def stages_of(definition: CampaignDefinition, *, on: str) -> list[Stage]:
                         call=SELECT_CALL,
                         after=(one.name,),
                         condition="ended",
-                        resources=launch_of_settings(on, definition.select_resources, key="select_resources"),
+                        resources=read_resources(on, definition.select_resources, key="select_resources"),
                     )
                 )
     return stages
@@ -173,8 +173,8 @@ def _check_same(
         )
     if there.on != on:
         raise ConfigError(
-            f"{folder} was submitted with --on {there.on}, and this is --on {on}; type --on {there.on}, or another "
-            "--folder: jobs of two clusters would train the same runs"
+            f"{folder} was submitted to the {there.on} launcher, but this command selects {on}. Select the same "
+            "launcher or another --folder: otherwise two jobs would train the same run."
         )
 
 

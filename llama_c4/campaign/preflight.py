@@ -14,9 +14,7 @@ from pathlib import Path
 from llama_c4.benchmark.protocol import Protocol
 from llama_c4.benchmark.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
 from llama_c4.benchmark.tuner import run_candidate
-from llama_c4.campaign.candidates import all_candidates, check_resources
-from llama_c4.campaign.definition import open_definition
-from llama_c4.campaign.driver import stages_of
+from llama_c4.campaign.resources import configure_campaign
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.former import as_begun
@@ -37,6 +35,7 @@ from llama_c4.launch.forecast import (
     rates_of,
 )
 from llama_c4.launch.forecast_table import forecast_table
+from llama_c4.launch.launcher_config import parse_key
 from llama_c4.launch.limits import too_short
 from llama_c4.launch.stages import TRAIN_CALL, Stage
 from llama_c4.launch.sweep import read_sweep
@@ -98,15 +97,15 @@ def run_preflight(
     Raises:
         ConfigError: It could not start, or not go through; with every fault.
     """
-    own, others = split_folders(words)
-    is_campaign = len(others) == 1 and "=" not in others[0]
+    names = [word for word in words if "=" not in word and not word.startswith("~")]
+    overrides = [word for word in words if word not in names]
+    keys = map(parse_key, split_folders(overrides)[1])
+    is_campaign = len(names) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
     if measure and (multirun or is_campaign):
         raise ConfigError("--measure times the updates of one run; leave it out, or take one run")
     if on is not None and not is_campaign:
         raise ConfigError(f"--on {on}: is for campaigns; a sweep says it by hydra/launcher={on}, or leave it out")
-    intent = (
-        _campaign(Path(others[0]), own, on or "local") if is_campaign else _sweep(words) if multirun else _run(words)
-    )
+    intent = _campaign(Path(names[0]), overrides, on) if is_campaign else _sweep(words) if multirun else _run(words)
     if not intent.configs:
         print("all runs are finished already")
         return 0
@@ -118,7 +117,9 @@ def run_preflight(
         intent.runs,
         given=rates_of(rates),
         known={} if measure else known_rates(intent.outputs),
-        device=expected_device(is_here=intent.is_here),
+        device=expected_device(
+            is_here=intent.is_here, gpus=intent.stages[0].resources.num_gpus if intent.stages else None
+        ),
         measured=(lambda config: _benchmarked(config, records)) if intent.is_here else never_measured,
     )
     if intent.is_here:
@@ -174,11 +175,11 @@ def _sweep(overrides: Sequence[str]) -> Intent:
     )
 
 
-def _campaign(file: Path, own: Sequence[str], cluster: str) -> Intent:
-    definition, outputs = open_definition(file, own), Path("outputs")
-    candidates = all_candidates(definition, outputs / "campaigns" / definition.name)
-    stages = stages_of(definition, on=cluster)
-    check_resources(candidates, stages, on=cluster)
+def _campaign(file: Path, overrides: Sequence[str], on: str | None) -> Intent:
+    outputs = Path("outputs")
+    definition, _, cluster, candidates, stages = configure_campaign(
+        file, overrides, outputs=outputs, on=on, default_launcher="local"
+    )
     return Intent(
         runs=candidates,
         num_jobs={stage: definition.num_slots(stage) for stage in definition.stages},

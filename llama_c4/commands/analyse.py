@@ -16,7 +16,7 @@ from llama_c4.commands.command import (
     add_state,
     check_keys,
     checked_state,
-    cluster_settings,
+    read_job_settings,
     split_states,
 )
 from llama_c4.runtime.imports import importing_torch
@@ -60,14 +60,13 @@ def complete(prefix: str, **_: object) -> list[str]:
 
 def run(args: Namespace) -> int:
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
-    from llama_c4.launch.settings import split_launch
     from llama_c4.run.published import opened_weights
 
     paths, rest = split_states(args)
-    about_jobs, rest = split_launch(rest)
+    launch, rest = read_job_settings(args, rest)
     words, overrides = GROUP.split(rest)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
-    settings, at, launch = analysis_of_words(words), parse_at(args.at), cluster_settings(args, about_jobs)
+    settings, at = analysis_of_words(words), parse_at(args.at)
     paths = [checked_state(opened_weights(path, at=at), args.worker) for path in paths]
     if launch is not None:
         return _run_on_cluster(paths, settings, overrides, args, at=at, launch=launch)
@@ -124,7 +123,7 @@ COMMANDS = [
             "llama-c4 analyse outputs/demo",
             "llama-c4 analyse outputs/demo --at all analysis.epochs=[seen,unseen]",
             "llama-c4 analyse outputs/demo/final.pt analysis.updates=4 runtime.precision=float64",
-            "llama-c4 analyse outputs/a outputs/b --at all --on slurm launch.gpus=1 launch.time=2:00:00",
+            "llama-c4 analyse outputs/a outputs/b --at all hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",
         ],
         add_arguments,
         run,

@@ -5,8 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import RATE_HELP, Command, add_config_dir, folder_words
-from llama_c4.config.errors import ConfigError
+from llama_c4.commands.command import ON_HELP, RATE_HELP, Command, add_config_dir
 from llama_c4.launch.clusters import CLUSTERS
 
 
@@ -20,11 +19,11 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument(
         "rest",
         nargs="*",
-        metavar="launch.KEY=VALUE",
-        help="what its jobs are submitted with, as those of a sweep; wins over the resources of the file",
+        metavar="OVERRIDE",
+        help="select the launcher with hydra/launcher=NAME; hydra.launcher.KEY=VALUE wins over the file's resources",
     )
     add_config_dir(parser)
-    parser.add_argument("--on", required=True, choices=CLUSTERS, help="where its jobs run")
+    parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
     parser.add_argument("--folder", type=Path, help="the folder of the campaign; default: outputs/campaigns/NAME")
     parser.add_argument("--rate", action="append", default=[], metavar="[STAGE=]NUMBER", help=RATE_HELP)
     parser.add_argument("--dry-run", action="store_true", help="print jobs, configurations, commands; write nothing")
@@ -32,20 +31,14 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     from llama_c4.campaign.commands import run_campaign
-    from llama_c4.config.own_folders import split_folders
-    from llama_c4.launch.settings import split_launch
 
-    about_jobs, others = split_launch(split_folders(args.rest)[1])
-    if others:
-        raise ConfigError(f"{others[0]}: the runs of a campaign follow from its file; change it there, or leave it out")
     return run_campaign(
         args.path,
         on=args.on,
         folder=args.folder,
         rates=args.rate,
         dry_run=args.dry_run,
-        launch=about_jobs,
-        own=folder_words(args),
+        overrides=args.rest,
     )
 
 
@@ -64,8 +57,8 @@ COMMANDS = [
         "campaign",
         "submit a campaign of stages, or continue it",
         [
-            "llama-c4 campaign sweeps/campaign_demo.yaml --on debug --dry-run",
-            "llama-c4 campaign campaign_20m_50m_90m --on slurm launch.partition=a100 launch.gpus=1",
+            "llama-c4 campaign sweeps/campaign_demo.yaml hydra/launcher=submitit_local --dry-run",
+            "llama-c4 campaign campaign_20m_50m_90m hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",
         ],
         add_arguments,
         run,

@@ -24,6 +24,7 @@ STATE_HELP = "a run folder (its furthest state), an export such as checkpoints/e
 WORKER_HELP = "packed runs: worker K instead of the workers' mean"
 RATE_HELP = "targets per second, for the predicted hours; default: the median of finished runs of the same size"
 REPORT_HELP = "a run folder, a folder that holds some, or that of a campaign"
+ON_HELP = "select a built-in launcher; older spelling of hydra/launcher=NAME"
 RUNS = Path("outputs")
 """Where runs lie unless `run.output_dir` says otherwise."""
 
@@ -78,10 +79,10 @@ def add_state(parser: ArgumentParser, *, or_weights: bool = False) -> None:
 
 
 def add_cluster(parser: ArgumentParser) -> None:
-    """`--on` and `--jobs`, for work on several states that jobs can share."""
-    text = "have jobs do it, submitted with launch.KEY=VALUE as those of a sweep; default: this process"
-    parser.add_argument("--on", choices=CLUSTERS, help=text)
-    text = "with --on: share the work out over N jobs; default: one for each state"
+    """Add the options for work on several checkpoints that jobs can share."""
+    add_config_dir(parser)
+    parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
+    text = "split the work into N jobs of the launcher (hydra/launcher=NAME); default: one per checkpoint"
     parser.add_argument("--jobs", type=int, metavar="N", help=text)
 
 
@@ -107,26 +108,27 @@ def positive_nats(text: str) -> float:
 
 def split_states(args: Namespace) -> tuple[list[Path], list[str]]:
     """All runs and states that were typed, and the KEY=VALUE words."""
-    more = [word for word in args.rest if "=" not in word or Path(word).exists()]
+    more = [word for word in args.rest if ("=" not in word and not word.startswith("~hydra.")) or Path(word).exists()]
     return [args.path, *map(run_path, more)], [word for word in args.rest if word not in more]
 
 
-def cluster_settings(args: Namespace, words: Sequence[str]) -> LaunchConfig | None:
-    """What jobs are submitted with, from `launch.KEY=VALUE` words; None without `--on`.
+def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[LaunchConfig | None, list[str]]:
+    """Select the launcher and store its back end in `args.on`.
 
+    Returns:
+        The jobs' resources, or None if this process does the work, and the overrides that are not about the launcher.
     Raises:
-        ConfigError: A faulty word, or one that only means something with `--on`.
+        ConfigError: A launcher setting is invalid or given without a launcher.
     """
-    from llama_c4.launch.settings import launch_of_words
+    from llama_c4.launch.command_launcher import CHOOSE, select_work_launcher, split_launcher_overrides
 
     if args.jobs is not None and args.jobs < 1:
-        raise ConfigError(f"--jobs={args.jobs}: is no number of jobs; type 1 or more")
-    if args.on is not None:
-        return launch_of_words(args.on, words)
-    if alone := [*words, *([] if args.jobs is None else [f"--jobs={args.jobs}"])]:
-        ways = " or ".join(f"--on {name}" for name in CLUSTERS)
-        raise ConfigError(f"{alone[0]}: is about jobs, and there are none; add {ways}, or leave it out")
-    return None
+        raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
+    launcher, others = split_launcher_overrides(overrides, args.on)
+    args.on, resources = select_work_launcher(launcher, args.on) if launcher else (None, None)
+    if resources is None and args.jobs is not None:
+        raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {CHOOSE}.")
+    return resources, others
 
 
 def run_path(word: str) -> Path:

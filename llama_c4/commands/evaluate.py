@@ -18,7 +18,7 @@ from llama_c4.commands.command import (
     add_state,
     check_keys,
     checked_state,
-    cluster_settings,
+    read_job_settings,
     split_states,
 )
 from llama_c4.runtime.imports import importing_torch
@@ -58,12 +58,9 @@ def run(args: Namespace) -> int:
         DataError: The cache is missing or damaged.
         ConfigError: A faulty override.
     """
-    from llama_c4.launch.settings import split_launch
-
     paths, rest = split_states(args)
-    about_jobs, overrides = split_launch(rest)
+    launch, overrides = read_job_settings(args, rest)
     check_keys(args.command, overrides, EVALUATION_KEYS)
-    launch = cluster_settings(args, about_jobs)
     paths = [checked_state(path, args.worker) for path in paths]
     if launch is not None:
         return _run_on_cluster(paths, overrides, args, launch)
@@ -196,7 +193,7 @@ COMMANDS = [
             "llama-c4 evaluate outputs/demo",
             "llama-c4 evaluate outputs/demo/final.pt --subset",
             "llama-c4 evaluate outputs/demo evaluation.batch_size=8 runtime.device=cpu",
-            "llama-c4 evaluate outputs/a outputs/b --on slurm launch.gpus=1",
+            "llama-c4 evaluate outputs/a outputs/b hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",
         ],
         add_arguments,
         run,

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import OVERRIDES_HELP, RATE_HELP, Command, add_config_dir, add_overrides
+from llama_c4.commands.command import ON_HELP, OVERRIDES_HELP, RATE_HELP, Command, add_config_dir, add_overrides
 from llama_c4.launch.clusters import CLUSTERS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_overrides(parser, f"{OVERRIDES_HELP}; or the file of a campaign")
+    add_overrides(parser, f"{OVERRIDES_HELP}; or a campaign file and its launcher (default: local)")
     add_config_dir(parser)
     parser.add_argument("-m", "--multirun", action="store_true", help="a sweep, as for train")
-    parser.add_argument("--on", choices=CLUSTERS, help="a campaign: where its jobs would run; default: local")
+    parser.add_argument("--on", choices=CLUSTERS, help=f"{ON_HELP}; campaigns only")
     parser.add_argument("--rate", action="append", default=[], metavar="[STAGE=]NUMBER", help=RATE_HELP)
     parser.add_argument("--measure", action="store_true", help="one run: time three of its updates first")
 
@@ -30,8 +30,8 @@ COMMANDS = [
         [
             "llama-c4 preflight experiment=demo",
             "llama-c4 preflight --measure model=20m",
-            "llama-c4 preflight -m hydra/launcher=slurm launch.time=12:00:00 model=20m optim.lr=1e-3,2e-3",
-            "llama-c4 preflight campaign_demo --on local --rate 1e4",
+            "llama-c4 preflight -m hydra/launcher=submitit_slurm hydra.launcher.timeout_min=720 optim.lr=1e-3,2e-3",
+            "llama-c4 preflight campaign_demo hydra/launcher=submitit_local --rate 1e4",
         ],
         add_arguments,
         run,

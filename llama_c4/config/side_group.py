@@ -51,12 +51,11 @@ class SideGroup(Generic[C]):
         words = [word for word in overrides if word.lstrip("+").startswith(f"{self.head}.")]
         return words, [word for word in overrides if word not in words]
 
-    def of_words(self, words: Sequence[str], defaults: Mapping[str, Any], *, place: str = "") -> C:
+    def of_words(self, words: Sequence[str], defaults: Mapping[str, Any]) -> C:
         """The settings as typed, over defaults.
 
         Args:
-            defaults: Name → value; other settings mean nothing here.
-            place: What has these defaults, for messages.
+            defaults: Name → value.
         Raises:
             ConfigError: With every fault.
         """
@@ -69,9 +68,6 @@ class SideGroup(Generic[C]):
                 faults.append(f"{word}: is not {self.head}.KEY=VALUE")
             elif name not in self.leaves:
                 faults.append(self.unknown(word, name))
-            elif name not in defaults:
-                known = ", ".join(f"{self.head}.{other}" for other in defaults)
-                faults.append(f"{word}: means nothing to {place}, which has {known}; leave it out")
             elif len(split_top_level(value)) > 1:
                 faults.append(f"{word}: is several values, and {self.single}")
             else:

@@ -6,11 +6,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.config.wording import counted, path_word, show
+from llama_c4.config.wording import counted, path_word
 from llama_c4.launch.manifest import latest, num_submitted, read_manifest
 from llama_c4.launch.progress import summary
 from llama_c4.launch.readiness import ENDED, GOOD
-from llama_c4.launch.settings import GROUP
+from llama_c4.launch.settings import FIELDS
 from llama_c4.launch.stages import Cluster, SlotStatus, Stage
 from llama_c4.runtime.stop import EXIT_STOPPED
 
@@ -19,7 +19,7 @@ def follow(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) 
     """Submit stages and wait for them.
 
     Returns:
-        How every slot ended; empty where `launch.detach` leaves alone what has not.
+        How every slot ended; empty where `detach` leaves alone what has not.
     Raises:
         TrainingError: The scheduler refused.
     """
@@ -54,8 +54,8 @@ def _kept(folder: Path, stages: Sequence[Stage], found: Sequence[SlotStatus]) ->
         submission = latest(known, status.stage, status.slot)
         if submission is not None and status.state not in ENDED:
             old, new = submission.resources, wanted[status.stage]
-            others = [key for key in GROUP.leaves if key != "detach" and getattr(old, key) != getattr(new, key)]
-            kept |= {f"launch.{key}={show(getattr(old, key))}": None for key in others}
+            others = [key for key in FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
+            kept |= {old.describe(key): None for key in others}
     return list(kept)
 
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 import dataclasses
 import importlib
 import os
+import signal
 import socket
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -95,6 +97,10 @@ def perform(start: Start) -> Ending:
         if refused:
             print(refused, file=sys.stderr)
             return Ending("failed", refused, UserError.exit_code)
+        if minutes := start.submission.resources.timeout_min:
+            timer = threading.Timer(60 * minutes, _stop_at_time_limit, [start.submission])
+            timer.daemon = True
+            timer.start()
         function_named(start.submission.call)(place.folder, place.stage, place.slot)
     except SystemExit as stop:
         return _ending_of_code(stop.code)
@@ -110,6 +116,11 @@ def perform(start: Start) -> Ending:
         traceback.print_exc()
         return Ending("failed", f"{type(error).__name__}: {error}", 1)
     return Ending("succeeded")
+
+
+def _stop_at_time_limit(submission: Submission) -> None:
+    print(f"{submission.resources.describe('timeout_min')}: time limit reached", flush=True)
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _ending_of_code(code: object) -> Ending:
@@ -133,6 +144,7 @@ def changed_code(submission: Submission) -> str:
         return ""
     text = f"the code of llama_c4 is not the one that {submission.name} was submitted with"
     if submission.resources.code_change == "refuse":
-        return f"{text}, and launch.code_change=refuse; put it back, or give the same command again to go on with it"
+        setting = submission.resources.describe("code_change")
+        return f"{text}, and {setting}. Restore the code, or repeat the command to resume with the new code"
     print(f"{text}; going on with what is here", flush=True)
     return ""

@@ -22,7 +22,7 @@ from llama_c4.launch.allocation import keep_to_cores, passing_caches, variables
 from llama_c4.launch.gpus import build_gpu_environment, visible_gpus
 from llama_c4.launch.manifest import latest, read_manifest, stages_of
 from llama_c4.launch.own_queue import end_without_start, enqueue, statuses, with_state
-from llama_c4.launch.places import SlotPlace, jobs_folder, read_record
+from llama_c4.launch.places import SlotPlace, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
 from llama_c4.launch.progress import Changes
 from llama_c4.launch.readiness import hindrance, is_ready
 from llama_c4.launch.stages import SlotStatus, Stage, Tell, silent
@@ -43,10 +43,16 @@ class LocalCluster:
 
     def refusals(self, stages: Sequence[Stage]) -> list[str]:
         there = len(visible_gpus())
-        greedy = {stage.name: wanted for stage in stages if (wanted := stage.resources.gpus or 0) > there}
-        return [f"{name}: gpus={wanted}, and this machine has {there}; set less" for name, wanted in greedy.items()]
+        return [
+            f"{stage.name}: {stage.resources.describe(field)}, and this machine has {there}; set less"
+            for stage in stages
+            for field, count in stage.resources.gpu_requests.items()
+            if count > there
+        ]
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
+        for stage in stages:
+            make_submitit_folder(folder, stage.resources)
         enqueue(folder, stages, cluster="local", is_alive=_is_alive)
 
     def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
@@ -121,10 +127,13 @@ class _Queue:
         self._folder, self._stages = folder, stages
         self._own: dict[Key, tuple[subprocess.Popen[bytes], int]] = {}
         gpus = visible_gpus()
-        per_job = max([stage.resources.gpus or 1 for stage in stages], default=1)
+        per_job = max([stage.resources.num_gpus or 1 for stage in stages], default=1)
         self._gpus = [gpus[i : i + per_job] for i in range(0, len(gpus) - per_job + 1, per_job)]
         asked = [stage.resources.slots for stage in stages if stage.resources.slots is not None]
         self._num_places = max(asked) if asked else max(1, len(self._gpus))
+        if job_gib := max((stage.resources.mem_gb or 0 for stage in stages), default=0):
+            total_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
+            self._num_places = max(1, min(self._num_places, int(total_gib / job_gib)))
 
     def is_busy(self, found: Sequence[SlotStatus]) -> bool:
         """Whether anything runs, also what has only just been started, or has ended and nobody has seen it yet."""
@@ -181,6 +190,11 @@ class _Queue:
         submission = latest(read_manifest(self._folder), stage.name, slot)
         assert submission is not None
         command = [sys.executable, "-u", "-m", "llama_c4.launch.entry", str(self._folder.resolve()), stage.name]
+        if stage.resources.submitit_folder is not None:
+            links = locate_submitit_folder(self._folder, stage.resources)
+            for stream in ("out",) if stage.resources.stderr_to_stdout else ("out", "err"):
+                with suppress(FileExistsError):
+                    (links / f"{submission.name}_{slot}_log.{stream}").symlink_to(files.log.resolve())
         with files.log.open("ab") as console:
             process = subprocess.Popen(
                 [*command, str(slot), "--device", str(place)],

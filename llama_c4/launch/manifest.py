@@ -17,7 +17,7 @@ from typing import Any, Literal
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.wording import now
 from llama_c4.launch.places import MANIFEST
-from llama_c4.launch.settings import GROUP, LaunchConfig
+from llama_c4.launch.settings import LaunchConfig, load_resources
 from llama_c4.launch.stages import Condition, Stage
 from llama_c4.runtime.durable import append_json_line
 
@@ -78,9 +78,9 @@ def new_submission(
     folder: Path, stage: Stage, slots: Sequence[int], *, cluster: str, code: str, slurm_cluster: str | None = None
 ) -> Submission:
     """Describe a submission of some slots, under a name of its own."""
-    word = "".join(c if c.isalnum() or c in "._-" else "-" for c in folder.resolve().name)
+    word = "".join(c if c.isalnum() or c in "._-" else "-" for c in stage.resources.name or folder.resolve().name)
     return Submission(
-        name=f"{word}-{stage.name}-{secrets.token_hex(4)}",
+        name=f"{word[:100]}-{stage.name}-{secrets.token_hex(4)}",
         cluster=cluster,
         stage=stage.name,
         num_slots=stage.num_slots,
@@ -135,7 +135,7 @@ def _read_line(line: dict[str, Any], found: dict[str, Submission]) -> None:
     if event == "submitting":
         found[line["name"]] = Submission(
             **{k: v for k, v in line.items() if k not in ("event", "time", "resources", "slots", "after")},
-            resources=GROUP.of_record(line["resources"]),
+            resources=load_resources(line["resources"]),
             slots=tuple(line["slots"]),
             after=tuple(line["after"]),
         )

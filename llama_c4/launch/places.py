@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import tempfile
 from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.errors import CheckpointError
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.launch.settings import LaunchConfig
 from llama_c4.launch.stages import SlotState
 from llama_c4.runtime.durable import read_json, write_json
 
@@ -66,6 +69,32 @@ class SlotRecord:
 def jobs_folder(folder: Path) -> Path:
     """Where submitit keeps its files: flat, so that a job finds them whatever its number."""
     return folder / "jobs"
+
+
+def locate_submitit_folder(folder: Path, resources: LaunchConfig) -> Path:
+    """Return the folder of the batch scripts and the scheduler's output.
+
+    The path ends before the first component with a placeholder such as `%j`. SLURM does not create folders, and the
+    file names contain the job id anyway.
+    """
+    if resources.submitit_folder is None:
+        return jobs_folder(folder)
+    return folder.joinpath(*takewhile(lambda part: "%" not in part, Path(resources.submitit_folder).parts))
+
+
+def make_submitit_folder(folder: Path, resources: LaunchConfig) -> None:
+    """Create a custom `submitit_folder`. Raises ConfigError if it is not writable."""
+    if resources.submitit_folder is None:
+        return
+    path = locate_submitit_folder(folder, resources)
+    try:
+        path.mkdir(parents=True, exist_ok=True)
+        tempfile.TemporaryFile(dir=path).close()
+    except OSError as error:
+        setting = resources.describe("submitit_folder")
+        raise ConfigError(
+            f"{setting}: cannot write to {path} ({error.strerror}). Set another folder or null."
+        ) from error
 
 
 def make_folders(folder: Path, stage: str) -> None:

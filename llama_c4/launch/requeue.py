@@ -8,13 +8,18 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 
 from llama_c4.launch import scheduler
+from llama_c4.launch.job import Start
+from llama_c4.launch.limits import seconds_of
 from llama_c4.launch.scheduler import SchedulerError
+from llama_c4.runtime.durable import read_json, write_json
 
 ATTEMPTS = 5
 PAUSE_SECONDS = 2.0
 ENDING = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "PENDING")
 """States of a job whose end SLURM has begun."""
 TIME_LIMIT = "TimeLimit"
+EARLY_SIGNAL_SECONDS = 60
+"""SLURM may send the warning signal this much earlier than requested."""
 
 
 def restarts_so_far(environ: Mapping[str, str]) -> int:
@@ -52,15 +57,43 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     return f"its state is saved, but scontrol requeue {job} failed: {reason}; the same command goes on"
 
 
-def _is_ended_for_good(job: str) -> bool:
-    """Whether the scheduler is ending the job, and neither for its time limit nor for another job."""
+def count_timeout(start: Start, job: str) -> str:
+    """Count a stop at the time limit against `max_num_timeout`.
+
+    Returns:
+        The reason not to requeue the job; empty if the limit allows it or the job stopped for another reason.
+    """
+    resources = start.submission.resources
+    if resources.max_num_timeout is None:
+        return ""
+    details = _show_task(job)
+    times = re.search(r"\bRunTime=([\d:-]+) TimeLimit=(\S+)", details)
+    if times is None or times[1] == "00:00:00" or re.search(r"\bPreemptTime=\d", details):
+        return ""
+    if seconds_of(times[2]) - seconds_of(times[1]) > (resources.signal_seconds or 0) + EARLY_SIGNAL_SECONDS:
+        return ""
+    path, name = start.place.record.with_suffix(".timeouts"), start.submission.name
+    timeouts = 1 + (read_json(path).get(name, 0) if path.exists() else 0)
+    write_json(path, {name: timeouts})
+    if timeouts <= resources.max_num_timeout:
+        return ""
+    return f"reached its time limit and {resources.describe('max_num_timeout')}; repeat the command to resume"
+
+
+def _show_task(job: str) -> str:
+    """Return the job's line of `scontrol show job`; empty if the controller does not answer."""
     try:
         text = scheduler.show(job)
     except SchedulerError:
-        return False
+        return ""
     array, _, task = job.partition("_")
-    words = rf"JobId=\d+ ArrayJobId={array} ArrayTaskId={task} " if task else f"JobId={job} "
-    own = next((line for line in text.splitlines() if re.match(words, line)), "")
+    pattern = rf"JobId=\d+ ArrayJobId={array} ArrayTaskId={task} " if task else f"JobId={job} "
+    return next((line for line in text.splitlines() if re.match(pattern, line)), "")
+
+
+def _is_ended_for_good(job: str) -> bool:
+    """Whether the scheduler is ending the job, and neither for its time limit nor for another job."""
+    own = _show_task(job)
     found = re.search(r"\bJobState=(\w+)(?: Reason=(\w+))?", own)
     return found is not None and found[1] in ENDING and found[2] != TIME_LIMIT and not _ends_for_another(own)
 

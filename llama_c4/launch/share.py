@@ -24,7 +24,8 @@ def with_share_of_cores(resources: LaunchConfig, environ: Mapping[str, str], clu
         environ: Of sbatch.
         cluster: As `cluster_of` tells it.
     """
-    if resources.cpus is not None or not resources.gpus or "SBATCH_CPUS_PER_GPU" in environ:
+    wanted = resources.num_gpus
+    if resources.cpus or resources.cpus_per_gpu or not wanted or "SBATCH_CPUS_PER_GPU" in environ:
         return resources
     shares: list[int] = []
     for partition in scheduler.partitions_named(environ.get("SBATCH_PARTITION", resources.partition), cluster):
@@ -32,12 +33,12 @@ def with_share_of_cores(resources: LaunchConfig, environ: Mapping[str, str], clu
             return resources
         for node in scheduler.nodes(partition.get("Nodes", ""), cluster):
             gpus = gpus_of(node)
-            if gpus >= resources.gpus:
+            if gpus >= wanted:
                 threads = int(node.get("ThreadsPerCore", 1))  # a core goes to one job whole
                 shares.append(max(1, cores_of(node, partition) // gpus // threads * threads))
     if not shares or _OWN_RULE in scheduler.job_defaults(cluster):
         return resources
-    cpus = resources.gpus * min(shares)
+    cpus = wanted * min(shares)
     return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # mypy knows no pydantic dataclass
 
 

@@ -25,7 +25,14 @@ from llama_c4.launch.manifest import (
     note_submitting,
     read_manifest,
 )
-from llama_c4.launch.places import SlotPlace, jobs_folder, make_folders, read_record
+from llama_c4.launch.places import (
+    SlotPlace,
+    jobs_folder,
+    locate_submitit_folder,
+    make_folders,
+    make_submitit_folder,
+    read_record,
+)
 from llama_c4.launch.progress import Changes
 from llama_c4.launch.readiness import DONE, ENDED, GOOD, hindrance
 from llama_c4.launch.scheduler import Queued, SchedulerError
@@ -63,6 +70,7 @@ class SlurmCluster:
             raise ConfigError(*missing)
         for stage in stages:
             make_folders(folder, stage.name)
+            make_submitit_folder(folder, stage.resources)
         with FolderLock(jobs_folder(folder)):
             _settle(folder)
             code = source_sha256()
@@ -334,16 +342,19 @@ def _look(folder: Path, stages: Sequence[Stage], *, must_answer: bool = False) -
 
     def look(accounts: Mapping[str, str]) -> list[Observed]:
         seen = [see(*key, submission=of[key], record=records[key], queue=queue, accounts=accounts) for key in slots]
-        return [_with_console(folder, one) for one in seen]
+        return [_with_console(folder, one, of[one.status.stage, one.status.slot]) for one in seen]
 
     seen = look({})
     asked = {s.name: s for key, one in zip(slots, seen, strict=True) if _is_open(one) and (s := of[key]) is not None}
     return look(_accounting(asked.values())) if asked else seen
 
 
-def _with_console(folder: Path, one: Observed) -> Observed:
+def _with_console(folder: Path, one: Observed, submission: Submission | None) -> Observed:
     """A job that failed before our program began in it, such as for want of a module, has said why to SLURM alone."""
-    status, console = one.status, jobs_folder(folder) / f"{one.status.job}_0_log.err"
+    if submission is None:
+        return one
+    status, stream = one.status, "out" if submission.resources.stderr_to_stdout else "err"
+    console = locate_submitit_folder(folder, submission.resources) / f"{status.job}_0_log.{stream}"
     if status.state != "failed" or SlotPlace(folder, status.stage, status.slot).log.exists() or not console.exists():
         return one
     return dataclasses.replace(one, status=dataclasses.replace(status, reason=f"{status.reason}; see {console}"))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from llama_c4.launch.allocation import passing_caches
+from llama_c4.launch.sbatch import build_options
 from llama_c4.launch.settings import LaunchConfig
 from llama_c4.runtime.launched import VARIABLES
 
@@ -31,17 +32,13 @@ PROMISED = {
     )
 }
 """What every submission decides itself. sbatch puts variables above the options of a batch script."""
-TYPED = {
-    "account": ("ACCOUNT",),
-    "partition": ("PARTITION",),
-    "qos": ("QOS",),
-    "constraint": ("CONSTRAINT",),
-    "gpus": ("GPUS", "GPUS_PER_NODE", "GPUS_PER_SOCKET", "GPUS_PER_TASK"),
-    "cpus": ("CPUS_PER_GPU",),
-    "mem": ("MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU"),
+GPU_VARIABLES = ("GPUS", "GPUS_PER_NODE", "GPUS_PER_SOCKET", "GPUS_PER_TASK")
+REPLACED = {
+    "cpus-per-task": ("CPUS_PER_GPU",),
+    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), ("MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU")),
     "time": ("TIMELIMIT",),
 }
-"""Setting → the variables of sbatch, without `SBATCH_`, that it replaces."""
+"""sbatch option → the variables, without `SBATCH_`, that it replaces. Other options replace their namesake."""
 
 
 def cluster_of(environ: Mapping[str, str]) -> str | None:
@@ -66,11 +63,10 @@ def for_sbatch(environ: Mapping[str, str], resources: LaunchConfig, cluster: str
         cluster: Where to, as `cluster_of` tells it.
     """
     foreign = (*OF_A_JOB, BINDING) if "SLURM_JOB_ID" in environ else OF_A_JOB
-    replaced = {
-        f"SBATCH_{name}" for key, names in TYPED.items() if getattr(resources, key) is not None for name in names
-    }
-    if resources.gpus is not None and "gpu" in environ.get("SBATCH_GRES", ""):
-        replaced.add("SBATCH_GRES")
+    names = [name for option in build_options(resources) for name in REPLACED.get(option, (option,))]
+    if resources.num_gpus is not None:
+        names += [*GPU_VARIABLES, *(["GRES"] if "gpu" in environ.get("SBATCH_GRES", "") else [])]
+    replaced = {f"SBATCH_{name.upper().replace('-', '_')}" for name in names}
     left_out = {*VARIABLES, *passing_caches(environ), *PROMISED, *replaced}
     found = {
         name: value

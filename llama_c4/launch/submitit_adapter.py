@@ -18,7 +18,8 @@ import submitit
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import ANY
 from llama_c4.launch.entry import slurm_job
-from llama_c4.launch.places import jobs_folder
+from llama_c4.launch.places import locate_submitit_folder
+from llama_c4.launch.sbatch import build_options
 from llama_c4.launch.scheduler import SchedulerError
 from llama_c4.launch.settings import LaunchConfig
 from llama_c4.launch.share import with_share_of_cores
@@ -56,9 +57,11 @@ def submit_held(
     """
     environ = for_sbatch(os.environ, resources, cluster)
     resources = with_share_of_cores(resources, environ, cluster)
-    python = resources.python or shlex.quote(sys.executable)
+    python = f"{DEAF} {resources.python or shlex.quote(sys.executable)}"
+    if not resources.use_srun:
+        python = f"exec {python}"  # replaces the batch shell, which is the only process that gets the signal
     try:
-        executor = submitit.SlurmExecutor(folder=jobs_folder(folder).resolve(), python=f"{DEAF} {python}")
+        executor = submitit.SlurmExecutor(folder=locate_submitit_folder(folder, resources).resolve(), python=python)
     except RuntimeError as error:
         raise ConfigError("there is no srun here, so this is no machine of a SLURM cluster; choose local") from error
     executor.update_parameters(
@@ -80,30 +83,27 @@ def _parameters(
     resources: LaunchConfig, num_jobs: int, *, name: str, parallel: int | None, dependency: str | None
 ) -> dict[str, Any]:
     """What submitit is told; None leaves an option out, also one that submitit has a number of its own for."""
-    options = {
-        "signal": f"USR2@{resources.signal_seconds}",
+    options = build_options(resources) | {
+        "signal": f"{'' if resources.use_srun else 'B:'}USR2@{resources.signal_seconds}",
         "requeue": True,
         "kill-on-invalid-dep": "yes",
         "hold": True,
     }
+    dependencies = [str(condition) for condition in (dependency, options.pop("dependency", None)) if condition]
+    # Newer srun does not take the number of cores over from sbatch.
+    srun_args = [] if resources.cpus is None else [f"--cpus-per-task={resources.cpus}"]
+    if "export" in options:  # srun would apply the same filter to the variables that the setup commands export
+        srun_args.append("--export=ALL")
     return {
         "job_name": name,
-        "account": resources.account,
-        "partition": resources.partition,
-        "qos": resources.qos,
-        "constraint": resources.constraint,
-        "gpus_per_node": resources.gpus or None,
-        "cpus_per_task": resources.cpus,
-        "mem": resources.mem,
         "time": resources.time,
-        "nodes": 1,
-        "ntasks_per_node": 1,
-        "dependency": dependency,
+        "dependency": ",".join(dependencies) or None,
         "wckey": None,
         "array_parallelism": num_jobs if parallel is None else parallel,
         "setup": _setup(resources),
-        # Newer srun does not take the number of cores over from sbatch.
-        "srun_args": [] if resources.cpus is None else [f"--cpus-per-task={resources.cpus}"],
+        "stderr_to_stdout": resources.stderr_to_stdout,
+        "use_srun": resources.use_srun,
+        "srun_args": [*srun_args, *(resources.srun_args or ())],
         "additional_parameters": options,
     }
 

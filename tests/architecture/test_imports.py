@@ -29,6 +29,7 @@ ADAPTERS = {
 }
 for _library in ("hydra", "omegaconf"):
     ADAPTERS[_library] |= {f"run/hydra_{name}.py" for name in ("description", "job", "logging", "output", "settings")}
+    ADAPTERS[_library] |= {"launch/launcher_config.py", "launch/command_launcher.py"}
 TORCH_FREE = [
     "llama_c4.config.compose",
     "llama_c4.commands.main",

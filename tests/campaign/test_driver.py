@@ -19,7 +19,6 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.schema import RunConfig
 from llama_c4.launch.debug import DebugCluster
-from llama_c4.launch.settings import typed_launch
 from tests.campaign.conftest import run_through, set_up, states
 from tests.campaign.published import LOSSES, TO_50M, TO_90M
 from tests.campaign.slots import SIZES, pretend
@@ -66,19 +65,6 @@ def test_the_same_command_again_trains_nothing_twice(
     before = {p: p.read_bytes() for p in (tmp_path / "c" / "stages").rglob("*.json")}
     run_through(definition, tmp_path / "c")
     assert len(trained) == 12 and {p: p.read_bytes() for p in before} == before
-
-
-def test_what_is_typed_about_jobs_wins_over_the_file_and_may_change(
-    definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    typed = typed_launch("slurm", ["launch.partition=a100", "launch.gpus=2"])
-    other = definition.with_resources(typed)
-    jobs = {stage.name: stage.resources for stage in stages_of(other, on="slurm")}
-    assert {(own.partition, own.gpus) for name, own in jobs.items() if name in other.stages} == {("a100", 2)}
-    assert {(own.partition, own.gpus) for name, own in jobs.items() if name not in other.stages} == {("a100", None)}
-    pretend(monkeypatch, by_lr)
-    run_through(definition, tmp_path / "c")
-    assert run_through(other, tmp_path / "c").definition == other == open_campaign(tmp_path / "c").definition
 
 
 @pytest.mark.parametrize("end", ["failed", "absent", "diverged", "killed", math.nan])
@@ -223,7 +209,7 @@ def test_yaml_files_that_mean_something_else_by_now_are_refused(definition: Camp
 
 def test_another_cluster_is_refused(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
-    with pytest.raises(ConfigError, match="was submitted with --on debug, and this is --on slurm"):
+    with pytest.raises(ConfigError, match="debug launcher, but this command selects slurm"):
         set_up(definition, tmp_path / "c", on="slurm")
 
 

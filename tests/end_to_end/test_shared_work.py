@@ -97,9 +97,9 @@ def test_jobs_evaluate_to_the_numbers_of_the_command_alone(outputs: Path, capsys
     [
         (["evaluate", "outputs/a", "outputs/c"], "outputs/c: no such run"),
         (["evaluate", "outputs/a", "data.cache_dir=nowhere"], "nowhere"),
-        (["evaluate", "outputs/a", "--jobs", "0"], "--jobs=0: is no number of jobs"),
+        (["evaluate", "outputs/a", "--jobs", "0"], "--jobs=0"),
         (["evaluate", "outputs/a", "launch.gpus=1000"], "gpus=1000, and this machine has"),
-        (["analyse", "outputs/a", "launch.time=10"], "launch.time=10: means nothing to the launcher local"),
+        (["analyse", "outputs/a", "launch.time=10"], "launch.time=10"),
         (["analyse", "outputs/a", "--at", "3"], "kept states at updates 5, 10, 15, 20"),
         (["analyse", "outputs/a", "outputs/b", "analysis.probe_set=nowhere"], "nowhere"),
         (["analyse", "outputs/a", "--worker", "1"], "is one model"),
@@ -129,7 +129,7 @@ def test_a_folder_that_jobs_cannot_have_is_told(outputs: Path, capsys: pytest.Ca
 def test_words_about_jobs_need_a_cluster(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for word in (["--jobs", "2"], ["launch.cpus=2"]):
         assert main(["evaluate", "outputs/a", *word]) == 2
-        assert "is about jobs, and there are none; add --on slurm" in capsys.readouterr().err
+        assert "hydra/launcher=submitit_slurm" in capsys.readouterr().err
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from llama_c4.launch.settings import launch_of_settings
+from llama_c4.launch.resources import read_resources
 from llama_c4.launch.stages import Cluster, Condition, Stage
 from tests.launch.slots import PREFIX
 
@@ -22,7 +22,7 @@ def stage_of(
     **resources: Any,
 ) -> Stage:
     """A stage whose slots call a function of `tests.launch.slots`."""
-    launch = launch_of_settings("slurm", resources, key="test")
+    launch = read_resources("slurm", resources, key="test")
     return Stage(
         name=name, num_slots=num_slots, call=f"{PREFIX}:{call}", after=after, condition=condition, resources=launch
     )

@@ -485,7 +485,7 @@ def test_jobs_that_wait_keep_their_settings_and_a_command_that_leaves_them_tells
     assert "2 of 2 jobs submitted" in again("low")[1]
     fake.says("squeue", row(folder, "1_0", "PENDING") + row(folder, "1_1", "PENDING"))
     assert "jobs that have not ended" not in again("low")[1]
-    assert "jobs that have not ended keep launch.partition=low; `llama-c4 jobs" in again("main")[1]
+    assert "jobs that have not ended keep partition=low; `llama-c4 jobs" in again("main")[1]
     for slot in range(2):
         record(folder, "a", slot, "succeeded")
     found, told = again("main")

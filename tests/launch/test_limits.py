@@ -94,6 +94,9 @@ def test_sbatch_is_asked_and_its_words_are_told(fake: FakeSlurm) -> None:
         (NOT_NOW, {"cpus": 65}, True),
         (NOT_NOW, {"mem": "501G"}, True),
         (NOT_NOW, {"gpus": 4, "cpus": 1, "constraint": "[a100|h100]"}, False),
+        (NOT_NOW, {"gres": "gpu:a100:4"}, False),
+        (NOT_NOW, {"gres": "gpu:a100:5"}, True),
+        (NOT_NOW, {"mem_per_cpu": "501G"}, True),
         (NOT_NOW, {"gpus": 5}, True),
         (NOT_NOW, {"constraint": "h100"}, True),
         ("allocation failure: Job can not start due to maintenance reservation.", {}, False),
@@ -129,7 +132,7 @@ def test_jobs_without_a_gpu_where_nodes_have_some_are_told(
     monkeypatch.setenv(variable, "1")
     fake.says("scontrol", PARTITIONS)
     assert refusals([stage_of("a", 1, "note", **resources)]) == []
-    assert ("a: no GPU is asked for, and there are nodes with GPUs; set gpus=1" in capsys.readouterr().out) == is_told
+    assert ("hydra.launcher.gpus_per_node=1" in capsys.readouterr().out) == is_told
 
 
 def test_a_quality_of_service_may_allow_more_time_than_the_partition(

@@ -30,6 +30,8 @@ NodeName=n4 CPUTot=256 ThreadsPerCore=1 Gres=(null)
     [
         ({"gpus": 1}, {}, 2),
         ({"gpus": 2}, {}, 28),
+        ({"gres": "nvme:1,gpu:a100:2"}, {}, 28),
+        ({"gpus": 2, "cpus_per_gpu": 3}, {}, None),
         ({"gpus": 8}, {}, None),
         ({"gpus": 2, "cpus": 5}, {}, 5),
         ({"gpus": 0}, {}, None),
@@ -61,7 +63,7 @@ def test_the_job_is_checked_and_submitted_with_them(fake: FakeSlurm, tmp_path: P
     fake.says("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
     stage = stage_of("a", 1, "note", gpus=2)
     fake.fails("test-only", "sbatch: error: QOSMaxCpuPerJobLimit")
-    told = "a: sbatch would refuse such a job: QOSMaxCpuPerJobLimit (with cpus=28, its share of a node; set cpus)"
-    assert refusals([stage]) == [told]
+    told = "QOSMaxCpuPerJobLimit (with cpus=28, its share of a node; set cpus_per_task)"
+    assert refusals([stage]) == [f"a: sbatch would refuse such a job: {told}"]
     SlurmCluster().submit(tmp_path, [stage])
     assert "--cpus-per-task=28" in fake.calls("test-only")[0] and fake.scripts()[0]["cpus-per-task"] == "28"

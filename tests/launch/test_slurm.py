@@ -171,7 +171,7 @@ def test_a_job_that_was_started_too_often_fails(slurm: TestCluster, cluster: Slu
     slurm.run("scancel", "--signal=USR2", read_manifest(tmp_path)[0].job or "")
     cluster.wait(tmp_path, stages)
     (status,) = cluster.statuses(tmp_path, stages)
-    assert status.state == "failed" and "launch.restarts allows no more" in status.reason
+    assert status.state == "failed" and "hydra.launcher.restarts" in status.reason
     assert list(accounts(slurm, tmp_path).values()) == ["FAILED|75:0"]
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.launch.jobs import cancel_jobs, show_all, show_jobs
-from llama_c4.launch.settings import launch_of_words
+from llama_c4.launch.launcher_config import select_launcher
 from llama_c4.launch.work import Unit, run_work
 from llama_c4.runtime.stop import EXIT_STOPPED
 from tests.launch.stages import wait_until
@@ -31,7 +31,13 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
     def run(*names: str, on: str = "debug", num_jobs: int = 2, words: tuple[str, ...] = ()) -> int:
         work = {"measure": [unit(chr(97 + i), call) for i, call in enumerate(names)], "tell": [unit("last", "works")]}
-        return run_work(work, num_jobs=num_jobs, on=on, launch=launch_of_words(on, words), outputs=tmp_path)
+        return run_work(
+            work,
+            num_jobs=num_jobs,
+            on=on,
+            launch=select_launcher([f"hydra/launcher={on}", *words]).resources,
+            outputs=tmp_path,
+        )
 
     return run
 

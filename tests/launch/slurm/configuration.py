@@ -66,7 +66,7 @@ MessageTimeout=10
 CompleteWait=0
 EpilogMsgTime=100
 PropagateResourceLimits=NONE
-NodeName={nodes} NodeHostname={host} NodeAddr=127.0.0.1 Port={node_ports} CPUs={cpus} Boards=1 SocketsPerBoard=1 CoresPerSocket={cpus} ThreadsPerCore=1 RealMemory={memory} Gres=gpu:{gpus} State=UNKNOWN
+NodeName={nodes} NodeHostname={host} NodeAddr=127.0.0.1 Port={node_ports} CPUs={cpus} Boards=1 SocketsPerBoard=1 CoresPerSocket={cpus} ThreadsPerCore=1 RealMemory={memory} Gres=gpu:a100:{gpus} State=UNKNOWN
 PartitionName=DEFAULT Nodes={nodes} MaxTime=INFINITE DefaultTime=10 DefMemPerCPU=256 PriorityTier=1 State=UP
 PartitionName=main Default=YES PriorityTier=10 PreemptMode=OFF
 PartitionName=low PreemptMode=REQUEUE GraceTime={grace}
@@ -162,7 +162,7 @@ def write_files(folder: Path, port: int, *, accounts: bool) -> None:
         link = folder / "dev" / f"nvidia{number}"
         if not link.is_symlink():
             link.symlink_to("/dev/null")
-    (etc / "gres.conf").write_text(f"Name=gpu File={folder}/dev/nvidia[0-{GPUS - 1}]\n")
+    (etc / "gres.conf").write_text(f"Name=gpu Type=a100 File={folder}/dev/nvidia[0-{GPUS - 1}]\n")
 
 
 def _values(folder: Path, port: int) -> dict[str, object]:

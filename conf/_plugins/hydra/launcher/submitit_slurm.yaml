@@ -1,0 +1,35 @@
+# The keys of hydra-submitit-launcher, on llama_c4's SLURM back end. See docs/sweeps.md, "Settings of a job".
+_target_: hydra_plugins.llama_c4_launcher.SlurmLauncher
+
+partition: null
+account: null
+qos: null
+constraint: null
+exclude: null
+
+timeout_min: 60
+signal_delay_s: 120
+max_num_timeout: null  # the plugin's default is 0, because it cannot assume that a job resumes
+array_parallelism: 256
+
+nodes: 1
+tasks_per_node: 1
+gres: null
+gpus_per_node: null
+gpus_per_task: null
+cpus_per_task: null
+cpus_per_gpu: null
+mem_gb: null
+mem_per_cpu: null
+mem_per_gpu: null
+
+name: ${hydra.job.name}
+comment: null
+submitit_folder: null
+stderr_to_stdout: false
+
+setup: null
+python: null
+use_srun: true
+srun_args: null
+additional_parameters: {}

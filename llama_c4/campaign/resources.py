@@ -1,0 +1,145 @@
+"""Combine a campaign file with the launcher's settings.
+
+Training jobs get, from lowest to highest precedence: the launcher's files, the campaign's `resources`, the stage's
+`resources`, the command line. Selection jobs get the launcher's settings without those that size a training job, then
+`select_resources`. The result is stored with the campaign, so `resume` does not need the launcher's files.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from llama_c4.campaign.candidates import CandidateRun, all_candidates
+from llama_c4.campaign.definition import SELECT, CampaignDefinition, open_definition
+from llama_c4.campaign.driver import stages_of
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.hydra_compose import compose_hydra
+from llama_c4.config.own_folders import split_folders
+from llama_c4.launch.command_launcher import check_backend, split_launcher_overrides, warn_about_directories
+from llama_c4.launch.launcher_config import GROUP, LauncherSettings, parse_key, read_launcher
+from llama_c4.launch.resources import (
+    CUSTOM,
+    Layer,
+    build_resources,
+    check_keys,
+    dump_layer,
+    list_gpu_requests,
+    merge_layers,
+    read_layer,
+)
+from llama_c4.launch.settings import warn_about_idle_gpus
+from llama_c4.launch.stages import Stage
+from llama_c4.run.hydra_settings import is_job_setting
+
+TRAINING_ONLY = ("gpu", "gres", "tres", "cpus", "mincpus", "mem", "time", "exclusive", "max_num_timeout")
+"""Prefixes of the fields and the sbatch and srun options that selection jobs do not inherit."""
+
+
+class ConfiguredCampaign(NamedTuple):
+    """A validated campaign whose definition holds the final resources of all jobs; `on` is the back end."""
+
+    definition: CampaignDefinition
+    folder: Path
+    on: str
+    candidates: dict[str, list[CandidateRun]]
+    stages: list[Stage]
+
+
+def configure_campaign(
+    file: Path,
+    overrides: Sequence[str],
+    *,
+    outputs: Path,
+    folder: Path | None = None,
+    on: str | None = None,
+    default_launcher: str | None = None,
+) -> ConfiguredCampaign:
+    """Compose all runs of a campaign and determine its launcher and resources, without writing anything.
+
+    Args:
+        overrides: Config folders, the launcher, its settings and Hydra's job settings, as typed.
+        folder: The campaign's folder; None means `outputs/campaigns/NAME`.
+        on: The value of `--on`.
+        default_launcher: Used if neither the command line nor a config file selects a launcher.
+    Raises:
+        ConfigError: An override, the file or one of its runs is invalid.
+    """
+    job_settings = [override for override in overrides if is_job_setting(parse_key(override))]
+    overrides, others = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
+    if others:
+        raise ConfigError(f"{others[0]}: a campaign's runs are defined by its file. Add it to `overrides` there.")
+    definition = open_definition(file, split_folders(overrides)[0])
+    folder = folder or outputs / "campaigns" / definition.name
+    choice = [override for override in overrides if parse_key(override) == GROUP]
+    compose_hydra([*split_folders(overrides)[0], *choice, *job_settings])  # reports errors once, not per stage
+    candidates = all_candidates(definition, folder, hydra_overrides=[*choice, *job_settings])
+    config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *choice])
+    if default_launcher and not choice and config.hydra.runtime.choices[GROUP] == "basic":
+        choice = [f"{GROUP}={default_launcher}"]
+    launchers = {
+        name: read_launcher(overrides, [[*run.overrides, *choice, *job_settings] for run in runs])
+        for name, runs in candidates.items()
+    }
+    backend, *more = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
+    if more:
+        raise ConfigError(f"The stages select the launchers {backend} and {more[0]}. Select one with {GROUP}=NAME.")
+    layers = _merge_resources(definition, backend, launchers)
+    resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
+    definition = _store_resources(definition, layers)
+    # These resources equal the stored ones, but remember the user's spelling for messages.
+    stages = [
+        dataclasses.replace(stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECT]))
+        for stage in stages_of(definition, on=backend)
+    ]
+    warn_about_directories(config, f"the campaign writes to {folder} (see --folder)")
+    for name, runs in candidates.items():
+        warn_about_idle_gpus(resources[name], [run.config for run in runs])
+    return ConfiguredCampaign(definition, folder, backend, candidates, stages)
+
+
+def _merge_resources(
+    definition: CampaignDefinition, backend: str, launchers: Mapping[str, LauncherSettings]
+) -> dict[str, Layer]:
+    """Return the settings of each stage's training jobs, and those of the selection jobs under the key `SELECT`."""
+    shared, layers = read_layer(backend, definition.resources, "resources."), {}
+    for name, (_, files, typed) in launchers.items():
+        if errors := check_keys(backend, files | typed):
+            raise ConfigError(*errors.values())
+        stage = read_layer(backend, definition.stages[name].resources, f"stages.{name}.resources.")
+        layers[name] = merge_layers(files, shared, stage, typed)
+    first = next(iter(launchers.values()))
+    training = merge_layers(first.files, first.typed)
+    selection = {field: setting for field, setting in training.items() if not _is_training_only(field)}
+    if (srun_args := selection.get("srun_args")) and isinstance(srun_args.value, list):
+        selection["srun_args"] = srun_args._replace(value=_filter_srun_args(srun_args.value))
+    if list_gpu_requests(training):
+        selection |= read_layer(backend, {"gpus": 0}, "select_resources.")
+    layers[SELECT] = merge_layers(selection, read_layer(backend, definition.select_resources, "select_resources."))
+    return layers
+
+
+def _is_training_only(name: str) -> bool:
+    return name.removeprefix(f"{CUSTOM}.").removeprefix("--").startswith(TRAINING_ONLY)
+
+
+def _filter_srun_args(arguments: Sequence[Any]) -> list[str]:
+    """Remove the options, and their values, that request resources which a selection job does not have."""
+    kept, keep = [], True
+    for argument in map(str, arguments):
+        if argument.startswith("-"):
+            keep = not (_is_training_only(argument) or argument.startswith(("-c", "-G")))
+        if keep:
+            kept.append(argument)
+    return kept
+
+
+def _store_resources(definition: CampaignDefinition, layers: Mapping[str, Layer]) -> CampaignDefinition:
+    stages = {
+        name: dataclasses.replace(cast("Any", stage), resources=dump_layer(layers[name]))
+        for name, stage in definition.stages.items()
+    }
+    changes = {"stages": stages, "resources": {}, "select_resources": dump_layer(layers[SELECT])}
+    return cast("CampaignDefinition", dataclasses.replace(cast("Any", definition), **changes))

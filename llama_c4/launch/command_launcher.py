@@ -1,0 +1,111 @@
+"""Launcher overrides of the commands that submit jobs without a Hydra sweep: campaign, analyse and evaluate."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.conf_files import LAUNCH
+from llama_c4.config.dotted import flat
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.hydra_compose import UNSET_DIR, compose_hydra, current_config
+from llama_c4.config.own_folders import is_folder_word
+from llama_c4.config.wording import show
+from llama_c4.launch.allocation import ANY
+from llama_c4.launch.clusters import CLUSTERS
+from llama_c4.launch.launcher_config import GROUP, SelectedLauncher, is_launcher_setting, parse_key, select_launcher
+from llama_c4.launch.settings import LAUNCHER
+
+CHOOSE = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or your own launcher file"
+_ENVIRONMENT = "hydra.job.env_set"
+_APPLIED = (
+    *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENVIRONMENT, "hydra.job.env_copy"),
+    *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
+)
+"""Prefixes of the keys that a launcher file may change for analyses and evaluations. Jobs inherit `env_copy`."""
+
+
+def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[list[str], list[str]]:
+    """Split overrides into those about the launcher, including config folders, and the rest.
+
+    Args:
+        on: The value of `--on`, which becomes a `hydra/launcher` override.
+    Raises:
+        ConfigError: Another Hydra setting is overridden, or several launchers are given.
+    """
+    launcher, others, errors = [], [], []
+    for override in overrides:
+        key = parse_key(override)
+        if key == GROUP and set(override) & set(",("):
+            errors.append(f"{override}: expected one launcher.")
+        elif key == GROUP or is_launcher_setting(override) or is_folder_word(override):
+            launcher.append(override)
+        elif key.startswith(("hydra.", "hydra/")):
+            errors.append(f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER}*.")
+        else:
+            others.append(override)
+    if errors:
+        raise ConfigError(*errors)
+    if on is not None and GROUP not in map(parse_key, launcher):
+        launcher.append(f"{GROUP}={on}")
+    return launcher, others
+
+
+def check_backend(name: str | None, overrides: Sequence[str], on: str | None) -> str:
+    """Return the launcher's name if it can run arbitrary jobs and agrees with `--on`; raise ConfigError otherwise."""
+    choice = next((override for override in reversed(overrides) if parse_key(override) == GROUP), None)
+    if name is None or name not in CLUSTERS:
+        raise ConfigError(f"{choice or GROUP}: expected a launcher with a job queue. {CHOOSE}.")
+    if on not in (None, name):
+        raise ConfigError(f"--on {on}: conflicts with {choice}, which runs jobs on {name}. Remove --on.")
+    return name
+
+
+def warn_about_directories(config: DictConfig, used: str) -> None:
+    """Warn if a file sets Hydra's output folders. This is not an error, as sweeps share the same launcher file."""
+    for section in ("run", "sweep"):
+        folder = _flatten(config.hydra[section])["dir"]
+        if folder != UNSET_DIR:
+            print(f"warning: hydra.{section}.dir={folder}: applies only to train; {used}.", file=sys.stderr)
+
+
+def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLauncher:
+    """Select the launcher of an analysis or evaluation, given the first result of `split_launcher_overrides`.
+
+    Raises:
+        ConfigError: A setting is invalid, or the launcher file sets something that applies only to training.
+    """
+    selected = select_launcher(overrides)
+    if selected.name == "basic" and on is None:
+        return selected
+    check_backend(selected.name, overrides, on)
+    config = compose_hydra([override for override in overrides if not is_launcher_setting(override)])
+    plain = compose_hydra([])
+    defaults = _flatten(plain)
+    errors = [
+        f"{key}={show(value)}: applies only to training. Move it from the launcher file to an experiment file."
+        for key, value in _flatten(config).items()
+        if value != defaults.get(key) and key.partition(".")[0] in plain and not key.startswith(_APPLIED)
+    ]
+    if errors:
+        raise ConfigError(*errors)
+    warn_about_directories(config, "results are written to the run folders")
+    try:
+        with current_config(config):
+            variables = dict(config.hydra.job.env_set)
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Correct the launcher file.") from error
+    if variables and selected.resources is not None:
+        environment = selected.resources.environment
+        if environment is None:
+            raise ConfigError(f"{_ENVIRONMENT}: not supported by the {selected.name} launcher. Export the variables.")
+        environment[ANY] = variables | environment.get(ANY, {})
+    return selected
+
+
+def _flatten(config: DictConfig) -> Mapping[str, Any]:
+    return flat(cast("dict[str, Any]", OmegaConf.to_container(config)))

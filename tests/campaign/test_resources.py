@@ -1,0 +1,92 @@
+"""Campaigns take their launcher and its settings in the same form as sweeps."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from llama_c4.campaign.driver import set_up
+from llama_c4.campaign.resources import configure_campaign
+from llama_c4.commands.main import main
+from llama_c4.config.errors import ConfigError
+from llama_c4.launch.stored_jobs import load_job
+from tests.launch.lab_files import EXTENDS, HEADER, OVERRIDES, lab, write_config
+from tests.launch.test_fake_slurm import fake
+
+__all__ = ["fake", "lab"]
+CAMPAIGN = """\
+name: study
+seeds: [1]
+resources: {timeout_min: 100, qos: campaign}
+select_resources: {time: "7"}
+stages:
+  a: {axes: {optim.lr: [0.1, 0.2]}, promote: {top: 1}}
+  b: {resources: {time: "200", gpus: 2, qos: stage}}
+"""
+
+
+@pytest.fixture(autouse=True)
+def _files(lab):
+    write_config("study", CAMPAIGN)
+    write_config("hydra/launcher/ours", EXTENDS + "srun_args: [--gres, 'gpu:1', --mpi=none]")
+
+
+def configure(*overrides):
+    return configure_campaign(Path("study"), ["--config-dir=lab", *overrides], outputs=Path("outputs"))
+
+
+def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
+    for qos in ("first", "typed"):
+        definition, folder, on, candidates, _ = configure("hydra/launcher=ours", f"hydra.launcher.qos={qos}")
+        set_up(definition, candidates, folder, on=on)
+    shutil.rmtree("lab")
+    assert main(["resume", str(folder)]) == 0
+    options = ("partition", "qos", "nice", "time", "gres", "gpus-per-node", "mem-per-cpu")
+    assert [tuple(map(script.get, options)) for script in fake.scripts()] == [
+        ("low", "typed", "5", "100", "gpu:a100:1", None, "100"),
+        ("low", "typed", "5", "7", None, None, None),
+        ("low", "typed", "5", "200", None, "a100:2", "100"),
+    ]
+    assert "_log.err --mpi=none bash" in (fake.folder / "2.sh").read_text()
+
+
+def test_an_experiment_of_the_campaign_can_select_the_launcher():
+    write_config("experiment/ours", OVERRIDES)
+    write_config("study", CAMPAIGN + "overrides: [experiment=ours]")
+    campaign = configure()
+    assert campaign.on == "slurm" and [stage.resources.num_gpus for stage in campaign.stages] == [1, 0, 2]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        ([], "hydra/launcher=submitit_slurm"),
+        (["hydra/launcher=packed"], "hydra/launcher=packed"),
+        (["hydra/launcher=submitit_local", "hydra.launcher.qos=a"], "hydra.launcher.qos=a"),
+        (["hydra/launcher=ours", "hydra.sweep.dir=a"], "hydra.sweep.dir=a"),
+        (["hydra/launcher=ours", "optim.lr=1"], "optim.lr=1"),
+    ],
+)
+def test_overrides_without_effect_are_rejected(overrides, key):
+    with pytest.raises(ConfigError, match=key):
+        configure(*overrides)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["campaign", "preflight"])
+def test_the_commands_check_the_launcher_settings(command, fake, capsys):
+    assert main([command, "study", "--config-dir", "lab", "hydra/launcher=ours", "hydra.launcher.timeout_min=1"]) == 2
+    assert "hydra.launcher.timeout_min=1" in capsys.readouterr().err
+    assert "--gres=gpu:a100:1" in fake.calls("test-only")[0] and not fake.scripts()
+
+
+def test_job_settings_of_the_launcher_file_reach_the_runs(capsys):
+    hydra = "{mode: MULTIRUN, sweep: {dir: scratch, subdir: '${hydra.job.num}'}, job: {env_set: {LAB: VALUE}}}"
+    for value in ("old", "new"):
+        write_config(f"hydra/launcher/{value}", f"{HEADER}hydra: {hydra.replace('VALUE', value)}")
+        definition, folder, on, candidates, _ = configure(f"hydra/launcher={value}", "+hydra.job.env_set.TYPED=too")
+        set_up(definition, candidates, folder, on=on)
+    job = load_job(folder / "stages/b/configs/000.yaml")
+    assert "TYPED: too" in job.settings
+    assert "LAB: new" in job.settings and job.folder.is_relative_to(folder.absolute())
+    assert "hydra.sweep.dir=scratch" in capsys.readouterr().err
