@@ -52,7 +52,7 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
 def _look_ahead(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
     """Tell what the jobs will take, and refuse those that could not run."""
     known = known_rates(Path(jobs[0].config.run.output_dir))
-    device = expected_device(is_here=cluster.is_here, gpus=stage.resources.gpus)
+    device = expected_device(is_here=cluster.is_here, gpus=stage.resources.num_gpus)
     print(forecast_table(forecasts({STAGE: len(jobs)}, {STAGE: jobs}, given={}, known=known, device=device)))
     refused = [*cluster.refusals([stage]), *data_faults(jobs)]
     if refused:

@@ -17,7 +17,7 @@ from llama_c4.launch.allocation import allocated_cores, keep_to_cores
 from llama_c4.launch.job import Ending, Start, begin, perform, was_cancelled
 from llama_c4.launch.places import SlotPlace, read_record
 from llama_c4.launch.readiness import GOOD
-from llama_c4.launch.requeue import requeue, restarts_so_far
+from llama_c4.launch.requeue import count_timeout, requeue, restarts_so_far
 from llama_c4.runtime.durable import read_json
 from llama_c4.runtime.imports import importing_torch
 from llama_c4.runtime.lock import FolderBusy, FolderLock
@@ -86,7 +86,7 @@ def _again(start: Start, ending: Ending, job: str, *, restarts: int, most: int) 
     if restarts >= most:
         final = _too_often(restarts)
     else:
-        reason = requeue(job)
+        reason = count_timeout(start, job) or requeue(job)
         if not reason:
             print("left to SLURM, which starts it again unless it is cancelled", flush=True)
             return ending
@@ -97,7 +97,7 @@ def _again(start: Start, ending: Ending, job: str, *, restarts: int, most: int) 
 
 
 def _too_often(restarts: int) -> Ending:
-    reason = f"was started again {restarts} times, and launch.restarts allows no more; the same command goes on"
+    reason = f"was started again {restarts} times, the limit of hydra.launcher.restarts; repeat the command to resume"
     return Ending("failed", reason, EXIT_STOPPED)
 
 

@@ -80,7 +80,7 @@ def read_sweep(overrides: list[str]) -> Sweep:
     widening = widening_of(widen, jobs)
     # Jobs with the same group choices have the same Hydra settings.
     variants = list({tuple(choices_of(job.overrides).items()): job for job in jobs}.values())
-    launcher, launch = selected = select_launcher(overrides, [job.overrides for job in variants])
+    launcher, launch = selected = select_launcher(overrides, [job.overrides for job in jobs])
     for job in variants:
         job_config = compose_hydra(job.overrides, job_num=job.hydra_job_num)
         check_job_settings(job_config)
