@@ -21,19 +21,17 @@ import yaml
 
 from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
 from llama_c4.campaign.candidates import all_candidates
-from llama_c4.campaign.definition import find_definition, load_definition
+from llama_c4.campaign.definition import load_definition
 from llama_c4.campaign.driver import stages_of
-from llama_c4.commands.command import cluster_settings, split_states
+from llama_c4.campaign.resources import configure_campaign
+from llama_c4.commands.command import read_job_settings, split_states
 from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.config.sweep import plan_sweep, split_launcher
-from llama_c4.launch.clusters import CLUSTERS
-from llama_c4.launch.settings import launch_of_words, split_launch
-from llama_c4.launch.sweep import LAUNCHERS
-from llama_c4.launch.widen import split_widen
+from llama_c4.config.sweep import plan_sweep
+from llama_c4.launch.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
 from tests.end_to_end.test_documentation import DOCUMENTS, commands
 
@@ -83,12 +81,7 @@ def check_train_py(words: list[str], run: Path) -> None:
     if "-m" not in words:
         compose_config(words)
         return
-    launcher, rest = split_launcher([word for word in words if word != "-m"], known=(*LAUNCHERS, *CLUSTERS))
-    about_jobs, overrides = split_launch(split_widen(rest)[1])
-    assert launcher in CLUSTERS or not about_jobs
-    if launcher in CLUSTERS:
-        launch_of_words(launcher, about_jobs)
-    assert len(plan_sweep(overrides)) > 1
+    assert len(read_sweep([word for word in words if word != "-m"]).jobs) > 1
 
 
 def check_llama_c4(words: list[str], run: Path) -> None:
@@ -100,11 +93,10 @@ def check_llama_c4(words: list[str], run: Path) -> None:
     elif args.command in ("prepare", "preflight", "train") and all("=" in word for word in rest):
         check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), *rest], run)
     elif args.command == "campaign" and args.path.parts[0] != "my":
-        all_candidates(load_definition(find_definition(args.path)), run)
+        configure_campaign(args.path, rest, outputs=run, on=args.on)
     if args.command in ("analyse", "evaluate"):
         args.rest = rest
-        about_jobs, rest = split_launch(split_states(args)[1])
-        cluster_settings(args, about_jobs)
+        _, rest = read_job_settings(args, split_states(args)[1])
     if args.command == "analyse":
         words, others = GROUP.split(rest)
         assert all(word.startswith(ANALYSIS_KEYS) for word in others)
@@ -277,8 +269,9 @@ def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
 
 CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:" in text]
 SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text]
+LAUNCHER_FILES = [(document, text) for document, text in blocks("yaml") if text.startswith("defaults: [submitit_")]
 WANDB_SWEEPS = [(document, text) for document, text in blocks("yaml") if text.startswith("program:")]
-PRESETS = [block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS]
+PRESETS = [block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES]
 
 
 def test_wandb_sweeps_have_valid_parameters() -> None:
@@ -286,6 +279,13 @@ def test_wandb_sweeps_have_valid_parameters() -> None:
         for key, axis in yaml.safe_load(text)["parameters"].items():
             for value in axis.get("values") or [axis[name] for name in ("value", "min", "max") if name in axis]:
                 assert train_main([f"--{key}={value}", "--cfg", "job"]) == 0
+
+
+@pytest.mark.parametrize(("document", "text"), LAUNCHER_FILES)
+def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path: Path) -> None:
+    (tmp_path / "hydra/launcher").mkdir(parents=True)
+    (tmp_path / "hydra/launcher/ours.yaml").write_text(text)
+    assert read_sweep([f"--config-dir={tmp_path}", "hydra/launcher=ours"]).launch is not None
 
 
 @pytest.mark.parametrize(("document", "text"), CAMPAIGNS)
