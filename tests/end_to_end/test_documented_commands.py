@@ -30,7 +30,6 @@ from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
 from tests.end_to_end.test_documentation import DOCUMENTS, commands
@@ -299,7 +298,7 @@ def test_a_campaign_of_the_documents_is_one(document: str, text: str, tmp_path: 
 def test_a_sweep_of_the_documents_is_one(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "sweep").mkdir()
     (tmp_path / "sweep" / "mine.yaml").write_text(text)
-    assert len(plan_sweep([f"--config-dir={tmp_path}", "sweep=mine"])) > 1
+    assert len(read_sweep([f"--config-dir={tmp_path}", "sweep=mine"]).jobs) > 1
 
 
 @pytest.mark.parametrize(("document", "text"), PRESETS)
