@@ -26,7 +26,6 @@ from llama_c4.config.conf_files import conf_dir, group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import fields_of
 from llama_c4.config.hydra_files import GLOBAL_GROUPS, FileLog, hydra_started
-from llama_c4.config.hydra_node import UNSET_DIR as UNSET_DIR
 from llama_c4.config.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.override_hints import explain_syntax
 from llama_c4.config.overrides import Override, Request, read_overrides
@@ -68,7 +67,7 @@ class MergedDefaults:
         return {path: path.stat().st_mtime_ns for path in self._user_paths if path.exists()}
 
 
-_merged: dict[tuple[str | Path, ...], MergedDefaults] = {}
+_merged: dict[tuple[object, ...], MergedDefaults] = {}
 
 
 @dataclass

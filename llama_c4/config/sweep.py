@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from fractions import Fraction
 from itertools import product
 from pathlib import Path
@@ -35,8 +35,6 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep_limit import check_sweep_size
 from llama_c4.config.wording import show
 
-LAUNCHER_ALIASES = {"submitit_slurm": "slurm", "submitit_local": "local"}
-
 
 @dataclasses.dataclass(frozen=True)
 class Job:
@@ -47,23 +45,6 @@ class Job:
     label: str
     config: RunConfig
     hydra_job_num: int = 0
-
-
-def split_launcher(overrides: Sequence[str], *, known: Collection[str]) -> tuple[str | None, list[str]]:
-    """The launcher that `hydra/launcher=NAME` names, None where nothing does, and the other overrides.
-
-    Raises:
-        ConfigError: There is none of that name, or it is typed as a key.
-    """
-    head = "hydra/launcher="
-    if keys := [word for word in overrides if word.lstrip("+").startswith(("launcher=", "hydra.launcher="))]:
-        raise ConfigError(f"{keys[0]}: a launcher is chosen like a group; type {head}{keys[0].partition('=')[2]}")
-    choices = [word for word in overrides if word.lstrip("+").startswith(head)]
-    names = [LAUNCHER_ALIASES.get(name, name) for name in (word.partition("=")[2] for word in choices)]
-    unknown = [name for name in names if name not in known]
-    if unknown:
-        raise ConfigError(f"{head}{unknown[0]}: there is no such launcher; choose one of {', '.join(known)}")
-    return names[-1] if names else None, [word for word in overrides if word not in choices]
 
 
 def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object] = lambda config: None) -> list[Job]:

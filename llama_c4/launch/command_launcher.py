@@ -12,7 +12,8 @@ from omegaconf.errors import OmegaConfBaseException
 from llama_c4.config.conf_files import LAUNCH
 from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import UNSET_DIR, compose_hydra, current_config
+from llama_c4.config.hydra_compose import compose_hydra, current_config
+from llama_c4.config.hydra_node import UNSET_DIR
 from llama_c4.config.own_folders import is_folder_word
 from llama_c4.config.wording import show
 from llama_c4.launch.allocation import ANY

@@ -18,7 +18,8 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.conf_files import LAUNCH, WIDEN, conf_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import UNSET_DIR, compose_hydra, current_config
+from llama_c4.config.hydra_compose import compose_hydra, current_config
+from llama_c4.config.hydra_node import UNSET_DIR
 from llama_c4.config.overrides import quote_text, read_overrides
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.wording import show, visible

@@ -30,8 +30,8 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
-from llama_c4.config.hydra_compose import UNSET_DIR
 from llama_c4.config.hydra_files import hydra_started
+from llama_c4.config.hydra_node import UNSET_DIR
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.overrides import read_overrides
 from llama_c4.config.sweep import Job

@@ -15,7 +15,8 @@ from omegaconf import DictConfig
 
 from llama_c4.config.compose import choices_of, widen_of, with_sweep_axes
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import UNSET_DIR, compose_hydra, current_config
+from llama_c4.config.hydra_compose import compose_hydra, current_config
+from llama_c4.config.hydra_node import UNSET_DIR
 from llama_c4.config.resolve import read_unresolved
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.config.wording import counted

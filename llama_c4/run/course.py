@@ -22,7 +22,7 @@ from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import describe_cache
 from llama_c4.data.loader import BlockStream
 from llama_c4.evaluation.probe import full_record
-from llama_c4.metrics.console import PlainSink, open_log
+from llama_c4.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.metrics.records import to_strict
 from llama_c4.metrics.sinks import FINAL, Display
 from llama_c4.metrics.throughput import TrainingClock
@@ -132,7 +132,9 @@ class Run:
         self._log = open_log(folder.path / "run.log", plan=self.plan, final_targets=shared.final_targets)
         displays: list[Display] = [self._log] if screen is None else [screen, self._log]
         if (active := find_active_job(folder.path)) is not None and active.settings.logging:
-            displays.append(PlainSink(ProgressStream(), plan=self.plan, final_targets=shared.final_targets))
+            displays.append(
+                PlainSink(GuardedStream(ProgressStream()), plan=self.plan, final_targets=shared.final_targets)
+            )
         self.logger = build_logger(
             config,
             shared,

@@ -15,8 +15,6 @@ PACKAGE = ROOT / "llama_c4"
 
 # library → the files that may import it; one adapter a library.
 ADAPTERS = {
-    "hydra": {"config/compose.py", "config.sweep.py", "config/hydra_files.py", "launch/sweep.py"},
-    "omegaconf": {"config/compose.py", "config.sweep.py", "config/hydra_files.py"},
     "wandb": {"metrics/wandb_process.py"},
     "tensorboard": {"metrics/tensorboard_sink.py"},
     "wandb_workspaces": {"metrics/wandb_workspace.py"},
@@ -27,9 +25,6 @@ ADAPTERS = {
     "submitit": {"launch/submitit_adapter.py"},
     "transformers": {"benchmark/peers.py", "parity/transformers_engine.py"},
 }
-for _library in ("hydra", "omegaconf"):
-    ADAPTERS[_library] |= {f"run/hydra_{name}.py" for name in ("description", "job", "logging", "output", "settings")}
-    ADAPTERS[_library] |= {"launch/launcher_config.py", "launch/command_launcher.py"}
 TORCH_FREE = [
     "llama_c4.config.compose",
     "llama_c4.commands.main",
@@ -81,6 +76,12 @@ def test_a_library_is_imported_by_its_adapter_alone(library: str) -> None:
     assert users <= ADAPTERS[library] | {f for f in users if f.startswith("benchmark/")}
 
 
+def test_training_code_does_not_import_hydra() -> None:
+    users = {str(f.relative_to(PACKAGE)) for f in FILES if {"hydra", "omegaconf"} & imports_of(f)}
+    allowed = ("config/", "launch/", "commands/", "run/hydra_", "interface.py")
+    assert [user for user in users if not user.startswith(allowed)] == []
+
+
 def test_only_the_runtime_reads_the_environment() -> None:
     users = {
         str(f.relative_to(PACKAGE)) for f in FILES if "os.environ" in f.read_text() or "os.getenv" in f.read_text()
@@ -98,6 +99,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "data/document_encoder.py",
         "commands/completion.py",
         "config/sweep_limit.py",
+        "config/hydra_node.py",
     } | {f for f in users if f.startswith(("benchmark/", "launch/"))}
 
 

@@ -180,7 +180,7 @@ def test_a_sweep_that_does_not_exist_is_refused_with_the_ones_that_do() -> None:
 @pytest.mark.parametrize("campaign", sorted(path.stem for path in sweeps_dir().glob("*.yaml")))
 @pytest.mark.parametrize("group", ["sweep", "experiment"])
 def test_a_campaign_is_told_with_its_own_command(group: str, campaign: str) -> None:
-    with pytest.raises(ConfigError, match=f"is a campaign.*; type llama-c4 campaign {campaign} --on slurm"):
+    with pytest.raises(ConfigError, match=f"is a campaign.*; type llama-c4 campaign {campaign} hydra/launcher="):
         plan_sweep([f"{group}={campaign}"])
 
 
