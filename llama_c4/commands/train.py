@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import shlex
+import sys
 from argparse import SUPPRESS, Action, ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -11,10 +13,10 @@ from llama_c4 import __version__
 from llama_c4.commands.command import Command, add_config_dir, add_overrides, as_word, folder_words, run_path
 from llama_c4.commands.completion import offer_words
 from llama_c4.commands.guard import guarded
-from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.errors import CheckpointError, ConfigError, UserError
 from llama_c4.config.spellings import translate_flags
 from llama_c4.runtime.imports import importing_torch
-from llama_c4.runtime.launched import told_once
+from llama_c4.runtime.launched import own_place, told_once
 
 _USE_EXPERIMENT = "select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER"
 UNSUPPORTED_FLAGS = {
@@ -63,17 +65,29 @@ def run(args: Namespace) -> int:
             raise ConfigError("--resume continues one run and -m starts a sweep; remove one of them")
         return train_on(args.resume, args.rest)
     with constant_timestamps():
-        return (train_sweep if args.multirun or _is_multirun(args.rest) else train_one)(args.rest)
+        is_sweep, note = _read_mode(args)
+        print(note, end="", file=sys.stderr)
+        code = None
+        try:
+            code = (train_sweep if is_sweep else train_one)(args.rest)
+            return code
+        finally:  # qualifies the advice to repeat a stopped or detached command
+            if (is_sweep or code != 0) and not isinstance(sys.exception(), UserError):
+                print(note, end="", file=sys.stderr)
 
 
-def _is_multirun(overrides: Sequence[str]) -> bool:
-    """Check whether an override or a config file sets `hydra.mode=MULTIRUN`."""
+def _read_mode(args: Namespace) -> tuple[bool, str]:
+    """Return whether the command is a sweep, and a note if repeating it would not resume it."""
     from hydra.types import RunMode
 
-    from llama_c4.config.hydra_compose import compose_command
+    from llama_c4.config.hydra_compose import compose_command, current_config
+    from llama_c4.config.hydra_node import pin_timestamps
 
-    with told_once():
-        return compose_command(overrides).config.hydra.mode == RunMode.MULTIRUN
+    with told_once(), current_config(config := compose_command(args.rest).config):
+        is_sweep = args.multirun or config.hydra.mode == RunMode.MULTIRUN
+        pinned = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
+    note = f"note: the output directory contains the time. To resume instead of starting again, add {pinned}\n"
+    return is_sweep, note if pinned and own_place().rank == 0 else ""
 
 
 def _show(args: Namespace) -> None:

@@ -82,6 +82,8 @@ def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Pa
         if key in group_choices() and isinstance(value, str) and "${" not in value:
             fix = _suggest_entry(key, value, file_group, folders, "defaults: [{}]")
             yield f"`{key}: {value}` is a choice, not a setting: {fix}"
+        elif key == "logger" and value is None:
+            yield "`logger: null`: to turn the loggers off, write `defaults: [override /logger: none]`"
         elif key in branches() and not isinstance(value, dict) and "${" not in str(value):
             yield f"`{key}: {show(value)}`: {key} holds keys; write `{key}.KEY: VALUE`, or leave it out"
 

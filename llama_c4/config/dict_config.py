@@ -8,6 +8,7 @@ its key or if no built-in file contains it.
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Collection
 from functools import cache
 from typing import Any, cast
@@ -56,7 +57,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     hydra = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
     overridden = {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
     explicit = overridden | {key for key, value in values.items() if (key, show(value)) not in _list_built_in_values()}
-    _choose_alternatives(config, values, overridden, explicit)
+    _choose_alternatives(config, values, explicit)
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
     tree, unresolved = resolve_settings(config, names)
@@ -81,13 +82,14 @@ def is_multirun_job() -> bool:
     return HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN
 
 
-def _choose_alternatives(config: DictConfig, values: dict[str, Any], *precedence: Collection[str]) -> None:
-    """Set alternatives of explicit settings to null; `precedence` lists sets of keys, the strongest first."""
+def _choose_alternatives(config: DictConfig, values: dict[str, Any], explicit: Collection[str]) -> None:
+    """Set the defaults that explicit settings replace to null, with a note: the user may have assigned such a value."""
     values = {key: value for key, value in values.items() if value is not None}
-    for keys in precedence:
-        for key in displaced({key: value for key, value in values.items() if key in keys}):
-            if values.pop(key, None) is not None:
-                OmegaConf.update(config, key, None)
+    for key in sorted(values.keys() & explicit):
+        for default in displaced({key: values[key]}):
+            if default in values and default not in explicit:
+                print(f"note: {key}={values[key]} replaces {default}={values.pop(default)}", file=sys.stderr)
+                OmegaConf.update(config, default, None)
     for meaning, keys in ALTERNATIVES.items():
         if len(given := [f"{key}={values[key]}" for key in keys if key in values]) > 1:
             raise ConfigError(f"{' and '.join(given)} each set {meaning}; set all but one to null")

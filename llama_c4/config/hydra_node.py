@@ -18,7 +18,8 @@ from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.hydra_files import LoadedFile
 from llama_c4.config.overrides import SWEEP_PARAMS, Override, Request, read_overrides
-from llama_c4.config.resolve import read_unresolved
+from llama_c4.config.resolve import explain_unresolved, read_unresolved
+from llama_c4.config.wording import typed as typed_value
 
 UNSET_DIR = "."
 """Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`: `run.*` determines the run folder."""
@@ -152,7 +153,7 @@ def apply_directories(
         if key not in templates or value == "null" or "${" in value or run_key in text:
             return key in templates
         if key in typed:
-            raise ConfigError(f"{typed[key]} and {run_key}={value} both set the run folder; remove one")
+            raise ConfigError(f"{typed[key]} and {run_key}={value} both set the run folder; change {key} instead")
         return False
 
     if takes_effect(base_key, "run.output_dir"):
@@ -163,6 +164,19 @@ def apply_directories(
         run["name"] = path.name
         if is_sweep and isinstance(run.get("output_dir"), str):
             run["output_dir"] = str(run["output_dir"] / path.parent)
+
+
+def pin_timestamps(config: DictConfig, *, is_sweep: bool) -> list[str]:
+    """Return overrides that replace `${now:...}` in Hydra's directories, so that a later command finds the same runs."""
+    timestamps, pinned = OmegaConf.get_cache(config)["now"], []
+    for key, template in _find_set_dirs(config, is_sweep=is_sweep).items():
+        with suppress(ConfigError):
+            resolved, value = str(_resolve_dir(config, key)), template
+            for arguments, text in timestamps.items():
+                value = value.replace(f"${{now:{arguments[0]}}}", text)
+            if any(text in resolved for text in timestamps.values()):  # also through another key
+                pinned.append(f"{key}={typed_value(resolved if value == template else value)}")
+    return pinned
 
 
 def _find_set_dirs(config: DictConfig, *, is_sweep: bool) -> dict[str, str]:
@@ -176,7 +190,7 @@ def _resolve_dir(config: DictConfig, key: str) -> Path:
     try:
         value = OmegaConf.select(config, key, throw_on_missing=True)
     except OmegaConfBaseException as error:
-        raise ConfigError(f"{key} has no value: {str(error).splitlines()[0]}; set {key}=PATH") from error
+        raise ConfigError(f"{key} has no value: {explain_unresolved(key, error)}") from error
     return Path(os.path.expanduser(value))  # noqa: PTH111 - Path raises for an unknown user
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 from omegaconf import DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
 
-from llama_c4.config.fields import coerce_value, leaves
+from llama_c4.config.fields import coerce_value, is_text_key, leaves
 
 
 def resolve_settings(
@@ -35,10 +36,23 @@ def resolve_settings(
                 unresolved[key] = f"it follows from {source}, which is null; set {source}=VALUE"
             else:
                 plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
+                if key in leaves() and OmegaConf.is_interpolation(config, name):
+                    plain = _convert_interpolated(key, plain)
                 tree[name] = coerce_value(key, plain)
         except OmegaConfBaseException as error:
-            unresolved[key] = _explain(key, error)
+            unresolved[key] = explain_unresolved(key, error)
     return tree, unresolved
+
+
+def _convert_interpolated(key: str, value: Any) -> Any:
+    """Convert to the setting's type, as a structured config would: `${oc.env:...}` is text, a job number is not."""
+    if is_text_key(key):
+        return str(value) if type(value) in (int, float) else value
+    if isinstance(value, str):
+        for convert in (int, float, {"true": True, "false": False}.__getitem__):
+            with suppress(ValueError, KeyError):
+                return convert(value.lower())
+    return value
 
 
 def read_unresolved(config: DictConfig, name: str) -> Any:
@@ -57,8 +71,11 @@ def _null_source(config: DictConfig, name: str, key: str) -> str | None:
     return "hydra.run.dir" if source == "hydra:runtime.output_dir" else source
 
 
-def _explain(key: str, error: OmegaConfBaseException) -> str:
+def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
+    """Explain why a key has no value, and how to give it one."""
     reason = str(error).splitlines()[0]
+    if reason.endswith("interpolation type env"):
+        return f"{reason}; write ${{oc.env:NAME}} instead of ${{env:NAME}}"
     if "preset." in reason:
         return f"the chosen model has no default recipe; choose model=SIZE, or set {key}=VALUE"
     if isinstance(error, InterpolationToMissingValueError):

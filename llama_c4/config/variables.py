@@ -36,9 +36,16 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
         return [], []
     files, request = composition.defaults.files, composition.request
     # Files count even where an override replaces the interpolation.
-    values = [str(value) for file in files for value in file.settings.values()]
-    values += [override.value for override in (*request.task, *request.hydra)]
-    referenced = set(re.findall(r"\$\{(?:oc\.[\w.]+:)?[\s.']*([\w-]+)", " ".join(values)))
+    settings = [item for file in files for item in file.settings.items()]
+    settings += [(override.key, override.value) for override in (*request.task, *request.hydra)]
+    # `seed`, used only in a folder name, would label runs with a seed that they do not have.
+    recipe_names = {key.rpartition(".")[2] for key, (leaf, *_) in leaves().items() if leaf.kind == "recipe"}
+    referenced = {
+        name
+        for key, value in settings
+        for name in re.findall(r"\$\{(?:oc\.[\w.]+:)?[\s.']*([\w-]+)", str(value))
+        if not (name in recipe_names - {"name", "version"} and key.startswith(("run.", "hydra.", "logging.")))
+    }
     defined: Any = OmegaConf.to_container(composition.defaults.copy())
     unknown, errors = [], []
     for name in names:

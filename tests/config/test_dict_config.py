@@ -55,6 +55,7 @@ def test_a_dict_config_equals_the_command(overrides):
         ("optim.lr=${nothing}", "optim.lr"),
         ("+optim.beta3=1", "optim.beta3"),
         ("+trainig.total_tokens=1", "trainig"),
+        ("training.total_tokens=77 training.total_updates=77", "total_updates"),
         ("~optim", "optim"),
         ("experiment=demo training.tokens_per_parameter=20", "total_tokens"),  # both values are built in
     ],
@@ -63,6 +64,11 @@ def test_errors_name_the_key(overrides, key):
     with pytest.raises(ConfigError, match=key) as caught:
         llama_c4.train(compose_plain(overrides))
     assert len(caught.value.faults) == 1
+
+
+def test_a_replaced_default_is_reported(capsys):
+    convert_dict_config(compose_plain("lr_schedule.warmup_steps=7 lr_schedule.warmup_fraction=0.05"))
+    assert "warmup_steps=7 replaces lr_schedule.warmup_fraction=0.05" in capsys.readouterr().err
 
 
 def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):

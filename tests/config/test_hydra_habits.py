@@ -1,6 +1,7 @@
 """Configurations and calls that Hydra users write by habit."""
 
 import json
+import shlex
 from pathlib import Path
 
 import hydra
@@ -85,6 +86,9 @@ def test_cfg_prints_the_configuration_that_runs(overrides, capsys, tmp_path):
         (["--optim={'lr': 1e-05, 'grad_clip': None}"], ["optim.lr=1e-5", "optim.grad_clip=null"]),
         (["--experiment=demo", "--run.name=None"], ["experiment=demo", "run.name=null"]),
         (["--logging.wandb.tags=['a b', 'c']"], ["logging.wandb.tags=[a b,c]"]),
+        (["optim.lr=${oc.env:UNSET_LR,0.003}", "runtime.seed=${oc.env:UNSET,3}"], ["optim.lr=0.003", "runtime.seed=3"]),
+        (["run.name=${hydra:job.num}"], ["run.name=0"]),
+        (["+seed=3", "runtime.seed=${seed}"], ["runtime.seed=3"]),
         (["+note=x", "vars.anything=1"], []),
         (["+base=0.1", "optim.lr=${base}"], ["optim.lr=0.1"]),
         (["optim=muon", "run.name=${hydra:runtime.choices.optim}"], ["optim=muon", "run.name=muon"]),
@@ -160,3 +164,25 @@ def test_runs_started_while_hydras_directories_were_ignored_stay_in_place(versio
     folder = write_config(tmp_path, "experiment/lab", "hydra: {run: {dir: logs/a}, sweep: {dir: logs}}")
     assert llama_c4.compose(folder, "experiment=lab", "optim.lr=2").run.output_dir == parent
     assert {job.config.run.output_dir for job in plan_sweep([folder, "experiment=lab", "optim.lr=1,2"])} == {parent}
+
+
+def test_a_seed_that_only_names_folders_is_rejected():
+    with pytest.raises(ConfigError, match=r"runtime\.seed"):
+        plan_sweep(["+seed=1,2", "hydra.sweep.subdir=seed${seed}"])
+
+
+@pytest.mark.parametrize("directory", ["logs/${now:%S%f}/${optim.lr}", "logs/${vars.time}"])
+def test_the_printed_override_resumes_a_timestamped_sweep(directory, monkeypatch, capsys):
+    folders = []
+
+    def plan(overrides):
+        folders.append([run_folder(job.config) for job in plan_sweep(overrides)])
+        return 75
+
+    monkeypatch.setattr("llama_c4.commands.train.train_sweep", plan)
+    command = ["train", "-m", "optim.lr=1,2", "vars.time=${now:%S%f}", f"hydra.sweep.dir={directory}"]
+    assert main(command) == 75
+    main([*command, *shlex.split(capsys.readouterr().err.rpartition(" add ")[2])])
+    assert not capsys.readouterr().err
+    main(command)
+    assert folders[0] == folders[1] != folders[2]

@@ -267,10 +267,13 @@ def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
 
 
 CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:" in text]
-SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text]
+SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text and "pkg://" not in text]
 LAUNCHER_FILES = [(document, text) for document, text in blocks("yaml") if text.startswith("defaults: [submitit_")]
 WANDB_SWEEPS = [(document, text) for document, text in blocks("yaml") if text.startswith("program:")]
-PRESETS = [block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES]
+APPLICATIONS = [block for block in blocks("yaml") if "pkg://" in block[1]]  # run by config/test_dict_config.py
+PRESETS = [
+    block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES + APPLICATIONS
+]
 
 
 def test_wandb_sweeps_have_valid_parameters() -> None:
