@@ -15,9 +15,10 @@ from llama_c4.benchmark.protocol import Protocol
 from llama_c4.benchmark.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
 from llama_c4.benchmark.tuner import run_candidate
 from llama_c4.campaign.resources import configure_campaign
-from llama_c4.config.compose import compose_config
+from llama_c4.config.compose import check_single_run, compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.former import as_begun
+from llama_c4.config.hydra_compose import compose_command
 from llama_c4.config.identity import run_folder
 from llama_c4.config.own_folders import split_folders
 from llama_c4.config.schema import RunConfig
@@ -101,6 +102,7 @@ def run_preflight(
     overrides = [word for word in words if word not in names]
     keys = map(parse_key, split_folders(overrides)[1])
     is_campaign = len(names) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
+    multirun = multirun or (not is_campaign and compose_command(words).is_multirun)
     if measure and (multirun or is_campaign):
         raise ConfigError("--measure times the updates of one run; leave it out, or take one run")
     if on is not None and not is_campaign:
@@ -154,6 +156,7 @@ def _fit_forecast(forecast: Forecast, runs: Sequence[Planned]) -> Forecast:
 
 
 def _run(overrides: Sequence[str]) -> Intent:
+    check_single_run(overrides)
     config = as_begun(compose_config(overrides), overrides)
     plan_of(config)
     check_optimizer(config.optim)

@@ -78,13 +78,13 @@ def run(args: Namespace) -> int:
 
 def _read_mode(args: Namespace) -> tuple[bool, str]:
     """Return whether the command is a sweep, and a note if repeating it would not resume it."""
-    from hydra.types import RunMode
-
     from llama_c4.config.hydra_compose import compose_command, current_config
     from llama_c4.config.hydra_node import pin_timestamps
 
-    with told_once(), current_config(config := compose_command(args.rest).config):
-        is_sweep = args.multirun or config.hydra.mode == RunMode.MULTIRUN
+    with told_once():
+        composition = compose_command(args.rest)
+    is_sweep = args.multirun or composition.is_multirun
+    with current_config(config := composition.config):
         pinned = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
     note = f"note: the output directory contains the time. To resume instead of starting again, add {pinned}\n"
     return is_sweep, note if pinned and own_place().rank == 0 else ""
@@ -102,6 +102,8 @@ def _show(args: Namespace) -> None:
         raise ConfigError("--cfg and --info cannot be combined; remove one of them")
     if args.resume:
         raise ConfigError(f"--resume takes its configuration from the run; read {args.resume}/config.yaml")
+    if older := [override for override in args.rest if override.startswith("launch.")]:
+        raise ConfigError(f"{older[0]}: --cfg and --info show only hydra.launcher.* settings; use that form")
     if args.info:
         print_info(args.rest, args.info)
     else:

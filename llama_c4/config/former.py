@@ -62,7 +62,8 @@ def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) ->
             if not is_in_file or any(override.key in keys for override in request.hydra):
                 continue
             config = compose_config([*overrides, *unset], job_num=0 if is_sweep else None)
-            if has_run(config) and _ignored_directories(folder := run_folder(config)):
+            folder = run_folder(config)
+            if (has_run(config) and _ignored_directories(folder)) or (is_sweep and _was_submitted_earlier(folder)):
                 print(
                     f"warning: keeping {folder}, which was started by a version that ignored {keys[0]}. "
                     f"Set {keys[0]} on the command line to train there from scratch.",
@@ -70,6 +71,17 @@ def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) ->
                 )
                 return unset
     return []
+
+
+def _was_submitted_earlier(folder: Path) -> bool:
+    """Check whether a version before 0.3, whose manifests have no `gres`, submitted a run that may not have started."""
+    for manifest in folder.parent.glob("sweeps/*/manifest.jsonl"):
+        with suppress(OSError, ValueError, KeyError):
+            if "gres" not in json.loads(manifest.read_text().partition("\n")[0])["resources"]:
+                runs = json.loads((manifest.parent / "stages/sweep/plan.json").read_text())["runs"]
+                if any(Path(run["run"]).name == folder.name for run in runs):
+                    return True
+    return False
 
 
 def _ignored_directories(folder: Path) -> bool:

@@ -18,6 +18,7 @@ from typing import Any
 
 from hydra import compose
 from hydra.core.hydra_config import HydraConfig
+from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
@@ -86,6 +87,10 @@ class Composition:
     applied: dict[str, str]
     missing_groups: list[str]
     errors: list[str]
+
+    @property
+    def is_multirun(self) -> bool:
+        return self.config.hydra.mode == RunMode.MULTIRUN
 
 
 def compose_hydra(overrides: Sequence[str], *, job_num: int | None = None) -> DictConfig:
@@ -163,7 +168,7 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
                 if file.group and not file.package
                 for hint in explain_defaults(file.defaults, file.group, folders)
             ]
-            raise ConfigError(*hints or [f"{source}: cannot be composed: {_summarize(error)}"]) from error
+            raise ConfigError(*hints or [_explain_failure(source, error)]) from error
     if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
         raise ConfigError(f"{source}: a file whose name starts with _ can only be included by other files")
     absent = [name for name in fields_of(RunConfig) if name not in config.keys()]  # noqa: SIM118
@@ -193,12 +198,23 @@ def _reapply_plugin_files(config: DictConfig, log: FileLog) -> None:
                     raise ConfigError(f"{file.path}: {_summarize(error)}") from error
 
 
+def _explain_failure(source: str, error: Exception) -> str:
+    """Add a hint to Hydra's error for the group overrides in `source`."""
+    reason = _summarize(error)
+    if missing := re.search(r"Could not find '(hydra/[\w/]+)/([^/']+)'", reason):
+        group, name = missing.groups()
+        if name in PLUGIN_PACKAGES:
+            return f"{group}={name}: the plugin is not installed; run pip install {PLUGIN_PACKAGES[name]}"
+        options = ", ".join(getattr(error, "options", None) or ())
+        return f"{group}={name} is not a choice of {group}; it has {options}; your own files need --config-dir"
+    if "BasicLauncherConf" in reason:
+        reason += "; select a launcher with this setting, such as hydra/launcher=submitit_slurm"
+    return f"{source}: cannot be composed: {reason}"
+
+
 def _summarize(error: Exception) -> str:
     """Format Hydra's message on one line, without the search path."""
     message = re.split(r"\n\s*(Config search path|reference_type=|object_type=)", str(error) or str(error.__cause__))[0]
-    plugin = re.search(r"Could not (?:find|load) 'hydra/\w+/(\w+)'", message)
-    if plugin and plugin[1] in PLUGIN_PACKAGES:
-        return f"the {plugin[1]} plugin is not installed; run pip install {PLUGIN_PACKAGES[plugin[1]]}"
     return " ".join(message.replace("\n\n", ". ").split())
 
 

@@ -167,7 +167,7 @@ def apply_directories(
 
 
 def pin_timestamps(config: DictConfig, *, is_sweep: bool) -> list[str]:
-    """Return overrides that replace `${now:...}` in Hydra's directories, so that a later command finds the same runs."""
+    """Return overrides that replace `${now:...}` in Hydra's directories, so that a later command finds the runs."""
     timestamps, pinned = OmegaConf.get_cache(config)["now"], []
     for key, template in _find_set_dirs(config, is_sweep=is_sweep).items():
         with suppress(ConfigError):

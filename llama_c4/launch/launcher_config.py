@@ -7,6 +7,7 @@ files, a `launch` node in files, the command line.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
@@ -106,16 +107,17 @@ def is_launcher_setting(override: str) -> bool:
 
 
 def _compose_distinct(jobs: Sequence[Sequence[str]], typed: Sequence[str]) -> Iterator[DictConfig]:
-    """Compose one config per distinct set of group choices and of values that the launcher's settings interpolate."""
-    references: dict[tuple[str, ...], str] = {}
+    """Compose one config per set of group choices, or per job if launcher settings may interpolate swept values."""
+    may_vary: dict[tuple[str, ...], bool] = {}
     seen = set[tuple[str, ...]]()
     for job in jobs:
         overrides = [override for override in job if not is_launcher_setting(override) and parse_key(override) != WIDEN]
         choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
-        if choices not in references:
+        if choices not in may_vary:
             config = compose_hydra(overrides)
-            references[choices] = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH)} {typed}"
-        relevant = (*choices, *(override for override in overrides if parse_key(override) in references[choices]))
+            settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH)} {typed}"
+            may_vary[choices] = bool(re.search(r"\$\{(?!hydra[.:]|oc\.env:|now:)", settings))
+        relevant = tuple(overrides) if may_vary[choices] else choices
         if relevant not in seen:
             seen.add(relevant)
             yield config or compose_hydra(overrides)
@@ -135,10 +137,9 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
     standard, older = (_parse_overrides(overrides, prefix) for prefix in (LAUNCHER, f"{LAUNCH}."))
     node = _merge_nested(node, standard)  # other settings may interpolate the overridden values
     resolved = _resolve(config, "hydra.launcher", node)
-    # Typed launch.* values are not resolved: ${NAME} is a shell variable there.
-    typed = [(LAUNCHER, _select_nested(resolved, standard)), (f"{LAUNCH}.", older)]
-    resolved = {key: value for key, value in resolved.items() if value is not None}
     launch_node = _resolve(config, LAUNCH, config.get(LAUNCH) or {})
+    typed = [(LAUNCHER, _select_nested(resolved, standard)), (f"{LAUNCH}.", _resolve(config, LAUNCH, older))]
+    resolved = {key: value for key, value in resolved.items() if value is not None}
     sources = [(LAUNCHER, resolved), (f"{LAUNCH}.", launch_node), *typed]
     if name is None or name not in CLUSTERS:
         given = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}

@@ -87,7 +87,9 @@ def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
         for name, value in layer.pop(CUSTOM).value.items():
             key, option = f"{prefix}{CUSTOM}.{name}", str(name).lstrip("-").replace("_", "-")
             if option in OPTION_FIELDS and value is not None:  # wins over the named setting, as in submitit
-                layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, str(value)))
+                # Left as a number, and so rejected, if YAML may have made it from an unquoted HOURS:MINUTES:SECONDS.
+                text = value if option == "time" and type(value) is int and value >= 3600 else str(value)
+                layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, text))
             else:
                 layer[f"{CUSTOM}.{option}"] = Setting(key, value, value)
     return layer

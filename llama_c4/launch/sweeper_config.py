@@ -5,8 +5,10 @@ from __future__ import annotations
 import inspect
 import pkgutil
 from difflib import get_close_matches
+from importlib.metadata import version
 from typing import Any, cast
 
+import hydra
 from hydra.core.plugins import Plugins
 from hydra.plugins.launcher import Launcher
 from hydra.plugins.sweeper import Sweeper
@@ -65,6 +67,10 @@ def check_sweeper(config: DictConfig) -> None:
         if (value := settings.get(key)) is not None and (type(value) is not int or value < 1)
     ]
     if settings["_target_"] == OPTUNA_SWEEPER:
+        if not hydra.__version__.startswith("1.3.") and version("hydra-optuna-sweeper").startswith(("1.2.", "1.3.")):
+            errors.append(
+                f"hydra/sweeper=optuna: Hydra {hydra.__version__} needs hydra-optuna-sweeper 1.4. Upgrade it."
+            )
         rate, direction = settings.get("max_failure_rate", 0), settings.get("direction", "minimize")
         if not isinstance(rate, int | float) or not 0 <= rate <= 1:
             errors.append(f"hydra.sweeper.max_failure_rate={show(rate)}: expected a number from 0 to 1.")

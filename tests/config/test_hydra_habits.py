@@ -186,3 +186,28 @@ def test_the_printed_override_resumes_a_timestamped_sweep(directory, monkeypatch
     assert not capsys.readouterr().err
     main(command)
     assert folders[0] == folders[1] != folders[2]
+
+
+@pytest.mark.parametrize(("resources", "parent"), [({}, "outputs"), ({"gres": None}, "logs")])
+def test_sweeps_queued_while_hydras_directories_were_ignored_stay_in_place(resources, parent, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (stage := Path("outputs/sweeps/slurm-0/stages/sweep")).mkdir(parents=True)
+    (stage / "plan.json").write_text(json.dumps({"runs": [{"run": str(run_folder(compose_config([])))}]}))
+    (stage.parents[1] / "manifest.jsonl").write_text(json.dumps({"resources": resources}) + "\n")
+    folder = write_config(tmp_path, "experiment/lab", "hydra.sweep.dir: logs")
+    assert plan_sweep([folder, "experiment=lab"])[0].config.run.output_dir == parent
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("preflight hydra.launcher.partition=gpu", "add -m"),
+        ("preflight hydra.mode=MULTIRUN optim.lr=1,-1", "job 1"),
+        ("train -m hydra/launcher=slrum", "submitit_slurm"),
+        ("train -m hydra/sweeper=nevergrad", "pip install hydra-nevergrad-sweeper"),
+        ("parity hydra.verbose=true", "hydra.verbose"),
+    ],
+)
+def test_commands_check_hydras_settings(arguments, expected, capsys):
+    assert main(arguments.split()) == 2
+    assert expected in capsys.readouterr().err

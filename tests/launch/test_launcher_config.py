@@ -275,3 +275,24 @@ def test_random_settings_are_rejected_or_survive_storage_as_single_line_options(
         assert build_arguments(stored) == build_arguments(resources)
         assert all(argument.isprintable() for argument in build_arguments(resources))
     assert accepted > 20
+
+
+def test_older_overrides_are_interpolated(monkeypatch):
+    monkeypatch.setenv("ACCOUNT", "lab1")
+    overrides = ["hydra/launcher=slurm", "launch.account=${oc.env:ACCOUNT}", r'launch.setup=["cd \${HOME}"]']
+    resources = select_launcher(overrides).resources
+    assert (resources.account, resources.setup) == ("lab1", ("cd ${HOME}",))
+
+
+def test_an_unquoted_time_is_not_taken_for_minutes():
+    Path("lab/hydra/launcher/clock.yaml").write_text(
+        "defaults: [submitit_slurm]\nadditional_parameters:\n time: 12:00:00"
+    )
+    with pytest.raises(ConfigError, match=r"additional_parameters\.time=43200.*quotes"):
+        read_lab("hydra/launcher=clock")
+
+
+def test_resources_cannot_follow_a_swept_value_through_a_variable():
+    overrides = ["hydra/launcher=submitit_slurm", "+n=${runtime.threads}", "hydra.launcher.cpus_per_task=${n}"]
+    with pytest.raises(ConfigError, match="cpus_per_task=2"):
+        read_sweep([*overrides, "runtime.threads=1,2"])
