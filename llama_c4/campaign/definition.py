@@ -27,7 +27,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import fields_of, leaves, nullable_branches, setting_of
 from llama_c4.config.override_hints import suggest_keys
 from llama_c4.config.overrides import read_overrides
-from llama_c4.config.own_folders import CONFIG_DIR
+from llama_c4.config.own_folders import CONFIG_DIR, split_folders
 from llama_c4.config.schema import STRICT, Seed
 from llama_c4.config.sweep_limit import check_sweep_size
 from llama_c4.config.wording import show, visible
@@ -293,6 +293,8 @@ def _check_size(campaign: CampaignDefinition, source: Path) -> None:
 def changes(former: CampaignDefinition, now: CampaignDefinition) -> list[str]:
     """What differs between two definitions but for resources, as `stages.20m.axes.optim.lr: [0.001] → [0.003]`."""
     old, new = flat(former.tree()), flat(now.tree())
+    for settings in (old, new):  # a new folder may only add a launcher file; the caller compares the composed runs
+        settings["overrides"] = split_folders(settings.get("overrides", []))[1]
     keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES.match(key))
     found = [key for key in keys if old.get(key) != new.get(key)]
     told = [f"{key}: {_shown(old, key)} → {_shown(new, key)}" for key in found]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import math
 from collections.abc import Sequence
@@ -255,3 +256,10 @@ def test_a_selection_says_why_nothing_goes_on_where_nothing_ran(definition: Camp
     assert str(caught.value).count("was never started") == 6
     with pytest.raises(CheckpointError, match="has no plan"):
         select_slot(tmp_path / "c", "select-second", 0)
+
+
+def test_a_new_config_folder_does_not_make_another_campaign(definition, tmp_path):
+    extended = dataclasses.replace(definition, overrides=(f"--config-dir={tmp_path}", *definition.overrides))
+    folder = tmp_path / "campaign"
+    for current in (definition, extended):
+        assert set_up(current, folder, on="debug").definition == current

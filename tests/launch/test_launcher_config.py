@@ -285,6 +285,7 @@ def test_older_overrides_are_interpolated(monkeypatch):
 
 
 def test_an_unquoted_time_is_not_taken_for_minutes():
+    Path("lab/hydra/launcher").mkdir(parents=True, exist_ok=True)
     Path("lab/hydra/launcher/clock.yaml").write_text(
         "defaults: [submitit_slurm]\nadditional_parameters:\n time: 12:00:00"
     )
