@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
@@ -92,7 +94,16 @@ def columns_of(runs: Sequence[RunSummary]) -> list[Column]:
         differs |= {run.path: label for run, label in zip(alike, found, strict=True)}
     is_needed = any(differs.values())
     shown = (lambda run: differs[run.path]) if is_needed else None
-    return [*COLUMNS, Column("differs in", shown, lambda run: differs[run.path], is_left=True)]
+    names = _qualify_names(runs)
+    name = replace(COLUMNS[0], shown=lambda run: units.printable(names[run.path]), value=lambda run: names[run.path])
+    return [name, *COLUMNS[1:], Column("differs in", shown, lambda run: differs[run.path], is_left=True)]
+
+
+def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
+    """Map each run to its name or, if several runs have that name, to its path below the runs' common parent."""
+    counts = Counter(run.name for run in runs)
+    root = os.path.commonpath([run.place.absolute().parent for run in runs]) if runs else ""
+    return {run.path: run.name if counts[run.name] == 1 else os.path.relpath(run.place, root) for run in runs}
 
 
 def print_runs(folder: Path) -> None:

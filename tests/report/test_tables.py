@@ -11,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.config.compose import compose_config
 from llama_c4.report.ledger import read_run, scan
 from llama_c4.report.tables import COLUMNS, notes, print_runs, ranked, table_lines
+from tests.campaign import slots
 from tests.processes import shown_on
 from tests.report.conftest import always_nan, healthy, write_run
 
@@ -208,3 +210,12 @@ def test_a_run_without_a_single_number_still_has_a_row(tmp_path: Path) -> None:
     assert all(column.shown(run) for column in COLUMNS if column.shown)
     write_run(tmp_path, "nothing but nan", loss=always_nan, updates=1, state="diverged")
     assert [r.name for r in ranked(scan(tmp_path))] == ["empty", "nothing but nan"]
+
+
+def test_runs_with_equal_names_are_listed_by_path(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for parent, name in [("a", "seed1"), ("b", "seed1"), ("b", "seed2")]:
+        slots.write_run(compose_config([f"run.output_dir=m/{parent}", f"run.name={name}"]), 3.0)
+    print_runs(Path("m"))
+    names = [line.split("\t")[0] for line in capsys.readouterr().out.splitlines()]
+    assert names == ["run", "a/seed1", "b/seed1", "seed2"]
