@@ -18,7 +18,12 @@ from llama_c4.campaign.driver import stages_of
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.hydra_compose import compose_hydra
 from llama_c4.config.own_folders import split_folders
-from llama_c4.launch.command_launcher import check_backend, split_launcher_overrides, warn_about_directories
+from llama_c4.launch.command_launcher import (
+    check_backend,
+    list_custom_groups,
+    split_launcher_overrides,
+    warn_about_directories,
+)
 from llama_c4.launch.launcher_config import GROUP, LauncherSettings, parse_key, read_launcher
 from llama_c4.launch.resources import (
     CUSTOM,
@@ -74,9 +79,10 @@ def configure_campaign(
     definition = open_definition(file, split_folders(overrides)[0])
     folder = folder or outputs / "campaigns" / definition.name
     choice = [override for override in overrides if parse_key(override) == GROUP]
+    job_settings += list_custom_groups(overrides)
     compose_hydra([*split_folders(overrides)[0], *choice, *job_settings])  # reports errors once, not per stage
     candidates = all_candidates(definition, folder, hydra_overrides=[*choice, *job_settings])
-    config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *choice])
+    config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *choice, *job_settings])
     if default_launcher and not choice and config.hydra.runtime.choices[GROUP] == "basic":
         choice = [f"{GROUP}={default_launcher}"]
     launchers = {

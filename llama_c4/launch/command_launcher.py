@@ -9,12 +9,15 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.conf_files import LAUNCH
+from llama_c4.config.conf_files import LAUNCH, group_choices
 from llama_c4.config.dotted import flat
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import compose_hydra, current_config
+from llama_c4.config.fields import fields_of
+from llama_c4.config.hydra_compose import compose_command, compose_hydra, current_config
 from llama_c4.config.hydra_node import UNSET_DIR
-from llama_c4.config.own_folders import is_folder_word
+from llama_c4.config.overrides import read_overrides
+from llama_c4.config.own_folders import is_folder_word, split_folders
+from llama_c4.config.schema import RunConfig
 from llama_c4.config.wording import show
 from llama_c4.launch.allocation import ANY
 from llama_c4.launch.clusters import CLUSTERS
@@ -26,6 +29,7 @@ _ENVIRONMENT = "hydra.job.env_set"
 _APPLIED = (
     *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENVIRONMENT, "hydra.job.env_copy"),
     *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
+    "hydra.job.override_dirname",
 )
 """Prefixes of the keys that a launcher file may change for analyses and evaluations. Jobs inherit `env_copy`."""
 
@@ -36,14 +40,16 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
     Args:
         on: The value of `--on`, which becomes a `hydra/launcher` override.
     Raises:
-        ConfigError: Another Hydra setting is overridden, or several launchers are given.
+        ConfigError: Another Hydra setting is overridden, several launchers are given, or a custom config group
+            changes a run setting.
     """
     launcher, others, errors = [], [], []
+    custom = list_custom_groups(overrides)
     for override in overrides:
         key = parse_key(override)
-        if key == GROUP and set(override) & set(",("):
+        if (key == GROUP or override in custom) and set(override) & set(",("):
             errors.append(f"{override}: expected one launcher.")
-        elif key == GROUP or is_launcher_setting(override) or is_folder_word(override):
+        elif key == GROUP or override in custom or is_launcher_setting(override) or is_folder_word(override):
             launcher.append(override)
         elif key.startswith(("hydra.", "hydra/")):
             errors.append(f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER}*.")
@@ -51,9 +57,35 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
             others.append(override)
     if errors:
         raise ConfigError(*errors)
+    if custom:
+        _reject_run_settings(split_folders(overrides)[0], custom)
     if on is not None and GROUP not in map(parse_key, launcher):
         launcher.append(f"{GROUP}={on}")
     return launcher, others
+
+
+def list_custom_groups(overrides: Sequence[str]) -> list[str]:
+    """List the overrides that select a file of the user's own config groups, such as `+launcher=mila`."""
+    return [choice.text for group, choice in read_overrides(overrides).choices.items() if group not in group_choices()]
+
+
+def _reject_run_settings(folders: Sequence[str], choices: Sequence[str]) -> None:
+    """Raise ConfigError if the files that `choices` load set a run setting, even to its default value."""
+    composition = compose_command([*folders, *choices])
+    if composition.errors:
+        raise ConfigError(*composition.errors)
+    plain = compose_command(folders)
+    defaults, default_files = _flatten(plain.config), {file.path for file in plain.defaults.files}
+    explicit = {key for file in composition.defaults.files if file.path not in default_files for key in file.settings}
+    if settings := [
+        f"{key}={show(value)}"
+        for key, value in _flatten(composition.config).items()
+        if key.partition(".")[0] in fields_of(RunConfig) and (key in explicit or value != defaults.get(key))
+    ]:
+        raise ConfigError(
+            f"{' '.join(choices)}: sets {', '.join(settings)}, but this command takes only launcher settings from a "
+            "custom group. Move the run settings to an experiment file."
+        )
 
 
 def check_backend(name: str | None, overrides: Sequence[str], on: str | None) -> str:
@@ -81,7 +113,7 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
         ConfigError: A setting is invalid, or the launcher file sets something that applies only to training.
     """
     selected = select_launcher(overrides)
-    if selected.name == "basic" and on is None:
+    if selected.name == "basic" and on is None and not list_custom_groups(overrides):
         return selected
     check_backend(selected.name, overrides, on)
     config = compose_hydra([override for override in overrides if not is_launcher_setting(override)])

@@ -9,6 +9,7 @@ from llama_c4.campaign.driver import set_up
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
+from llama_c4.launch.command_launcher import select_work_launcher, split_launcher_overrides
 from llama_c4.launch.stored_jobs import load_job
 from tests.launch.lab_files import EXTENDS, HEADER, OVERRIDES, lab, write_config
 from tests.launch.test_fake_slurm import fake
@@ -48,6 +49,23 @@ def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
         ("low", "typed", "5", "200", None, "a100:2", "100"),
     ]
     assert "_log.err --mpi=none bash" in (fake.folder / "2.sh").read_text()
+
+
+def test_a_custom_group_can_select_the_launcher():
+    write_config("launcher/mila", OVERRIDES)
+    campaign = configure("+launcher=mila")
+    assert campaign.on == "slurm" and {stage.resources.partition for stage in campaign.stages} == {"low"}
+    launcher, others = split_launcher_overrides(["--config-dir=lab", "+launcher=mila", "runtime.threads=1"], None)
+    assert select_work_launcher(launcher, None).resources.partition == "low" and others == ["runtime.threads=1"]
+
+
+@pytest.mark.parametrize(
+    ("text", "key"), [("runtime: {seed: 42}", "runtime.seed"), ("  - override /optim: sgd", "sgd")]
+)
+def test_a_custom_group_cannot_set_run_settings(text, key):
+    write_config("launcher/mila", HEADER + text)
+    with pytest.raises(ConfigError, match=key):
+        configure("+launcher=mila")
 
 
 def test_an_experiment_of_the_campaign_can_select_the_launcher():
