@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import differences, settings_of_kind
+from llama_c4.config.sweep import Job
+from llama_c4.launch.search_space import SearchSpace
+
+REFERENCE = "llama_c4_reference"
+"""The study attribute that holds one point and the recipe it had when the study began."""
 
 
 class History(NamedTuple):
@@ -25,13 +32,24 @@ def seed_sampler(sweeper: DictConfig, offset: int = 0) -> None:
         sampler.seed = ((sampler.get("seed") or 0) + offset) % 2**32
 
 
-def reopen_study(sweeper: DictConfig) -> History:
+def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
+    """List how the current fixed settings change the recipe of the reference point, except in newly searched keys."""
+    try:
+        config = space.plan(reference["point"], reference["number"]).config
+    except ConfigError as error:
+        return error.faults
+    added = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
+    changes = differences(reference["recipe"], settings_of_kind(config, "recipe"))
+    return [text for key, text in changes.items() if not added & {key, key.partition(".")[0]}]
+
+
+def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> History:
     """Requeue the stored study's interrupted trials, and reduce `sweeper.n_trials` to the number still missing.
 
     Left alone, the sweeper would abandon those trials and add `n_trials` new ones with every command.
 
     Raises:
-        ConfigError: The storage cannot be opened, or its study does not minimize one objective.
+        ConfigError: The storage cannot be opened, or its study has another objective or other fixed settings.
     """
     import optuna
     from optuna.trial import TrialState
@@ -53,6 +71,14 @@ def reopen_study(sweeper: DictConfig) -> History:
             "Choose another name."
         )
     trials = study.trials
+    if REFERENCE not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
+        point, recipe = example.overrides[len(space.fixed) :], settings_of_kind(example.config, "recipe")
+        study.set_user_attr(REFERENCE, {"point": point, "number": example.hydra_job_num, "recipe": recipe})
+    elif changes := _list_changes(study.user_attrs[REFERENCE], space):
+        raise ConfigError(
+            f"hydra.sweeper.study_name={sweeper.study_name}: the stored trials used other fixed settings "
+            f"({', '.join(changes)}). Restore them, or choose another study_name."
+        )
     is_optuna_2 = optuna.__version__.startswith("2.")
     for trial in trials:
         # Optuna 2's grid sampler would move a requeued trial to another cell. It revisits unfinished cells itself.

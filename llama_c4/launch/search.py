@@ -61,6 +61,13 @@ class _Trial:
     loss: float | None = None
 
 
+def _find_shared_dir(examples: Sequence[Job]) -> Path:
+    """Return the part of the output directory that does not depend on the point, or `outputs` if there is none."""
+    first, *others = dict.fromkeys(Path(job.config.run.output_dir) for job in examples)
+    candidates = (first, *first.parents[:-1])
+    return next((path for path in candidates if all(other.is_relative_to(path) for other in others)), Path("outputs"))
+
+
 class Search:
     """A validated search, and the task that the launchers in `hydra_plugins.llama_c4_launcher` serve.
 
@@ -99,7 +106,7 @@ class Search:
         try:
             OmegaConf.resolve(sweeper)
             self._name = self._derive_name()
-            self.folder = Path(examples[0].config.run.output_dir) / "sweeps" / self._name
+            self.folder = _find_shared_dir(examples) / "sweeps" / self._name
             sweep_dir = Path(config.hydra.sweep.dir).expanduser()
             # An override of run.output_dir takes precedence over a hydra.sweep.dir from a file.
             if sweep_dir != Path(UNSET_DIR) and self.folder.is_relative_to(sweep_dir):
@@ -164,7 +171,7 @@ class Search:
     def _load_study(self) -> None:
         sweeper = self._config.hydra.sweeper
         sweeper.study_name = sweeper.study_name or self._name
-        self._first_number, completed = reopen_study(sweeper)
+        self._first_number, completed = reopen_study(sweeper, self._space, self._examples[0])
         print(f"study {sweeper.study_name}: {counted(len(completed), 'completed trial')}, {sweeper.n_trials} to run")
         for number, (point, loss) in completed.items():
             self._trials.append(trial := _Trial(number, point, loss=loss))

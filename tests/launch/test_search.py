@@ -121,6 +121,22 @@ def test_an_interrupted_stored_grid_covers_every_cell():
     assert set(train.lrs) == {1, 2, 3, 4, 5, 6} and len(train.lrs) == 7
 
 
+def test_a_stored_study_rejects_other_fixed_settings_but_not_another_space(capsys):
+    train, study = Objective(), [STORAGE, "hydra.sweeper.study_name=mine"]
+    assert search(train, 1, LR, *study, "optim.weight_decay=0.3") == 0
+    assert search(train, 1, LR, *study, "optim.weight_decay=0.3", "optim=sgd") == 2
+    assert "optim.name: adamw → sgd" in capsys.readouterr().err
+    assert search(train, 2, LR.replace("1e-2", "1e-1"), *study, "optim.weight_decay=0,0.3", "runtime.threads=1") == 0
+    assert len(train.configs) == 2
+
+
+def test_results_are_stored_above_directories_that_depend_on_the_trial():
+    train = Objective()
+    assert search(train, 1, LR, "hydra.sweep.dir=o/${hydra.job.override_dirname}") == 0
+    assert set(Path("o").iterdir()) == {Path("o/sweeps"), Path(train.configs[0].run.output_dir)}
+    assert list(Path("o/sweeps").glob("search-*/optimization_results.yaml"))
+
+
 def test_a_diverged_trial_neither_ends_the_search_nor_is_retrained():
     train = Objective({0: DivergedError("nan")})
     assert search(train, 4, LR, EARLY_TPE) == search(train, 4, LR, EARLY_TPE) == 0
