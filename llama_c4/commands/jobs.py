@@ -15,7 +15,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=Path,
         nargs="?",
         metavar="FOLDER",
-        help=f"as it was told when they were submitted; default: all in {RUNS}",
+        help=f"a job folder, or a directory whose job folders to list; default: {RUNS}",
     )
     parser.add_argument("--cancel", action="store_true", help="end all that have not ended; the runs can go on later")
 

@@ -15,7 +15,7 @@ from llama_c4.launch.stages import Cluster, Stage
 
 def show_all(outputs: Path) -> int:
     """Print a line for every folder with jobs, those of the latest submission last."""
-    manifests = sorted(outputs.glob(f"*/*/{MANIFEST}"), key=lambda path: path.stat().st_mtime)
+    manifests = _find_manifests(outputs)
     if not manifests:
         print(f"no folder in {outputs} has jobs")
     for manifest in manifests:
@@ -25,7 +25,9 @@ def show_all(outputs: Path) -> int:
 
 
 def show_jobs(folder: Path) -> int:
-    """Print a line for every job, and how many stand how."""
+    """Print a line for every job, and a summary; for an output directory, list the job folders below it."""
+    if not (folder / MANIFEST).exists() and _find_manifests(folder):
+        return show_all(folder)
     cluster, stages = _of_folder(folder)
     found = cluster.statuses(folder, stages)
     for status in found:
@@ -46,8 +48,19 @@ def cancel_jobs(folder: Path) -> int:
     return 0
 
 
+def _find_manifests(directory: Path) -> list[Path]:
+    """List the manifest of each job folder below a directory once, oldest first."""
+    found: dict[Path, Path] = {}
+    # `**` does not follow links, such as an outputs/sweeps that points to another disk.
+    for pattern in ("**", "*/*"):
+        for path in directory.glob(f"{pattern}/{MANIFEST}"):
+            if path.parent != directory and (path.parent / "stages").is_dir():
+                found.setdefault(path.resolve(), path)
+    return sorted(found.values(), key=lambda path: path.stat().st_mtime)
+
+
 def _of_folder(folder: Path) -> tuple[Cluster, list[Stage]]:
     known = read_manifest(folder)
     if not known:
-        raise CheckpointError(f"{folder} has no {MANIFEST} with jobs; `llama-c4 jobs` lists the folders that have")
+        raise CheckpointError(f"{folder} has no {MANIFEST} with jobs; `llama-c4 jobs [DIR]` lists the job folders")
     return cluster_named(known[-1].cluster), stages_of(known)
