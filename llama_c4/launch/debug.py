@@ -29,6 +29,9 @@ class DebugCluster:
     def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
         return statuses(folder, stages, is_alive=_is_alive)
 
+    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+        return set()
+
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """Slots that wait are not started; one that runs is ended where it runs, with Ctrl-C."""
         for status in self.statuses(folder, stages):

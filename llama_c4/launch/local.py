@@ -27,7 +27,7 @@ from llama_c4.launch.progress import Changes
 from llama_c4.launch.readiness import hindrance, is_ready
 from llama_c4.launch.stages import SlotStatus, Stage, Tell, silent
 from llama_c4.runtime.cores import usable_cores
-from llama_c4.runtime.lock import FolderBusy, FolderLock, is_locked
+from llama_c4.runtime.lock import LOCK_FILE, FolderBusy, FolderLock, is_locked
 
 POLL_SECONDS = 0.2
 CANCEL_SECONDS = 60.0
@@ -57,6 +57,10 @@ class LocalCluster:
 
     def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
         return statuses(folder, stages, is_alive=_is_alive)
+
+    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+        states = ("running", "pending") if is_locked(jobs_folder(folder) / LOCK_FILE) else ("running",)
+        return {status.slot for status in self.statuses(folder, [stage]) if status.state in states}
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """Cancel pending jobs, ask running jobs to save a checkpoint, and kill those that take too long.

@@ -88,6 +88,11 @@ class SlurmCluster:
         """As in `Cluster`; a slot whose stage can never start is cancelled."""
         return [one.status for one in _with_hindered(_look(folder, stages), stages)]
 
+    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+        """As in `Cluster`; empty on a machine without SLURM. Raises SchedulerError if squeue does not answer."""
+        seen = [] if _missing_commands() else _look(folder, [stage], must_answer=True)
+        return {one.status.slot for one in seen if one.is_live and one.status.state not in DONE}
+
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         _settle(folder)
         known = read_manifest(folder)

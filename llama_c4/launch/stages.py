@@ -104,6 +104,9 @@ class Cluster(Protocol):
     def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
         """How every slot stands, from the scheduler and the files."""
 
+    def find_active(self, folder: Path, stage: Stage) -> set[int]:
+        """Return the slots that are running or will start without another command."""
+
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """End all slots that have not ended."""
 
