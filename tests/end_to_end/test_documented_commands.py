@@ -252,6 +252,8 @@ def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
     tree = ast.parse(text)
     if not isinstance(tree.body[0], ast.Import | ast.ImportFrom):
         return  # a part of a file
+    if "@hydra.main" in text:
+        return  # needs its own process and config file; config/test_dict_config.py runs it
     if "outputs/exact" in text:
         request.getfixturevalue("full_batch")
     if "outputs/demo" in text:

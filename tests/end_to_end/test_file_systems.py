@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +28,8 @@ def runs(tmp_path: Path) -> Path:
     """A run that has ended, one that goes on, and the jobs of a sweep, of which none has started."""
     place = tmp_path / "runs"
     write_run(place, "done")
+    status = place / "done" / "status.json"
+    status.write_text(json.dumps(json.loads(status.read_text()) | {"run_id": "0123456789ab"}))
     write_run(place, "going-on", updates=50, state="training")
     LocalCluster().submit(place / "sweeps" / "local-1", [stage_of("a", 2, "note")])
     return place

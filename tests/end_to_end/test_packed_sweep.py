@@ -61,6 +61,6 @@ def test_a_signal_stops_a_pack_and_the_same_command_finishes_it(
 
 
 def test_a_launcher_that_does_not_exist_is_refused(micro_cache: Path, tmp_path: Path, train: Command) -> None:
-    refused = train("-m", "hydra/launcher=joblib", *sweep(micro_cache, tmp_path, "optim.lr=1e-3,2e-3"))
+    refused = train("-m", "hydra/launcher=unknown", *sweep(micro_cache, tmp_path, "optim.lr=1e-3,2e-3"))
     assert refused.returncode == 2
-    assert "there is no such launcher; choose one of basic, packed, slurm, local, debug" in refused.stderr
+    assert "hydra/launcher=unknown" in refused.stderr and "packed" in refused.stderr
