@@ -177,6 +177,9 @@ def train_one(overrides: Sequence[str]) -> int:
 
 def train_sweep(overrides: Sequence[str]) -> int:
     """Train every run of a sweep. Returns 0, or the exit code of what went wrong."""
+    from llama_c4.config.sweep import check_first_job
+
+    check_first_job(overrides)  # so that a config error does not wait for NumPy and the launchers
     from llama_c4.launch.sweep import run_sweep
 
     return run_sweep(list(overrides), train=lambda config, work: import_training()(config, work=work))

@@ -15,7 +15,7 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.types import RangeSweep
 from hydra.errors import HydraException
 
-from llama_c4.config.compose import compose_config, with_sweep_axes
+from llama_c4.config.compose import choices_of, compose_config, with_sweep_axes
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.former import (
     find_former_run,
@@ -60,6 +60,20 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
         ConfigError: The sweep cannot be read, jobs are faulty (each named) or two jobs are the same run.
     """
     return plan_jobs(expand_sweep(with_sweep_axes(overrides)), check=check)
+
+
+def check_first_job(overrides: Sequence[str]) -> None:
+    """Raise the errors of `plan_sweep` if the first job of a grid is invalid; cheap for a valid sweep."""
+    if read_overrides(overrides).faults or choices_of(overrides)["hydra/sweeper"] != "basic":
+        return  # `launch.*`, `widen` and sweeper plugins need the launch package
+    try:
+        jobs = expand_sweep(with_sweep_axes(overrides))
+    except ConfigError:  # a file may name a sweeper by its `_target_`
+        return
+    try:
+        compose_config(jobs[0], job_num=0)
+    except ConfigError:
+        plan_jobs(jobs)
 
 
 def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
