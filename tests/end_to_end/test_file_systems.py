@@ -81,7 +81,7 @@ def test_read_only_runs_can_be_read_and_what_writes_says_so(
     sweep = ["-m", "hydra/launcher=debug", *run, "run.name=null", "optim.lr=1e-3,2e-3"]
     commands = {
         "may not be written; choose another run.output_dir": lambda: train_main(run),
-        "Read-only file system": lambda: train_main(sweep),
+        "may not be written": lambda: train_main(sweep),
         "(Read-only file system)": lambda: main(["jobs", str(read_only / "sweeps" / "local-1"), "--cancel"]),
         "W&B's files belong there": lambda: main(["wandb-sync", "--offline", str(read_only / "done")]),
     }
