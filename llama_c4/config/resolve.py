@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
@@ -28,20 +29,30 @@ def resolve_settings(
     for name in map(str, config) if names is None else names:
         key = f"{prefix}{name}"
         try:
-            value = config[name]
+            is_interpolation = name in config.keys() and OmegaConf.is_interpolation(config, name)  # noqa: SIM118
+            value = _resolve_interpolation(config, name) if is_interpolation else config[name]
             if isinstance(value, DictConfig):
                 tree[name], inner = resolve_settings(value, prefix=f"{key}.")
                 unresolved |= inner
-            elif value is None and (source := _null_source(config, name, key)):
+            elif value is None and is_interpolation and (source := _null_source(config, name, key)):
                 unresolved[key] = f"it follows from {source}, which is null; set {source}=VALUE"
             else:
                 plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
-                if key in leaves() and OmegaConf.is_interpolation(config, name):
+                if is_interpolation and key in leaves():
                     plain = _convert_interpolated(key, plain)
                 tree[name] = coerce_value(key, plain)
         except OmegaConfBaseException as error:
             unresolved[key] = explain_unresolved(key, error)
     return tree, unresolved
+
+
+def _resolve_interpolation(config: DictConfig, name: str) -> Any:
+    """Look up a plain `${a.b}` directly: OmegaConf would run its parser again for each job of a sweep."""
+    if reference := re.fullmatch(r"\$\{(\w[\w.]*)\}", read_unresolved(config, name)):
+        value = OmegaConf.select(config._get_root(), reference[1], throw_on_resolution_failure=False)
+        if isinstance(value, int | float | str):
+            return value
+    return config[name]
 
 
 def _convert_interpolated(key: str, value: Any) -> Any:
@@ -62,8 +73,6 @@ def read_unresolved(config: DictConfig, name: str) -> Any:
 
 def _null_source(config: DictConfig, name: str, key: str) -> str | None:
     """Return the key that a null setting interpolates, unless the setting may take null from a user's variable."""
-    if not OmegaConf.is_interpolation(config, name):
-        return None
     source = str(read_unresolved(config, name)).strip("${}")
     is_nullable = key not in leaves() or any(type(None) in leaf.types for leaf in leaves()[key])
     if is_nullable and source not in leaves() and not source.startswith(("preset.", "hydra:")):
