@@ -125,7 +125,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
             elif override.prefix == "~":
                 delete_key(config, override)
             elif not override.is_sweep:
-                OmegaConf.update(config, override.key, override.parse_value(), merge=False, force_add=True)
+                OmegaConf.update(config, override.key, override.parse_value(), merge=False)
                 applied[override.key] = override.value.strip()
         except ConfigError as error:
             errors += error.faults

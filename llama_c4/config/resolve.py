@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from omegaconf import DictConfig, ListConfig, OmegaConf
+from omegaconf import MISSING, DictConfig, ListConfig, OmegaConf
 from omegaconf.errors import InterpolationToMissingValueError, MissingMandatoryValue, OmegaConfBaseException
 
 from llama_c4.config.fields import coerce_value, is_text_key, leaves
@@ -26,10 +26,14 @@ def resolve_settings(
     """
     tree: dict[str, Any] = {}
     unresolved: dict[str, str] = {}
-    for name in map(str, config) if names is None else names:
-        key = f"{prefix}{name}"
+    written = dict(config.items_ex(resolve=False))
+    for name in map(str, written) if names is None else names:
+        key, value = f"{prefix}{name}", written.get(name, MISSING)
+        if isinstance(value, int | float | str | None) and value != MISSING and "${" not in str(value):
+            tree[name] = coerce_value(key, value)  # most values; OmegaConf's lookup would dominate planning a sweep
+            continue
         try:
-            is_interpolation = name in config.keys() and OmegaConf.is_interpolation(config, name)  # noqa: SIM118
+            is_interpolation = name in written and OmegaConf.is_interpolation(config, name)
             value = _resolve_interpolation(config, name) if is_interpolation else config[name]
             if isinstance(value, DictConfig):
                 tree[name], inner = resolve_settings(value, prefix=f"{key}.")
@@ -48,7 +52,7 @@ def resolve_settings(
 
 def _resolve_interpolation(config: DictConfig, name: str) -> Any:
     """Look up a plain `${a.b}` directly: OmegaConf would run its parser again for each job of a sweep."""
-    if reference := re.fullmatch(r"\$\{(\w[\w.]*)\}", read_unresolved(config, name)):
+    if reference := re.fullmatch(r"\$\{(\w[\w.]*)\}", str(read_unresolved(config, name))):
         value = OmegaConf.select(config._get_root(), reference[1], throw_on_resolution_failure=False)
         if isinstance(value, int | float | str):
             return value
