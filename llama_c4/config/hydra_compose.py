@@ -90,7 +90,10 @@ class Composition:
 
     @property
     def is_multirun(self) -> bool:
-        return self.config.hydra.mode == RunMode.MULTIRUN
+        try:
+            return self.config.hydra.mode == RunMode.MULTIRUN
+        except OmegaConfBaseException as error:
+            raise ConfigError(f"hydra.mode: {str(error).splitlines()[0]}; set it to RUN or MULTIRUN") from error
 
 
 def compose_hydra(overrides: Sequence[str], *, job_num: int | None = None) -> DictConfig:
@@ -172,6 +175,8 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
     if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
         raise ConfigError(f"{source}: a file whose name starts with _ can only be included by other files")
     absent = [name for name in fields_of(RunConfig) if name not in config.keys()]  # noqa: SIM118
+    unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
+    absent += [group for group in unset if not config.hydra.runtime.choices.get(group)]
     if errors := [*check_files(log.loaded), *(f"{source}: {name} is required; choose {name}=NAME" for name in absent)]:
         raise ConfigError(*errors)
     _reapply_plugin_files(config, log)

@@ -205,6 +205,10 @@ def test_sweeps_queued_while_hydras_directories_were_ignored_stay_in_place(resou
         ("preflight hydra.mode=MULTIRUN optim.lr=1,-1", "job 1"),
         ("train -m hydra/launcher=slrum", "submitit_slurm"),
         ("train -m hydra/sweeper=nevergrad", "pip install hydra-nevergrad-sweeper"),
+        ("train hydra.mode=${nothing}", "RUN or MULTIRUN"),
+        ("train ~hydra/launcher", "hydra/launcher is required"),
+        ("train -m hydra/sweeper=null", "hydra/sweeper is required"),
+        ("train ~hydra/job_logging", "hydra/job_logging is required"),
         ("parity hydra.verbose=true", "hydra.verbose"),
     ],
 )
