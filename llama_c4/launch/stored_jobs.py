@@ -30,11 +30,11 @@ def store_jobs(stage_folder: Path, jobs: Sequence[HydraJob]) -> None:
                 file.write(json.dumps(copied_env).encode())
         except OSError as error:
             raise TrainingError(write_failure(stage_folder / ENV_FILE, error, needed_bytes=0)) from error
-    else:
-        (stage_folder / ENV_FILE).unlink(missing_ok=True)
     indices = {settings: index for index, settings in enumerate(dict.fromkeys(job.settings for job in jobs))}
     entries = [{"settings": indices[job.settings], "overrides": job.overrides, "num": job.num} for job in jobs]
     write_json(stage_folder / SETTINGS_FILE, {"settings": list(indices), "jobs": entries})
+    if not copied_env:  # last: queued jobs need the values until the settings above are replaced
+        (stage_folder / ENV_FILE).unlink(missing_ok=True)
 
 
 def load_job(config_file: Path) -> HydraJob:
