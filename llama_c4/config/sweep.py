@@ -38,7 +38,13 @@ from llama_c4.config.wording import show
 
 @dataclasses.dataclass(frozen=True)
 class Job:
-    """One job of a sweep: its number from 0, its overrides in Hydra's grammar, what varies in it, its configuration."""
+    """One job of a sweep.
+
+    Attributes:
+        number: Its index in the batch that the launcher receives.
+        label: The overrides that distinguish it from the other jobs.
+        hydra_job_num: `hydra.job.num`, which counts across all batches.
+    """
 
     number: int
     overrides: tuple[str, ...]
