@@ -27,7 +27,8 @@ from typing import Any, final
 
 import torch
 
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol, measure_runs
+from llama_c4.benchmark.measure import measure_runs
+from llama_c4.benchmark.protocol import MeasuredRun, Protocol
 from llama_c4.benchmark.records import RECORDS, check_records
 from llama_c4.benchmark.turns import Result
 from llama_c4.config.compose import compose_config

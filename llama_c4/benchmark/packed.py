@@ -15,14 +15,14 @@ from typing import Any, cast
 from pydantic import ValidationError
 
 from llama_c4.benchmark.command import Columns, table, times
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol, measure_runs
+from llama_c4.benchmark.measure import measure_runs
+from llama_c4.benchmark.protocol import MeasuredRun, Protocol, one_model
 from llama_c4.benchmark.records import check_records
 from llama_c4.benchmark.turns import Result
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.rules import check_rules
-from llama_c4.config.schema import PackedConfig, RunConfig, SyncConfig
-from llama_c4.config.workers import for_worker
+from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.runtime.durable import append_json_line
 
 NUM_WORKERS = (4, 8)
@@ -127,12 +127,6 @@ def runs_of(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun
         "synchronous": MeasuredRun(dataclasses.replace(cast("Any", one_model(config, 0)), training=training)),
     }
     return {name: dataclasses.replace(run, profile=profile and profile / name) for name, run in found.items()}
-
-
-def one_model(config: RunConfig, worker: int) -> RunConfig:
-    """The run of one ordinary model with the hyperparameters and the micro-batch of a worker."""
-    branches: dict[str, Any] = {name: for_worker(getattr(config, name), worker) for name in ("optim", "runtime")}
-    return dataclasses.replace(cast("Any", config), topology=cast("Any", SyncConfig)(name="sync"), **branches)
 
 
 def columns_of(results: Mapping[str, Result]) -> Columns:

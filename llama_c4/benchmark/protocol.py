@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import dataclasses
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import final
+from typing import Any, cast, final
 
-from llama_c4.benchmark.turns import Result, Turns, take_turns
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.schema import RunConfig
+from llama_c4.config.schema import RunConfig, SyncConfig
+from llama_c4.config.workers import for_worker
 
 
 @final
@@ -58,13 +57,7 @@ class MeasuredRun:
             raise ConfigError(f"runtime.processes={processes}: one process is measured at a time; leave it out")
 
 
-def measure_runs(runs: Mapping[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
-    """Name → what `training.measure` found, or why there is nothing. They take turns."""
-    candidates = {name: partial(_measure, run, protocol) for name, run in runs.items()}
-    return take_turns(candidates, limit_seconds=protocol.limit_seconds, forks=False)
-
-
-def _measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
-    from llama_c4.benchmark.training import measure
-
-    return measure(run, protocol, turns)
+def one_model(config: RunConfig, worker: int) -> RunConfig:
+    """The run of one ordinary model with the hyperparameters and the micro-batch of a worker."""
+    branches: dict[str, Any] = {name: for_worker(getattr(config, name), worker) for name in ("optim", "runtime")}
+    return dataclasses.replace(cast("Any", config), topology=cast("Any", SyncConfig)(name="sync"), **branches)

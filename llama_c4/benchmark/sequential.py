@@ -12,8 +12,8 @@ from typing import Any, cast, final
 import torch
 from torch import Tensor
 
-from llama_c4.benchmark.packed import one_model
 from llama_c4.benchmark.parts import PartTimes, TimedEngine
+from llama_c4.benchmark.protocol import one_model
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.data.batch import Batch
 from llama_c4.model.arena import ArenaLayout

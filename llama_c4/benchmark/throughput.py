@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.benchmark.command import Columns, table
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol, measure_runs
+from llama_c4.benchmark.measure import measure_runs
+from llama_c4.benchmark.protocol import MeasuredRun, Protocol
 from llama_c4.benchmark.records import LARGEST_MEMORY_SHARE, Tried, add_record, check_records, machine_settings
 from llama_c4.benchmark.tuner import describe
 from llama_c4.benchmark.turns import Result

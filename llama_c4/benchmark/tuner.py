@@ -16,8 +16,9 @@ from pathlib import Path
 
 import yaml
 
+from llama_c4.benchmark.measure import measure_runs
 from llama_c4.benchmark.preset import as_words, save_preset, words_with_preset
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol, measure_runs
+from llama_c4.benchmark.protocol import MeasuredRun, Protocol
 from llama_c4.benchmark.records import (
     LARGEST_MEMORY_SHARE,
     Settings,

@@ -16,10 +16,8 @@ from llama_c4.campaign.tables import ranking_table, status_table
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.wording import counted, path_word
 from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.forecast import data_faults, expected_device, forecasts, known_rates, rates_of
-from llama_c4.launch.forecast_table import forecast_table
-from llama_c4.launch.readiness import GOOD
-from llama_c4.launch.stages import Cluster, Stage
+from llama_c4.launch.forecast import data_faults, expected_device, forecast_table, forecasts, known_rates, rates_of
+from llama_c4.launch.stages import GOOD, Cluster, Stage
 from llama_c4.runtime.stop import EXIT_STOPPED
 
 OUTPUTS = Path("outputs")

@@ -30,12 +30,12 @@ from llama_c4.launch.forecast import (
     Planned,
     data_faults,
     expected_device,
+    forecast_table,
     forecasts,
     known_rates,
     never_measured,
     rates_of,
 )
-from llama_c4.launch.forecast_table import forecast_table
 from llama_c4.launch.launcher_config import parse_key
 from llama_c4.launch.limits import too_short
 from llama_c4.launch.stages import TRAIN_CALL, Stage

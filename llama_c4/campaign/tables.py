@@ -14,7 +14,7 @@ from llama_c4.campaign.shown import Shown, is_part
 from llama_c4.config.wording import counted
 from llama_c4.launch.stages import SlotStatus
 from llama_c4.metrics import units
-from llama_c4.report.columns import aligned
+from llama_c4.metrics.units import aligned
 from llama_c4.report.ranking import with_reach
 
 

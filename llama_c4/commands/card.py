@@ -6,9 +6,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from llama_c4.commands.command import Command, positive_nats
-from llama_c4.commands.output_format import add_format, check_format
-from llama_c4.commands.pairing import add_pairing
-from llama_c4.commands.table_options import add_table_options, load_table
+from llama_c4.commands.table_options import add_format, add_pairing, add_table_options, check_format, load_table
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.wording import path_word
 

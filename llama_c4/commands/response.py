@@ -7,8 +7,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
-from llama_c4.commands.output_format import add_format, check_format
-from llama_c4.commands.table_options import RUNS_OR_TABLE_HELP, add_table_options, load_table
+from llama_c4.commands.table_options import RUNS_OR_TABLE_HELP, add_format, add_table_options, check_format, load_table
 
 
 def add_arguments(parser: ArgumentParser) -> None:

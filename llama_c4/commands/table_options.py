@@ -8,7 +8,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from llama_c4.config.errors import DataError
+from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.report.table_options import MAX_RUNS, TableOptions
 
 if TYPE_CHECKING:
@@ -60,3 +60,24 @@ def _positive_int(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise ArgumentTypeError(f"{text}: expected an integer >= 1, such as {10 * MAX_RUNS}")
     return int(text)
+
+
+def add_format(parser: ArgumentParser) -> None:
+    """Add `--format` to a command that also has `--json`."""
+    text = "print the results as a table with a methods sentence, for a paper or a spreadsheet"
+    parser.add_argument("--format", choices=("markdown", "csv", "latex"), help=text)
+
+
+def check_format(args: Namespace) -> None:
+    """Raise a ConfigError if both `--format` and `--json` are given."""
+    if args.format and args.json:
+        raise ConfigError(f"--format={args.format}: cannot be combined with --json. Remove one of them.")
+
+
+def add_pairing(parser: ArgumentParser) -> None:
+    """Add both options as `paired`, which is None without either."""
+    group = parser.add_mutually_exclusive_group()
+    text = "test per-seed differences, using only the seeds that both recipes have; default: chosen from the runs"
+    group.add_argument("--paired", action="store_const", const=True, help=text)
+    text = "test the means of all runs, ignoring their seeds"
+    group.add_argument("--unpaired", action="store_const", const=False, dest="paired", help=text)

@@ -8,7 +8,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, positive_nats, run_path
-from llama_c4.commands.output_format import add_format, check_format
+from llama_c4.commands.table_options import add_format, check_format
 
 CODES = {"keep": 10, "again": 11, "drop": 12}
 

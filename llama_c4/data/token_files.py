@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import glob
 import hashlib
+import itertools
+import pickletools
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -24,7 +26,6 @@ from llama_c4.config.schema import TokenFilesConfig
 from llama_c4.data.cache import Tokens
 from llama_c4.data.documents import SourceFile
 from llama_c4.data.local_files import find_files, readable
-from llama_c4.data.nanogpt_meta import META, read_vocab_size
 from llama_c4.data.packing import pack
 from llama_c4.data.set_files import TOKENS
 from llama_c4.data.split_names import FileSelection, infer_split, relative_names, select_by_name
@@ -241,3 +242,22 @@ def _find(location: str) -> list[Path]:
     root = glob.escape(str(folder))
     nested = [path for path in find_files(f"{root}/*/*.bin") if infer_split(path.parent.name)]
     return find_files(f"{root}/*.bin") + nested
+
+
+META = "meta.pkl"
+_BOOKKEEPING = {"MEMOIZE", "PUT", "BINPUT", "LONG_BINPUT", "FRAME"}
+
+
+def read_vocab_size(path: Path) -> int:
+    """Return the integer that follows the key `vocab_size` in the pickle's opcodes."""
+    problem = "no integer vocab_size"
+    try:
+        values = (
+            value for opcode, value, _ in pickletools.genops(path.read_bytes()) if opcode.name not in _BOOKKEEPING
+        )
+        for key, value in itertools.pairwise(values):
+            if key == "vocab_size" and isinstance(value, int):
+                return value
+    except (OSError, ValueError) as error:
+        problem = str(error)
+    raise DataError(f"{path}: expected nanoGPT metadata ({problem}). Write the file again or remove it.")

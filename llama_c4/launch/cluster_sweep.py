@@ -24,8 +24,7 @@ from llama_c4.config.sweep import Job
 from llama_c4.config.wording import counted, path_word
 from llama_c4.launch.clusters import cluster_named
 from llama_c4.launch.follow import follow, outcome
-from llama_c4.launch.forecast import data_faults, expected_device, forecasts, known_rates
-from llama_c4.launch.forecast_table import forecast_table
+from llama_c4.launch.forecast import data_faults, expected_device, forecast_table, forecasts, known_rates
 from llama_c4.launch.places import SlotPlace, make_folders
 from llama_c4.launch.settings import LaunchConfig
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, SlotStatus, Stage

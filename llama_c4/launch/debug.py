@@ -11,8 +11,7 @@ from pathlib import Path
 from llama_c4.launch.job import begin, perform
 from llama_c4.launch.own_queue import end_without_start, enqueue, statuses
 from llama_c4.launch.places import SlotPlace
-from llama_c4.launch.readiness import hindrance, is_ready
-from llama_c4.launch.stages import SlotStatus, Stage, Tell, silent
+from llama_c4.launch.stages import SlotStatus, Stage, Tell, hindrance, is_ready, silent
 
 
 class DebugCluster:

@@ -16,8 +16,8 @@ from pathlib import Path
 from llama_c4.launch.allocation import allocated_cores, keep_to_cores
 from llama_c4.launch.job import Ending, Start, begin, perform, was_cancelled
 from llama_c4.launch.places import SlotPlace, read_record
-from llama_c4.launch.readiness import GOOD
 from llama_c4.launch.requeue import count_timeout, requeue, restarts_so_far
+from llama_c4.launch.stages import GOOD
 from llama_c4.runtime.durable import read_json
 from llama_c4.runtime.imports import importing_torch
 from llama_c4.runtime.lock import FolderBusy, FolderLock

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
 from llama_c4.config.wording import counted, path_word
 from llama_c4.launch.manifest import latest, num_submitted, read_manifest
-from llama_c4.launch.progress import summary
-from llama_c4.launch.readiness import ENDED, GOOD
 from llama_c4.launch.settings import FIELDS
-from llama_c4.launch.stages import Cluster, SlotStatus, Stage
+from llama_c4.launch.stages import ENDED, GOOD, Cluster, SlotStatus, Stage, Tell
 from llama_c4.runtime.stop import EXIT_STOPPED
 
 
@@ -67,3 +66,23 @@ def outcome(found: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
     if stopped:
         print(f"{summary(stopped)}; the same command goes on", file=sys.stderr)
     return (EXIT_STOPPED if stopped else 1 if failed else 0), failed
+
+
+def summary(statuses: Sequence[SlotStatus]) -> str:
+    """How many slots stand how, such as `4 running, 1 failed, 1 succeeded`."""
+    counts = Counter(status.state for status in statuses)
+    return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()))
+
+
+class Changes:
+    """Tells the summary when it is another one than before."""
+
+    def __init__(self, tell: Tell) -> None:
+        self._tell = tell
+        self._last = ""
+
+    def look(self, statuses: Sequence[SlotStatus]) -> None:
+        now = summary(statuses)
+        if now != self._last:
+            self._last = now
+            self._tell(now)

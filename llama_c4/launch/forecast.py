@@ -17,10 +17,13 @@ from llama_c4.checkpoint.policy import export_epochs
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.config.identity import differences, settings_of_kind
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
+from llama_c4.config.wording import duration
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.cadence import is_due
 from llama_c4.launch.gpus import visible_gpus
+from llama_c4.metrics import units
+from llama_c4.metrics.units import aligned
 from llama_c4.model.accounting import num_non_embedding, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.report.ledger import RunSummary, scan
@@ -293,3 +296,39 @@ def open_data(runs: Sequence[Planned]) -> tuple[list[Prepared | None], list[str]
                 way = f"name one for each, such as data.cache_dir='{place}-${{{key}}}'"
                 faults[place] = first, f"data.cache_dir={place}: cannot hold the tokens of each {key} at once; {way}"
     return works, [fault for _, fault in faults.values()]
+
+
+def forecast_table(forecasts: Sequence[Forecast]) -> str:
+    """Jobs, size, targets, hours, disk and memory of each stage, and their sum."""
+    head = ("stage", "jobs", "parameters", "targets each", "targets/s", "time each", "time", "disk", "memory each")
+    rows = [head, *(_forecast_row(f) for f in forecasts)]
+    hours = [f.hours for f in forecasts]
+    total = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
+    jobs = sum(f.num_jobs for f in forecasts)
+    targets = sum(f.num_jobs * f.targets for f in forecasts)
+    disk = units.memory(sum(f.disk_bytes for f in forecasts))
+    if len(forecasts) > 1:
+        rows.append(("all", str(jobs), "", units.count(targets), "", "", _time(total), disk, ""))
+    sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
+    working = units.memory(max(f.working_bytes for f in forecasts))
+    return (
+        f"{aligned(rows)}\n"
+        f"rates: {sources}. Times are of training alone, one run after another.\n"
+        f"disk: what the runs leave; a run that goes on takes up to {working} more. memory: tensors of training on "
+        f"{forecasts[0].device}, within a third."
+    )
+
+
+def _forecast_row(f: Forecast) -> tuple[str, ...]:
+    each, workers = f.hours_of_a_run, "" if f.num_workers == 1 else f" x {f.num_workers}"
+    size = f"{units.count(f.num_parameters)}{workers}"
+    costs = (_time(each), _time(f.hours), units.memory(f.disk_bytes), units.memory(f.memory_bytes))
+    return (f.stage, str(f.num_jobs), size, units.count(f.targets), _format_rate(f.rate), *costs)
+
+
+def _format_rate(rate: float | None) -> str:
+    return "unknown" if rate is None else units.count(rate)
+
+
+def _time(hours: float | None) -> str:
+    return "unknown" if hours is None else duration(3600 * hours)

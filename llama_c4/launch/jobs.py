@@ -7,9 +7,9 @@ from pathlib import Path
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.wording import counted
 from llama_c4.launch.clusters import cluster_named
+from llama_c4.launch.follow import summary
 from llama_c4.launch.manifest import read_manifest, stages_of
 from llama_c4.launch.places import MANIFEST, SlotPlace
-from llama_c4.launch.progress import summary
 from llama_c4.launch.stages import Cluster, Stage
 
 

@@ -8,8 +8,7 @@ from pathlib import Path
 
 from llama_c4.launch.manifest import Submission, latest, new_submission, note, note_submitting, read_manifest
 from llama_c4.launch.places import SlotPlace, SlotRecord, make_folders, read_record, write_record
-from llama_c4.launch.readiness import DONE
-from llama_c4.launch.stages import SlotState, SlotStatus, Stage
+from llama_c4.launch.stages import DONE, SlotState, SlotStatus, Stage
 from llama_c4.runtime.source import source_sha256
 
 IsAlive = Callable[[SlotPlace], bool]

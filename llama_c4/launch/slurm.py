@@ -17,6 +17,7 @@ from pathlib import Path
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.wording import path_word, spans
 from llama_c4.launch import limits, scheduler
+from llama_c4.launch.follow import Changes
 from llama_c4.launch.manifest import (
     Submission,
     latest,
@@ -33,12 +34,10 @@ from llama_c4.launch.places import (
     make_submitit_folder,
     read_record,
 )
-from llama_c4.launch.progress import Changes
-from llama_c4.launch.readiness import DONE, ENDED, GOOD, hindrance
 from llama_c4.launch.scheduler import Queued, SchedulerError
 from llama_c4.launch.slurm_environment import cluster_of
 from llama_c4.launch.slurm_states import Observed, see
-from llama_c4.launch.stages import SlotStatus, Stage, Tell, silent
+from llama_c4.launch.stages import DONE, ENDED, GOOD, SlotStatus, Stage, Tell, hindrance, silent
 from llama_c4.runtime.lock import FolderLock
 from llama_c4.runtime.source import source_sha256
 

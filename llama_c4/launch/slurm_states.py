@@ -11,9 +11,8 @@ from dataclasses import dataclass
 
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.places import SlotRecord
-from llama_c4.launch.readiness import ENDED
 from llama_c4.launch.scheduler import AT_WORK, PREEMPTED, WAITING, Queued
-from llama_c4.launch.stages import SlotState, SlotStatus
+from llama_c4.launch.stages import ENDED, SlotState, SlotStatus
 
 
 @dataclass(frozen=True)

@@ -115,3 +115,27 @@ class Cluster(Protocol):
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, tell: Tell = silent) -> None:
         """Return when every slot has ended, or will not move without another command; `tell` gets a line a change."""
+
+
+GOOD = ("succeeded", "skipped")
+DONE = (*GOOD, "diverged")
+"""What the same command does not run again: a recipe that diverged does so every time."""
+ENDED = (*DONE, "failed", "cancelled")
+
+
+def hindrance(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
+    """Why a stage can never start as things stand; empty where it can or may still.
+
+    Args:
+        statuses: Of all slots of all stages.
+    """
+    if stage.condition != "succeeded":
+        return ""
+    bad = [s for s in statuses if s.stage in stage.after and s.state in ENDED and s.state not in GOOD]
+    return f"{bad[0].stage} did not succeed: slot {bad[0].slot} {bad[0].state}" if bad else ""
+
+
+def is_ready(stage: Stage, statuses: Sequence[SlotStatus]) -> bool:
+    """Whether what a stage waits for has come."""
+    before = [s for s in statuses if s.stage in stage.after]
+    return all(s.state in (ENDED if stage.condition == "ended" else GOOD) for s in before)

@@ -21,9 +21,8 @@ from llama_c4.launch import slurm
 from llama_c4.launch.clusters import cluster_named
 from llama_c4.launch.manifest import read_manifest
 from llama_c4.launch.places import MANIFEST, SlotPlace, read_record
-from llama_c4.launch.readiness import DONE
 from llama_c4.launch.scheduler import SchedulerError
-from llama_c4.launch.stages import SlotStatus
+from llama_c4.launch.stages import DONE, SlotStatus
 from llama_c4.run.hydra_job import read_loss
 from llama_c4.run.tokens import is_done
 from llama_c4.runtime.durable import read_json

@@ -26,7 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.model.first_order import refuse_second_derivative
+from llama_c4.model.products import refuse_second_derivative
 
 QUERIES = {"cpu": 128, "cuda": 4096}
 """Positions of a slice, for each kind of device."""

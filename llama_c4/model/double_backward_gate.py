@@ -13,7 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.first_order import refuse_second_derivative
+from llama_c4.model.products import refuse_second_derivative
 
 
 def double_backward_gate(gate: Tensor, up: Tensor) -> Tensor:

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.model.double_backward_products import is_graph_alone, placeholder
-from llama_c4.model.first_order import refuse_second_derivative
+from llama_c4.model.products import refuse_second_derivative
 
 IGNORED = -100
 """Label of a position that does not count."""

@@ -19,7 +19,7 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from llama_c4.model.first_order import refuse_second_derivative
+from llama_c4.model.products import refuse_second_derivative
 
 _IS_GRAPH_ALONE = ContextVar("graph_alone", default=False)
 

@@ -14,7 +14,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.first_order import refuse_second_derivative
+from llama_c4.model.products import refuse_second_derivative
 
 
 def rms_norm_lean(x: Tensor, scale: Tensor, eps: float) -> Tensor:

@@ -29,8 +29,7 @@ from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.double_backward_loss import IGNORED, double_backward_cross_entropy_sum
-from llama_c4.model.first_order import refuse_second_derivative
-from llama_c4.model.products import cpu_multiplies_bfloat16, linear, product_dtype
+from llama_c4.model.products import cpu_multiplies_bfloat16, linear, product_dtype, refuse_second_derivative
 
 LossForm = Literal["plain", "chunked"]
 """Of training."""

@@ -22,8 +22,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from llama_c4.model.first_order import refuse_second_derivative
-
 CPUINFO = Path("/proc/cpuinfo")
 _VERY_NARROW = "float16 is not a precision of this project: its range needs a loss scaler; use bfloat16 or float32"
 
@@ -131,3 +129,20 @@ class _RoundedLinear(torch.autograd.Function):
             rows = weight.dim() - 2  # the axes behind the workers, if any, are rows of one product
             grad_weight = wide.flatten(rows, -2).mT @ narrow.float().flatten(rows, -2)
         return grad_x, grad_weight
+
+
+def refuse_second_derivative(what: str) -> None:
+    """To be called in a hand-written backward that autograd must not differentiate again.
+
+    Autograd walks backward with gradients enabled only when a graph of it is asked for. torch's own
+    `once_differentiable` is not enough: its error is raised only where the second walk meets that node, and a walk to
+    chosen inputs goes around it and leaves the term out.
+
+    Raises:
+        RuntimeError: a graph of the backward pass is asked for.
+    """
+    if torch.is_grad_enabled():
+        raise RuntimeError(
+            f"{what} has a first derivative only; for second derivatives build the model with attention=reference and "
+            "loss=plain (runtime.attention, runtime.loss) and load the same weights"
+        )

@@ -10,8 +10,7 @@ from statistics import fmean
 from llama_c4.config.wording import counted
 from llama_c4.evidence.difference import Difference, pairing_gain
 from llama_c4.evidence.text import on_other_text
-from llama_c4.metrics.units import printable
-from llama_c4.report.columns import aligned
+from llama_c4.metrics.units import aligned, printable
 from llama_c4.report.comparison import Comparison
 from llama_c4.report.diagnostics import find_outliers, seed_label
 from llama_c4.report.methods import (

@@ -18,10 +18,10 @@ from llama_c4.config.wording import counted, duration, escape_markdown, path_wor
 from llama_c4.evidence.difference import TIE
 from llama_c4.metrics import units
 from llama_c4.report.claims import Claim, Study, studies_of
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.details import scrolling
 from llama_c4.report.diagnostics import seed_label
 from llama_c4.report.ledger import RunSummary, scan
-from llama_c4.report.lines import by_corpus
 from llama_c4.report.markup import NOTHING, Markup, element, together
 from llama_c4.report.methods import TEST_COLUMNS, contrast_cells, describe_methods, describe_noise, format_interval
 from llama_c4.report.question import read_question

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from llama_c4.evidence.noise import NEAR
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary
-from llama_c4.report.lines import by_corpus
 from llama_c4.report.telling import apart, labels, short_names
 
 

@@ -9,11 +9,12 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.metrics import units
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.details import cards, look_key, run_details, runs_table, state_badge
 from llama_c4.report.dynamics_records import with_dynamics
 from llama_c4.report.evidence_card import section, studies
 from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.lines import Line, by_corpus, lines_of, shown_runs
+from llama_c4.report.lines import Line, lines_of, shown_runs
 from llama_c4.report.markup import NOTHING, Markup, element, together
 from llama_c4.report.over_seeds import MAX_ROWS, seeds_together
 from llama_c4.report.palette import DARK, LIGHT

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.evidence.noise import pooled_deviations
-from llama_c4.report.lines import is_corpus_key
+from llama_c4.report.corpus import is_corpus_key
 from llama_c4.report.study import Draw, LossTable
 from llama_c4.report.table_columns import Columns, find_columns, is_known_column
 from llama_c4.report.table_file import Row, read_rows, size_error

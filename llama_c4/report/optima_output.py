@@ -13,7 +13,7 @@ from llama_c4.evidence.noise import Noise
 from llama_c4.evidence.response import LACK_OF_FIT, Ends
 from llama_c4.evidence.transfer import POWER_LAW_SD, Transfer
 from llama_c4.metrics import units
-from llama_c4.report.columns import aligned
+from llama_c4.metrics.units import aligned
 from llama_c4.report.optima import Optima, Optimum, next_sweep
 from llama_c4.report.table_formats import Cell, Number, Table, format_p
 

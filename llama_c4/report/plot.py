@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.curves import Curve, Spread, curve, intervals, mean_of, since
 from llama_c4.report.ledger import RunSummary
-from llama_c4.report.lines import Line, by_corpus
+from llama_c4.report.lines import Line
 
 POINTS_PER_INCH = 72
 """Sizes are in points, which are the units of an SVG and, on a page that shows it unscaled, CSS pixels."""

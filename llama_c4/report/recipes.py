@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.metrics.records import Record
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.final_losses import RecipeRuns, recipes_of
 from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary, scan
-from llama_c4.report.lines import by_corpus
 from llama_c4.report.ranking import Place, ranking_of
 from llama_c4.report.telling import differing
 

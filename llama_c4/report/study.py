@@ -18,9 +18,9 @@ from llama_c4.evidence.noise import Losses, Noise, moderated
 from llama_c4.evidence.text import TextError, text_error
 from llama_c4.metrics import units
 from llama_c4.metrics.records import Record
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.final_losses import RecipeRuns, final_loss, recipes_near, recipes_of
 from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.lines import by_corpus
 
 _READING = (
     *("data.loader", "data.shuffle_group_size", "data.buffer_size_mib", "data.passes", "data.fixed_tokens"),

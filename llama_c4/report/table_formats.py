@@ -10,8 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.wording import escape_markdown
-from llama_c4.metrics.units import printable
-from llama_c4.report.columns import aligned
+from llama_c4.metrics.units import aligned, printable
 
 _LATEX = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}

@@ -19,9 +19,9 @@ from rich.text import Text
 
 from llama_c4.config.wording import counted
 from llama_c4.metrics import units
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.final_losses import recipes_of
 from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary, scan
-from llama_c4.report.lines import by_corpus
 from llama_c4.report.telling import labels, without_digits
 
 GAP = 2

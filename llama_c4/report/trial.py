@@ -18,9 +18,9 @@ from llama_c4.evidence.noise import Noise, pooled
 from llama_c4.evidence.sequential import Decision, GainTest, SequentialRule, decide_unpaired
 from llama_c4.evidence.stream import CHANGES, MOST_RUNS, RISK, Rule
 from llama_c4.metrics.units import printable
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.final_losses import final_loss, recipes_near, recipes_of
 from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary, read_run, scan
-from llama_c4.report.lines import by_corpus
 from llama_c4.report.trial_text import GOOD_BASELINE, GOOD_CONFIRM, describe_guarantee, format_gain, format_verdict
 from llama_c4.report.tried import FILE, Against, Stream, Tried, opened
 

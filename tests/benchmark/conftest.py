@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.benchmark import protocol
+from llama_c4.benchmark import measure
 from llama_c4.benchmark.turns import Candidate, Result, take_turns
 
 Compare = Callable[..., tuple[list[str], dict[str, Any]]]
@@ -22,7 +22,7 @@ def _forks(monkeypatch: pytest.MonkeyPatch) -> None:
     def in_forks(candidates: Mapping[str, Candidate], *, limit_seconds: float, forks: bool) -> dict[str, Result]:
         return take_turns(candidates, limit_seconds=limit_seconds)
 
-    monkeypatch.setattr(protocol, "take_turns", in_forks)
+    monkeypatch.setattr(measure, "take_turns", in_forks)
 
 
 @pytest.fixture

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol, measure_runs
+from llama_c4.benchmark.measure import measure_runs
+from llama_c4.benchmark.protocol import MeasuredRun, Protocol
 from llama_c4.benchmark.turns import failure_class, median_ratio, take_fresh_turns, take_turns
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError

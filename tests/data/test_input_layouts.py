@@ -22,9 +22,8 @@ from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data import duplicates, text_preparation
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache, taken_on_trust
-from llama_c4.data.nanogpt_meta import read_vocab_size
 from llama_c4.data.provenance import PROVENANCE, read_provenance
-from llama_c4.data.token_files import write_token_file
+from llama_c4.data.token_files import read_vocab_size, write_token_file
 from llama_c4.data.tokenizer import kept_tokenizer
 from llama_c4.data.working_folder import WorkingFolder
 from llama_c4.run.tokens import prepared

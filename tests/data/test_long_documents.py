@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.data import document_encoder, encode_pool, long_json, text_pieces, tokenizer_sample, utf8, word_encoder
+from llama_c4.data import document_encoder, encode_pool, text_pieces, tokenizer_sample, utf8, word_encoder
+from llama_c4.data import rows as long_json
 from llama_c4.data.documents import Document, Reading, Seen
 from llama_c4.data.local_files import TextForm, documents_of_files
 from llama_c4.data.plain_text import split_documents

@@ -9,8 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from llama_c4.report.corpus import by_corpus
 from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.lines import MAX_LINES, by_corpus, lines_of, shown_runs
+from llama_c4.report.lines import MAX_LINES, lines_of, shown_runs
 from llama_c4.report.plots import PLOTS
 from llama_c4.report.tables import ranked
 from llama_c4.report.telling import labels
