@@ -11,7 +11,7 @@ deadline with a state to go on from, 130 the same for SIGINT.
 import sys
 from importlib.util import find_spec
 
-from llama_c4.runtime.system import exit_on_windows
+from llama_c4.runtime.platform_check import exit_on_windows
 
 if __name__ == "__main__":
     exit_on_windows()

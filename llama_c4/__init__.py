@@ -7,11 +7,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from llama_c4.api import compose, prepare, train
     from llama_c4.config.errors import TrainingError, UserError
-    from llama_c4.interface import compose, prepare, train
-    from llama_c4.report.recipes import recipes
-    from llama_c4.report.trial import trial
-    from llama_c4.run.loaded import load
+    from llama_c4.run.inference import load
+    from llama_c4.studies.recipes import recipes
+    from llama_c4.studies.trials.trial import trial
 
 __version__ = "0.3.0"
 __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
@@ -19,23 +19,23 @@ __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes"
 _PLACES = {
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
-    "compose": "llama_c4.interface",
-    "load": "llama_c4.run.loaded",
-    "prepare": "llama_c4.interface",
-    "recipes": "llama_c4.report.recipes",
-    "train": "llama_c4.interface",
-    "trial": "llama_c4.report.trial",
+    "compose": "llama_c4.api",
+    "load": "llama_c4.run.inference",
+    "prepare": "llama_c4.api",
+    "recipes": "llama_c4.studies.recipes",
+    "train": "llama_c4.api",
+    "trial": "llama_c4.studies.trials.trial",
 }
 
 
 def __getattr__(name: str) -> Any:
     if name not in _PLACES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from llama_c4.runtime.system import exit_on_windows
+    from llama_c4.runtime.platform_check import exit_on_windows
 
     exit_on_windows()
-    from llama_c4.runtime.imports import uninterrupted
     from llama_c4.runtime.process_state import library_call
+    from llama_c4.runtime.torch_import import uninterrupted
 
     with library_call(), uninterrupted():
         globals()[name] = value = getattr(import_module(_PLACES[name]), name)

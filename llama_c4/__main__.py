@@ -5,7 +5,7 @@ import codecs
 import io
 import sys
 
-from llama_c4.runtime.system import exit_on_windows
+from llama_c4.runtime.platform_check import exit_on_windows
 
 
 def main() -> int:

@@ -9,11 +9,11 @@ import torch
 
 from llama_c4.config.schema import LlamaConfig
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.loss import LossForm
+from llama_c4.model.ops.cross_entropy import LossForm
 from llama_c4.optim.build import build_optimizer
-from llama_c4.plan import Progress, TrainingPlan, Update
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import Progress, TrainingPlan, Update
 from tests.tiny_training import TinyStream, tiny_runtime
 
 

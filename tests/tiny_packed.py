@@ -12,11 +12,11 @@ from llama_c4.config.workers import entries
 from llama_c4.data.batch import Batch, for_workers
 from llama_c4.model.arena import Arena
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.optim.local import LocalOptimizers
 from llama_c4.optim.lr_schedule import worker_lrs
-from llama_c4.plan import Update
+from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.topology.graphs import build_topology
 from llama_c4.trainer.packed import PackedEngine
+from llama_c4.training_plan import Update
 from tests.tiny_llama import llama_config
 from tests.tiny_training import T, TinyStream, adamw, tiny_runtime
 

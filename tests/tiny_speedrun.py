@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
-from llama_c4.model.loss import LossForm
+from llama_c4.model.ops.cross_entropy import LossForm
 from llama_c4.model.speedrun import Speedrun, build_speedrun
 
 BEGIN = 63

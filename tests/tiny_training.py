@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from llama_c4.config.schema import AccumAdamWConfig, AdamWConfig
 from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.optim.build import build_optimizer
-from llama_c4.plan import TrainingPlan, build_plan
-from llama_c4.runtime.context import Runtime
+from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import TrainingPlan, build_plan
 
 V, C, T = 17, 8, 4  # vocabulary, width, context
 

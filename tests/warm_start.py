@@ -23,12 +23,13 @@ ROOT = Path(__file__).resolve().parents[1]
 PARENT = """
 import atexit, gc, glob, json, os, signal, sys, threading, time
 import torch._dynamo, torch._inductor.config
-import llama_c4.checkpoint.convert, llama_c4.checkpoint.rebuild, llama_c4.data.prepare, llama_c4.data.set_files
-import llama_c4.launch.packed_sweep, llama_c4.run.train
+import llama_c4.checkpoint.huggingface, llama_c4.checkpoint.rebuild_weights
+import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
+import llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import defaults_of
-from llama_c4.runtime.stop import StopRequest
+from llama_c4.runtime.stop_signals import StopRequest
 
 for data in "markov", "c4_files":  # what nearly all runs of the tests choose; composed once, it is kept
     defaults_of(["model=tiny", f"data={data}", "runtime=cpu"])

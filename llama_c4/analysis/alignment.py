@@ -23,18 +23,18 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.analysis.epochs import Epoch
-from llama_c4.analysis.parts import Part
+from llama_c4.analysis.epoch_data import Epoch
+from llama_c4.analysis.measurement import Findings, PartProgress
+from llama_c4.analysis.partial_results import Part
 from llama_c4.analysis.settings import AnalysisConfig
-from llama_c4.analysis.study import Findings, PartProgress
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.hessian import Hessian
+from llama_c4.dynamics.estimators.quadratic_forms import summarize
+from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.layout import dot, norm
-from llama_c4.dynamics.matvec import random_signs
-from llama_c4.dynamics.measurement_progress import MeasurementProgress
+from llama_c4.dynamics.hvp_backends import Hessian
+from llama_c4.dynamics.linear_operators import random_signs
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.quadratic_forms import summarize
+from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.seeding import generator
 

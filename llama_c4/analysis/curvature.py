@@ -25,24 +25,24 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from llama_c4.analysis.parts import Part
+from llama_c4.analysis.measurement import Findings, PartProgress
+from llama_c4.analysis.partial_results import Part
 from llama_c4.analysis.settings import AnalysisConfig
-from llama_c4.analysis.study import Findings, PartProgress
-from llama_c4.analysis.threshold import Threshold
-from llama_c4.dynamics.directional import curvature_by_block
-from llama_c4.dynamics.gradient_noise import noise_scale
-from llama_c4.dynamics.hessian import Hessian
+from llama_c4.analysis.stability_threshold import Threshold
+from llama_c4.dynamics.estimators.directional_curvature import curvature_by_block
+from llama_c4.dynamics.estimators.gradient_noise import noise_scale
+from llama_c4.dynamics.estimators.norm_sharpness import dual_norm, norm_sharpness
+from llama_c4.dynamics.estimators.sharpness import relative_sharpness
+from llama_c4.dynamics.estimators.spectrum import spectral_density
+from llama_c4.dynamics.flat_params import by_layer, dot
 from llama_c4.dynamics.hvp import DoubleBackward
+from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.lanczos import Extremes, extreme_eigenvalues
-from llama_c4.dynamics.layout import by_layer, dot
-from llama_c4.dynamics.matvec import DiagonalBlock, MatVec, Watched
-from llama_c4.dynamics.measurement_progress import MeasurementProgress
-from llama_c4.dynamics.norm_sharpness import dual_norm, norm_sharpness
+from llama_c4.dynamics.linear_operators import DiagonalBlock, MatVec, Watched
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.partial_result import SearchState
-from llama_c4.dynamics.second_order import described
-from llama_c4.dynamics.sharpness import relative_sharpness
-from llama_c4.dynamics.spectrum import spectral_density
+from llama_c4.dynamics.recording.partial_result import SearchState
+from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.dynamics.recording.second_order import described
 from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
 

@@ -15,14 +15,14 @@ import numpy as np
 import torch
 
 from llama_c4.config.schema import EvaluationConfig, FullBatchConfig, RunConfig
-from llama_c4.data.blocks import read_blocks
 from llama_c4.data.cache import TokenCache
+from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.evaluation.validator import Validator
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.report.ledger import read_run
-from llama_c4.runtime.context import Runtime
-from llama_c4.trainer.exactness import MAX_DRIFT, evenly_spaced
-from llama_c4.trainer.micro_batches import read_micro_batches
+from llama_c4.results.run_summary import read_run
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.trainer.micro_batch_records import read_micro_batches
+from llama_c4.trainer.reproducibility import MAX_DRIFT, evenly_spaced
 
 Losses = tuple[str, float, float]
 """Over what, the mean loss now, and the one on record, nats per target."""

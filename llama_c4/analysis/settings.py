@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, cast
 
+from llama_c4.config.auxiliary import SideGroup
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import Seed, frozen, observation
-from llama_c4.config.side_group import SideGroup
-from llama_c4.config.yaml_text import read_tree
+from llama_c4.config.yaml_io import read_tree
 
 
 @frozen

@@ -7,12 +7,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.analysis.command import Analysis, open_analysis, told, told_states
-from llama_c4.analysis.parts import make_place
+from llama_c4.analysis.measurement import put_together, run_part
+from llama_c4.analysis.partial_results import make_place
+from llama_c4.analysis.runner import Analysis, open_analysis, told, told_states
 from llama_c4.analysis.settings import GROUP, AnalysisConfig, At
-from llama_c4.analysis.study import put_together, run_part
 from llama_c4.config.errors import TrainingError
-from llama_c4.dynamics.hessian import measured_by
+from llama_c4.dynamics.hvp_backends import measured_by
 
 
 def shares(

@@ -18,12 +18,12 @@ from statistics import median
 import torch
 from torch import nn
 
-from llama_c4.benchmark.command import parser_of, report, times
-from llama_c4.benchmark.turns import Result, Turns, take_turns, timed_updates
-from llama_c4.benchmark.workload import cpu_run
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.clipping import clip_scale, gradient_norm, step_scaled
 from llama_c4.run.build import model_of
+from llama_c4.tuning.cli import parser_of, report, times
+from llama_c4.tuning.interleave import Result, Turns, take_turns, timed_updates
+from llama_c4.tuning.workload import cpu_run
 
 GRAD_CLIP = 1.0
 

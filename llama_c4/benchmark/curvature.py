@@ -28,15 +28,15 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from llama_c4.benchmark.command import parser_of, report
-from llama_c4.benchmark.turns import Result, Turns, median_ratio, take_turns_after, timed_updates
-from llama_c4.benchmark.workload import cpu_run, random_batch
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import random_direction
+from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.layers import SwiGLU
 from llama_c4.run.build import model_of
+from llama_c4.tuning.cli import parser_of, report
+from llama_c4.tuning.interleave import Result, Turns, median_ratio, take_turns_after, timed_updates
+from llama_c4.tuning.workload import cpu_run, random_batch
 
 PLAIN = ("runtime.attention=reference", "runtime.loss=plain")
 IN_TRAINING = ("runtime.loss=chunked",)

@@ -18,14 +18,14 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from llama_c4.benchmark.command import parser_of, report
-from llama_c4.benchmark.turns import Result, median_ratio, take_turns_here
-from llama_c4.benchmark.workload import cpu_run, random_batch
 from llama_c4.data.batch import Batch
 from llama_c4.run.build import engine_of, model_of
 from llama_c4.run.estimate import plan_of
-from llama_c4.trainer.accumulators import ACCUMULATORS
 from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
+from llama_c4.tuning.cli import parser_of, report
+from llama_c4.tuning.interleave import Result, median_ratio, take_turns_here
+from llama_c4.tuning.workload import cpu_run, random_batch
 
 PLAIN = "forward-backward"
 

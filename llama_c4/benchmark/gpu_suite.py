@@ -27,14 +27,14 @@ from typing import Any, final
 
 import torch
 
-from llama_c4.benchmark.measure import measure_runs
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol
-from llama_c4.benchmark.records import RECORDS, check_records
-from llama_c4.benchmark.turns import Result
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import TrainingError
-from llama_c4.runtime.durable import append_json_line, write_text
-from llama_c4.runtime.stop import EXIT_INTERRUPTED
+from llama_c4.runtime.atomic_io import append_json_line, write_text
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
+from llama_c4.tuning.interleave import Result
+from llama_c4.tuning.measure import measure_runs
+from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.records import RECORDS, check_records
 
 MEASURED = Protocol(warmup=20, windows=3, updates=50, is_real=False, limit_seconds=180)
 TRIAL = Protocol(warmup=2, windows=1, updates=1, is_real=False, limit_seconds=180)

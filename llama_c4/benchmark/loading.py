@@ -36,13 +36,13 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, default_convert
 
-from llama_c4.benchmark.command import Columns, parser_of, report, times
-from llama_c4.benchmark.turns import Result, Turns, cpu_seconds, take_fresh_turns, take_turns
 from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loader_v2 import open_group_stream
-from llama_c4.data.prepare import prepare
-from llama_c4.runtime.memory import peak_memory_bytes
+from llama_c4.data.loading.loader_v2 import open_group_stream
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.runtime.hardware.memory import peak_memory_bytes
+from llama_c4.tuning.cli import Columns, parser_of, report, times
+from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, take_fresh_turns, take_turns
 
 SEED = 42
 

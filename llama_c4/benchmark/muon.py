@@ -16,12 +16,12 @@ from statistics import median
 
 import torch
 
-from llama_c4.benchmark.command import parser_of, report, times
-from llama_c4.benchmark.turns import Result, Turns, take_turns, timed_updates
-from llama_c4.benchmark.workload import cpu_run
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.param_groups import LAYERS
 from llama_c4.run.build import model_of
+from llama_c4.tuning.cli import parser_of, report, times
+from llama_c4.tuning.interleave import Result, Turns, take_turns, timed_updates
+from llama_c4.tuning.workload import cpu_run
 
 LR = 1e-3
 CANDIDATES = ("torch", "float32", "bfloat16")

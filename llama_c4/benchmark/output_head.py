@@ -19,11 +19,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.benchmark.command import parser_of, report
-from llama_c4.benchmark.turns import Result, take_turns_here
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.compiled import compiled_kernels
-from llama_c4.model.loss import LossForm, SliceKernels, cross_entropy_sum
+from llama_c4.model.ops.cross_entropy import LossForm, SliceKernels, cross_entropy_sum
+from llama_c4.tuning.cli import parser_of, report
+from llama_c4.tuning.interleave import Result, take_turns_here
 
 COMPARED_ROWS = CHUNK_ROWS["cuda"] + 1024
 """Of which the errors are taken: a whole slice, as the compiled kernel wants it, and a rest. The float64 logits of all

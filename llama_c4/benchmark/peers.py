@@ -30,13 +30,13 @@ from typing import Any, final
 import torch
 
 from llama_c4.benchmark import peer_models
-from llama_c4.benchmark.command import parser_of, report, times
-from llama_c4.benchmark.turns import Result, Turns, result_of_updates, take_turns_after, timed_updates
-from llama_c4.benchmark.workload import config_of, cpu_run, random_batch
 from llama_c4.config.architecture import llama_only
 from llama_c4.config.schema import AdamWConfig, OptimConfig
 from llama_c4.config.workers import single
 from llama_c4.data.batch import Batch
+from llama_c4.tuning.cli import parser_of, report, times
+from llama_c4.tuning.interleave import Result, Turns, result_of_updates, take_turns_after, timed_updates
+from llama_c4.tuning.workload import config_of, cpu_run, random_batch
 
 
 @final
@@ -84,7 +84,7 @@ def _batches(options: argparse.Namespace) -> Iterator[Batch]:
 
 def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
     """The initial ones, in the Hugging Face format."""
-    from llama_c4.checkpoint.convert import export_hugging_face
+    from llama_c4.checkpoint.huggingface import export_hugging_face
     from llama_c4.run.build import model_of
 
     config, runtime = cpu_run(options)
@@ -112,7 +112,7 @@ def _ours(options: argparse.Namespace, peer: Peer) -> Step:
     from llama_c4.model.compiled import compile_loss
     from llama_c4.run.build import engine_of, model_of
     from llama_c4.run.estimate import plan_of
-    from llama_c4.runtime.preserve import preserve_state
+    from llama_c4.runtime.torch_modes import preserve_state
 
     batch_tokens = options.micro_batch_size * config_of(options).model.context_length  # one micro-batch an update
     words = [f"training.batch_tokens={batch_tokens}", f"runtime.compile={str(peer.is_compiled).lower()}"]

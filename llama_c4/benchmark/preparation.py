@@ -22,11 +22,11 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from llama_c4.benchmark.command import parser_of, report, times
-from llama_c4.benchmark.turns import Result, Turns, cpu_seconds, take_fresh_turns
 from llama_c4.config.compose import compose_config
-from llama_c4.data.prepare import prepare
-from llama_c4.data.tokenizer import read_tokenizer
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.tokenization.tokenizer import read_tokenizer
+from llama_c4.tuning.cli import parser_of, report, times
+from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, take_fresh_turns
 
 Work = Callable[[], int]
 """Returns the number of tokens."""

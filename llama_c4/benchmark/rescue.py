@@ -18,15 +18,15 @@ from statistics import median
 
 import torch
 
-from llama_c4.benchmark.command import parser_of, report
-from llama_c4.benchmark.turns import Result, take_turns_here
-from llama_c4.benchmark.workload import cpu_run, random_batch
+from llama_c4.checkpoint.components import Parts
 from llama_c4.checkpoint.header import StateHeader
-from llama_c4.checkpoint.parts import Parts
 from llama_c4.checkpoint.store import CheckpointStore
-from llama_c4.plan import Progress
 from llama_c4.run.build import engine_of
 from llama_c4.run.estimate import plan_of
+from llama_c4.training_plan import Progress
+from llama_c4.tuning.cli import parser_of, report
+from llama_c4.tuning.interleave import Result, take_turns_here
+from llama_c4.tuning.workload import cpu_run, random_batch
 
 NONE, BESIDE, WAITING = "no state", "written beside training", "training waits"
 Seconds = tuple[float, float, float]

@@ -26,12 +26,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.flop_counter import flop_registry
 
-from llama_c4.benchmark.training import train_briefly
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
-from llama_c4.plan import Update
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.training_plan import Update
+from llama_c4.tuning.timed_run import train_briefly
 
 WARMUP_UPDATES = 2
 """Before the update that counts: all is compiled then, and moments exist."""

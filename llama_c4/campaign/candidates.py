@@ -13,22 +13,22 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.campaign.definition import CampaignDefinition
-from llama_c4.campaign.places import runs_folder
+from llama_c4.campaign.paths import runs_folder
 from llama_c4.campaign.promotion import Recipe
-from llama_c4.config.command import override
 from llama_c4.config.compose import compose_config
+from llama_c4.config.composition.search_path import split_folders
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.dotted import flat
+from llama_c4.config.dotted_keys import flat
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_label
-from llama_c4.config.overrides import read_overrides
-from llama_c4.config.own_folders import split_folders
+from llama_c4.config.overrides.from_config import override
+from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import merge_faults
-from llama_c4.metrics.wandb_environment import read_variable
+from llama_c4.metrics.wandb.environment import read_variable
 from llama_c4.run.estimate import check_job
-from llama_c4.run.hydra_description import HydraJob, describe_jobs
-from llama_c4.run.hydra_settings import check_jobs
+from llama_c4.run.hydra.description import HydraJob, describe_jobs
+from llama_c4.run.hydra.settings import check_jobs
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,11 +14,18 @@ from llama_c4.campaign.resources import configure_campaign
 from llama_c4.campaign.results import read_results, write_results
 from llama_c4.campaign.tables import ranking_table, status_table
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.wording import counted, path_word
+from llama_c4.config.formatting import counted, path_word
 from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.forecast import data_faults, expected_device, forecast_table, forecasts, known_rates, rates_of
 from llama_c4.launch.stages import GOOD, Cluster, Stage
-from llama_c4.runtime.stop import EXIT_STOPPED
+from llama_c4.launch.sweeps.cost_forecast import (
+    data_faults,
+    expected_device,
+    forecast_table,
+    forecasts,
+    known_rates,
+    rates_of,
+)
+from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
 OUTPUTS = Path("outputs")
 

@@ -21,19 +21,19 @@ from pydantic import Field, TypeAdapter, ValidationError
 from pydantic.dataclasses import dataclass
 
 from llama_c4.campaign.promotion import key_of, restricted
+from llama_c4.config.composition.search_path import CONFIG_DIR, split_folders
 from llama_c4.config.conf_files import group_choices, sweeps_dir
-from llama_c4.config.dotted import flat
+from llama_c4.config.dotted_keys import flat
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import fields_of, leaves, nullable_branches, setting_of
-from llama_c4.config.override_hints import suggest_keys
-from llama_c4.config.overrides import read_overrides
-from llama_c4.config.own_folders import CONFIG_DIR, split_folders
+from llama_c4.config.formatting import show, visible
+from llama_c4.config.overrides.hints import suggest_keys
+from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import STRICT, Seed
-from llama_c4.config.sweep_limit import check_sweep_size
-from llama_c4.config.wording import show, visible
-from llama_c4.config.yaml_text import read_tree
-from llama_c4.evidence.difference import TIE
-from llama_c4.run.hydra_settings import is_job_setting
+from llama_c4.config.validation.sweep_limit import check_sweep_size
+from llama_c4.config.yaml_io import read_tree
+from llama_c4.run.hydra.settings import is_job_setting
+from llama_c4.stats.t_tests import TIE
 
 TIES = ("optim.lr", "optim.weight_decay", "optim.beta2")
 """Of recipes with exactly the same loss the one with the lower value is better, by the first key that differs."""
@@ -57,7 +57,7 @@ class Promotion:
         ties: Keys that decide between equal losses, by the lower value; at last the first in the file wins.
         min_ok: Recipes that must be complete, or nothing is promoted; null is `top`, and for a race that all runs have
             ended.
-        seeds: Makes it a race (`llama_c4.evidence.race`): how many seeds each recipe has at every look. Null is one
+        seeds: Makes it a race (`llama_c4.stats.race`): how many seeds each recipe has at every look. Null is one
             look at all seeds.
         tie: Of a race: smaller differences are not worth a run, nats per target; null is 0.005.
         risk: Of a race: probability of eliminating one of the true best `top` before `carry` applies; null is 0.05.

@@ -14,20 +14,20 @@ from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.campaign.definition import SELECT, CampaignDefinition, changes, load_definition
-from llama_c4.campaign.places import CLUSTER, DEFINITION, stage_folder
+from llama_c4.campaign.paths import CLUSTER, DEFINITION, stage_folder
 from llama_c4.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.former import CORRECTIONS, with_defaults
 from llama_c4.config.identity import recipe_differences, recipe_identity
-from llama_c4.config.yaml_text import write_tree
+from llama_c4.config.legacy_presets import CORRECTIONS, with_defaults
+from llama_c4.config.yaml_io import write_tree
 from llama_c4.launch.manifest import num_submitted
-from llama_c4.launch.resources import read_resources
+from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, Stage
 from llama_c4.launch.stored_jobs import store_jobs
-from llama_c4.report.question import FILE as QUESTION
-from llama_c4.runtime.durable import make_folder, read_json, write_json, write_text
-from llama_c4.runtime.lock import LOCK_FILE, FolderLock
+from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
+from llama_c4.studies.question import FILE as QUESTION
 
 SELECT_CALL = "llama_c4.campaign.select:select_slot"
 

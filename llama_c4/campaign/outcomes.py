@@ -6,12 +6,12 @@ import math
 from pathlib import Path
 
 from llama_c4.campaign.definition import CampaignDefinition
-from llama_c4.campaign.places import stage_folder
+from llama_c4.campaign.paths import stage_folder
 from llama_c4.campaign.plans import PlannedRun, read_plan
 from llama_c4.campaign.promotion import Outcome
 from llama_c4.config.errors import CheckpointError
-from llama_c4.metrics.units import percent
-from llama_c4.report.ledger import RunSummary, read_run
+from llama_c4.metrics.formatting import percent
+from llama_c4.results.run_summary import RunSummary, read_run
 
 
 def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:

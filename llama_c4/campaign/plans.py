@@ -9,13 +9,13 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.campaign.places import candidates_file, plan_file, runs_folder, stage_folder
+from llama_c4.campaign.paths import candidates_file, plan_file, runs_folder, stage_folder
 from llama_c4.campaign.promotion import key_of, restricted
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.launch.stored_jobs import store_jobs
-from llama_c4.runtime.durable import make_folder, read_json, write_json, write_text
+from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -11,21 +11,21 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from llama_c4.benchmark.protocol import Protocol
-from llama_c4.benchmark.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
-from llama_c4.benchmark.tuner import run_candidate
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.config.compose import check_single_run, compose_config
+from llama_c4.config.composition.hydra_compose import compose_command
+from llama_c4.config.composition.search_path import split_folders
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
-from llama_c4.config.former import as_begun
-from llama_c4.config.hydra_compose import compose_command
 from llama_c4.config.identity import run_folder
-from llama_c4.config.own_folders import split_folders
+from llama_c4.config.legacy_presets import as_begun
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job, merge_faults
-from llama_c4.launch.cluster_sweep import STAGE
 from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.forecast import (
+from llama_c4.launch.settings.launcher_config import parse_key
+from llama_c4.launch.slurm.limits import too_short
+from llama_c4.launch.stages import TRAIN_CALL, Stage
+from llama_c4.launch.sweeps.cluster_sweep import STAGE
+from llama_c4.launch.sweeps.cost_forecast import (
     Forecast,
     Planned,
     data_faults,
@@ -36,16 +36,16 @@ from llama_c4.launch.forecast import (
     never_measured,
     rates_of,
 )
-from llama_c4.launch.launcher_config import parse_key
-from llama_c4.launch.limits import too_short
-from llama_c4.launch.stages import TRAIN_CALL, Stage
-from llama_c4.launch.sweep import read_sweep
-from llama_c4.metrics import units
+from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.metrics import formatting
 from llama_c4.run.build import check_tuning, set_up_run, tuned_for
+from llama_c4.run.data_checks import is_done, is_finished
 from llama_c4.run.estimate import check_optimizer, memory_bytes, plan_of
 from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
-from llama_c4.run.tokens import is_done, is_finished
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.tuning.protocol import Protocol
+from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
+from llama_c4.tuning.tuner import run_candidate
 
 MEASURED = Protocol(warmup=1, windows=1, updates=3, is_real=False, limit_seconds=600)
 """Enough for hours to one digit; `llama-c4 benchmark` is for finer comparisons."""
@@ -127,7 +127,7 @@ def run_preflight(
     if intent.is_here:
         expected = [_fit_forecast(forecast, intent.runs[forecast.stage]) for forecast in expected]
     free = _free_bytes(run_folder(intent.configs[0]))
-    print(f"{forecast_table(expected)}\nfree: {units.memory(free)} of disk")
+    print(f"{forecast_table(expected)}\nfree: {formatting.memory(free)} of disk")
     if any(f.rate is None for f in expected):
         ways = iter(()) if multirun or is_campaign else _ways_to_measure(words)
         print(f"times are unknown without a rate: {next(ways, '--rate NUMBER')}")
@@ -283,7 +283,8 @@ def _faults_of_all(intent: Intent, expected: Sequence[Forecast], free: int) -> I
     needed = sum(f.disk_bytes for f in expected) + max(f.working_bytes for f in expected)
     if needed > free:
         yield (
-            f"run.output_dir: needs {units.memory(needed)} of disk, and {units.memory(free)} are free; make space, "
+            f"run.output_dir: needs {formatting.memory(needed)} of disk, and {formatting.memory(free)} are free; "
+            "make space, "
             "name another folder, or keep less (training.checkpoint_policy, dynamics)"
         )
     if intent.cluster is not None:

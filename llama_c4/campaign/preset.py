@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.config.compose import load_config
-from llama_c4.config.dotted import at, put
-from llama_c4.config.overrides import read_overrides
-from llama_c4.config.yaml_text import write_tree
+from llama_c4.config.dotted_keys import at, put
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.yaml_io import write_tree
 
 
 def preset_of(config_file: Path, overrides: Sequence[str], *, comment: str) -> str:

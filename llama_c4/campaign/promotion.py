@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from llama_c4.config.wording import show
+from llama_c4.config.formatting import show
 
 Recipe = Mapping[str, Any]
 """Key or group → value, of what a campaign varies."""

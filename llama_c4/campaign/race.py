@@ -15,16 +15,16 @@ from typing import Any
 from llama_c4.campaign.candidates import words_of
 from llama_c4.campaign.definition import CampaignDefinition, Promotion
 from llama_c4.campaign.outcomes import outcomes_of
-from llama_c4.campaign.places import look_file
+from llama_c4.campaign.paths import look_file
 from llama_c4.campaign.promotion import RankedRecipe, Recipe, key_of, rank, too_few
 from llama_c4.config.errors import TrainingError
-from llama_c4.config.wording import counted
-from llama_c4.evidence.difference import TIE
-from llama_c4.evidence.noise import Noise
-from llama_c4.evidence.race import RISK, Race
-from llama_c4.evidence.race_risk import estimate_risk
-from llama_c4.launch.forecast import Forecast
-from llama_c4.runtime.durable import read_json, write_json
+from llama_c4.config.formatting import counted
+from llama_c4.launch.sweeps.cost_forecast import Forecast
+from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.stats.race import RISK, Race
+from llama_c4.stats.race_risk import estimate_risk
+from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.t_tests import TIE
 
 Look = Mapping[str, Any]
 """

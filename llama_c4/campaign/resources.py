@@ -15,17 +15,17 @@ from typing import Any, NamedTuple, cast
 from llama_c4.campaign.candidates import CandidateRun, all_candidates
 from llama_c4.campaign.definition import SELECT, CampaignDefinition, open_definition
 from llama_c4.campaign.driver import stages_of
+from llama_c4.config.composition.hydra_compose import compose_hydra
+from llama_c4.config.composition.search_path import split_folders
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import compose_hydra
-from llama_c4.config.own_folders import split_folders
-from llama_c4.launch.command_launcher import (
+from llama_c4.launch.settings.command_launcher import (
     check_backend,
     list_custom_groups,
     split_launcher_overrides,
     warn_about_directories,
 )
-from llama_c4.launch.launcher_config import GROUP, LauncherSettings, parse_key, read_launcher
-from llama_c4.launch.resources import (
+from llama_c4.launch.settings.launcher_config import GROUP, LauncherSettings, parse_key, read_launcher
+from llama_c4.launch.settings.resources import (
     CUSTOM,
     Layer,
     build_resources,
@@ -35,9 +35,9 @@ from llama_c4.launch.resources import (
     merge_layers,
     read_layer,
 )
-from llama_c4.launch.settings import warn_about_idle_gpus
+from llama_c4.launch.settings.schema import warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
-from llama_c4.run.hydra_settings import is_job_setting
+from llama_c4.run.hydra.settings import is_job_setting
 
 TRAINING_ONLY = ("gpu", "gres", "tres", "cpus", "mincpus", "mem", "time", "exclusive", "max_num_timeout")
 """Prefixes of the fields and the sbatch and srun options that selection jobs do not inherit."""

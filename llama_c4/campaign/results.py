@@ -13,17 +13,17 @@ from typing import Any
 
 from llama_c4.campaign.driver import Campaign
 from llama_c4.campaign.outcomes import outcome, read_summary
-from llama_c4.campaign.places import COMPARISON, PRESETS
+from llama_c4.campaign.paths import COMPARISON, PRESETS
 from llama_c4.campaign.plans import PlannedRun, read_plan
 from llama_c4.campaign.preset import preset_of
 from llama_c4.campaign.promotion import RankedRecipe, rank
 from llama_c4.campaign.race import Look, read_looks
 from llama_c4.campaign.select import read_selection
-from llama_c4.campaign.shown import Shown, shown
-from llama_c4.config.wording import now
+from llama_c4.campaign.significance import Shown, shown
+from llama_c4.config.formatting import now
 from llama_c4.metrics.records import to_strict
-from llama_c4.report.ledger import RunSummary
-from llama_c4.runtime.durable import make_folder, write_json, write_text
+from llama_c4.results.run_summary import RunSummary
+from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
 
 
 @dataclass(frozen=True, kw_only=True)

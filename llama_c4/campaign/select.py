@@ -14,14 +14,14 @@ from typing import Any
 
 from llama_c4.campaign.definition import SELECT, CampaignDefinition, load_definition
 from llama_c4.campaign.outcomes import outcomes_of
-from llama_c4.campaign.places import DEFINITION, selection_file, stage_folder
+from llama_c4.campaign.paths import DEFINITION, selection_file, stage_folder
 from llama_c4.campaign.plans import runs_of_recipes, write_plan
 from llama_c4.campaign.promotion import promote, rank, too_few
 from llama_c4.campaign.race import in_race, look_after, read_looks
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.wording import now
-from llama_c4.runtime.durable import read_json, write_json
-from llama_c4.runtime.lock import FolderLock
+from llama_c4.config.formatting import now
+from llama_c4.runtime.atomic_io import read_json, write_json
+from llama_c4.runtime.folder_lock import FolderLock
 
 
 def select_slot(folder: Path, stage: str, slot: int) -> None:

@@ -10,12 +10,12 @@ from llama_c4.campaign.candidates import words_of
 from llama_c4.campaign.outcomes import outcome
 from llama_c4.campaign.race import risk_lines
 from llama_c4.campaign.results import StageResult, cost_of, shown_by
-from llama_c4.campaign.shown import Shown, is_part
-from llama_c4.config.wording import counted
+from llama_c4.campaign.significance import Shown, is_part
+from llama_c4.config.formatting import counted
 from llama_c4.launch.stages import SlotStatus
-from llama_c4.metrics import units
-from llama_c4.metrics.units import aligned
-from llama_c4.report.ranking import with_reach
+from llama_c4.metrics import formatting
+from llama_c4.metrics.formatting import aligned
+from llama_c4.studies.ranking import with_reach
 
 
 def recipe_words(recipe: Mapping[str, Any]) -> str:
@@ -41,7 +41,7 @@ def _race(stage: StageResult) -> str:
     """What the looks of a race said of each recipe; empty without one."""
     said = {recipe_words(place.recipe): stage.said_of(place.recipe) for place in stage.places if stage.looks}
     lines = [*(f"{recipe}: {what}" for recipe, what in said.items()), *risk_lines(stage.looks)]
-    return "\n".join(units.printable(f"{stage.name}: {line}") for line in lines)
+    return "\n".join(formatting.printable(f"{stage.name}: {line}") for line in lines)
 
 
 def _run(status: SlotStatus, stages: Sequence[StageResult]) -> tuple[str, str, str, str]:
@@ -49,13 +49,13 @@ def _run(status: SlotStatus, stages: Sequence[StageResult]) -> tuple[str, str, s
     runs = next((stage.rounds[status.stage] for stage in stages if status.stage in stage.rounds), ())
     first_line = status.reason.splitlines()[0] if status.reason else ""
     if status.slot >= len(runs):
-        return "", "", "", units.printable(first_line)
+        return "", "", "", formatting.printable(first_line)
     run, summary = runs[status.slot]
     ended = outcome(run, summary)
-    done = "" if summary is None else units.percent(summary.targets, summary.total_targets)
+    done = "" if summary is None else formatting.percent(summary.targets, summary.total_targets)
     is_over = status.state in ("failed", "diverged", "cancelled")
     reason = (ended.reason or first_line) if is_over else first_line
-    return done, units.loss(ended.loss), run.label, units.printable(reason)
+    return done, formatting.loss(ended.loss), run.label, formatting.printable(reason)
 
 
 def ranking_table(stages: Sequence[StageResult]) -> str:
@@ -64,7 +64,9 @@ def ranking_table(stages: Sequence[StageResult]) -> str:
     parts = [_stage_ranking(stage, found[stage.name]) for stage in stages if stage.runs]
     cost = cost_of(stages)
     hours = f"{cost.training_hours:.3g} hours of training, {cost.elapsed_hours:.3g} in all"
-    return "\n\n".join([*parts, f"cost: {counted(cost.runs, 'run')}, {units.count(cost.targets)} targets, {hours}"])
+    return "\n\n".join(
+        [*parts, f"cost: {counted(cost.runs, 'run')}, {formatting.count(cost.targets)} targets, {hours}"]
+    )
 
 
 def _stage_ranking(stage: StageResult, found: Shown) -> str:
@@ -77,14 +79,14 @@ def _stage_ranking(stage: StageResult, found: Shown) -> str:
             (
                 rank,
                 with_reach(found.of(place.recipe)),
-                units.loss(best_subset(stage, place.recipe)),
+                formatting.loss(best_subset(stage, place.recipe)),
                 recipe_words(place.recipe),
                 said,
             )
         )
     late = [f"came after the selection, which stands: {recipe_words(place.recipe)}" for place in stage.late]
     return "\n".join(
-        [f"stage {stage.name}", aligned(rows), *late, *risk_lines(stage.looks), *map(units.printable, found.said)]
+        [f"stage {stage.name}", aligned(rows), *late, *risk_lines(stage.looks), *map(formatting.printable, found.said)]
     )
 
 

@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.runtime.durable import replace_file, write_failure
+from llama_c4.runtime.atomic_io import replace_file, write_failure
 
 KIND_ORDINARY, KIND_PACKED = "ordinary", "packed"
 VERSIONS = {KIND_ORDINARY: 2, KIND_PACKED: 3}

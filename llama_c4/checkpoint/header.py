@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from llama_c4.config.alternatives import ALTERNATIVES
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import differences
+from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 
 BUDGET_KEYS = (*ALTERNATIVES["the budget"], "data.passes")
 """The settings of the recipe that `training.extend` may change."""

@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from llama_c4.checkpoint.components import Parts
 from llama_c4.checkpoint.format import KIND_ORDINARY, DamagedState, State, read_index, read_state
 from llama_c4.checkpoint.header import ExtensionRule, Position, StateHeader, check_header, machine_differences
-from llama_c4.checkpoint.parts import Parts
-from llama_c4.checkpoint.places import RESCUE_FOLDER, state_files
+from llama_c4.checkpoint.paths import RESCUE_FOLDER, state_files
 from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.durable import set_aside
+from llama_c4.runtime.atomic_io import set_aside
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from llama_c4.checkpoint.header import BUDGET_KEYS
-from llama_c4.checkpoint.places import (
+from llama_c4.checkpoint.paths import (
     CONFIG_FILE,
     EXPORT_FOLDER,
     RESCUE_FOLDER,
@@ -33,8 +33,8 @@ from llama_c4.checkpoint.places import (
     state_files,
 )
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.wording import now
-from llama_c4.runtime.durable import (
+from llama_c4.config.formatting import now
+from llama_c4.runtime.atomic_io import (
     append_json_line,
     read_json,
     remove_side_files,
@@ -43,7 +43,7 @@ from llama_c4.runtime.durable import (
     write_json,
     write_text,
 )
-from llama_c4.runtime.lock import LOCK_FILE, FolderLock, read_holder
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, read_holder
 
 RunState = Literal["starting", "training", "evaluating", "finished", "interrupted", "failed", "diverged"]
 

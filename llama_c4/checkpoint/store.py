@@ -22,12 +22,13 @@ from typing import Any
 
 from torch import Tensor
 
-from llama_c4.checkpoint.background import BackgroundWriter
-from llama_c4.checkpoint.exports import verify_export, write_export
+from llama_c4.checkpoint.async_writer import BackgroundWriter
+from llama_c4.checkpoint.components import Parts
+from llama_c4.checkpoint.epoch_checkpoint import verify_export, write_export
+from llama_c4.checkpoint.epoch_policy import export_epochs
 from llama_c4.checkpoint.format import KIND_ORDINARY, verify_state, write_state
 from llama_c4.checkpoint.header import Position, StateHeader
-from llama_c4.checkpoint.parts import Parts
-from llama_c4.checkpoint.places import (
+from llama_c4.checkpoint.paths import (
     FINAL_FILE,
     RESCUE_FOLDER,
     WEIGHTS_FILE,
@@ -35,12 +36,11 @@ from llama_c4.checkpoint.places import (
     rescue_files,
     rescue_path,
 )
-from llama_c4.checkpoint.policy import export_epochs
 from llama_c4.checkpoint.resume import positions
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.schema import TrainingConfig
-from llama_c4.plan import Progress, Update
-from llama_c4.runtime.durable import make_folder, set_aside, write_failure
+from llama_c4.runtime.atomic_io import make_folder, set_aside, write_failure
+from llama_c4.training_plan import Progress, Update
 
 
 class CheckpointStore:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from llama_c4.runtime.durable import make_folder, write_text
+from llama_c4.runtime.atomic_io import make_folder, write_text
 
 FOLDER = "validation_sums"
 

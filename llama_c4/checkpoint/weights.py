@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from llama_c4.checkpoint.exports import read_export_weights
+from llama_c4.checkpoint.epoch_checkpoint import read_export_weights
 from llama_c4.checkpoint.format import KIND_ORDINARY, DamagedState, State, read_index, read_state
 from llama_c4.checkpoint.header import Position, StateHeader
-from llama_c4.checkpoint.places import STATE_FILE, check_there, state_files
+from llama_c4.checkpoint.paths import STATE_FILE, check_there, state_files
 from llama_c4.checkpoint.run_folder import RESULT_FILE
 from llama_c4.config.errors import CheckpointError
 from llama_c4.model.arena import ArenaLayout

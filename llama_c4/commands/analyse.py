@@ -19,11 +19,11 @@ from llama_c4.commands.command import (
     read_job_settings,
     split_states,
 )
-from llama_c4.runtime.imports import importing_torch
+from llama_c4.runtime.torch_import import importing_torch
 
 if TYPE_CHECKING:
     from llama_c4.analysis.settings import AnalysisConfig, At
-    from llama_c4.launch.settings import LaunchConfig
+    from llama_c4.launch.settings.schema import LaunchConfig
 
 SHARES = "llama_c4.analysis.shares"
 
@@ -46,7 +46,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 def complete(prefix: str, **_: object) -> list[str]:
     """The words of an analysis, and those of the run that it may change."""
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP
-    from llama_c4.config.completion import complete_override
+    from llama_c4.config.overrides.completion import complete_override
 
     key, equals, _value = prefix.partition("=")
     own = {f"{GROUP.head}.{name}": leaf for name, leaf in GROUP.leaves.items()}
@@ -60,7 +60,7 @@ def complete(prefix: str, **_: object) -> list[str]:
 
 def run(args: Namespace) -> int:
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
-    from llama_c4.run.published import opened_weights
+    from llama_c4.run.published.import_run import opened_weights
 
     paths, rest = split_states(args)
     launch, rest = read_job_settings(args, rest)
@@ -71,7 +71,7 @@ def run(args: Namespace) -> int:
     if launch is not None:
         return _run_on_cluster(paths, settings, overrides, args, at=at, launch=launch)
     with importing_torch():
-        from llama_c4.analysis.command import run_analysis
+        from llama_c4.analysis.runner import run_analysis
 
     for path in paths:
         run_analysis(path, settings, overrides, at=at, worker=args.worker)
@@ -92,7 +92,7 @@ def _run_on_cluster(
         from llama_c4.analysis.shares import shares
         from llama_c4.launch.clusters import cluster_named
         from llama_c4.launch.work import Unit, run_work
-        from llama_c4.run.loaded import ON_ANOTHER
+        from llama_c4.run.inference import ON_ANOTHER
 
     here = () if cluster_named(args.on).is_here else ON_ANOTHER
     parts: list[Unit] = []

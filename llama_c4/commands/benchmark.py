@@ -11,7 +11,7 @@ from llama_c4.commands.command import Command, add_config_dir, add_overrides
 from llama_c4.config.errors import ConfigError
 
 if TYPE_CHECKING:
-    from llama_c4.benchmark.protocol import Protocol
+    from llama_c4.tuning.protocol import Protocol
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -24,8 +24,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     protocol = _protocol(args, {"--budget-minutes": args.budget_minutes})
-    from llama_c4.benchmark.records import RECORDS
-    from llama_c4.benchmark.tuner import run_benchmark
+    from llama_c4.tuning.records import RECORDS
+    from llama_c4.tuning.tuner import run_benchmark
 
     return run_benchmark(
         args.rest,
@@ -51,8 +51,8 @@ def add_packed_arguments(parser: ArgumentParser) -> None:
 
 
 def run_packed(args: Namespace) -> int:
-    from llama_c4.benchmark.packed import run_packed_benchmark
-    from llama_c4.benchmark.records import RECORDS
+    from llama_c4.tuning.packed_workers import run_packed_benchmark
+    from llama_c4.tuning.records import RECORDS
 
     numbers = [word for word in args.num_workers if "=" not in word]  # overrides may stand behind them
     if odd := [word for word in numbers if not word.isdecimal() or int(word) == 0]:
@@ -73,8 +73,8 @@ def add_throughput_arguments(parser: ArgumentParser) -> None:
 
 
 def run_throughput(args: Namespace) -> int:
-    from llama_c4.benchmark.records import RECORDS
-    from llama_c4.benchmark.throughput import run_throughput_benchmark
+    from llama_c4.tuning.records import RECORDS
+    from llama_c4.tuning.throughput import run_throughput_benchmark
 
     return run_throughput_benchmark(args.rest, _protocol(args), records=RECORDS)
 
@@ -98,8 +98,8 @@ def _protocol(args: Namespace, more: Mapping[str, float] | None = None) -> Proto
     numbers = {f"--{name.replace('_', '-')}": getattr(args, name) for name in names} | dict(more or {})
     if faults := [f"{name}={value}: must be above 0" for name, value in numbers.items() if not value > 0]:
         raise ConfigError(*faults)
-    from llama_c4.benchmark.protocol import Protocol
-    from llama_c4.config.hydra_node import reject_hydra_overrides
+    from llama_c4.config.composition.hydra_node import reject_hydra_overrides
+    from llama_c4.tuning.protocol import Protocol
 
     reject_hydra_overrides(args.rest, "benchmarks")
     return Protocol(

@@ -6,9 +6,9 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from llama_c4.commands.command import Command, positive_nats
-from llama_c4.commands.table_options import add_format, add_pairing, add_table_options, check_format, load_table
+from llama_c4.commands.comparison_options import add_format, add_pairing, add_table_options, check_format, load_table
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.wording import path_word
+from llama_c4.config.formatting import path_word
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -23,12 +23,12 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.report.claims import Study
-    from llama_c4.report.evidence_card import build_table, markdown, read_studies, tree
-    from llama_c4.report.methods import narrow_table
-    from llama_c4.report.question import ask
-    from llama_c4.report.table_formats import print_table
-    from llama_c4.runtime.durable import json_text
+    from llama_c4.report.study_summary import build_table, markdown, read_studies, tree
+    from llama_c4.runtime.atomic_io import json_text
+    from llama_c4.studies.method_descriptions import narrow_table
+    from llama_c4.studies.question import ask
+    from llama_c4.studies.setting_effects import Study
+    from llama_c4.studies.table_formats import print_table
 
     check_format(args)
     table = load_table(args, [args.folder])

@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from llama_c4.config.composition.search_path import CONFIG_DIR
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.own_folders import CONFIG_DIR
 from llama_c4.launch.clusters import CLUSTERS
 
 if TYPE_CHECKING:
-    from llama_c4.launch.settings import LaunchConfig
+    from llama_c4.launch.settings.schema import LaunchConfig
 
 OVERRIDES_HELP = "GROUP=CHOICE or KEY=VALUE, such as model=50m optim.lr=1e-3"
 STATE_HELP = "a run folder (its furthest state), an export such as checkpoints/epoch-0004 in it, or a state file (.pt)"
@@ -67,7 +67,7 @@ def folder_words(args: Namespace) -> list[str]:
 
 
 def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) -> list[str]:
-    from llama_c4.config.completion import complete_override
+    from llama_c4.config.overrides.completion import complete_override
 
     return complete_override(prefix, [] if parsed_args is None else [*folder_words(parsed_args), *parsed_args.rest])
 
@@ -120,7 +120,7 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     Raises:
         ConfigError: A launcher setting is invalid or given without a launcher.
     """
-    from llama_c4.launch.command_launcher import CHOOSE, select_work_launcher, split_launcher_overrides
+    from llama_c4.launch.settings.command_launcher import CHOOSE, select_work_launcher, split_launcher_overrides
 
     if args.jobs is not None and args.jobs < 1:
         raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
@@ -140,7 +140,7 @@ def run_path(word: str) -> Path:
     path = next((place for place in (Path(word), RUNS / word) if place.exists()), None)
     if path is not None or not RUNS.is_dir():
         return path or Path(word)
-    from llama_c4.report.ledger import run_folders
+    from llama_c4.results.run_summary import run_folders
 
     found = [str(place) for place in run_folders(RUNS) if place.name == word]
     if len(found) > 1:
@@ -155,7 +155,7 @@ def as_word(flag: str, words: Sequence[str]) -> str:
         words: All that was typed, it among them.
     """
     from llama_c4.config.fields import leaves
-    from llama_c4.config.override_hints import suggest_keys
+    from llama_c4.config.overrides.hints import suggest_keys
 
     name, _, value = flag.lstrip("-").partition("=")
     name = name.replace("-", "_")
@@ -180,8 +180,8 @@ def checked_state(path: Path, worker: int | None) -> Path:
     Raises:
         CheckpointError: There is no such state or worker, told at once by the configuration beside the state.
     """
-    from llama_c4.checkpoint.places import check_there
-    from llama_c4.run.published import opened_weights
+    from llama_c4.checkpoint.paths import check_there
+    from llama_c4.run.published.import_run import opened_weights
 
     check_there(path)
     path = opened_weights(path)
@@ -190,7 +190,7 @@ def checked_state(path: Path, worker: int | None) -> Path:
         return path
     from llama_c4.config import workers
     from llama_c4.config.compose import load_config
-    from llama_c4.config.yaml_text import read_tree
+    from llama_c4.config.yaml_io import read_tree
 
     if "topology" not in read_tree(place / "config.yaml"):
         return path  # another program's settings; the worker is checked when the weights are loaded

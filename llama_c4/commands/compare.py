@@ -6,7 +6,7 @@ import json
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
-from llama_c4.commands.table_options import (
+from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
     add_pairing,
@@ -31,11 +31,11 @@ def run(args: Namespace) -> int:
     Raises:
         CheckpointError, DataError: There is nothing that can be compared.
     """
-    from llama_c4.report.comparison import compare, record
-    from llama_c4.report.comparison_output import build_table, format_text
-    from llama_c4.report.methods import narrow_table
-    from llama_c4.report.study import study_of
-    from llama_c4.report.table_formats import print_table
+    from llama_c4.studies.comparison import compare, record
+    from llama_c4.studies.comparison_output import build_table, format_text
+    from llama_c4.studies.method_descriptions import narrow_table
+    from llama_c4.studies.study import study_of
+    from llama_c4.studies.table_formats import print_table
 
     check_format(args)
     places = [run_path(word) for word in args.rest]

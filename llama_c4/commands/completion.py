@@ -8,8 +8,8 @@ from argparse import ArgumentParser, Namespace
 import argcomplete
 
 from llama_c4.commands.command import Command
-from llama_c4.config.completion import complete_override
-from llama_c4.config.own_folders import joined
+from llama_c4.config.composition.search_path import joined
+from llama_c4.config.overrides.completion import complete_override
 
 
 def add_arguments(parser: ArgumentParser) -> None:

@@ -21,14 +21,14 @@ from llama_c4.commands.command import (
     read_job_settings,
     split_states,
 )
-from llama_c4.runtime.imports import importing_torch
+from llama_c4.runtime.torch_import import importing_torch
 
 if TYPE_CHECKING:
     from llama_c4.checkpoint.weights import StoredWeights
     from llama_c4.evaluation.validation import ValidationResult
     from llama_c4.evaluation.validator import Validator
-    from llama_c4.launch.settings import LaunchConfig
-    from llama_c4.run.loaded import LoadedRun
+    from llama_c4.launch.settings.schema import LaunchConfig
+    from llama_c4.run.inference import LoadedRun
 
 EVALUATION_KEYS = ("evaluation.", "runtime.", "data.cache_dir")
 EVALUATIONS_FILE = "evaluations.jsonl"
@@ -73,7 +73,7 @@ def _run_on_cluster(paths: Sequence[Path], overrides: list[str], args: Namespace
     with importing_torch():
         from llama_c4.launch.clusters import cluster_named
         from llama_c4.launch.work import Unit, run_work
-        from llama_c4.run.loaded import ON_ANOTHER, open_run
+        from llama_c4.run.inference import ON_ANOTHER, open_run
 
     here = None if cluster_named(args.on).is_here else [*overrides, *ON_ANOTHER]
     units = []
@@ -102,12 +102,12 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     """Print the loss of one state and note it beside its run. Returns what it has printed; errors as `run`."""
     with importing_torch():
         from llama_c4.checkpoint.validation_sums import write_validation_sums
-        from llama_c4.data.preparation_display import PreparationDisplay
+        from llama_c4.data.preparation.progress import PreparationDisplay
         from llama_c4.evaluation.probe import Which, summary, validate_workers
         from llama_c4.metrics.records import to_strict
         from llama_c4.run.build import which_of
-        from llama_c4.run.loaded import open_run
-        from llama_c4.runtime.durable import append_json_line
+        from llama_c4.run.inference import open_run
+        from llama_c4.runtime.atomic_io import append_json_line
 
     run = open_run(Path(path), overrides)
     config, cache, state = run.config, run.cache, run.state
@@ -150,7 +150,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
 
 def _journal_of(state: Path) -> Path | None:
     """Where the result is noted; None where the state lies in no run folder, or in one that we may only read."""
-    from llama_c4.checkpoint.places import run_folder_of
+    from llama_c4.checkpoint.paths import run_folder_of
 
     run_dir = run_folder_of(state)
     if run_dir is None:

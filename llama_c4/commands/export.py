@@ -10,7 +10,7 @@ from pathlib import Path
 from llama_c4.commands.command import WORKER_HELP, Command, add_state, checked_state
 from llama_c4.config.architecture import document_token, llama_only
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.runtime.imports import importing_torch
+from llama_c4.runtime.torch_import import importing_torch
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -47,11 +47,11 @@ def run(args: Namespace) -> int:
     if args.tokenizer:
         raise ConfigError("--tokenizer: --as dataset includes a run's tokenizer automatically; remove the option")
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
-        from llama_c4.run.publish_study import publish_study
+        from llama_c4.run.published.export_study import publish_study
 
         return publish_study(args.path, args.to)
-    from llama_c4.run.publish import run_publication
-    from llama_c4.run.published import opened
+    from llama_c4.run.published.export_run import run_publication
+    from llama_c4.run.published.import_run import opened
 
     return run_publication(opened(args.path, at="all"), args.to)
 
@@ -67,13 +67,13 @@ def _export(path: Path, to: Path, form: str | None, *, tokenizer: bool, worker: 
     if update is not None and update < 0:
         way = "0 is the initial weights; without --update it is the furthest state"
         raise ConfigError(f"--update {update}: updates are counted from the beginning, {way}")
-    from llama_c4.run.published import opened_weights
+    from llama_c4.run.published.import_run import opened_weights
 
     path = checked_state(opened_weights(path, rebuild=update), worker)
     with importing_torch():
-        from llama_c4.checkpoint.convert import export_hugging_face, export_safetensors
-        from llama_c4.checkpoint.places import CONFIG_FILE
-        from llama_c4.checkpoint.rebuild import weights_after
+        from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors
+        from llama_c4.checkpoint.paths import CONFIG_FILE
+        from llama_c4.checkpoint.rebuild_weights import weights_after
         from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config
         from llama_c4.config.schema import LlamaConfig, MarkovConfig

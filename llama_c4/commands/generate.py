@@ -10,7 +10,7 @@ from dataclasses import asdict
 from llama_c4.commands.command import WORKER_HELP, Command, add_overrides, add_state, check_keys, checked_state
 from llama_c4.config.errors import ConfigError
 from llama_c4.model.sampling import Sampling
-from llama_c4.runtime.imports import importing_torch
+from llama_c4.runtime.torch_import import importing_torch
 
 GENERATION_KEYS = ("runtime.", "data.cache_dir")
 _OVERRIDE = re.compile(r"[a-z_]+\.[a-z_.]+=")
@@ -57,7 +57,7 @@ def run(args: Namespace) -> int:
     sampling = Sampling(tokens=args.tokens, temperature=args.temperature, top_k=args.top_k, seed=args.seed)
     path = checked_state(args.path, args.worker)
     with importing_torch():
-        from llama_c4.run.loaded import load_here
+        from llama_c4.run.inference import load_here
 
     pieces = load_here(path, args.worker, overrides).stream(text, **asdict(sampling))
     steers = _CONTROL if sys.stdout.isatty() else _NOTHING

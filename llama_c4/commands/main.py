@@ -12,8 +12,8 @@ import argcomplete
 
 from llama_c4 import __version__
 from llama_c4.commands.command import Command, as_word, folder_words
-from llama_c4.commands.guard import guarded
-from llama_c4.config.spellings import translate_flags
+from llama_c4.commands.error_handling import guarded
+from llama_c4.config.overrides.aliases import translate_flags
 
 FILES = (
     "prepare",

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
-from llama_c4.config.alternatives import ALTERNATIVES
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.config.wording import typed
+from llama_c4.config.formatting import typed
+from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 
 if TYPE_CHECKING:
     from llama_c4.config.schema import RunConfig
@@ -36,7 +36,7 @@ def run(args: Namespace) -> int:
 
     config = compose_config(args.rest)
     _check_cut(args.rest, config)
-    from llama_c4.data.prepare import exit_on_sigterm
+    from llama_c4.data.preparation.prepare import exit_on_sigterm
 
     with exit_on_sigterm(owns_process=True):
         code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
@@ -49,7 +49,7 @@ def run(args: Namespace) -> int:
 def _check_cut(overrides: list[str], config: RunConfig) -> None:
     """A training takes a cache however its files were cut; what prepares it cannot cut them anew."""
     from llama_c4.config.compose import read_values
-    from llama_c4.config.overrides import read_overrides
+    from llama_c4.config.overrides.parser import read_overrides
 
     key, found = "data.shard_tokens", config.data.shard_tokens
     wanted = read_values(read_overrides(overrides).values.values())[0].get(key, found)
@@ -142,13 +142,13 @@ def run_preparation(
     from llama_c4.config.schema import TokenFilesConfig
     from llama_c4.data.cache import describe_cache
     from llama_c4.data.cache_match import capacity_fault
-    from llama_c4.data.order import tokens_needed
-    from llama_c4.data.prepare import prepare
-    from llama_c4.data.set_files import SetRule, check_segments, make_fixed_set
-    from llama_c4.data.summary import summarize
+    from llama_c4.data.cache_summary import summarize
+    from llama_c4.data.fixed_set_files import SetRule, check_segments, make_fixed_set
+    from llama_c4.data.loading.shuffle_order import tokens_needed
+    from llama_c4.data.preparation.prepare import prepare
     from llama_c4.model.accounting import num_parameters
-    from llama_c4.plan import build_plan
-    from llama_c4.run.tokens import preparation
+    from llama_c4.run.data_checks import preparation
+    from llama_c4.training_plan import build_plan
 
     if isinstance(config.data, TokenFilesConfig) and config.data.files is not None:
         check_segments(Path(config.data.files).expanduser(), config.model)

@@ -34,7 +34,7 @@ def _page(word: str) -> Path:
 def run(args: Namespace) -> int:
     runs = [run_path(run) for run in args.rest]
     if len(runs) == 1 and (runs[0] / "campaign.yaml").is_file():
-        from llama_c4.campaign.page import write_campaign_report
+        from llama_c4.campaign.html_report import write_campaign_report
 
         write_campaign_report(runs[0], args.out, formats=args.format)
     else:

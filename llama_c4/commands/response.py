@@ -7,7 +7,13 @@ import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
-from llama_c4.commands.table_options import RUNS_OR_TABLE_HELP, add_format, add_table_options, check_format, load_table
+from llama_c4.commands.comparison_options import (
+    RUNS_OR_TABLE_HELP,
+    add_format,
+    add_table_options,
+    check_format,
+    load_table,
+)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -25,10 +31,10 @@ def run(args: Namespace) -> int:
     Raises:
         CheckpointError, DataError: There are no losses that say something about it.
     """
-    from llama_c4.report.ledger import scan
-    from llama_c4.report.optima import optima, optima_of_table
-    from llama_c4.report.optima_output import format_optima, record, tabulate_optima
-    from llama_c4.report.table_formats import print_table
+    from llama_c4.results.run_summary import scan
+    from llama_c4.studies.optima import optima, optima_of_table
+    from llama_c4.studies.optima_output import format_optima, record, tabulate_optima
+    from llama_c4.studies.table_formats import print_table
 
     check_format(args)
     places = [run_path(word) for word in args.rest]

@@ -13,7 +13,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.report.tables import print_runs
+    from llama_c4.studies.run_table import print_runs
 
     print_runs(args.folder)
     return 0

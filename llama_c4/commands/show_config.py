@@ -19,16 +19,16 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.compose import compose_config, with_sweep_axes, words_of_cache
-from llama_c4.config.dotted import at
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_files import hydra_started
+from llama_c4.config.composition.user_variables import list_extra_nodes
+from llama_c4.config.dotted_keys import at
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.former import as_begun
-from llama_c4.config.hydra_compose import compose_hydra, current_config
-from llama_c4.config.hydra_files import hydra_started
+from llama_c4.config.formatting import show
 from llama_c4.config.identity import run_folder
-from llama_c4.config.overrides import read_overrides
-from llama_c4.config.validate import FREE_FORM
-from llama_c4.config.variables import list_extra_nodes
-from llama_c4.config.wording import show
+from llama_c4.config.legacy_presets import as_begun
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.validation.validate import FREE_FORM
 
 INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "plugins", "searchpath")
 

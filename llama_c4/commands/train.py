@@ -12,11 +12,11 @@ from pathlib import Path
 from llama_c4 import __version__
 from llama_c4.commands.command import Command, add_config_dir, add_overrides, as_word, folder_words, run_path
 from llama_c4.commands.completion import offer_words
-from llama_c4.commands.guard import guarded
+from llama_c4.commands.error_handling import guarded
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
-from llama_c4.config.spellings import translate_flags
-from llama_c4.runtime.imports import importing_torch
-from llama_c4.runtime.launched import own_place, told_once
+from llama_c4.config.overrides.aliases import translate_flags
+from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.torchrun_env import own_place, told_once
 
 _USE_EXPERIMENT = "select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER"
 UNSUPPORTED_FLAGS = {
@@ -55,7 +55,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.config.hydra_compose import constant_timestamps
+    from llama_c4.config.composition.hydra_compose import constant_timestamps
 
     if args.cfg or args.info or args.package or args.resolve:
         _show(args)
@@ -78,8 +78,8 @@ def run(args: Namespace) -> int:
 
 def _read_mode(args: Namespace) -> tuple[bool, str]:
     """Return whether the command is a sweep, and a note if repeating it would not resume it."""
-    from llama_c4.config.hydra_compose import compose_command, current_config
-    from llama_c4.config.hydra_node import pin_timestamps
+    from llama_c4.config.composition.hydra_compose import compose_command, current_config
+    from llama_c4.config.composition.hydra_node import pin_timestamps
 
     with told_once():
         composition = compose_command(args.rest)
@@ -156,15 +156,15 @@ def _train_py(argv: Sequence[str]) -> int:
 def train_one(overrides: Sequence[str]) -> int:
     """Train the run that the overrides describe. Returns its exit code."""
     from llama_c4.config.compose import check_single_run, compose_config
-    from llama_c4.config.former import as_begun
+    from llama_c4.config.legacy_presets import as_begun
     from llama_c4.config.schema import RunConfig
 
     with told_once():
         check_single_run(overrides)
         config = as_begun(compose_config(overrides), overrides)
         # Imported after validation, so that a config error does not wait for NumPy and tokenizers.
-        from llama_c4.run.hydra_job import describe_job, run_hydra_job
-        from llama_c4.run.tokens import prepared
+        from llama_c4.run.data_checks import prepared
+        from llama_c4.run.hydra.job import describe_job, run_hydra_job
         from llama_c4.run.wandb_agent import is_sweep_point, run_agent_command
 
         def train(config: RunConfig) -> int:
@@ -180,7 +180,7 @@ def train_sweep(overrides: Sequence[str]) -> int:
     from llama_c4.config.sweep import check_first_job
 
     check_first_job(overrides)  # so that a config error does not wait for NumPy and the launchers
-    from llama_c4.launch.sweep import run_sweep
+    from llama_c4.launch.sweeps.sweep import run_sweep
 
     return run_sweep(list(overrides), train=lambda config, work: import_training()(config, work=work))
 
@@ -193,12 +193,12 @@ def train_on(folder: Path, overrides: Sequence[str]) -> int:
     Raises:
         CheckpointError: It is a state or an export, and no run folder; or the overrides make it another recipe.
     """
-    from llama_c4.checkpoint.places import run_folder_of
+    from llama_c4.checkpoint.paths import run_folder_of
     from llama_c4.checkpoint.run_folder import tell_finished
     from llama_c4.config.compose import load_config
-    from llama_c4.run.hydra_job import describe_resumed_job, run_hydra_job
-    from llama_c4.run.published import continued
-    from llama_c4.run.tokens import is_finished
+    from llama_c4.run.data_checks import is_finished
+    from llama_c4.run.hydra.job import describe_resumed_job, run_hydra_job
+    from llama_c4.run.published.import_run import continued
 
     folder = continued(folder)
     run = None if (folder / "status.json").is_file() else run_folder_of(folder)

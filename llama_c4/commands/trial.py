@@ -8,7 +8,7 @@ import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, positive_nats, run_path
-from llama_c4.commands.table_options import add_format, check_format
+from llama_c4.commands.comparison_options import add_format, check_format
 
 CODES = {"keep": 10, "again": 11, "drop": 12}
 
@@ -37,9 +37,9 @@ def run(args: Namespace) -> int:
     Raises:
         UserError: The runs cannot be compared, or the stream has ended.
     """
-    from llama_c4.report.table_formats import print_table
-    from llama_c4.report.trial import trial
-    from llama_c4.report.trial_text import tabulate_trial
+    from llama_c4.studies.table_formats import print_table
+    from llama_c4.studies.trials.output import tabulate_trial
+    from llama_c4.studies.trials.trial import trial
 
     check_format(args)
     found = trial(

@@ -10,7 +10,7 @@ from llama_c4.commands.command import REPORT_HELP, Command, run_path
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 
 if TYPE_CHECKING:
-    from llama_c4.report.ledger import RunSummary
+    from llama_c4.results.run_summary import RunSummary
 
 
 def add_sync_arguments(parser: ArgumentParser) -> None:
@@ -21,9 +21,9 @@ def add_sync_arguments(parser: ArgumentParser) -> None:
 
 
 def sync(args: Namespace) -> int:
-    from llama_c4.metrics.wandb_environment import read_mode
-    from llama_c4.metrics.wandb_sink import rebuild_wandb
-    from llama_c4.report.recipes import study_records
+    from llama_c4.metrics.wandb.environment import read_mode
+    from llama_c4.metrics.wandb.sink import rebuild_wandb
+    from llama_c4.studies.recipes import study_records
 
     failed: list[str] = []
     runs = _runs(args.rest)
@@ -45,7 +45,7 @@ def sync(args: Namespace) -> int:
 
 
 def _runs(places: Sequence[str]) -> list[RunSummary]:
-    from llama_c4.report.ledger import scan
+    from llama_c4.results.run_summary import scan
 
     runs = [run for place in places for run in scan(run_path(place))]
     if not runs:
@@ -61,15 +61,15 @@ def add_workspace_arguments(parser: ArgumentParser) -> None:
 
 
 def make_workspace(args: Namespace) -> int:
-    from llama_c4.metrics.wandb_environment import read_variable
-    from llama_c4.metrics.wandb_run import DEFAULT_PROJECT, read_run
+    from llama_c4.metrics.wandb.environment import read_variable
+    from llama_c4.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run
 
     path = args.project or read_variable("project") or DEFAULT_PROJECT
     entity, project = path.split("/", 1) if "/" in path else (read_variable("entity"), path)
     if not entity or not project or "/" in project:
         raise ConfigError(f"{path}: is not ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
-    from llama_c4.metrics.wandb_workspace import NAME, save_workspace
-    from llama_c4.report.telling import differing
+    from llama_c4.metrics.wandb.workspace import NAME, save_workspace
+    from llama_c4.results.labels import differing
 
     runs = _runs(args.rest) if args.rest else []
     address = save_workspace(

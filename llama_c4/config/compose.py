@@ -20,25 +20,25 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from llama_c4.config.composition.cache_defaults import CUT, described
+from llama_c4.config.composition.full_batch_controls import apply_control, drop_archive
+from llama_c4.config.composition.hydra_compose import Composition, compose_command, current_config, merge_defaults
+from llama_c4.config.composition.hydra_node import apply_directories, check_mode
+from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
-from llama_c4.config.control import apply_control, drop_archive
-from llama_c4.config.described import CUT, described
-from llama_c4.config.dotted import at, flat, put
+from llama_c4.config.dotted_keys import at, flat, put
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import added_settings, fields_of, leaf_of, leaves, nullable_branches
-from llama_c4.config.hydra_compose import Composition, compose_command, current_config, merge_defaults
-from llama_c4.config.hydra_node import apply_directories, check_mode
-from llama_c4.config.override_hints import explain_sweep
-from llama_c4.config.overrides import SWEEP_PARAMS, Override, read_overrides
-from llama_c4.config.own_folders import split_folders
-from llama_c4.config.resolve import resolve_settings
+from llama_c4.config.formatting import typed as typed_value
+from llama_c4.config.overrides.aliases import resolve_alias
+from llama_c4.config.overrides.hints import explain_sweep
+from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.spellings import resolve_alias
-from llama_c4.config.validate import Tree, TreeCheck
-from llama_c4.config.variables import check_extra_nodes
-from llama_c4.config.wording import typed as typed_value
+from llama_c4.config.validation.validate import Tree, TreeCheck
 from llama_c4.config.workers import follow_batch
-from llama_c4.config.yaml_text import parse_tree, read_tree, write_tree
+from llama_c4.config.yaml_io import parse_tree, read_tree, write_tree
 
 FIT_MICRO_BATCH = "runtime.fit_micro_batch"
 # Settings in which a leading `~` means the home folder: the shell does not expand it behind `=`.

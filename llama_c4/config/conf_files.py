@@ -10,7 +10,7 @@ from pathlib import Path
 
 import yaml
 
-from llama_c4.config.dotted import at
+from llama_c4.config.dotted_keys import at
 from llama_c4.config.errors import ConfigError
 
 SHAPE = ("num_layers", "hidden_size", "num_heads", "intermediate_size")

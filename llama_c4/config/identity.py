@@ -11,8 +11,9 @@ from pathlib import Path
 from typing import Any, Literal, cast
 
 from llama_c4.config.conf_files import SHAPE, model_names
-from llama_c4.config.dotted import flat
+from llama_c4.config.dotted_keys import flat
 from llama_c4.config.fields import Leaf, leaf_of
+from llama_c4.config.formatting import show
 from llama_c4.config.schema import (
     AccumAdamWConfig,
     CustomOptimConfig,
@@ -23,7 +24,6 @@ from llama_c4.config.schema import (
     TopologyConfig,
     TrainerConfig,
 )
-from llama_c4.config.wording import show
 
 Kind = Literal["recipe", "machine", "observation"]
 

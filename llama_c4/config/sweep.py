@@ -16,8 +16,13 @@ from hydra.core.override_parser.types import RangeSweep
 from hydra.errors import HydraException
 
 from llama_c4.config.compose import choices_of, compose_config, with_sweep_axes
+from llama_c4.config.composition.hydra_compose import constant_timestamps
+from llama_c4.config.composition.hydra_files import hydra_started
+from llama_c4.config.composition.search_path import split_folders
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.former import (
+from llama_c4.config.formatting import show
+from llama_c4.config.identity import recipe_identity, run_folder, run_label, settings_of_kind
+from llama_c4.config.legacy_presets import (
     find_former_run,
     has_run,
     keep_former_directories,
@@ -25,15 +30,10 @@ from llama_c4.config.former import (
     warn_uncorrected,
     with_defaults,
 )
-from llama_c4.config.hydra_compose import constant_timestamps
-from llama_c4.config.hydra_files import hydra_started
-from llama_c4.config.identity import recipe_identity, run_folder, run_label, settings_of_kind
-from llama_c4.config.overrides import Override, read_overrides
-from llama_c4.config.own_folders import split_folders
-from llama_c4.config.rules import MAX_NAME_BYTES
+from llama_c4.config.overrides.parser import Override, read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep_limit import check_sweep_size
-from llama_c4.config.wording import show
+from llama_c4.config.validation.rules import MAX_NAME_BYTES
+from llama_c4.config.validation.sweep_limit import check_sweep_size
 
 
 @dataclasses.dataclass(frozen=True)

@@ -50,7 +50,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from llama_c4.config.described import MANIFEST
+from llama_c4.config.composition.cache_defaults import MANIFEST
 from llama_c4.config.errors import DataError
 
 FORMAT = "llama-c4-token-cache"

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.architecture import document_token
-from llama_c4.config.described import PLACES
-from llama_c4.config.dotted import flat
+from llama_c4.config.composition.cache_defaults import PLACES
+from llama_c4.config.dotted_keys import flat
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import (
     C4Config,
@@ -28,14 +28,10 @@ from llama_c4.config.schema import (
     TextConfig,
     TokenFilesConfig,
 )
-from llama_c4.data.c4_files import C4Files
 from llama_c4.data.cache import TOKENIZER, TokenCache, TokenSplit
-from llama_c4.data.documents import SourceFile
-from llama_c4.data.hub import download_tokenizer
-from llama_c4.data.local_files import readable
-from llama_c4.data.order import GroupOrder, tokens_needed
+from llama_c4.data.loading.shuffle_order import GroupOrder, tokens_needed
 from llama_c4.data.provenance import is_legacy, read_provenance
-from llama_c4.data.sources import (
+from llama_c4.data.sources.build import (
     OPTIONAL_SETTINGS,
     build_source,
     markov_settings,
@@ -44,7 +40,11 @@ from llama_c4.data.sources import (
     token_file_settings,
     tokenizer_origin,
 )
-from llama_c4.data.tokenizer import file_fingerprint, read_tokenizer
+from llama_c4.data.sources.c4_files import C4Files
+from llama_c4.data.sources.documents import SourceFile
+from llama_c4.data.sources.hub import download_tokenizer
+from llama_c4.data.sources.text_files import readable
+from llama_c4.data.tokenization.tokenizer import file_fingerprint, read_tokenizer
 
 OTHER_SETTINGS = "was prepared with other settings"
 _SHA256 = re.compile(r"\b([0-9a-f]{12})[0-9a-f]{52}\b")

@@ -18,9 +18,9 @@ import torch
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
-from llama_c4.data.blocks import KeptBlocks
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.digest import digest_of
+from llama_c4.data.loading.digest import digest_of
+from llama_c4.data.loading.indexed_blocks import KeptBlocks
 
 _NAMES = {
     "cache_identity": "the token cache (data.cache_dir)",

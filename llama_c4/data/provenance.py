@@ -15,7 +15,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.described import MANIFEST
+from llama_c4.config.composition.cache_defaults import MANIFEST
 from llama_c4.config.errors import DataError
 
 PROVENANCE = "provenance.json"

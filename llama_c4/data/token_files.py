@@ -24,11 +24,11 @@ import numpy as np
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TokenFilesConfig
 from llama_c4.data.cache import Tokens
-from llama_c4.data.documents import SourceFile
-from llama_c4.data.local_files import find_files, readable
-from llama_c4.data.packing import pack
-from llama_c4.data.set_files import TOKENS
-from llama_c4.data.split_names import FileSelection, infer_split, relative_names, select_by_name
+from llama_c4.data.fixed_set_files import TOKENS
+from llama_c4.data.preparation.sequence_packing import pack
+from llama_c4.data.sources.documents import SourceFile
+from llama_c4.data.sources.split_names import FileSelection, infer_split, relative_names, select_by_name
+from llama_c4.data.sources.text_files import find_files, readable
 
 MAGIC, VERSION = 20240520, 1
 _HEADER_INTS = 256

@@ -21,7 +21,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.layout import dot, norm
+from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.objective import Objective
 
 RELATIVE_STEP = {

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics.layout import dot
+from llama_c4.dynamics.flat_params import dot
 from llama_c4.dynamics.objective import Objective
-from llama_c4.model.double_backward_products import graph_alone
+from llama_c4.model.double_backward.linear import graph_alone
 
 
 class DoubleBackward:

@@ -22,8 +22,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.layout import dot, norm
-from llama_c4.dynamics.matvec import MatVec, random_direction
+from llama_c4.dynamics.flat_params import dot, norm
+from llama_c4.dynamics.linear_operators import MatVec, random_direction
 
 EXHAUSTED = 100
 """So many units in the last place of the largest |A v| are rounding: no direction is left."""

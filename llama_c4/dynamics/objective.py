@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.data.batch import IGNORED, Batch
-from llama_c4.dynamics.layout import FlatLayout
+from llama_c4.dynamics.flat_params import FlatLayout
 
 
 class LossModel(Protocol):

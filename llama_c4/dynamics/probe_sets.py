@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import torch
 
-from llama_c4.data.blocks import even_blocks, read_blocks
 from llama_c4.data.cache import TokenSplit
+from llama_c4.data.loading.indexed_blocks import even_blocks, read_blocks
 from llama_c4.dynamics.objective import ProbeSet
 
 

@@ -13,13 +13,13 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.layout import FlatLayout, dot, norm
-from llama_c4.model.double_backward_attention import double_backward_attention
-from llama_c4.model.double_backward_gate import double_backward_gate
-from llama_c4.model.forms import Forms, build_forms
+from llama_c4.dynamics.flat_params import FlatLayout, dot, norm
+from llama_c4.model.backends import Forms, build_forms
+from llama_c4.model.double_backward.attention import double_backward_attention
+from llama_c4.model.double_backward.swiglu import double_backward_gate
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.runtime.preserve import full_precision
 from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.torch_modes import full_precision
 
 CHECKED_TOKENS = 4
 """Positions of the sequence on which the forms are checked."""

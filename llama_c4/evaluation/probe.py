@@ -12,11 +12,11 @@ import numpy as np
 from torch import nn
 
 from llama_c4.config.errors import DivergedError
-from llama_c4.evaluation.agreement import ForwardPasses
+from llama_c4.evaluation.forward_consistency import ForwardPasses
 from llama_c4.evaluation.validation import ValidationResult
 from llama_c4.evaluation.validator import Validator
 from llama_c4.metrics.records import Record, perplexity, worker_fields
-from llama_c4.plan import Progress, TrainingPlan, Update
+from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 T = TypeVar("T")
 

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 import torch
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.tokenizer import Tokenizer
+from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.model.generation import write_tokens
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
-from llama_c4.runtime.context import Runtime
-from llama_c4.runtime.preserve import preserve_state
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.torch_modes import preserve_state
 
 
 def continuation(

@@ -12,14 +12,14 @@ from torch import nn
 
 from llama_c4.config.errors import DataError, DivergedError
 from llama_c4.data.batch import Batch
-from llama_c4.data.blocks import read_blocks
 from llama_c4.data.cache import TokenSplit
-from llama_c4.evaluation.floor import check_entropy_floor
+from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.evaluation.entropy_floor import check_entropy_floor
 from llama_c4.metrics.records import perplexity
 from llama_c4.runtime.compilation import LossFunction
-from llama_c4.runtime.context import Runtime
-from llama_c4.runtime.preserve import preserve_state
-from llama_c4.runtime.stop import Stopped
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.stop_signals import Stopped
+from llama_c4.runtime.torch_modes import preserve_state
 
 Batches = Callable[[int], Iterable[Batch]]
 """Batch size → the blocks that this rank evaluates, from the start."""

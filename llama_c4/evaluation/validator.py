@@ -10,8 +10,8 @@ from torch import nn
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import EvaluationConfig
-from llama_c4.data.blocks import KeptBlocks, even_blocks, num_blocks_with_rest
 from llama_c4.data.cache import TokenCache, TokenSplit
+from llama_c4.data.loading.indexed_blocks import KeptBlocks, even_blocks, num_blocks_with_rest
 from llama_c4.evaluation.validation import (
     ValidationResult,
     blocks_of_rank,
@@ -22,7 +22,7 @@ from llama_c4.evaluation.validation import (
 )
 from llama_c4.model.compiled import compile_loss
 from llama_c4.runtime.compilation import LossFunction
-from llama_c4.runtime.context import Runtime
+from llama_c4.runtime.device_and_precision import Runtime
 
 
 class Validator:

@@ -6,7 +6,7 @@ import platform
 import tempfile
 from collections.abc import Mapping, MutableMapping
 
-from llama_c4.launch.settings import LaunchConfig
+from llama_c4.launch.settings.schema import LaunchConfig
 
 CACHES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 ANY = "any"

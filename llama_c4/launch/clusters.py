@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from llama_c4.launch.stages import Cluster
 
 CLUSTERS = {
-    "slurm": "llama_c4.launch.slurm:SlurmCluster",
+    "slurm": "llama_c4.launch.slurm.cluster:SlurmCluster",
     "local": "llama_c4.launch.local:LocalCluster",
     "debug": "llama_c4.launch.debug:DebugCluster",
 }

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from llama_c4.launch.file_queue import end_without_start, enqueue, statuses
 from llama_c4.launch.job import begin, perform
-from llama_c4.launch.own_queue import end_without_start, enqueue, statuses
-from llama_c4.launch.places import SlotPlace
+from llama_c4.launch.paths import SlotPlace
 from llama_c4.launch.stages import SlotStatus, Stage, Tell, hindrance, is_ready, silent
 
 

@@ -15,13 +15,13 @@ from pathlib import Path
 
 from llama_c4.launch.allocation import allocated_cores, keep_to_cores
 from llama_c4.launch.job import Ending, Start, begin, perform, was_cancelled
-from llama_c4.launch.places import SlotPlace, read_record
-from llama_c4.launch.requeue import count_timeout, requeue, restarts_so_far
+from llama_c4.launch.paths import SlotPlace, read_record
+from llama_c4.launch.slurm.requeue import count_timeout, requeue, restarts_so_far
 from llama_c4.launch.stages import GOOD
-from llama_c4.runtime.durable import read_json
-from llama_c4.runtime.imports import importing_torch
-from llama_c4.runtime.lock import FolderBusy, FolderLock
-from llama_c4.runtime.stop import EXIT_STOPPED, StopRequest
+from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
+from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
+from llama_c4.runtime.torch_import import importing_torch
 
 
 def train_slot(folder: Path, stage: str, slot: int) -> None:
@@ -32,7 +32,7 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
         UserError, TrainingError: As `llama_c4.run.train.run_training`.
     """
     from llama_c4.launch.stored_jobs import load_job
-    from llama_c4.run.hydra_job import run_hydra_job
+    from llama_c4.run.hydra.job import run_hydra_job
 
     place = SlotPlace(folder, stage, slot)
     job = load_job(folder / read_json(place.plan)["runs"][slot]["config"])

@@ -20,12 +20,12 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
-from llama_c4.config.wording import now
+from llama_c4.config.formatting import now
 from llama_c4.launch.manifest import Submission, latest, read_manifest
-from llama_c4.launch.places import SlotPlace, SlotRecord, planned_slots, read_record, write_record
+from llama_c4.launch.paths import SlotPlace, SlotRecord, planned_slots, read_record, write_record
 from llama_c4.launch.stages import SlotState
-from llama_c4.runtime.source import source_sha256
-from llama_c4.runtime.stop import EXIT_INTERRUPTED, EXITS_OF_STOPPED
+from llama_c4.runtime.code_version import source_sha256
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXITS_OF_STOPPED
 
 
 @dataclass(frozen=True)

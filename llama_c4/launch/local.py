@@ -19,14 +19,14 @@ from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.allocation import keep_to_cores, passing_caches, variables
-from llama_c4.launch.follow import Changes
-from llama_c4.launch.gpus import build_gpu_environment, visible_gpus
+from llama_c4.launch.file_queue import end_without_start, enqueue, statuses, with_state
+from llama_c4.launch.local_gpus import build_gpu_environment, visible_gpus
 from llama_c4.launch.manifest import latest, read_manifest, stages_of
-from llama_c4.launch.own_queue import end_without_start, enqueue, statuses, with_state
-from llama_c4.launch.places import SlotPlace, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
+from llama_c4.launch.monitor import Changes
+from llama_c4.launch.paths import SlotPlace, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
 from llama_c4.launch.stages import SlotStatus, Stage, Tell, hindrance, is_ready, silent
-from llama_c4.runtime.cores import usable_cores
-from llama_c4.runtime.lock import LOCK_FILE, FolderBusy, FolderLock, is_locked
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, FolderLock, is_locked
+from llama_c4.runtime.hardware.cpu_cores import usable_cores
 
 POLL_SECONDS = 0.2
 CANCEL_SECONDS = 60.0

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, Literal
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.wording import now
-from llama_c4.launch.places import MANIFEST
-from llama_c4.launch.settings import LaunchConfig, load_resources
+from llama_c4.config.formatting import now
+from llama_c4.launch.paths import MANIFEST
+from llama_c4.launch.settings.schema import LaunchConfig, load_resources
 from llama_c4.launch.stages import Condition, Stage
-from llama_c4.runtime.durable import append_json_line
+from llama_c4.runtime.atomic_io import append_json_line
 
 SubmissionStep = Literal["submitting", "submitted", "abandoned"]
 

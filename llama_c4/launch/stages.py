@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
-from llama_c4.launch.settings import LaunchConfig
+from llama_c4.launch.settings.schema import LaunchConfig
 
 TRAIN_CALL = "llama_c4.launch.entry:train_slot"
 """The `call` of a stage that trains what its plan names."""

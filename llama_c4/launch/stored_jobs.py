@@ -14,8 +14,8 @@ from pathlib import Path
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import TrainingError
-from llama_c4.run.hydra_description import HydraJob, describe_config
-from llama_c4.runtime.durable import read_json, replace_file, write_failure, write_json
+from llama_c4.run.hydra.description import HydraJob, describe_config
+from llama_c4.runtime.atomic_io import read_json, replace_file, write_failure, write_json
 
 SETTINGS_FILE = "hydra.json"
 ENV_FILE = ".env_copy.json"

@@ -20,16 +20,16 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
-from llama_c4.config.wording import counted
+from llama_c4.config.formatting import counted
 from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.follow import follow, outcome
 from llama_c4.launch.job import function_named
-from llama_c4.launch.places import SlotPlace, make_folders
-from llama_c4.launch.settings import LaunchConfig, warn_about_idle_gpus
+from llama_c4.launch.monitor import follow, outcome
+from llama_c4.launch.paths import SlotPlace, make_folders
+from llama_c4.launch.settings.schema import LaunchConfig, warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
-from llama_c4.runtime.durable import make_folder, read_json, write_json, write_text
-from llama_c4.runtime.imports import importing_torch
-from llama_c4.runtime.stop import ended_by_signals
+from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
+from llama_c4.runtime.stop_signals import ended_by_signals
+from llama_c4.runtime.torch_import import importing_torch
 
 CALL = "llama_c4.launch.work:do_units"
 

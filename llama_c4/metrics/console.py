@@ -12,13 +12,13 @@ from typing import IO, Literal, TextIO
 from rich.console import Console
 from rich.text import Text
 
-from llama_c4.config.wording import duration
+from llama_c4.config.formatting import duration
+from llama_c4.metrics.console_text import TimeLeft, line_of, number
+from llama_c4.metrics.formatting import count
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.sinks import FINAL, TRAINING, Display
-from llama_c4.metrics.text import TimeLeft, line_of, number
-from llama_c4.metrics.units import count
-from llama_c4.plan import TrainingPlan
 from llama_c4.runtime.progress_line import live_line, progress_line
+from llama_c4.training_plan import TrainingPlan
 
 
 def build_display(

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from llama_c4.metrics.best import BestTracker
+from llama_c4.metrics.best_validation import BestTracker
 from llama_c4.metrics.records import Record, check_record, to_strict, worker_fields
 from llama_c4.metrics.sinks import TRAINING, Display, ExternalSink, JsonlSink, Sink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.metrics.window import StepOutcome, Window
-from llama_c4.plan import Progress, Update
+from llama_c4.training_plan import Progress, Update
 
 
 class RunLogger:

@@ -9,7 +9,7 @@ from typing import Literal, Protocol
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.metrics.records import Record, from_line, to_line
-from llama_c4.runtime.durable import write_failure
+from llama_c4.runtime.atomic_io import write_failure
 
 TRAINING = "training"
 """The phase outside of all others; those are startup, evaluation, saving and `FINAL`."""

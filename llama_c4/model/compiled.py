@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from llama_c4.model.accounting import SOFTMAX_ROWS
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.loss import EAGER, IGNORED, SliceKernels
+from llama_c4.model.ops.cross_entropy import EAGER, IGNORED, SliceKernels
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
 

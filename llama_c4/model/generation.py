@@ -14,9 +14,9 @@ from llama_c4.config.errors import DivergedError
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.layers import KeyValues, LayerWeights, weights_of
 from llama_c4.model.llama import Llama
+from llama_c4.model.ops.attention_masks import visible_masks
 from llama_c4.model.sampling import Sampling
-from llama_c4.model.visibility import visible_masks
-from llama_c4.runtime.context import Runtime
+from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.seeding import generator
 
 

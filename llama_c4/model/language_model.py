@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from llama_c4.config.schema import ModelConfig
-from llama_c4.model.double_backward_products import contexts_of_recomputation
-from llama_c4.model.loss import EAGER, AnyLossForm, SliceKernels, Softcap, cross_entropy_sum, target_losses
-from llama_c4.model.products import linear
+from llama_c4.model.double_backward.linear import contexts_of_recomputation
+from llama_c4.model.ops.cross_entropy import EAGER, AnyLossForm, SliceKernels, Softcap, cross_entropy_sum, target_losses
+from llama_c4.model.ops.linear import linear
 
 Result = TypeVar("Result")
 

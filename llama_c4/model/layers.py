@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.forms import Forms
-from llama_c4.model.products import NewParameter, Projection, linear, rounded
-from llama_c4.model.rotary import interleave_halves, rotate
-from llama_c4.model.visibility import Mask
+from llama_c4.model.backends import Forms
+from llama_c4.model.ops.attention_masks import Mask
+from llama_c4.model.ops.linear import NewParameter, Projection, linear, rounded
+from llama_c4.model.rope import interleave_halves, rotate
 
 
 class RMSNorm(nn.Module):

@@ -19,13 +19,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.forms import build_forms
+from llama_c4.model.backends import build_forms
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.layers import RMSNorm, TransformerLayer, weights_of
-from llama_c4.model.loss import LossForm
-from llama_c4.model.products import NewParameter
-from llama_c4.model.rotary import RotaryTable
-from llama_c4.model.visibility import sees_whole_past, visible_masks
+from llama_c4.model.ops.attention_masks import sees_whole_past, visible_masks
+from llama_c4.model.ops.cross_entropy import LossForm
+from llama_c4.model.ops.linear import NewParameter
+from llama_c4.model.rope import RotaryTable
 from llama_c4.runtime.seeding import generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")

@@ -29,13 +29,14 @@ from torch import Tensor, nn
 from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
-from llama_c4.model.attention import CausalAttention, build_attention
-from llama_c4.model.block_attention import block_mask
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.loss import LossForm, Softcap
-from llama_c4.model.products import linear
-from llama_c4.model.rotary import rotate
-from llama_c4.model.sliced_attention import sliced_attention, sliced_masks
+from llama_c4.model.ops.attention import CausalAttention, build_attention
+from llama_c4.model.ops.attention_masks import earliest_visible, segment_begins
+from llama_c4.model.ops.cross_entropy import LossForm, Softcap
+from llama_c4.model.ops.flex_attention import block_mask
+from llama_c4.model.ops.linear import linear
+from llama_c4.model.ops.sliced_attention import sliced_attention, sliced_masks
+from llama_c4.model.rope import rotate
 from llama_c4.model.speedrun_layout import (
     ATTENTION,
     GATE_CHANNELS,
@@ -50,7 +51,6 @@ from llama_c4.model.speedrun_layout import (
     piece_length,
     receptive_field,
 )
-from llama_c4.model.visibility import earliest_visible, segment_begins
 from llama_c4.runtime.seeding import generator
 
 CAP = Softcap(height=23.0, shift=5.0, width=7.5)

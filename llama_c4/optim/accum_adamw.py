@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.optim.saved import batches, check_saved
+from llama_c4.optim.base import batches, check_saved
 
 SEMANTICS = "accum_adamw/1"
 """Name and version of the rule above; a state saved under another one is refused."""

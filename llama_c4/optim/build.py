@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.custom import custom_class
+from llama_c4.config.class_path import custom_class
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     AccumAdamWConfig,
@@ -27,11 +27,11 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.workers import single
 from llama_c4.optim.accum_adamw import AccumAdamW
-from llama_c4.optim.descent import Descent
-from llama_c4.optim.matrix import MatrixOptimizer
-from llama_c4.optim.matrix_rules import build_rule
-from llama_c4.optim.momentum import rescaled
+from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.optim.momentum_schedule import rescaled
+from llama_c4.optim.muon_variants import build_rule
 from llama_c4.optim.param_groups import matrix_groups, param_groups
+from llama_c4.optim.sgd import Descent
 
 Groups = list[dict[str, Any]]
 """Parameters with their weight decay, as torch's optimizers take them."""

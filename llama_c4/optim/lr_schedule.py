@@ -15,7 +15,7 @@ from fractions import Fraction
 
 from llama_c4.config.schema import ConstantConfig, CosineConfig, LinearConfig, LrScheduleConfig, OptimConfig, WsdConfig
 from llama_c4.config.workers import entries
-from llama_c4.plan import TrainingPlan, Update
+from llama_c4.training_plan import TrainingPlan, Update
 
 Multiplier = Callable[[int], float]
 WorkerLrs = Callable[[float, Update], Sequence[float]]

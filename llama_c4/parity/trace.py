@@ -17,13 +17,13 @@ from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.config.workers import dealt_workers, num_workers
 from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.optim.lr_schedule import lr_of
-from llama_c4.parity.rows import Differences
-from llama_c4.plan import Progress, TrainingPlan
+from llama_c4.parity.cases import Differences
 from llama_c4.run.build import Engine, engine_of, micro_step_blocks
 from llama_c4.run.estimate import plan_of
-from llama_c4.runtime.context import Precision, Runtime, build_runtime
+from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime
 from llama_c4.runtime.seeding import generator
 from llama_c4.trainer.packed import PackedEngine
+from llama_c4.training_plan import Progress, TrainingPlan
 
 Tensors = Mapping[str, Tensor]
 """Our names of parameters → tensors."""

@@ -8,17 +8,17 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from llama_c4.checkpoint.convert import their_names
-from llama_c4.checkpoint.convert_config import their_config
+from llama_c4.checkpoint.huggingface import their_names
+from llama_c4.checkpoint.huggingface_config import their_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import single
 from llama_c4.model.llama import Llama
 from llama_c4.optim.build import build_optimizer
-from llama_c4.plan import TrainingPlan
 from llama_c4.run.build import packed_model_of
-from llama_c4.runtime.context import Runtime
+from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import TrainingPlan
 
 
 class _Theirs(nn.Module):

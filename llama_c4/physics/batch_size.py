@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.gradient_noise import NoiseScale, noise_scale
+from llama_c4.dynamics.estimators.gradient_noise import NoiseScale, noise_scale
 from llama_c4.physics.network import TanhNetwork
 
 SIZES, GAIN, LABEL_NOISE = (2, 16, 1), 2.0, 1.0

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
-from llama_c4.evidence.crossed import shares
-from llama_c4.report.final_losses import recipes_of
-from llama_c4.report.ledger import DATA_SEED, SEED, RunSummary, scan
+from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
+from llama_c4.stats.variance_components import shares
 
 NAMES = ("initial weights", "data order", "their combination")
 

@@ -15,11 +15,11 @@ from torch import Tensor
 
 from llama_c4.config.schema import OptimConfig
 from llama_c4.data.batch import Batch
+from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.sharpness import relative_sharpness
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.stability import stability_scale
+from llama_c4.optim.stability_threshold import stability_scale
 from llama_c4.physics.network import TanhNetwork
 
 EXAMPLES, INPUTS, HIDDEN = 32, 4, 32

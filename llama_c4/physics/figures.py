@@ -16,8 +16,8 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import OptimConfig
 from llama_c4.physics.batch_size import noise_scale_at_target, tuned_updates
 from llama_c4.physics.edge_of_stability import SharpnessPoint, watch_sharpness
-from llama_c4.report.figures import Axes, png_of
-from llama_c4.report.palette import LIGHT, MARKERS
+from llama_c4.report.plotting.palette import LIGHT, MARKERS
+from llama_c4.report.plotting.render import Axes, png_of
 
 ADAM = ["optim=adamw", "optim.beta1=0.9", "optim.beta2=0.99"]
 RUNS: dict[str, dict[str, list[str]]] = {

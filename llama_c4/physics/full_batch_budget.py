@@ -19,8 +19,8 @@ from statistics import fmean
 import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
-from llama_c4.report.final_losses import RecipeRuns, recipes_of
-from llama_c4.report.ledger import scan
+from llama_c4.results.final_losses import RecipeRuns, recipes_of
+from llama_c4.results.run_summary import scan
 
 LEAST_SIZES = 3
 """Two batch sizes always lie on the curve, and so say nothing about it."""

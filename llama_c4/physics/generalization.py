@@ -14,11 +14,11 @@ from pathlib import Path
 from statistics import fmean, stdev
 
 from llama_c4.config.errors import UserError
-from llama_c4.metrics import units
-from llama_c4.report.figures import Axes, png_of
-from llama_c4.report.final_losses import RecipeRuns, recipes_of
-from llama_c4.report.ledger import RunSummary, scan
-from llama_c4.report.palette import LIGHT, MARKERS
+from llama_c4.metrics import formatting
+from llama_c4.report.plotting.palette import LIGHT, MARKERS
+from llama_c4.report.plotting.render import Axes, png_of
+from llama_c4.results.final_losses import RecipeRuns, recipes_of
+from llama_c4.results.run_summary import RunSummary, scan
 
 HEADINGS = (
     "training",
@@ -47,10 +47,10 @@ def cells(recipe: RecipeRuns) -> tuple[str, ...]:
     run = recipe.runs[0]
     return (
         data_of(recipe),
-        units.whole(run.settings.get("training.batch_tokens")),
-        units.whole(run.update),
-        units.count(run.targets),
-        units.whole(len(recipe.runs)),
+        formatting.whole(run.settings.get("training.batch_tokens")),
+        formatting.whole(run.update),
+        formatting.count(run.targets),
+        formatting.whole(len(recipe.runs)),
         _over_seeds(recipe, lambda run: run.training_sample_loss),
         _over_seeds(recipe, lambda run: run.subset_loss),
         _over_seeds(recipe, lambda run: run.best_subset_loss),
@@ -60,8 +60,8 @@ def cells(recipe: RecipeRuns) -> tuple[str, ...]:
 def _over_seeds(recipe: RecipeRuns, loss_of: Callable[[RunSummary], float | None]) -> str:
     losses = [loss for run in recipe.runs if (loss := loss_of(run)) is not None]
     if len(losses) < len(recipe.runs):
-        return units.MISSING
-    return units.loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
+        return formatting.MISSING
+    return formatting.loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
 
 
 def both_losses(run: RunSummary) -> list[tuple[float, float]]:

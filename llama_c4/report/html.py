@@ -8,22 +8,22 @@ from importlib import resources
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
-from llama_c4.metrics import units
-from llama_c4.report.corpus import by_corpus
-from llama_c4.report.details import cards, look_key, run_details, runs_table, state_badge
-from llama_c4.report.dynamics_records import with_dynamics
-from llama_c4.report.evidence_card import section, studies
-from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.lines import Line, lines_of, shown_runs
+from llama_c4.metrics import formatting
 from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.over_seeds import MAX_ROWS, seeds_together
-from llama_c4.report.palette import DARK, LIGHT
-from llama_c4.report.plot import LAYOUTS, Layout, Plot
-from llama_c4.report.plots import wanted_plots
-from llama_c4.report.question import read_question
+from llama_c4.report.plotting.catalog import wanted_plots
+from llama_c4.report.plotting.grouping import Line, lines_of, shown_runs
+from llama_c4.report.plotting.palette import DARK, LIGHT
+from llama_c4.report.plotting.spec import LAYOUTS, Layout, Plot
+from llama_c4.report.run_details import cards, look_key, run_details, runs_table, state_badge
 from llama_c4.report.samples import samples_of_best
-from llama_c4.report.tables import ranked
-from llama_c4.runtime.durable import replace_files, write_failure
+from llama_c4.report.seed_table import MAX_ROWS, seeds_together
+from llama_c4.report.study_summary import section, studies
+from llama_c4.results.corpus import by_corpus
+from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.runtime.atomic_io import replace_files, write_failure
+from llama_c4.studies.question import read_question
+from llama_c4.studies.run_table import ranked
 
 # Nothing may be loaded, run or sent, whatever a run's name or message says.
 POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
@@ -72,7 +72,10 @@ def write_page(
     Raises:
         TrainingError: They cannot be written.
     """
-    from llama_c4.report.figures import figure_file, svg  # matplotlib takes a second, which only a report should pay
+    from llama_c4.report.plotting.render import (  # matplotlib takes a second, which only a report should pay
+        figure_file,
+        svg,
+    )
 
     _check_out(out)
     measured = {run.path: with_dynamics(run) for run in shown_runs(runs)}
@@ -147,7 +150,7 @@ def page(
         element("meta", attributes={"http-equiv": "Content-Security-Policy", "content": POLICY}),
         element("meta", attributes={"name": "viewport", "content": "width=device-width, initial-scale=1"}),
         element("link", attributes={"rel": "icon", "href": "data:,"}),
-        element("title", units.printable(title)),
+        element("title", formatting.printable(title)),
         element("style", _style()),
     )
     document = element("html", head, element("body", body), attributes={"lang": "en"})
@@ -163,13 +166,13 @@ def _style() -> Markup:
 def _head(title: str, runs: Sequence[RunSummary]) -> Markup:
     drawn = f"Drawn {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a position whose label counts in the loss."
     badge = [" ", state_badge(runs[0])] if len(runs) == 1 else []
-    return element("header", element("h1", units.printable(title), badge), element("p.muted", drawn))
+    return element("header", element("h1", formatting.printable(title), badge), element("p.muted", drawn))
 
 
 def _alerts(runs: Sequence[RunSummary]) -> Markup:
     said = [_mishap(run) for run in runs if run.is_diverged or run.state == "failed"]
     said += [_lost_workers(run) for run in runs if run.diverged_workers]
-    said += [f"Damaged: {units.printable(fault)}" for run in runs for fault in run.faults]
+    said += [f"Damaged: {formatting.printable(fault)}" for run in runs for fault in run.faults]
     if len(said) > MAX_ALERTS:
         said[MAX_ALERTS - 1 :] = [f"{len(said) - MAX_ALERTS + 1:,} more; the table of runs has the state of each"]
     return element("div.alert", element("ul", [element("li", text) for text in said])) if said else NOTHING
@@ -178,12 +181,12 @@ def _alerts(runs: Sequence[RunSummary]) -> Markup:
 def _mishap(run: RunSummary) -> str:
     what = "diverged, ranked last" if run.is_diverged else "failed"
     reason = run.status.get("message") or "a loss or gradient norm is not a finite number"
-    return f"{units.printable(run.name)} {what}: {units.printable(str(reason))}"
+    return f"{formatting.printable(run.name)} {what}: {formatting.printable(str(reason))}"
 
 
 def _lost_workers(run: RunSummary) -> str:
     listed = ", ".join(map(str, run.diverged_workers))
-    return f"{units.printable(run.name)}: of its independent workers these diverged, the others went on: {listed}"
+    return f"{formatting.printable(run.name)}: of its independent workers these diverged, the others went on: {listed}"
 
 
 def _overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
@@ -200,8 +203,8 @@ def _overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: b
 
 def _of_corpus(runs: Sequence[RunSummary], looks: Mapping[Path, int], corpus: str, ranking: Markup) -> Markup:
     """Losses on other corpora or with other vocabularies are no comparison, so each has tables of its own."""
-    best, on = runs[0], f" on {units.printable(corpus)}" if corpus else ""
-    heading = element("h2", f"Best of {len(runs):,}{on}: ", units.printable(best.name))
+    best, on = runs[0], f" on {formatting.printable(corpus)}" if corpus else ""
+    heading = element("h2", f"Best of {len(runs):,}{on}: ", formatting.printable(best.name))
     numbers = NOTHING if best.is_diverged else together(heading, cards(best))
     table = runs_table(runs, looks)
     if len(runs) > MAX_ROWS:
@@ -222,7 +225,9 @@ def _figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawin
 
 def _figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Markup:
     drawn = [element(f"div.{layout.name}", drawings[plot, layout]) for layout in LAYOUTS]
-    names = [element("li", look_key(look), element("span", units.printable(name))) for look, name in plot.keys(lines)]
+    names = [
+        element("li", look_key(look), element("span", formatting.printable(name))) for look, name in plot.keys(lines)
+    ]
     signs = {"x": "× and shading", "v": "▼"}
     marks = "".join(f" {signs[marker]}: {meaning}." for marker, meaning in plot.marks(lines))
     if spread := plot.spread(lines):

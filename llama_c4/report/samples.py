@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from llama_c4.metrics import units
-from llama_c4.report.ledger import RunSummary
+from llama_c4.metrics import formatting
+from llama_c4.metrics.readers import read_json
 from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.reading import read_json
+from llama_c4.results.run_summary import RunSummary
 
 
 def samples_of_best(runs: Sequence[RunSummary]) -> Markup:
@@ -21,7 +21,7 @@ def samples_of_best(runs: Sequence[RunSummary]) -> Markup:
 
 def _section(run: RunSummary, update: int, samples: Sequence[dict[str, str]]) -> Markup:
     told = (
-        f"Written by {units.printable(run.name)} after update {update}. The bold words begin documents of the "
+        f"Written by {formatting.printable(run.name)} after update {update}. The bold words begin documents of the "
         "validation split; the model wrote the rest."
     )
     texts = [element("p", element("strong", _line(one["text"])), _line(one["written"])) for one in samples]
@@ -30,4 +30,4 @@ def _section(run: RunSummary, update: int, samples: Sequence[dict[str, str]]) ->
 
 def _line(text: str) -> str:
     """A text in one line; a young model writes any character, also such as a page cannot have."""
-    return "".join(" " if c.isspace() else units.printable(c) for c in text)
+    return "".join(" " if c.isspace() else formatting.printable(c) for c in text)

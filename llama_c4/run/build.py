@@ -11,13 +11,12 @@ from typing import Any
 
 import torch
 
-from llama_c4.checkpoint.places import run_folder_of
+from llama_c4.checkpoint.paths import run_folder_of
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.config.architecture import llama_only
-from llama_c4.config.command import override, overrides_of
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.rules import unrecordable
+from llama_c4.config.overrides.from_config import override, overrides_of
 from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
     EvaluationConfig,
@@ -27,35 +26,36 @@ from llama_c4.config.schema import (
     SpeedrunConfig,
     TopologyConfig,
 )
+from llama_c4.config.validation.rules import unrecordable
 from llama_c4.config.workers import data_seed, dealt_workers, entries, num_workers, single
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import cache_differences, check_cache
-from llama_c4.data.loader import BlockStream, build_stream
-from llama_c4.data.rank_stream import RankStream
-from llama_c4.data.worker_streams import SeparateStreams, SharedStream, SplitStream
+from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.rank_stream import RankStream
+from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
 from llama_c4.evaluation.probe import Which
 from llama_c4.model.arena import Arena
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.speedrun import build_speedrun
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.local import LocalOptimizers
 from llama_c4.optim.lr_schedule import WorkerLrs, lr_of, worker_lrs
-from llama_c4.plan import TrainingPlan, Update
+from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.run.estimate import loss_form_of, takes_whole_set, tuned_recipe
 from llama_c4.run.memory_fit import fit_to_memory
-from llama_c4.runtime.context import Runtime, build_runtime
-from llama_c4.runtime.durable import read_json
-from llama_c4.runtime.environment import hardware
-from llama_c4.runtime.mkl import restore_kernels
-from llama_c4.runtime.ranks import ALONE, Ranks
+from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.device_and_precision import Runtime, build_runtime
+from llama_c4.runtime.distributed import ALONE, Ranks
+from llama_c4.runtime.environment_record import hardware
+from llama_c4.runtime.hardware.mkl import restore_kernels
 from llama_c4.topology.adaptive_consensus import AdaptiveConsensus
 from llama_c4.topology.graphs import build_topology
-from llama_c4.trainer.accumulators import ACCUMULATORS
+from llama_c4.trainer.cuda_graphs import GraphedFullBatchEngine, GraphedPackedEngine, GraphedSyncEngine
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.graphed import GraphedFullBatchEngine, GraphedPackedEngine, GraphedSyncEngine
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import TrainingPlan, Update
 
 Engine = SyncEngine | FullBatchEngine | PackedEngine
 

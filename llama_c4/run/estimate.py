@@ -5,9 +5,8 @@ from __future__ import annotations
 from functools import cache
 from typing import Literal
 
-from llama_c4.checkpoint.policy import export_epochs
+from llama_c4.checkpoint.epoch_policy import export_epochs
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.rules import measured_dynamics
 from llama_c4.config.schema import (
     CustomOptimConfig,
     DataConfig,
@@ -16,6 +15,7 @@ from llama_c4.config.schema import (
     RunConfig,
     TrainingConfig,
 )
+from llama_c4.config.validation.rules import measured_dynamics
 from llama_c4.config.workers import batches_workers, compiles, dealt_workers, num_workers
 from llama_c4.model.accounting import (
     additional_memory_bytes,
@@ -24,8 +24,8 @@ from llama_c4.model.accounting import (
     estimate_memory_bytes,
     num_parameters,
 )
-from llama_c4.optim.momentum import check_events
-from llama_c4.plan import TrainingPlan, build_plan
+from llama_c4.optim.momentum_schedule import check_events
+from llama_c4.training_plan import TrainingPlan, build_plan
 
 _build_plan = cache(build_plan)  # checks and forecasts ask for that of a run again and again
 
@@ -89,7 +89,7 @@ def check_optimizer(optim: OptimConfig) -> None:
     """
     if isinstance(optim, CustomOptimConfig):
         from llama_c4.optim.build import checked_custom
-        from llama_c4.run.hydra_job import scratch_job
+        from llama_c4.run.hydra.job import scratch_job
 
         with scratch_job():
             checked_custom(optim)

@@ -11,9 +11,9 @@ from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import LoggingConfig, RunConfig
 from llama_c4.metrics.sinks import ExternalSink
-from llama_c4.metrics.wandb_environment import read_sweep_parameters, read_variable
-from llama_c4.metrics.wandb_run import WandbRun, apply_settings, load_run, resolve_mode, resolve_run, save_run
-from llama_c4.metrics.wandb_sink import WandbSink
+from llama_c4.metrics.wandb.environment import read_sweep_parameters, read_variable
+from llama_c4.metrics.wandb.run_identity import WandbRun, apply_settings, load_run, resolve_mode, resolve_run, save_run
+from llama_c4.metrics.wandb.sink import WandbSink
 
 
 def check_loggers(logging: LoggingConfig) -> None:

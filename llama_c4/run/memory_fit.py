@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from llama_c4.config.command import override
 from llama_c4.config.compose import defaults_of
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.rules import measured_dynamics
+from llama_c4.config.overrides.from_config import override
 from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.config.validation.rules import measured_dynamics
 from llama_c4.config.workers import dealt_workers, num_workers
 from llama_c4.run.estimate import evaluation_bytes, memory_bytes
-from llama_c4.runtime.context import Runtime
-from llama_c4.runtime.memory import total_memory_bytes
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.hardware.memory import total_memory_bytes
 
 Settings = dict[str, Any]
 """Dotted key → value."""

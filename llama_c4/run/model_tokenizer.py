@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from llama_c4.checkpoint.places import TOKENIZER_FILE, TOKENIZER_INFO_FILE, run_folder_of
+from llama_c4.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, run_folder_of
 from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import DataError
+from llama_c4.config.formatting import show
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
-from llama_c4.config.wording import show
-from llama_c4.data.hub import download_tokenizer
-from llama_c4.data.tokenizer import UNUSED, Tokenizer, kept_tokenizer, read_tokenizer
-from llama_c4.data.tokenizer_json import as_utf8, parse, vocabulary_of
-from llama_c4.report.reading import read_json
+from llama_c4.data.sources.hub import download_tokenizer
+from llama_c4.data.tokenization.tokenizer import UNUSED, Tokenizer, kept_tokenizer, read_tokenizer
+from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, vocabulary_of
+from llama_c4.metrics.readers import read_json
 from llama_c4.run.build import trained_cache_of
-from llama_c4.runtime.durable import json_text
+from llama_c4.runtime.atomic_io import json_text
 
 GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
 GPT2_END_OF_TEXT = 50256

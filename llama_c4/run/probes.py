@@ -13,19 +13,19 @@ import numpy as np
 from torch import nn
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.rules import measured_dynamics, measures_micro_batches
 from llama_c4.config.schema import EvaluationConfig, RunConfig, TopologyConfig
+from llama_c4.config.validation.rules import measured_dynamics, measures_micro_batches
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set import FixedSetStream
-from llama_c4.data.loader import BlockStream
-from llama_c4.data.rank_stream import RankStream
+from llama_c4.data.loading.loader import BlockStream
+from llama_c4.data.loading.rank_stream import RankStream
+from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.dynamics.objective import ProbeSet
-from llama_c4.dynamics.partial_result import SearchState
 from llama_c4.dynamics.probe_sets import spread_set
-from llama_c4.dynamics.recorder import DynamicsRecorder, RunContext
-from llama_c4.dynamics.run_files import DynamicsFiles, has_measured
-from llama_c4.dynamics.token_losses import token_losses
-from llama_c4.evaluation.agreement import ForwardPasses
+from llama_c4.dynamics.recording.files import DynamicsFiles, has_measured
+from llama_c4.dynamics.recording.partial_result import SearchState
+from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
+from llama_c4.evaluation.forward_consistency import ForwardPasses
 from llama_c4.evaluation.probe import (
     AgreementProbe,
     ConsensusProbe,
@@ -36,20 +36,20 @@ from llama_c4.evaluation.validation import choose_subset
 from llama_c4.evaluation.validator import Validator
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.plan import TrainingPlan
 from llama_c4.run.build import (
     Engine,
     micro_batch_size,
     takes_whole_set,
     which_of,
 )
-from llama_c4.run.tokens import Prepared
-from llama_c4.runtime.context import Runtime
-from llama_c4.runtime.stop import Stop
+from llama_c4.run.data_checks import Prepared
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.runtime.stop_signals import Stop
 from llama_c4.trainer.engine import Probe, Recorder
-from llama_c4.trainer.exactness import MicroBatchFiles
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.packed import PackedEngine
+from llama_c4.trainer.reproducibility import MicroBatchFiles
+from llama_c4.training_plan import TrainingPlan
 
 
 class Trained(Protocol):

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from llama_c4.config.schema import RunConfig, TextConfig
 from llama_c4.data.cache import TokenSplit
-from llama_c4.data.tokenizer import kept_tokenizer
+from llama_c4.data.tokenization.tokenizer import kept_tokenizer
 from llama_c4.evaluation.text import continuation
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.run.build import which_of
 from llama_c4.run.probes import Shared
-from llama_c4.runtime.durable import write_json
+from llama_c4.runtime.atomic_io import write_json
 
 SAMPLES_FILE = "samples.json"
 BEGINNING = 16

@@ -13,26 +13,26 @@ import torch
 from torch import Tensor
 
 from llama_c4 import __version__
+from llama_c4.checkpoint.components import Parts
 from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED
 from llama_c4.checkpoint.header import Position, StateHeader
-from llama_c4.checkpoint.parts import Parts
 from llama_c4.checkpoint.resume import SavedStates
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.compose import load_config, to_yaml
 from llama_c4.config.identity import recipe_differences, recipe_identity, settings_of_kind
 from llama_c4.config.schema import DataConfig, RunConfig
-from llama_c4.data.loader import BlockStream
+from llama_c4.data.loading.loader import BlockStream
 from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import Display, JsonlSink, StatusDisplay
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.optim.lr_schedule import last_extensible_target
-from llama_c4.plan import Progress
+from llama_c4.run.data_checks import can_extend
 from llama_c4.run.loggers import open_sinks
 from llama_c4.run.probes import Shared, Trained
-from llama_c4.run.tokens import can_extend
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.packed import PackedEngine
+from llama_c4.training_plan import Progress
 
 
 def claim(config: RunConfig, place: Path) -> RunFolder:

@@ -17,20 +17,20 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.run.build import check_tuning, engine_of, set_up_run, stream_of
-from llama_c4.run.course import Run
+from llama_c4.run.data_checks import Prepared, cache_of, is_done
+from llama_c4.run.data_parallel.follower import follow
+from llama_c4.run.data_parallel.spawn import read_order, start_local_ranks
 from llama_c4.run.estimate import plan_of
-from llama_c4.run.hydra_job import find_active_job, run_hydra_job, scratch_job, start_job
-from llama_c4.run.local_ranks import read_order, start_local_ranks
+from llama_c4.run.hydra.job import find_active_job, run_hydra_job, scratch_job, start_job
+from llama_c4.run.lifecycle import Run
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.memory_fit import check_memory
 from llama_c4.run.probes import recorder_of, shared_of
-from llama_c4.run.rank import follow
 from llama_c4.run.storage import claim
-from llama_c4.run.tokens import Prepared, cache_of, is_done
-from llama_c4.runtime.launched import let_the_first_tell, own_place
-from llama_c4.runtime.ranks import AgreedStop, join_ranks
+from llama_c4.runtime.distributed import AgreedStop, join_ranks
 from llama_c4.runtime.seeding import seed_global_generators
-from llama_c4.runtime.stop import Stop, StopRequest
+from llama_c4.runtime.stop_signals import Stop, StopRequest
+from llama_c4.runtime.torchrun_env import let_the_first_tell, own_place
 
 
 def run_training(

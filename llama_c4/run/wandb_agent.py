@@ -9,21 +9,21 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.checkpoint.places import CONFIG_FILE
+from llama_c4.checkpoint.paths import CONFIG_FILE
 from llama_c4.checkpoint.run_folder import read_status, tell_finished
 from llama_c4.config.compose import load_config
-from llama_c4.config.dict_config import is_multirun_job
+from llama_c4.config.composition.dict_config import is_multirun_job
 from llama_c4.config.errors import DivergedError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
 from llama_c4.metrics.scalars import read_history
-from llama_c4.metrics.wandb_environment import read_variable
-from llama_c4.metrics.wandb_run import read_run, resolve_mode, resolve_run
-from llama_c4.metrics.wandb_sink import upload_records
-from llama_c4.run.tokens import is_done
-from llama_c4.runtime.launched import own_place
-from llama_c4.runtime.lock import LOCK_FILE, FolderBusy, is_locked
-from llama_c4.runtime.stop import EXIT_STOPPED
+from llama_c4.metrics.wandb.environment import read_variable
+from llama_c4.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
+from llama_c4.metrics.wandb.sink import upload_records
+from llama_c4.run.data_checks import is_done
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, is_locked
+from llama_c4.runtime.stop_signals import EXIT_STOPPED
+from llama_c4.runtime.torchrun_env import own_place
 
 POLL_SECONDS = 5.0
 

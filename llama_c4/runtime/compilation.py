@@ -17,7 +17,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.compile_cache import VARIABLE, forget_compiled, keep_compiled
-from llama_c4.runtime.stop import Stopped
+from llama_c4.runtime.stop_signals import Stopped
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 

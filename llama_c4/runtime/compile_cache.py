@@ -25,7 +25,7 @@ from pathlib import Path
 import torch
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.lock import LOCK_FILE, FolderLock, is_locked
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
 
 VARIABLE, OF_TRITON = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
 COMMON = "llama_c4-compiled-"

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.plan import Update
-from llama_c4.runtime.ranks import Ranks
+from llama_c4.runtime.distributed import Ranks
+from llama_c4.training_plan import Update
 
 
 def not_finite(update: Update, loss: float, norm: float, lr: float, *, worker: int) -> str:

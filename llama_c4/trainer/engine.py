@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from llama_c4.data.batch import Batch
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.window import StepOutcome
-from llama_c4.plan import Progress, Update
-from llama_c4.runtime.context import Runtime
-from llama_c4.trainer.finite import FiniteCheck
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.trainer.divergence import FiniteCheck
+from llama_c4.training_plan import Progress, Update
 
 __all__ = ["Engine", "Probe", "Progress", "Record", "Recorder", "StepOutcome", "SummingEngine", "UpdateObserver"]
 

@@ -21,13 +21,13 @@ from torch import Tensor, nn
 
 from llama_c4.checkpoint.format import DamagedState
 from llama_c4.data.batch import Batch
-from llama_c4.plan import Update
-from llama_c4.runtime.context import Runtime
-from llama_c4.trainer.accumulators import Accumulator
+from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.checks import check_in_step, check_tensors
 from llama_c4.trainer.engine import StepOutcome
-from llama_c4.trainer.micro_batches import MicroBatches
-from llama_c4.trainer.step import OneModelEngine, wanting
+from llama_c4.trainer.gradient_accumulators import Accumulator
+from llama_c4.trainer.micro_batch_records import MicroBatches
+from llama_c4.trainer.optimizer_step import OneModelEngine, wanting
+from llama_c4.training_plan import Update
 
 
 class FullBatchEngine(OneModelEngine):

@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager, suppress
 from typing import Protocol
 
 from llama_c4.data.batch import Batch
-from llama_c4.plan import Progress, TrainingPlan, Update
 from llama_c4.runtime.compilation import stopped_compilers
-from llama_c4.runtime.stop import Stop, Stopped
+from llama_c4.runtime.stop_signals import Stop, Stopped
 from llama_c4.trainer.checks import OutOfStep
 from llama_c4.trainer.engine import Engine, Probe, Record, StepOutcome
+from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
 class Stream(Protocol):

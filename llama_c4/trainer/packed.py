@@ -33,16 +33,16 @@ from llama_c4.model.arena import Arena, ArenaLayout
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.llama import Llama
 from llama_c4.optim.clipping import clip_scale, gradient_norms, was_clipped
-from llama_c4.optim.local import LocalOptimizers
 from llama_c4.optim.lr_schedule import WorkerLrs
-from llama_c4.plan import Update
+from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.compilation import LossFunction
-from llama_c4.runtime.context import Runtime
+from llama_c4.runtime.device_and_precision import Runtime
+from llama_c4.topology.gossip_mixing import consensus_distance, mix_
 from llama_c4.topology.graphs import Topology, matrices_digest
-from llama_c4.topology.mixing import consensus_distance, mix_
 from llama_c4.trainer.checks import check_tensors, not_finite
+from llama_c4.trainer.divergence import FiniteCheck
 from llama_c4.trainer.engine import Record, StepOutcome, SummingEngine
-from llama_c4.trainer.finite import FiniteCheck
+from llama_c4.training_plan import Update
 
 MOST_FORMS = 8
 """Rounds of a topology that are recorded, each by itself; 256 workers have a cycle of so many."""

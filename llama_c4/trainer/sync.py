@@ -17,10 +17,10 @@ import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
-from llama_c4.plan import Update
 from llama_c4.trainer.checks import check_in_step, check_tensors
 from llama_c4.trainer.engine import StepOutcome
-from llama_c4.trainer.step import OneModelEngine
+from llama_c4.trainer.optimizer_step import OneModelEngine
+from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
 """Modes of torch.compile whose outputs lie in memory that the next replay overwrites: gradients add up outside it."""

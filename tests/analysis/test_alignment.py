@@ -12,17 +12,17 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.analysis import parts
-from llama_c4.analysis import study as analysis_study
+from llama_c4.analysis import measurement as analysis_study
+from llama_c4.analysis import partial_results
 from llama_c4.analysis.alignment import AlignmentStudy
-from llama_c4.analysis.epochs import Epoch
+from llama_c4.analysis.epoch_data import Epoch
+from llama_c4.analysis.measurement import run_study
 from llama_c4.analysis.settings import analysis_of_words
-from llama_c4.analysis.study import run_study
 from llama_c4.data.batch import Batch
+from llama_c4.dynamics.estimators.quadratic_forms import summarize
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.measurement_progress import MeasurementProgress
-from llama_c4.dynamics.quadratic_forms import summarize
-from llama_c4.runtime.durable import write_json
+from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.runtime.atomic_io import write_json
 from tests.tiny_llama import tiny_llama
 from tests.tiny_training import T, TinyStream
 
@@ -61,14 +61,14 @@ def study(stream: Any = None, workers: list[Mapping[str, Tensor]] | None = None,
 
 def numbers(place: Path | None) -> dict[str, Any]:
     assert place is not None
-    record = parts.read_json(place)
+    record = partial_results.read_json(place)
     return {key: value for key, value in record.items() if "/" in key}
 
 
 def test_killed_after_any_save_it_goes_on_and_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = numbers(run_study(study(size=9), tmp_path / "whole", HEAD))
-    monkeypatch.setattr(parts, "SAVE_SECONDS", -1.0)
-    write, products = parts.write_json, DoubleBackward.quadratic_forms
+    monkeypatch.setattr(partial_results, "SAVE_SECONDS", -1.0)
+    write, products = partial_results.write_json, DoubleBackward.quadratic_forms
     made = 0
 
     def write_and_die(path: Path, value: Any) -> None:
@@ -80,7 +80,7 @@ def test_killed_after_any_save_it_goes_on_and_loses_nothing(tmp_path: Path, monk
         made += 1
         return products(self, vectors)
 
-    monkeypatch.setattr(parts, "write_json", write_and_die)
+    monkeypatch.setattr(partial_results, "write_json", write_and_die)
     monkeypatch.setattr(DoubleBackward, "quadratic_forms", count)
     place = None
     for _ in range(100):
@@ -96,7 +96,7 @@ def test_killed_after_any_save_it_goes_on_and_loses_nothing(tmp_path: Path, monk
 def test_what_another_process_holds_is_left_to_it(tmp_path: Path) -> None:
     mine = study()
     (folder,) = {p.parent for p in [_first_part(mine, tmp_path)]}
-    with parts.Part(folder).taken() as is_ours:
+    with partial_results.Part(folder).taken() as is_ours:
         assert is_ours
         (folder / "progress.json").unlink()
         assert run_study(study(), tmp_path, HEAD) is None, "one part is missing, and the others are done"

@@ -12,7 +12,7 @@ from pathlib import Path
 import hydra
 import pytest
 
-from llama_c4.runtime.source import git_state, source_sha256
+from llama_c4.runtime.code_version import git_state, source_sha256
 
 ROOT = Path(__file__).resolve().parents[2]
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4", "hydra_plugins")
@@ -83,7 +83,7 @@ main()
 
 from importlib.resources import files
 from llama_c4.config.conf_files import conf_dir, sweeps_dir, tuned_files
-from llama_c4.runtime.source import source_sha256
+from llama_c4.runtime.code_version import source_sha256
 
 assert (files("llama_c4.conf"), files("llama_c4.sweeps")) == (conf_dir(), sweeps_dir())
 print(conf_dir(), tuned_files()[0], source_sha256(), sep="\\n")
@@ -120,7 +120,7 @@ def test_a_git_install_knows_its_commit_and_detects_edits(wheel: Path, tmp_path:
     subprocess.run([sys.executable, "-m", "pip", "install", *options, f"git+{source.as_uri()}"], check=True)
     assert git_state(tmp_path) == {"commit": commit, "dirty": False}
 
-    (tmp_path / "llama_c4/plan.py").write_text("# edited")
+    (tmp_path / "llama_c4/training_plan.py").write_text("# edited")
     assert git_state(tmp_path) == {"commit": commit, "dirty": True}
 
     (direct_url,) = tmp_path.glob("*.dist-info/direct_url.json")

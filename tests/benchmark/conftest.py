@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from llama_c4.benchmark import measure
-from llama_c4.benchmark.turns import Candidate, Result, take_turns
+from llama_c4.tuning import measure
+from llama_c4.tuning.interleave import Candidate, Result, take_turns
 
 Compare = Callable[..., tuple[list[str], dict[str, Any]]]
 

@@ -6,7 +6,7 @@ from argparse import Namespace
 
 import pytest
 
-from llama_c4.benchmark.command import overrides_of, parser_of, report, table, times
+from llama_c4.tuning.cli import overrides_of, parser_of, report, table, times
 
 
 def test_options_have_the_type_of_their_defaults_and_choose_a_run() -> None:

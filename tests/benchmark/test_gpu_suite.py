@@ -11,10 +11,10 @@ import torch
 
 from llama_c4.benchmark import gpu_suite
 from llama_c4.benchmark.gpu_suite import RUNS, overrides_of, page, run_suite
-from llama_c4.benchmark.measure import measure_runs
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol
-from llama_c4.benchmark.turns import Result
 from llama_c4.config.compose import compose_config
+from llama_c4.tuning.interleave import Result
+from llama_c4.tuning.measure import measure_runs
+from llama_c4.tuning.protocol import MeasuredRun, Protocol
 
 
 def cells(row: str) -> list[str]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.benchmark.pace import Pace, on_cpu
 from llama_c4.config.compose import compose_config
+from llama_c4.tuning.cpu_budget import Pace, on_cpu
 
 
 @pytest.mark.parametrize(

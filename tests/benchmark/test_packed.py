@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.benchmark.command import table
-from llama_c4.benchmark.packed import columns_of, run_packed_benchmark, runs_of, with_workers
-from llama_c4.benchmark.protocol import Protocol
-from llama_c4.benchmark.turns import Result
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.tuning.cli import table
+from llama_c4.tuning.interleave import Result
+from llama_c4.tuning.packed_workers import columns_of, run_packed_benchmark, runs_of, with_workers
+from llama_c4.tuning.protocol import Protocol
 from tests.end_to_end.conftest import DATA, SHAPE
 
 SMALLEST = [*SHAPE, *DATA, "topology=packed4_awc", "training.batch_tokens=192", "training.micro_batch_size=3"]

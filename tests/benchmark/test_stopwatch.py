@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.benchmark.pace import Pace
-from llama_c4.benchmark.protocol import Protocol
-from llama_c4.benchmark.stopwatch import Stopwatch
 from llama_c4.trainer.engine import StepOutcome
+from llama_c4.tuning.cpu_budget import Pace
+from llama_c4.tuning.protocol import Protocol
+from llama_c4.tuning.stopwatch import Stopwatch
 
 
 def test_each_wait_of_the_host_in_the_warm_up_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:

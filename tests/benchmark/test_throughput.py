@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.benchmark import throughput
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol
-from llama_c4.benchmark.throughput import run_throughput_benchmark, with_micro_batch
-from llama_c4.benchmark.turns import Result
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.run.estimate import memory_bytes
-from llama_c4.runtime.memory import total_memory_bytes
+from llama_c4.runtime.hardware.memory import total_memory_bytes
+from llama_c4.tuning import throughput
+from llama_c4.tuning.interleave import Result
+from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.throughput import run_throughput_benchmark, with_micro_batch
 from tests.benchmark.test_tuner import SMALLEST
 
 PROTOCOL = Protocol(warmup=1, windows=1, updates=1, is_real=False, limit_seconds=600)

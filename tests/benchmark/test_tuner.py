@@ -12,23 +12,23 @@ import torch
 import yaml
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from llama_c4.benchmark import preset, tuner
-from llama_c4.benchmark.figures import tuning_picture
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol
-from llama_c4.benchmark.records import Tried, machine_settings
-from llama_c4.benchmark.training import product_rate
-from llama_c4.benchmark.tuner import run_benchmark, run_candidate, tune
-from llama_c4.benchmark.turns import Result
 from llama_c4.commands.main import main
 from llama_c4.config import conf_files
-from llama_c4.config.command import override
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.identity import recipe_identity
-from llama_c4.parity.rows import ALLOWED
+from llama_c4.config.overrides.from_config import override
+from llama_c4.parity.cases import ALLOWED
 from llama_c4.parity.trace import trace_losses
 from llama_c4.run.build import check_tuning
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.tuning import preset, tuner
+from llama_c4.tuning.figures import tuning_picture
+from llama_c4.tuning.interleave import Result
+from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.records import Tried, machine_settings
+from llama_c4.tuning.timed_run import product_rate
+from llama_c4.tuning.tuner import run_benchmark, run_candidate, tune
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 
 OWN_BUDGET = [word for word in BUDGET if "micro_batch_size" not in word]  # which the tuner would not vary

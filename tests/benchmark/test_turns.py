@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.benchmark.measure import measure_runs
-from llama_c4.benchmark.protocol import MeasuredRun, Protocol
-from llama_c4.benchmark.turns import failure_class, median_ratio, take_fresh_turns, take_turns
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.runtime.compilation import CompilationError
+from llama_c4.tuning.interleave import failure_class, median_ratio, take_fresh_turns, take_turns
+from llama_c4.tuning.measure import measure_runs
+from llama_c4.tuning.protocol import MeasuredRun, Protocol
 from tests.benchmark import candidates
 from tests.end_to_end.conftest import DATA, SHAPE
 

@@ -14,7 +14,7 @@ from llama_c4.campaign.definition import CampaignDefinition, find_definition, lo
 from llama_c4.campaign.driver import Campaign, stages_of, submit
 from llama_c4.commands.prepare import run_preparation
 from llama_c4.config.compose import compose_config
-from llama_c4.data.sample import _speech_files, pack_paragraphs
+from llama_c4.data.sources.sample_corpus import _speech_files, pack_paragraphs
 from llama_c4.launch.clusters import cluster_named
 from llama_c4.launch.debug import DebugCluster
 from tests.data.small_corpus import configuration, write_rows

@@ -15,7 +15,7 @@ from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import open_campaign
 from llama_c4.campaign.select import read_selection
 from llama_c4.commands.main import main
-from llama_c4.report.ledger import scan
+from llama_c4.results.run_summary import scan
 from tests.campaign.conftest import run_through, states
 from tests.end_to_end.conftest import BUDGET, DATA, ROOT, SHAPE, quiet_environment
 from tests.end_to_end.runs import records

@@ -13,7 +13,7 @@ from llama_c4.campaign import select
 from llama_c4.campaign.commands import collect, show_status
 from llama_c4.campaign.definition import Promotion, parse_definition
 from llama_c4.campaign.driver import Campaign
-from llama_c4.campaign.page import front
+from llama_c4.campaign.html_report import front
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.promotion import Outcome, rank
 from llama_c4.campaign.race import take_look

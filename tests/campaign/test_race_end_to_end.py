@@ -74,7 +74,7 @@ def test_on_this_machine(tree: dict[str, Any], tmp_path: Path, monkeypatch: pyte
 def test_on_a_real_slurm(
     slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("llama_c4.launch.slurm.LAST_POLL_SECONDS", 1)
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     whole = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
     tree["resources"] = tree["select_resources"] = {"partition": "main", "cpus": 1}
     assert decisions(raced(tree, tmp_path / "killed", monkeypatch, on="slurm")) == decisions(whole)

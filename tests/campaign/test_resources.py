@@ -9,7 +9,7 @@ from llama_c4.campaign.driver import set_up
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.command_launcher import select_work_launcher, split_launcher_overrides
+from llama_c4.launch.settings.command_launcher import select_work_launcher, split_launcher_overrides
 from llama_c4.launch.stored_jobs import load_job
 from tests.launch.lab_files import EXTENDS, HEADER, OVERRIDES, lab, write_config
 from tests.launch.test_fake_slurm import fake

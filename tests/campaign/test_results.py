@@ -13,7 +13,7 @@ import pytest
 from llama_c4.campaign.commands import cancel, collect, resume, show_status
 from llama_c4.campaign.definition import CampaignDefinition, parse_definition
 from llama_c4.campaign.driver import Campaign, submit
-from llama_c4.campaign.page import front, write_campaign_report
+from llama_c4.campaign.html_report import front, write_campaign_report
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.results import cost_of, presets_of, read_results
 from llama_c4.commands.main import main

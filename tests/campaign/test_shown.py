@@ -11,10 +11,10 @@ import pytest
 
 from llama_c4.campaign.commands import collect
 from llama_c4.campaign.definition import CampaignDefinition
-from llama_c4.campaign.page import front
+from llama_c4.campaign.html_report import front
 from llama_c4.campaign.promotion import RankedRecipe
 from llama_c4.campaign.results import read_results
-from llama_c4.campaign.shown import shown
+from llama_c4.campaign.significance import shown
 from llama_c4.config.schema import RunConfig
 from tests.campaign.conftest import run_through
 from tests.campaign.published import LOSSES

@@ -14,8 +14,8 @@ from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.select import read_selection
 from llama_c4.commands.main import main
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.slurm import SlurmCluster
-from llama_c4.report.ledger import scan
+from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.results.run_summary import scan
 from tests.campaign.conftest import set_up, states
 from tests.launch.slurm.cluster import TestCluster
 
@@ -49,7 +49,7 @@ def test_a_campaign_goes_from_its_arrays_to_its_report_whatever_happens_to_some_
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr("llama_c4.launch.slurm.LAST_POLL_SECONDS", 1)
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
     file.write_text(json.dumps(tree))
     command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]

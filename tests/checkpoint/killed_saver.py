@@ -17,13 +17,13 @@ from pathlib import Path
 
 import torch
 
+from llama_c4.checkpoint.components import Parts
 from llama_c4.checkpoint.header import StateHeader
-from llama_c4.checkpoint.parts import Parts
 from llama_c4.checkpoint.resume import SavedStates
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.schema import RescueConfig, TrainingConfig
-from llama_c4.plan import Progress, Update
+from llama_c4.training_plan import Progress, Update
 
 NUMBERS = 2_600_000
 """Float32 numbers of the state: 10.4 MB."""

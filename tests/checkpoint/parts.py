@@ -9,12 +9,12 @@ from typing import Any
 
 import torch
 
+from llama_c4.checkpoint.components import Parts
 from llama_c4.checkpoint.header import StateHeader
-from llama_c4.checkpoint.parts import Parts
 from llama_c4.checkpoint.resume import SavedStates
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.schema import RescueConfig, TrainingConfig
-from llama_c4.plan import Progress, Update
+from llama_c4.training_plan import Progress, Update
 
 HEADER = StateHeader(
     recipe_identity="ab" * 32,

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.checkpoint import background
+from llama_c4.checkpoint import async_writer
 from llama_c4.checkpoint import store as store_module
 from llama_c4.checkpoint.format import read_state
 from llama_c4.config.errors import TrainingError
@@ -110,7 +110,7 @@ def test_a_run_that_ends_is_saved_though_the_state_before_could_not_be(
 
 
 def test_without_memory_for_a_copy_states_are_written_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background, "free_memory_bytes", lambda: 79)  # a copy takes 40 bytes
+    monkeypatch.setattr(async_writer, "free_memory_bytes", lambda: 79)  # a copy takes 40 bytes
     run = MiniRun(tmp_path / "run")
     for update in (1, 2):
         run.train_to(update)

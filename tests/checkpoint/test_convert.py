@@ -11,9 +11,9 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from llama_c4.checkpoint.convert import export_hugging_face, their_names
+from llama_c4.checkpoint.huggingface import export_hugging_face, their_names
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.data.tokenizer import Tokenizer
+from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.model.llama import Llama, build_model
 from tests.data.tokenizer_forms import FORMS
 from tests.tiny_llama import llama_config
@@ -129,7 +129,7 @@ def test_a_failed_export_leaves_nothing_behind(tmp_path: Path, monkeypatch: pyte
         raise OSError(28, "No space left on device")
 
     model = odd_model()
-    monkeypatch.setattr("llama_c4.checkpoint.convert.sync_file", fail)
+    monkeypatch.setattr("llama_c4.checkpoint.huggingface.sync_file", fail)
     with pytest.raises(TrainingError, match="cannot be written"):
         export_hugging_face(model.state_dict(), model.config, tmp_path / "out")
     assert list(tmp_path.iterdir()) == []
@@ -151,5 +151,5 @@ def test_the_package_does_not_import_transformers() -> None:
     import subprocess
     import sys
 
-    code = "import sys, llama_c4.checkpoint.convert; sys.exit('transformers' in sys.modules)"
+    code = "import sys, llama_c4.checkpoint.huggingface; sys.exit('transformers' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

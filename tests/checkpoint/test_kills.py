@@ -15,7 +15,7 @@ import pytest
 import torch
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.runtime.durable import write_json
+from llama_c4.runtime.atomic_io import write_json
 
 from .killed_saver import build
 from .parts import MiniRun, Weights, files_of, training
@@ -47,8 +47,8 @@ TWICE = """
 import sys
 from pathlib import Path
 import torch
-from llama_c4.runtime.stop import StopRequest
-from llama_c4.plan import Update
+from llama_c4.runtime.stop_signals import StopRequest
+from llama_c4.training_plan import Update
 from tests.checkpoint.killed_saver import NUMBERS, build
 store, _, weights, progress = build(Path(sys.argv[1]), "rescue")
 with StopRequest() as stop:
@@ -122,7 +122,7 @@ def save_next(run: MiniRun, what: str) -> None:
     elif what == "final":
         run.store.save_final(run.progress)
     else:
-        from llama_c4.plan import Update
+        from llama_c4.training_plan import Update
 
         run.store.save_if_due(run.progress, Update(4, 4, 1, epoch=1, ends_epoch=True, context_length=50))
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.checkpoint import published
-from llama_c4.checkpoint.published import copy_run
-from llama_c4.runtime.lock import FolderLock
+from llama_c4.published import layout
+from llama_c4.published.layout import copy_run
+from llama_c4.runtime.folder_lock import FolderLock
 
 from .parts import MiniRun
 
@@ -41,7 +41,7 @@ def test_a_run_that_removes_a_state_meanwhile_is_published_with_the_others(
     run = MiniRun(tmp_path / "run")
     run.weights.tensors = {"model": {"w": torch.ones(2)}}
     state = run.store.rescue(run.progress)
-    monkeypatch.setattr(published, "state_files", lambda run_dir: [state.with_name("removed.pt"), state])
+    monkeypatch.setattr(layout, "state_files", lambda run_dir: [state.with_name("removed.pt"), state])
     copy_run(run.dir, tmp_path / "published")
     copies = list((tmp_path / "published").rglob("*.pt"))
     assert [copy.read_bytes() for copy in copies] == [state.read_bytes()]

@@ -10,8 +10,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from llama_c4.checkpoint.format import write_state
-from llama_c4.checkpoint.places import FINAL_FILE
-from llama_c4.checkpoint.rebuild import weights_after
+from llama_c4.checkpoint.paths import FINAL_FILE
+from llama_c4.checkpoint.rebuild_weights import weights_after
 from llama_c4.config.errors import CheckpointError
 from tests.checkpoint.parts import HEADER
 

@@ -12,10 +12,10 @@ import torch
 from safetensors.torch import load_file
 
 from llama_c4.checkpoint import weights as weights_module
-from llama_c4.checkpoint.exports import read_export_weights
+from llama_c4.checkpoint.epoch_checkpoint import read_export_weights
+from llama_c4.checkpoint.epoch_policy import export_epochs
 from llama_c4.checkpoint.format import DamagedState, read_state, write_state
 from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.policy import export_epochs
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError
 from llama_c4.config.schema import RescueConfig

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.alternatives import ALTERNATIVES
-from llama_c4.config.command import overrides_of
 from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.from_config import overrides_of
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 
 BASES = [[], ["model=50m"], ["experiment=demo"], ["topology=packed4_awc"], ["trainer=full_batch"]]
 BASES += [["lr_schedule=cosine_5pct"], ["training.total_updates=null", "training.epoch_updates=null"]]

@@ -4,8 +4,8 @@ import dataclasses
 
 import pytest
 
-from llama_c4.config.command import overrides_of
 from llama_c4.config.compose import compose_config
+from llama_c4.config.overrides.from_config import overrides_of
 
 COMMANDS = [
     [],

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4.commands.error_handling import guarded
 from llama_c4.commands.evaluate import EVALUATION_KEYS
-from llama_c4.commands.guard import guarded
 from llama_c4.commands.main import COMMANDS, build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import ConfigError, TrainingError
@@ -149,12 +149,12 @@ def test_an_expected_error_is_printed_without_a_traceback(
 
 
 def test_an_unexpected_error_keeps_its_traceback() -> None:
-    done = run("-c", "from llama_c4.commands.guard import guarded; guarded(lambda: 1 // 0)")
+    done = run("-c", "from llama_c4.commands.error_handling import guarded; guarded(lambda: 1 // 0)")
     assert done.returncode == 1 and "ZeroDivisionError" in done.stderr and "Traceback" in done.stderr
 
 
 def test_a_reader_that_goes_away_is_no_traceback() -> None:
-    code = "from llama_c4.commands.guard import guarded; exit(guarded(lambda: print('x' * 1_000_000) or 0))"
+    code = "from llama_c4.commands.error_handling import guarded; exit(guarded(lambda: print('x' * 1_000_000) or 0))"
     command = f'{sys.executable} -c "{code}" | true; exit ${{PIPESTATUS[0]}}'
     done = subprocess.run(["bash", "-c", command], cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (1, "")

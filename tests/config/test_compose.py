@@ -13,9 +13,9 @@ import pytest
 import yaml
 
 from llama_c4.config.compose import compose_config, load_config, to_yaml
+from llama_c4.config.composition.hydra_files import behaviour, hydra_started
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import added_settings
-from llama_c4.config.hydra_files import behaviour, hydra_started
 from llama_c4.config.identity import settings_of_kind
 from llama_c4.config.schema import RunConfig
 

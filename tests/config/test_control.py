@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.compose import compose_config, load_config, to_yaml
+from llama_c4.config.composition.full_batch_controls import apply_control
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.control import apply_control
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.rules import measured_dynamics
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import plan_sweep
-from llama_c4.plan import build_plan
+from llama_c4.config.validation.rules import measured_dynamics
+from llama_c4.training_plan import build_plan
 
 # Another set and length than the experiment's: 50 updates over 65,536 targets, evaluated after every fifth.
 RUN = ["experiment=full_batch", "data.fixed_tokens=65536", "training.total_updates=50"]

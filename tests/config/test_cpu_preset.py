@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.compose import compose_config, to_yaml
-from llama_c4.config.former import as_begun
 from llama_c4.config.identity import run_folder
+from llama_c4.config.legacy_presets import as_begun
 
 
 @pytest.mark.parametrize(

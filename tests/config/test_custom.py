@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config.command import overrides_of
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_differences, run_label
+from llama_c4.config.overrides.from_config import overrides_of
 from llama_c4.config.sweep import plan_sweep
 
 LION = ["optim=custom", "optim.class_path=anywhere.Lion", "optim.lr=0.001"]

@@ -11,10 +11,10 @@ from omegaconf import OmegaConf
 
 import llama_c4
 from llama_c4.config.compose import to_yaml
+from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.config.composition.hydra_files import behaviour
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.dict_config import convert_dict_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_files import behaviour
 
 TOY = (
     "model=tiny data=markov model.num_layers=1 model.context_length=16 model.vocab_size=64 data.train_tokens=4096 "

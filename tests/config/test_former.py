@@ -11,11 +11,11 @@ from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import set_up
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
-from llama_c4.config.former import CORRECTIONS, as_begun, former_words
 from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.legacy_presets import CORRECTIONS, as_begun, former_words
 from llama_c4.config.sweep import plan_jobs, plan_sweep
-from llama_c4.report.final_losses import recipes_of
-from llama_c4.report.ledger import scan
+from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.run_summary import scan
 
 # As version 0.1.0 computed them.
 IDENTITIES = {

@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, parse_config, to_yaml
+from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.hydra_compose import compose_hydra
 from llama_c4.config.identity import run_folder
-from llama_c4.config.overrides import read_overrides
-from llama_c4.config.spellings import translate_flags
+from llama_c4.config.overrides.aliases import translate_flags
+from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.sweep import plan_sweep
 
 

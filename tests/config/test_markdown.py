@@ -5,7 +5,7 @@ import random
 
 from markdown_it import MarkdownIt
 
-from llama_c4.config.wording import escape_markdown
+from llama_c4.config.formatting import escape_markdown
 
 
 def test_escaped_text_renders_literally():

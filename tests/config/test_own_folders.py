@@ -16,7 +16,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import expand_sweep, plan_sweep
-from llama_c4.launch.sweep import read_sweep
+from llama_c4.launch.sweeps.sweep import read_sweep
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = "# @package _global_\ndefaults:\n  - override /model: tiny\n  - override /data: markov\noptim:\n  lr: 0.25\n"

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.config import rules, validate, worker_rules
-from llama_c4.config.alternatives import exactly_one, is_local_tokenizer
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.rules import check_rules
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation import rules, validate, worker_rules
+from llama_c4.config.validation.exclusive_keys import exactly_one, is_local_tokenizer
+from llama_c4.config.validation.rules import check_rules
 
 FILES = ["data=c4_files", "data.files=corpus"]
 DETERMINISTIC = ["runtime.deterministic=true"]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from llama_c4.config.choices import STARTING_CHOICES, way_to
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.fields import added_settings, fields_of, leaf_of, leaves, nullable_branches, variants_of
 from llama_c4.config.identity import settings_of_kind
+from llama_c4.config.overrides.group_choices import STARTING_CHOICES, way_to
 from llama_c4.config.schema import RunConfig
 
 VARIANTS = [

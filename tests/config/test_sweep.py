@@ -13,7 +13,7 @@ from llama_c4.config.errors import ConfigError, DataError, TrainingError
 from llama_c4.config.identity import run_label
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job, plan_sweep
-from llama_c4.launch.sweep import run_sweep
+from llama_c4.launch.sweeps.sweep import run_sweep
 
 
 class Recorder:
@@ -42,7 +42,7 @@ def with_tokens(jobs: Sequence[Job]) -> tuple[list[Any], list[str]]:
 @pytest.fixture(autouse=True)
 def _in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.sweep.open_data", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
 
 
 def test_each_job_has_the_configuration_of_the_same_command_alone() -> None:

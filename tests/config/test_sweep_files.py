@@ -15,9 +15,9 @@ from llama_c4.config.identity import recipe_identity
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.sweep import expand_sweep, plan_sweep
 from llama_c4.config.workers import num_workers
-from llama_c4.launch.sweep import run_sweep
+from llama_c4.launch.sweeps.sweep import run_sweep
 from llama_c4.model.accounting import num_parameters
-from llama_c4.plan import build_plan
+from llama_c4.training_plan import build_plan
 from tests.config.test_sweep import Recorder, with_tokens
 
 SWEEPS = group_choices()["sweep"]
@@ -186,7 +186,7 @@ def test_a_campaign_is_told_with_its_own_command(group: str, campaign: str) -> N
 
 def test_hydras_own_sweeper_runs_the_jobs_that_were_planned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.sweep.open_data", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
     train = Recorder()
     assert run_sweep(["+sweep=demo_lr"], train=train) == 0
     assert train.seen == [job.config for job in plan_sweep(["sweep=demo_lr"])]

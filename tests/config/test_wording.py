@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.wording import duration, path_word, show, typed
+from llama_c4.config.formatting import duration, path_word, show, typed
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from omegaconf import OmegaConf
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.yaml_text import read_tree, write_tree
+from llama_c4.config.yaml_io import read_tree, write_tree
 
 TEXTS = st.text(st.characters(exclude_categories=("Cs",)))
 NUMBER_LIKE = st.from_regex(r"[-+]?[0-9_.:]{1,5}([eE][-+]?[0-9_]{1,4})?", fullmatch=True)
@@ -95,7 +95,7 @@ def test_a_pyyaml_without_libyaml_writes_and_reads_the_same() -> None:
 import sys
 sys.modules["yaml._yaml"] = None  # what a build without libyaml lacks
 from pathlib import Path
-from llama_c4.config.yaml_text import parse_tree, write_tree
+from llama_c4.config.yaml_io import parse_tree, write_tree
 text = write_tree({tree!r})
 assert parse_tree(text, source=Path("x")) == {tree!r}
 sys.stdout.buffer.write(text.encode())

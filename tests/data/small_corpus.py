@@ -16,8 +16,8 @@ from tokenizers import decoders, models, normalizers, pre_tokenizers, trainers
 
 from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.prepare import prepare
-from llama_c4.data.tokenizer import Tokenizer, train_tokenizer
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.tokenization.tokenizer import Tokenizer, train_tokenizer
 
 VOCAB_SIZE = 320
 EOS = "</s>"

@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from llama_c4.data.batch import IGNORED
-from llama_c4.data.blocks import KeptBlocks, num_blocks_with_rest, read_blocks
 from llama_c4.data.cache import Shard, TokenCache, TokenSplit
+from llama_c4.data.loading.indexed_blocks import KeptBlocks, num_blocks_with_rest, read_blocks
 from tests.data.small_cache import CONTEXT_LENGTH, VALIDATION_TOKENS, small_tokens, write_cache
 
 CPU = torch.device("cpu")

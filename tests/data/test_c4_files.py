@@ -12,8 +12,8 @@ from typing import Never
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.c4_files import C4Files, find_c4_files
-from llama_c4.data.documents import Reading
+from llama_c4.data.sources.c4_files import C4Files, find_c4_files
+from llama_c4.data.sources.documents import Reading
 from tests.data.small_corpus import write_rows
 
 

@@ -14,8 +14,8 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig, MarkovConfig, SampleConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import capacity_fault, check_cache, tokenizer_differences
-from llama_c4.data.loader import build_stream
-from llama_c4.data.prepare import prepare
+from llama_c4.data.loading.loader import build_stream
+from llama_c4.data.preparation.prepare import prepare
 from tests.data.small_corpus import EOS, VOCAB_SIZE, run, write_corpus
 from tests.data.test_prepare import markov
 

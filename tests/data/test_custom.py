@@ -14,7 +14,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.prepare import prepare
+from llama_c4.data.preparation.prepare import prepare
 
 VOCABULARY = 270
 

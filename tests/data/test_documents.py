@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from llama_c4.data.documents import ByteBound, Document, Seen, SourceFile, shuffle_documents
+from llama_c4.data.sources.documents import ByteBound, Document, Seen, SourceFile, shuffle_documents
 
 
 def numbered(count: int) -> Iterator[Document]:

@@ -13,8 +13,8 @@ from contextlib import closing
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.documents import Document, Seen
-from llama_c4.data.encode_pool import (
+from llama_c4.data.sources.documents import Document, Seen
+from llama_c4.data.tokenization.encode_pool import (
     BATCH_BYTES,
     BATCHES_PER_PROCESS,
     EncoderPool,
@@ -103,7 +103,7 @@ def test_an_exception_in_the_parent_ends_processes_that_would_not_end_by_themsel
 def test_no_process_outlives_a_killed_parent() -> None:
     code = (
         "import sys, time; from tests.data.small_corpus import tokenizer;"
-        "from llama_c4.data.encode_pool import EncoderPool\n"
+        "from llama_c4.data.tokenization.encode_pool import EncoderPool\n"
         "with EncoderPool(tokenizer(), processes=2) as pool:\n"
         "    print(*[w._process.pid for w in pool._workers], flush=True); time.sleep(60)"
     )
@@ -121,7 +121,7 @@ def test_the_pool_works_after_the_library_has_used_its_threads_here() -> None:
     code = (
         "import tokenizers; from tests.data.small_corpus import *; from tests.data.test_encode_pool import batch\n"
         "tokenizers.Tokenizer.from_str(byte_level_json().decode()).encode_batch(['a b'] * 100)\n"
-        "from llama_c4.data.encode_pool import EncoderPool\n"
+        "from llama_c4.data.tokenization.encode_pool import EncoderPool\n"
         "with EncoderPool(tokenizer(), processes=2) as pool:\n"
         "    print(len(list(pool.encode_in_order(iter([batch('a')] * 8)))))"
     )

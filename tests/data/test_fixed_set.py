@@ -11,7 +11,7 @@ import torch
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set import FixedSetStream
-from llama_c4.data.loader import build_stream
+from llama_c4.data.loading.loader import build_stream
 from tests.data.small_cache import CONTEXT_LENGTH, markov, write_cache
 
 CPU, BLOCKS = torch.device("cpu"), 7

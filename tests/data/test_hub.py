@@ -17,9 +17,9 @@ import huggingface_hub
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data import hub
-from llama_c4.data.documents import Reading
-from llama_c4.data.hub import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, HubDataset, download_tokenizer
+from llama_c4.data.sources import hub
+from llama_c4.data.sources.documents import Reading
+from llama_c4.data.sources.hub import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, HubDataset, download_tokenizer
 
 REVISION = "1588ec454efa1a09f29cd18ddd04fe05fc8653a2"
 ROWS = 1000

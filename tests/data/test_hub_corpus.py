@@ -12,11 +12,11 @@ from pyarrow import parquet
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
-from llama_c4.data import text_preparation
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.hub import stream_rows
-from llama_c4.data.prepare import prepare
+from llama_c4.data.preparation import text
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources.hub import stream_rows
 
 VOCABULARY = 270
 COMMITS = ["1" * 40, "2" * 40]
@@ -130,7 +130,7 @@ def test_the_newest_commit_is_recorded_and_kept_to(tmp_path: Path, monkeypatch: 
         return build(str(tmp_path / "copy"), *args, **options)
 
     commits = iter(COMMITS)
-    monkeypatch.setattr(text_preparation, "newest_commit", lambda dataset: next(commits))
+    monkeypatch.setattr(text, "newest_commit", lambda dataset: next(commits))
     monkeypatch.setattr(datasets, "load_dataset_builder", from_copy)
     data = replace(corpus(tmp_path / "x", "data=tinystories"), dataset="roneneldan/TinyStories", train_tokens=2000)
     with pytest.raises(KeyboardInterrupt):

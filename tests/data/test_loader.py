@@ -21,9 +21,9 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.schema import MarkovConfig
 from llama_c4.data.batch import for_workers
 from llama_c4.data.cache import TokenCache, TokenSplit
-from llama_c4.data.loader import BlockStream, build_stream
-from llama_c4.data.loader_v2 import open_group_stream
-from llama_c4.data.stream import ShuffledStream
+from llama_c4.data.loading.block_stream import ShuffledStream
+from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.loader_v2 import open_group_stream
 from tests.data.small_cache import (
     CONTEXT_LENGTH,
     SHARD_TOKENS,
@@ -407,7 +407,7 @@ def test_close_does_not_wait_for_the_rest_of_a_large_group(cache: TokenCache, mo
         told_to_stop.set()
         join(thread, timeout)
 
-    monkeypatch.setattr("llama_c4.data.stream.READ_TOKENS", 2)
+    monkeypatch.setattr("llama_c4.data.loading.block_stream.READ_TOKENS", 2)
     monkeypatch.setattr(TokenSplit, "read", waiting)
     monkeypatch.setattr(threading.Thread, "join", joined)
     stream = open_stream(cache)

@@ -14,8 +14,8 @@ import pytest
 from pyarrow import parquet
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.documents import Reading
-from llama_c4.data.local_files import TextForm, check_file, documents_of_files, find_files
+from llama_c4.data.sources.documents import Reading
+from llama_c4.data.sources.text_files import TextForm, check_file, documents_of_files, find_files
 
 TEXTS = ["Café — “one”", "two\nlines", "", "drei 😀"]
 ROWS = [json.dumps({"id": number, "text": text}, ensure_ascii=False) for number, text in enumerate(TEXTS)]

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.markov import CHUNK_TOKENS, MarkovChain
+from llama_c4.data.sources.markov import CHUNK_TOKENS, MarkovChain
 
 
 def sample(chain: MarkovChain, split: str = "train", num_tokens: int = 1 << 19) -> np.ndarray:

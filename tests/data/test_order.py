@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from llama_c4.data.order import GroupOrder, RangeOrder, group_tokens_needed
+from llama_c4.data.loading.shuffle_order import GroupOrder, RangeOrder, group_tokens_needed
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS
 
 

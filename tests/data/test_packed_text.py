@@ -12,11 +12,12 @@ import pytest
 from llama_c4.config.compose import compose_config, words_of_cache
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
-from llama_c4.data import row_preparation, text_preparation
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.packing import pack
-from llama_c4.data.prepare import prepare
+from llama_c4.data.preparation import packed_rows
+from llama_c4.data.preparation import text as text_preparation
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.token_files import write_token_file
 from tests.data.small_corpus import VOCAB_SIZE, run, write_corpus
 
@@ -91,7 +92,7 @@ def test_an_interrupted_packing_does_not_tokenize_again(data: C4FilesConfig, mon
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(row_preparation, "write_tokens", stopped)
+        patched.setattr(packed_rows, "write_tokens", stopped)
         with pytest.raises(KeyboardInterrupt):
             run(data, **PACKED)
     monkeypatch.setattr(text_preparation, "build_encoder", stopped)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from llama_c4.data.packing import pack, pack_stream
-from llama_c4.data.set_files import segment_ends
+from llama_c4.data.fixed_set_files import segment_ends
+from llama_c4.data.preparation.sequence_packing import pack, pack_stream
 
 BEGIN = 9
 STREAM = "7 7  9 1 2  9 1 2 3 4 5 6 7  9 1  9 1 2 3  9 1 2 3  9 5  9 6 6  9 1 2 3  9 8 8 8 8 8  9 4"

@@ -12,8 +12,8 @@ from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.batch import for_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import capacity_fault
-from llama_c4.data.loader import BlockStream, build_stream
-from llama_c4.data.order import tokens_needed
+from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.shuffle_order import tokens_needed
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS, markov, write_cache
 
 SEED = 3
@@ -63,7 +63,7 @@ def test_every_pass_of_v2_shuffles_each_group_anew(cache: TokenCache, prefetch: 
 def test_every_pass_of_v1_shuffles_ranges_and_their_rows_anew(
     cache: TokenCache, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("llama_c4.data.order.MIB", 2 * 10 * CONTEXT_LENGTH)  # ranges of ten blocks
+    monkeypatch.setattr("llama_c4.data.loading.shuffle_order.MIB", 2 * 10 * CONTEXT_LENGTH)  # ranges of ten blocks
     found = blocks_of(open_stream(cache, 80, passes=3, **V1), 0, 80)
     ranges = [list(range(first, min(first + 10, BLOCKS))) for first in range(0, BLOCKS, 10)]
     expected = []

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.data import preparation_display
-from llama_c4.data.preparation_display import PreparationDisplay
+from llama_c4.data.preparation import progress
+from llama_c4.data.preparation.progress import PreparationDisplay
 from tests.processes import shown_on
 
 
@@ -28,7 +28,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    monkeypatch.setattr(preparation_display, "time", clock)
+    monkeypatch.setattr(progress, "time", clock)
     return clock
 
 
@@ -68,7 +68,7 @@ def test_switched_off_it_says_nothing(clock: Clock, capsys: pytest.CaptureFixtur
 
 CODE = """
 import time
-from llama_c4.data.preparation_display import PreparationDisplay
+from llama_c4.data.preparation.progress import PreparationDisplay
 with PreparationDisplay(enabled=True) as display:
     display.start("train")
     for step in range(1, 6):

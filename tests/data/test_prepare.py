@@ -16,12 +16,13 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig, MarkovConfig
-from llama_c4.data import encode_pool, text_preparation
 from llama_c4.data.cache import MANIFEST, TokenCache
-from llama_c4.data.encode_pool import Encoder
-from llama_c4.data.markov import MarkovChain
-from llama_c4.data.prepare import prepare
-from llama_c4.data.tokenizer import Tokenizer, train_tokenizer
+from llama_c4.data.preparation import text as text_preparation
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources.markov import MarkovChain
+from llama_c4.data.tokenization import encode_pool
+from llama_c4.data.tokenization.encode_pool import Encoder
+from llama_c4.data.tokenization.tokenizer import Tokenizer, train_tokenizer
 from tests.control_groups import show_groups
 from tests.data.small_corpus import (
     EOS,

@@ -20,10 +20,12 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig
-from llama_c4.data import encode_pool, hub, shards
 from llama_c4.data.cache import TokenCache, partial_path
-from llama_c4.data.prepare import prepare
-from llama_c4.data.shards import SplitWriter
+from llama_c4.data.preparation import shards
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.preparation.shards import SplitWriter
+from llama_c4.data.sources import hub
+from llama_c4.data.tokenization import encode_pool
 from tests import processes
 from tests.data.small_corpus import VOCAB_SIZE, run, shard_bytes, text, write_corpus, write_rows
 from tests.data.test_encode_pool import children, wait_for_the_end_of
@@ -234,7 +236,7 @@ def test_one_cache_is_prepared_by_one_process_at_a_time(data: C4FilesConfig) -> 
 
 
 def test_a_lock_that_was_renamed_away_with_its_folder_is_not_the_lock(data: C4FilesConfig) -> None:
-    from llama_c4.data.working_folder import claim_working_folder
+    from llama_c4.data.preparation.partial_cache import claim_working_folder
 
     path = Path(data.cache_dir)
     with claim_working_folder(path) as work:
@@ -246,7 +248,7 @@ def test_a_lock_that_was_renamed_away_with_its_folder_is_not_the_lock(data: C4Fi
 SCRIPT = """
 import json, sys
 from llama_c4.config.schema import C4FilesConfig
-from llama_c4.data.prepare import exit_on_sigterm, prepare
+from llama_c4.data.preparation.prepare import exit_on_sigterm, prepare
 data = C4FilesConfig(**json.loads(sys.argv[1]))
 print("started", flush=True)
 with exit_on_sigterm(owns_process=True):
@@ -341,7 +343,9 @@ def test_an_error_in_the_middle_leaves_no_process(data: C4FilesConfig, monkeypat
 
 def test_sigterm_handler_is_restored_after_a_sigterm(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     before = signal.getsignal(signal.SIGTERM)
-    monkeypatch.setattr("llama_c4.data.shards.SplitWriter.add", lambda *_: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr(
+        "llama_c4.data.preparation.shards.SplitWriter.add", lambda *_: signal.raise_signal(signal.SIGTERM)
+    )
     with pytest.raises(SystemExit, match="75"):
         run(data)
     assert signal.getsignal(signal.SIGTERM) is before

@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.config.schema import C4FilesConfig, SampleConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.prepare import prepare
+from llama_c4.data.preparation.prepare import prepare
 from tests.data.small_corpus import EOS
 
 

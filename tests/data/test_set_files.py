@@ -11,9 +11,8 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
-from llama_c4.data.blocks import KeptBlocks, read_blocks
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.set_files import (
+from llama_c4.data.fixed_set_files import (
     SetRule,
     check_segments,
     make_fixed_set,
@@ -21,7 +20,8 @@ from llama_c4.data.set_files import (
     segment_ends,
     write_fixed_set,
 )
-from llama_c4.model.visibility import follows, segment_begins
+from llama_c4.data.loading.indexed_blocks import KeptBlocks, read_blocks
+from llama_c4.model.ops.attention_masks import follows, segment_begins
 from tests.data.small_cache import small_tokens, write_cache
 
 CPU = torch.device("cpu")

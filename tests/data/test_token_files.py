@@ -14,12 +14,12 @@ from llama_c4.commands.prepare import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig
-from llama_c4.data.blocks import read_blocks
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import usable_blocks
-from llama_c4.data.loader import build_stream
-from llama_c4.data.packing import pack
-from llama_c4.data.set_files import open_fixed_set
+from llama_c4.data.fixed_set_files import open_fixed_set
+from llama_c4.data.loading.indexed_blocks import read_blocks
+from llama_c4.data.loading.loader import build_stream
+from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.token_files import write_token_file
 
 BEGIN, LENGTH = 9, 10

@@ -14,7 +14,7 @@ import pytest
 import tokenizers
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.tokenizer import Tokenizer, file_fingerprint, read_tokenizer, train_tokenizer
+from llama_c4.data.tokenization.tokenizer import Tokenizer, file_fingerprint, read_tokenizer, train_tokenizer
 from tests.data.small_corpus import EOS, byte_level_json, sentencepiece_json, text, tokenizer
 
 
@@ -214,6 +214,7 @@ def test_a_fixed_sentence_has_the_ids_of_its_vocabulary(shared: Path) -> None:
 
 
 def test_loading_a_tokenizer_loads_no_heavy_library() -> None:
-    code = "import sys, llama_c4.data.tokenizer; print({'torch', 'transformers', 'huggingface_hub'} & set(sys.modules))"
+    code = "import sys, llama_c4.data.tokenization.tokenizer;"
+    code += "print({'torch', 'transformers', 'huggingface_hub'} & set(sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"

@@ -13,11 +13,13 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
-from llama_c4.data import sources, text_preparation, tokenizer
 from llama_c4.data.cache import TokenCache, describe_cache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.prepare import prepare
-from llama_c4.data.tokenizer import kept_tokenizer, read_tokenizer
+from llama_c4.data.preparation import text
+from llama_c4.data.preparation.prepare import prepare
+from llama_c4.data.sources import build
+from llama_c4.data.tokenization import tokenizer
+from llama_c4.data.tokenization.tokenizer import kept_tokenizer, read_tokenizer
 from tests.data.small_corpus import shard_bytes, write_corpus, write_rows
 from tests.data.tokenizer_forms import bert, byte_level_with_a_gap, gpt_neox
 
@@ -41,7 +43,7 @@ def data(tmp_path: Path) -> C4FilesConfig:
 def made_without_added_tokens(data: C4FilesConfig, **changes: Any) -> TokenCache:
     """A cache as it was made before they counted."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sources, "read_tokenizer", lambda *a, **k: read_tokenizer(*a, **k, whole=False))
+        patch.setattr(build, "read_tokenizer", lambda *a, **k: read_tokenizer(*a, **k, whole=False))
         return run(data, **changes)
 
 
@@ -120,7 +122,7 @@ def test_a_corpus_that_the_tokenizer_does_not_know_is_refused_as_soon_as_that_is
     message = rf"{data.tokenizer}: \d\d% of the first ([\d,]+) tokens are unknown to it, .* data.tokenizer=train"
     judged = []
     for tokens in (1_000_000, 5000):
-        monkeypatch.setattr(text_preparation, "TOKENS_TO_JUDGE", tokens)
+        monkeypatch.setattr(text, "TOKENS_TO_JUDGE", tokens)
         with pytest.raises(DataError, match=message) as refused:
             run(data, size(bert()), cache_dir=f"{tmp_path}/{tokens}")
         judged.append(int(re.findall(message, str(refused.value))[0].replace(",", "")))

@@ -16,8 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from llama_c4.config.errors import DataError
-from llama_c4.data import document_encoder, utf8, word_encoder
-from llama_c4.data.tokenizer import Tokenizer
+from llama_c4.data.sources import utf8
+from llama_c4.data.tokenization import document_encoder, word_encoder
+from llama_c4.data.tokenization.tokenizer import Tokenizer
 from tests.data.small_corpus import EOS, text
 from tests.data.tokenizer_forms import FORMS, byte_level_with_a_gap
 

@@ -13,8 +13,8 @@ import tokenizers
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from llama_c4.data import word_encoder
-from llama_c4.data.word_encoder import WordEncoder, word_rule
+from llama_c4.data.tokenization import word_encoder
+from llama_c4.data.tokenization.word_encoder import WordEncoder, word_rule
 from tests.data.small_corpus import byte_level_json, sentencepiece_json, text
 
 SPACES = [chr(point) for point in range(0x110000) if chr(point).isspace()]

@@ -10,9 +10,9 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loader import BlockStream, build_stream
-from llama_c4.data.worker_streams import SeparateStreams, SharedStream, SplitStream
-from llama_c4.plan import TrainingPlan
+from llama_c4.data.loading.loader import BlockStream, build_stream
+from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
+from llama_c4.training_plan import TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, markov, reader_threads, write_cache
 
 # 28 blocks out of shuffle groups of 5 or 6, in updates of 8: neither groups nor epochs end where an update does.

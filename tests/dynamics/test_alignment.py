@@ -7,8 +7,8 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.alignment import cosine, ratio, summed, tensor_dots
-from llama_c4.dynamics.layout import FlatLayout, by_layer
+from llama_c4.dynamics.estimators.alignment import cosine, ratio, summed, tensor_dots
+from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 
 LAYOUT = FlatLayout.of({"embedding.weight": (5, 2), "layers.0.a": (3, 2), "layers.0.b": (2,), "layers.1.a": (3, 2)})
 

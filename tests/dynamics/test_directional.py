@@ -7,10 +7,10 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.directional import curvature_along, curvature_by_block
+from llama_c4.dynamics.estimators.directional_curvature import curvature_along, curvature_by_block
+from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.layout import FlatLayout, by_layer
-from llama_c4.dynamics.matvec import random_direction
+from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective, split_half
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 

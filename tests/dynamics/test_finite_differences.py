@@ -9,7 +9,7 @@ import torch
 
 from llama_c4.dynamics.finite_differences import FiniteDifferences
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import operator_noise, random_direction
+from llama_c4.dynamics.linear_operators import operator_noise, random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import dense_hessian, ragged_set, relative, trained_llama
 

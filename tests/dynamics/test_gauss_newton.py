@@ -10,7 +10,7 @@ from torch.func import functional_call, jacrev
 from llama_c4.data.batch import IGNORED
 from llama_c4.dynamics.gauss_newton import GaussNewton
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import random_direction
+from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Bigram, Quadratic, dense_of, ragged_set, relative, trained_llama
 

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.dynamics.gradient_noise import NoiseAverage, NoiseScale, anti_aligned, noise_scale
+from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage, NoiseScale, anti_aligned, noise_scale
 
 TRUE = 5_000.0
 """tr Σ / |E g|², in targets."""

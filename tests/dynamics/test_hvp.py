@@ -7,7 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import random_direction
+from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Quadratic, dense_hessian, dense_of, ragged_set, relative, trained_llama
 

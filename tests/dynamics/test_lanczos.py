@@ -9,10 +9,10 @@ import pytest
 import torch
 from torch import Tensor
 
+from llama_c4.dynamics.flat_params import by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.lanczos import Lanczos, extreme_eigenvalues, start_vector
-from llama_c4.dynamics.layout import by_layer
-from llama_c4.dynamics.matvec import DiagonalBlock
+from llama_c4.dynamics.linear_operators import DiagonalBlock
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 

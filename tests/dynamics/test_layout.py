@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.layout import FlatLayout, block_dots, by_kind, by_layer, by_tensor, dot, norm
+from llama_c4.dynamics.flat_params import FlatLayout, block_dots, by_kind, by_layer, by_tensor, dot, norm
 from llama_c4.model.llama import build_model
 from tests.dynamics.cases import trained_llama
 from tests.tiny_llama import llama_config

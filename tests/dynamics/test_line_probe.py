@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.data.batch import IGNORED, Batch
-from llama_c4.dynamics.layout import by_tensor
-from llama_c4.dynamics.line_probe import POINTS, Line, probe_blocks, probe_line
+from llama_c4.dynamics.estimators.line_probe import POINTS, Line, probe_blocks, probe_line
+from llama_c4.dynamics.flat_params import by_tensor
 from llama_c4.dynamics.objective import Objective, ProbeSet
 
 

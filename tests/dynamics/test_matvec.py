@@ -7,9 +7,9 @@ import math
 import pytest
 import torch
 
+from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.layout import FlatLayout, by_layer
-from llama_c4.dynamics.matvec import DiagonalBlock, Scaled, operator_noise, random_direction, random_signs
+from llama_c4.dynamics.linear_operators import DiagonalBlock, Scaled, operator_noise, random_direction, random_signs
 from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, relative, trained_llama
 

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
+from llama_c4.dynamics.estimators.spectrum import spectral_density
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import random_direction
+from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.spectrum import spectral_density
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import build_model
 from tests.dynamics.cases import random_batch, trained_llama

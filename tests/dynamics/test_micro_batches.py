@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.micro_batches import MicroBatchRows
+from llama_c4.dynamics.recording.micro_batches import MicroBatchRows
 
 CPU = torch.device("cpu")
 

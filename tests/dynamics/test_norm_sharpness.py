@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.compose import compose_config
-from llama_c4.dynamics.layout import FlatLayout
-from llama_c4.dynamics.norm_sharpness import Cube, SpectralBalls, dual_norm, norm_sharpness
+from llama_c4.dynamics.estimators.norm_sharpness import Cube, SpectralBalls, dual_norm, norm_sharpness
+from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.objective import Objective
-from llama_c4.dynamics.second_order import ball_of
+from llama_c4.dynamics.recording.second_order import ball_of
 from llama_c4.optim.build import build_optimizer, set_lr
 from tests.dynamics.cases import Dense, ragged_set, trained_llama
 

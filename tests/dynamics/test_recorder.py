@@ -13,14 +13,14 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import DynamicsConfig
-from llama_c4.dynamics import measurement_progress
-from llama_c4.dynamics.cadence import is_due
-from llama_c4.dynamics.recorder import DynamicsRecorder, RunContext
-from llama_c4.dynamics.run_files import DynamicsFiles
+from llama_c4.dynamics.recording import progress as measurement_progress
+from llama_c4.dynamics.recording.cadence import is_due
+from llama_c4.dynamics.recording.files import DynamicsFiles
+from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.metrics.records import from_line
-from llama_c4.plan import Progress
 from llama_c4.runtime.seeding import rng_state
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import Progress
 from tests.dynamics.cases import ragged_set
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_plan, weights

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.dynamics.secant import Secant
+from llama_c4.dynamics.estimators.secant import Secant
 
 
 def along(*coefficients: float) -> Secant:

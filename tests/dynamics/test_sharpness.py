@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.objective import Objective
-from llama_c4.dynamics.sharpness import relative_sharpness
-from llama_c4.optim.descent import Descent
-from llama_c4.optim.stability import stability_scale
+from llama_c4.optim.sgd import Descent
+from llama_c4.optim.stability_threshold import stability_scale
 from tests.dynamics.cases import Dense, Quadratic, dense_hessian, ragged_set, trained_llama
 
 

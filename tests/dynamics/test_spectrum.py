@@ -7,10 +7,10 @@ import math
 import pytest
 import torch
 
+from llama_c4.dynamics.estimators.spectrum import Estimate, spectral_density, trace
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import random_signs
+from llama_c4.dynamics.linear_operators import random_signs
 from llama_c4.dynamics.objective import Objective
-from llama_c4.dynamics.spectrum import Estimate, spectral_density, trace
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 

@@ -11,21 +11,21 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics import second_order
+from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.finite_differences import FiniteDifferences
-from llama_c4.dynamics.gradient_noise import NoiseAverage
-from llama_c4.dynamics.hessian import Hessian
+from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.layout import FlatLayout, by_layer
-from llama_c4.dynamics.moment import Found, Moment, Statistic
+from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.partial_result import PartialResult
-from llama_c4.dynamics.second_order import curvature, sharpness, spectrum
-from llama_c4.dynamics.snapshot import Snapshot
-from llama_c4.dynamics.statistics import blocks, line, noise, norms, spectra
+from llama_c4.dynamics.recording import second_order
+from llama_c4.dynamics.recording.context import Found, Moment, Statistic
+from llama_c4.dynamics.recording.first_order import blocks, line, noise, norms, spectra
+from llama_c4.dynamics.recording.partial_result import PartialResult
+from llama_c4.dynamics.recording.second_order import curvature, sharpness, spectrum
+from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.descent import Descent
-from llama_c4.runtime.stop import Stopped
+from llama_c4.optim.sgd import Descent
+from llama_c4.runtime.stop_signals import Stopped
 from tests.dynamics.cases import dense_hessian, ragged_set, trained_llama
 from tests.tiny_speedrun import tiny_speedrun
 from tests.tiny_training import adamw

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.data.blocks import KeptBlocks
 from llama_c4.data.cache import TokenCache
-from llama_c4.dynamics.token_losses import token_losses
-from llama_c4.model import loss as losses
+from llama_c4.data.loading.indexed_blocks import KeptBlocks
+from llama_c4.dynamics.estimators.token_losses import token_losses
+from llama_c4.model.ops import cross_entropy as losses
 from llama_c4.runtime.seeding import rng_state
-from llama_c4.runtime.stop import Stopped
+from llama_c4.runtime.stop_signals import Stopped
 from tests.data.small_cache import CONTEXT_LENGTH, VALIDATION_TOKENS, write_cache
 from tests.tiny_llama import tiny_llama
 from tests.tiny_training import tiny_runtime

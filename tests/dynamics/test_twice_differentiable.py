@@ -12,7 +12,7 @@ from torch import Tensor
 
 from llama_c4.dynamics import twice_differentiable as forms
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.matvec import random_direction
+from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import Llama, build_model

@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from llama_c4.dynamics.measurement_progress import MeasurementProgress
+from llama_c4.dynamics.recording.progress import MeasurementProgress
 
 
 def test_who_waits_long_is_told_the_steps_and_where_their_number_is_known_the_time_left() -> None:

@@ -12,22 +12,22 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.analysis.epochs import open_epoch
+from llama_c4.analysis.epoch_data import open_epoch
 from llama_c4.checkpoint.weights import load_optimizer, load_weights
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import AdamWConfig, RunConfig
 from llama_c4.data.batch import Batch
-from llama_c4.data.blocks import read_blocks
+from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_files import load_probe_set, save_probe_set
 from llama_c4.metrics.records import from_line
 from llama_c4.run.build import model_of, stream_of
+from llama_c4.run.data_checks import cache_of
 from llama_c4.run.estimate import plan_of
-from llama_c4.run.tokens import cache_of
 from llama_c4.run.train import run_training
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.packed import GOSSIP, packed_overrides
 from tests.end_to_end.runs import records
@@ -178,7 +178,7 @@ def test_curvature_is_that_of_the_explicit_hessian_and_of_the_saved_optimizer(
 
 @pytest.mark.slow
 def test_a_packed_worker_has_the_threshold_of_its_own_moments(micro_cache: Path, tmp_path: Path) -> None:
-    from llama_c4.analysis.threshold import threshold_of
+    from llama_c4.analysis.stability_threshold import threshold_of
 
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     config = compose_config([*overrides, "training.total_tokens=576"])

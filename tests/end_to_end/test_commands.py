@@ -18,9 +18,9 @@ from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import load_config
-from llama_c4.data import preparation_display
+from llama_c4.data.preparation import progress
 from llama_c4.run.build import model_of
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
 MEASURED = ("loss", "perplexity", "bits_per_byte", "num_targets")
@@ -100,7 +100,7 @@ def test_the_batch_size_of_an_evaluation_moves_its_loss_by_rounding_alone(batch_
 def test_a_long_evaluation_tells_how_far_it_is(
     finished: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(preparation_display, "_SECONDS_BETWEEN_LINES", 0.0)  # any evaluation is long
+    monkeypatch.setattr(progress, "_SECONDS_BETWEEN_LINES", 0.0)  # any evaluation is long
     record = evaluate(finished, "evaluation.batch_size=16", run=finished)
     told = [line.split()[:3] for line in capsys.readouterr().err.splitlines()]
     length = load_config(finished).model.context_length

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from llama_c4.commands.train import train_main
-from llama_c4.trainer.graphed import GraphedSyncEngine
+from llama_c4.trainer.cuda_graphs import GraphedSyncEngine
 from tests.end_to_end.runs import assert_same, final_parts, records
 
 

@@ -7,9 +7,9 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.identity import recipe_identity, run_label
 from llama_c4.run.build import model_of, stream_of
+from llama_c4.run.data_checks import cache_of
 from llama_c4.run.estimate import plan_of
-from llama_c4.run.tokens import cache_of
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import micro_overrides
 
 

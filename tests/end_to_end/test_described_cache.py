@@ -16,7 +16,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
-from llama_c4.run.tokens import _tell, prepared
+from llama_c4.run.data_checks import _tell, prepared
 
 SIZE = ["model=tiny", "model.context_length=32", "training.batch_tokens=1024", "training.total_tokens=4096"]
 TEXTS = ["data=files", "data.files=texts", "model.vocab_size=280", "data.shard_tokens=4000"]

@@ -30,7 +30,7 @@ from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.launch.sweep import read_sweep
+from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
 from tests.end_to_end.test_documentation import DOCUMENTS, commands
 

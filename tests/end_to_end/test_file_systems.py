@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from llama_c4.commands.guard import guarded
+from llama_c4.commands.error_handling import guarded
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import CheckpointError

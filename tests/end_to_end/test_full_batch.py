@@ -17,14 +17,14 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity
-from llama_c4.data.blocks import read_blocks
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import capacity_fault
+from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.run.build import model_of
+from llama_c4.run.data_checks import cache_of
 from llama_c4.run.estimate import plan_of
-from llama_c4.run.tokens import cache_of
 from llama_c4.run.train import run_training
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import Start
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from llama_c4.checkpoint.format import verify_state
-from llama_c4.checkpoint.places import state_files
+from llama_c4.checkpoint.paths import state_files
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.report.ledger import LIVE_STATES
+from llama_c4.results.run_summary import LIVE_STATES
 from tests.data.small_corpus import write_corpus
 from tests.end_to_end.conftest import ROOT, Command, micro_overrides, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records

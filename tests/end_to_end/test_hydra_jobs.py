@@ -18,13 +18,13 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.sweep import plan_sweep
-from llama_c4.launch.cluster_sweep import write_plan
 from llama_c4.launch.entry import train_slot
 from llama_c4.launch.stored_jobs import load_job
-from llama_c4.report.ledger import run_folders
-from llama_c4.run import hydra_description
-from llama_c4.run.hydra_job import read_loss
-from llama_c4.runtime.lock import FolderLock
+from llama_c4.launch.sweeps.cluster_sweep import write_plan
+from llama_c4.results.run_summary import run_folders
+from llama_c4.run.hydra import description
+from llama_c4.run.hydra.job import read_loss
+from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.conftest import quiet_environment
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
@@ -132,7 +132,7 @@ def test_the_runs_of_a_campaign_apply_everything(lab):
 
 
 def test_packed_jobs_get_their_own_files_and_events(lab, monkeypatch):
-    monkeypatch.setattr("llama_c4.launch.packed_sweep.plan_packs", lambda runs: [runs])
+    monkeypatch.setattr("llama_c4.launch.sweeps.packed_sweep.plan_packs", lambda runs: [runs])
     pickler = "+hydra.callbacks.pickle._target_=hydra.experimental.callbacks.PickleJobInfoCallback"
     assert (
         main(["train", "-m", "hydra/launcher=packed", RECORDER, pickler, "+hydra.job.env_set.LAB=1", *lab, *GRID]) == 0
@@ -303,7 +303,7 @@ def test_a_plan_without_hydra_settings_runs_with_the_defaults(lab):
 
 
 def test_a_grid_of_run_settings_composes_its_hydra_settings_once(lab, monkeypatch):
-    calls, compose = [], hydra_description.compose_hydra
-    monkeypatch.setattr(hydra_description, "compose_hydra", lambda *a, **k: calls.append(a) or compose(*a, **k))
+    calls, compose = [], description.compose_hydra
+    monkeypatch.setattr(description, "compose_hydra", lambda *a, **k: calls.append(a) or compose(*a, **k))
     write_plan(Path("plan"), plan_sweep([*lab, *GRID, "runtime.seed=1,2"]))
     assert len(calls) == 1

@@ -12,7 +12,7 @@ import yaml
 
 from llama_c4.commands.main import main
 from llama_c4.config.compose import load_config
-from llama_c4.launch.sweep import read_sweep
+from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.campaign.slots import write_run
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.test_sweep import WILD
@@ -82,7 +82,7 @@ def test_a_detached_search_submits_each_batch_once(micro, tmp_path, monkeypatch)
 @pytest.mark.slurm
 def test_a_search_runs_on_a_real_slurm(slurm, micro, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.slurm.LAST_POLL_SECONDS", 0.5)
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 0.5)
     launcher = ["hydra/launcher=submitit_slurm", "hydra.launcher.cpus_per_task=1"]
     command = ["train", "-m", *micro, *SEARCH, *launcher, "hydra.sweeper.n_trials=2", "hydra.sweeper.n_jobs=1"]
     assert main(command) == main(command) == 0
@@ -135,7 +135,7 @@ def test_max_batch_size_splits_a_grid(micro, monkeypatch):
         batches.append([(job.number, job.hydra_job_num) for job in jobs])
         return 0, []
 
-    monkeypatch.setattr("llama_c4.launch.sweep.run_cluster_sweep", record)
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.run_cluster_sweep", record)
     grid = ["run.name=null", "optim.lr=1,2,3", "hydra/launcher=debug", "hydra.sweeper.max_batch_size=2"]
     assert main(["train", "-m", *micro, *grid]) == 0
     assert batches == [[(0, 0), (1, 1)], [(0, 2)]]

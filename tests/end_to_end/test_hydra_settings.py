@@ -12,7 +12,7 @@ from hydra.conf import HydraConf
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from llama_c4.commands.train import train_main
-from llama_c4.config.dotted import put
+from llama_c4.config.dotted_keys import put
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
 

@@ -81,7 +81,7 @@ class ForkServer:
 import os, sys
 import torch._dynamo, torch._inductor.config  # which optimizers and deterministic runs would import in every child
 from llama_c4.config.compose import compose_config
-from llama_c4.commands.guard import guarded
+from llama_c4.commands.error_handling import guarded
 from llama_c4.run.train import run_training
 config = compose_config(sys.argv[1:])
 for line in sys.stdin:

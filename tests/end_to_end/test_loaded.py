@@ -17,7 +17,7 @@ from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
 from llama_c4.data.cache import TokenCache
-from llama_c4.run.loaded import LoadedRun, load
+from llama_c4.run.inference import LoadedRun, load
 from tests.end_to_end.conftest import micro_overrides, text_overrides
 
 EPOCHS = ["training.total_tokens=512", "training.epoch_tokens=512"]

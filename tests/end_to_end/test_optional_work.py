@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from llama_c4.commands.main import main
-from llama_c4.dynamics.recorder import STATISTICS
+from llama_c4.dynamics.recording.recorder import STATISTICS
 from tests.end_to_end.runs import assert_same, final_parts
 
 
@@ -15,7 +15,7 @@ from tests.end_to_end.runs import assert_same, final_parts
     ("error", "code"), [(Exception("invalid prefix"), 0), (BaseException("panic"), 0), (KeyboardInterrupt(), 130)]
 )
 def test_a_run_stays_finished_if_its_text_samples_fail(error, code, micro, tmp_path, monkeypatch):
-    monkeypatch.setattr("llama_c4.run.course.write_samples", Mock(side_effect=error))
+    monkeypatch.setattr("llama_c4.run.lifecycle.write_samples", Mock(side_effect=error))
     assert main(["train", *micro]) == code
     run = tmp_path / "runs/micro"
     assert json.loads((run / "status.json").read_text())["state"] == "finished"

@@ -12,7 +12,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.tokenizer import train_tokenizer
+from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from tests.data.small_corpus import EOS, text, write_corpus
 from tests.end_to_end.conftest import Command
 from tests.end_to_end.test_broken_inputs import refused

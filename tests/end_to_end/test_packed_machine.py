@@ -15,7 +15,7 @@ from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.train import train_main
 from llama_c4.metrics.console import bar_line
 from llama_c4.metrics.records import from_line
-from llama_c4.plan import TrainingPlan
+from llama_c4.training_plan import TrainingPlan
 from tests.compiler import needs_compiler
 from tests.end_to_end.packed import GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records

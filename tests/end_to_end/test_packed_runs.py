@@ -20,7 +20,7 @@ from llama_c4.commands.train import train_main
 from llama_c4.config.compose import load_config
 from llama_c4.model.llama import Llama
 from llama_c4.run.build import model_of
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.packed import ADAPTIVE, GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows
 

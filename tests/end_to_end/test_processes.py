@@ -18,10 +18,10 @@ import torch
 from llama_c4.checkpoint.run_folder import read_status
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.run import local_ranks
-from llama_c4.runtime.durable import read_json
-from llama_c4.runtime.launched import variables_of_ranks
-from llama_c4.trainer import step
+from llama_c4.run.data_parallel import spawn
+from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.torchrun_env import variables_of_ranks
+from llama_c4.trainer import optimizer_step
 from tests.end_to_end.conftest import ROOT, Command, Start, quiet_environment, text_overrides
 from tests.end_to_end.runs import final_parts, records
 from tests.processes import children, has_ended
@@ -175,7 +175,7 @@ step.compile_loss = lambda *_, **__: loss_of
 
 def cut_short(patched: pytest.MonkeyPatch) -> None:
     """In this process, until the patches are undone."""
-    patched.setattr(step, "compile_loss", step.compile_loss)
+    patched.setattr(optimizer_step, "compile_loss", optimizer_step.compile_loss)
     exec(CUT_SHORT, {})
 
 
@@ -195,7 +195,7 @@ def test_a_stop_that_ends_the_compiler_of_one_process_loses_and_doubles_nothing(
         if whose == "the first":
             cut_short(patched)
         else:
-            patched.setattr(local_ranks, "ENTRY", CUT_SHORT + local_ranks.ENTRY)
+            patched.setattr(spawn, "ENTRY", CUT_SHORT + spawn.ENTRY)
         assert train_main(run) == code
     assert capfd.readouterr().err == ""
     assert train_main(run) == 0

@@ -18,12 +18,12 @@ from safetensors.torch import load_file
 
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
-from llama_c4.data.set_files import open_fixed_set
-from llama_c4.report.card import ANALYSES
-from llama_c4.run import publish
-from llama_c4.run.loaded import load
-from llama_c4.run.publish import folder_name
-from llama_c4.runtime.durable import replace_files
+from llama_c4.data.fixed_set_files import open_fixed_set
+from llama_c4.published.dataset_card import ANALYSES
+from llama_c4.run.inference import load
+from llama_c4.run.published import export_run
+from llama_c4.run.published.export_run import folder_name
+from llama_c4.runtime.atomic_io import replace_files
 from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.runs import assert_same, final_parts, records
 
@@ -221,7 +221,7 @@ def test_rungs_of_a_custom_shape_are_added_to_one_tree(
         assert main(["train", *micro_overrides(micro_cache, tmp_path), "training.total_tokens=560", *rung]) == 0
     before = checksums(tree)
     with monkeypatch.context() as patch:
-        patch.setattr(publish, "replace_files", fail)
+        patch.setattr(export_run, "replace_files", fail)
         assert export("a") == 1
     assert export("other_set") == 2 and checksums(tree) == before
 
@@ -232,7 +232,7 @@ def test_rungs_of_a_custom_shape_are_added_to_one_tree(
         shutil.copytree(tree, tmp_path / "killed_after")
 
     with monkeypatch.context() as patch:
-        patch.setattr(publish, "replace_files", snapshot)
+        patch.setattr(export_run, "replace_files", snapshot)
         assert export("a") == 0
     for killed in (tmp_path / "killed_before", tmp_path / "killed_after"):
         assert main(["export", str(tmp_path / "a"), "--as", "dataset", "--to", str(killed)]) == 0

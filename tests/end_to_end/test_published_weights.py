@@ -10,17 +10,18 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.checkpoint.rebuild import step_after
+from llama_c4.checkpoint.rebuild_weights import step_after
 from llama_c4.checkpoint.weights import Weights
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.data.tokenizer import train_tokenizer
-from llama_c4.run import model_tokenizer, published_weights
+from llama_c4.data.tokenization.tokenizer import train_tokenizer
+from llama_c4.run import model_tokenizer
 from llama_c4.run.build import model_of
-from llama_c4.run.loaded import load
-from llama_c4.run.published import opened
-from llama_c4.runtime.context import build_runtime
+from llama_c4.run.inference import load
+from llama_c4.run.published import import_weights
+from llama_c4.run.published.import_run import opened
+from llama_c4.runtime.device_and_precision import build_runtime
 
 SMALL = ["model=speedrun_tiny", "data=sample_rows", "runtime=cpu"]
 
@@ -41,7 +42,7 @@ def published_form(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Tensor]:
     """Those of a small model, published after steps 5 and 10."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(published_weights, "THEIRS", SMALL)
+    monkeypatch.setattr(import_weights, "THEIRS", SMALL)
     config = compose_config(SMALL)
     found = {
         name: tensor.detach() for name, tensor in model_of(config, build_runtime(config.runtime)).state_dict().items()
@@ -141,7 +142,7 @@ def test_token_file_models_generate_with_a_tokenizer_in_the_run_folder(
     weights: dict[str, Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     overrides = ["model=speedrun_tiny", "data=fineweb10b", "data.document_begin=0", "runtime=cpu"]
-    monkeypatch.setattr(published_weights, "THEIRS", overrides)
+    monkeypatch.setattr(import_weights, "THEIRS", overrides)
     with pytest.raises(DataError, match=r"data\.document_begin=0"):
         load("theirs", device="cpu").generate("A")
     # The model's vocabulary is padded beyond the tokenizer's, as it is for GPT-2.

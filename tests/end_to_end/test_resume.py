@@ -14,9 +14,9 @@ from llama_c4.commands.prepare import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
-from llama_c4.plan import Update
 from llama_c4.run.train import run_training
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import Update
 from tests.end_to_end.runs import StopAt, assert_same, final_parts, records
 
 

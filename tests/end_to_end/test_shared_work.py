@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from llama_c4.analysis.alignment import AlignmentStudy
-from llama_c4.analysis.parts import Part
+from llama_c4.analysis.partial_results import Part
 from llama_c4.commands.main import main
 from llama_c4.config.errors import TrainingError
 from llama_c4.launch.manifest import read_manifest
@@ -139,7 +139,7 @@ def test_slurm_shares_the_work_out_and_names_what_its_nodes_cannot_do(
     slurm: TestCluster, outputs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(outputs.parent)  # the fixture of SLURM has gone elsewhere
-    monkeypatch.setattr("llama_c4.launch.slurm.LAST_POLL_SECONDS", 1)
+    monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     on = ["--on", "slurm", "launch.partition=main", "launch.cpus=1"]
     assert main(["analyse", "outputs/a", "--at", "5,20", *SHORT]) == 0
     assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, *on, "launch.detach=true"]) == 0

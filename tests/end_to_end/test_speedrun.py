@@ -13,7 +13,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.data.token_files import write_token_file
 from llama_c4.run.train import run_training
-from llama_c4.runtime.stop import StopRequest
+from llama_c4.runtime.stop_signals import StopRequest
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records
 from tests.end_to_end.test_dynamics import measured, without_times

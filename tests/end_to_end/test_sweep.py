@@ -94,7 +94,7 @@ def test_the_log_of_a_job_that_fails_in_an_unforeseen_way_holds_the_traceback(
     def broken(*_: object, **__: object) -> bool:
         raise RuntimeError("a wire came loose")
 
-    monkeypatch.setattr("llama_c4.run.course.train", broken)
+    monkeypatch.setattr("llama_c4.run.lifecycle.train", broken)
     assert train_main(["-m", *named(micro, "'sweep-${optim.lr}'"), "optim.lr=1e-3,2e-3"]) == 1
     for name in ("sweep-0.001", "sweep-0.002"):
         log = (tmp_path / "runs" / name / "run.log").read_text()

@@ -15,7 +15,7 @@ from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity
 from llama_c4.metrics.records import from_line
-from llama_c4.metrics.wandb_sink import log_item
+from llama_c4.metrics.wandb.sink import log_item
 from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt
 

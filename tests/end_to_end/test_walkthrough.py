@@ -15,9 +15,9 @@ import torch
 
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import load_config
-from llama_c4.data.tokenizer import read_tokenizer
+from llama_c4.data.tokenization.tokenizer import read_tokenizer
 from llama_c4.run.build import model_of
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from tests.data.small_corpus import EOS, write_corpus
 from tests.end_to_end.conftest import ROOT, SHAPE, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.metrics.wandb_sink import WandbSink, rebuild_wandb
+from llama_c4.metrics.wandb.sink import WandbSink, rebuild_wandb
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import micro_overrides
 from tests.end_to_end.runs import StopAt, records

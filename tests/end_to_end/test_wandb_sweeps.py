@@ -17,10 +17,10 @@ import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.metrics.wandb_sink import WandbSink
+from llama_c4.metrics.wandb.sink import WandbSink
 from llama_c4.run import wandb_agent
 from llama_c4.run.train import run_training
-from llama_c4.runtime.lock import FolderLock
+from llama_c4.runtime.folder_lock import FolderLock
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import StopAt
 from tests.launch.stages import wait_until

@@ -14,9 +14,9 @@ from torch.overrides import TorchFunctionMode
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model import products
-from llama_c4.model.attention import build_attention, reference_attention
 from llama_c4.model.llama import Llama, build_model
+from llama_c4.model.ops import linear
+from llama_c4.model.ops.attention import build_attention, reference_attention
 from tests.tiny_llama import llama_config, tiny_llama
 
 CPU = torch.device("cpu")
@@ -212,7 +212,7 @@ def test_cudnn_gets_no_mask_unless_it_is_asked_for(
 
         return run
 
-    monkeypatch.setattr("llama_c4.model.attention._probe", lambda *arguments, **options: None)
+    monkeypatch.setattr("llama_c4.model.ops.attention._probe", lambda *arguments, **options: None)
     attend = build_attention(name, device=CPU, dtype=torch.float32, head_size=4, masked=True)
     run = torch.compile(attend, fullgraph=True, backend=watched) if is_compiled else watched(attend)
     q, mask = torch.randn(2, 3, 8, 4), torch.ones(8, 8, dtype=torch.bool).tril()
@@ -232,7 +232,7 @@ def test_a_kernel_that_is_forced_for_bfloat16_leaves_measurements_in_float32_alo
             raise RuntimeError("No available kernel. Aborting execution.")
         return plain(q, k, v, **options)
 
-    monkeypatch.setattr(products, "_CPU_MULTIPLIES_BFLOAT16", True)
+    monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", True)
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", sdpa_of_cuda)
     options: Any = {"seed": 0, "device": "cpu", "dtype": torch.float32, "loss": "plain"}
     with pytest.raises(ConfigError, match="No available kernel"):

@@ -9,9 +9,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model import loss as losses
-from llama_c4.model import products
-from llama_c4.model.loss import chunked_cross_entropy_sum, cross_entropy_sum, target_losses
+from llama_c4.model.ops import cross_entropy as losses
+from llama_c4.model.ops import linear
+from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum, cross_entropy_sum, target_losses
 from tests.tiny_llama import tiny_llama
 
 ROWS, C, V = 23, 12, 50
@@ -157,7 +157,7 @@ def test_a_second_backward_through_the_same_graph_is_refused() -> None:
 def test_under_bfloat16_autocast_the_error_is_no_larger_than_that_of_the_plain_form(
     native: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (products, losses):
+    for module in (linear, losses):
         monkeypatch.setattr(module, "cpu_multiplies_bfloat16", lambda: native)
     hidden, weight, labels = case(torch.float32)
     wide = [t.detach().double().requires_grad_() for t in (hidden, weight)]

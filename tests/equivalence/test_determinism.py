@@ -19,7 +19,7 @@ def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
     from llama_c4.data.batch import Batch
     from llama_c4.run.build import engine_of
     from llama_c4.run.estimate import plan_of
-    from llama_c4.runtime.context import build_runtime
+    from llama_c4.runtime.device_and_precision import build_runtime
 
     config = compose_config(overrides)
     runtime = build_runtime(config.runtime)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.plan import Progress
+from llama_c4.training_plan import Progress
 from tests.compiler import needs_compiler
 from tests.tiny_llama import llama_engine, run_plan, tiny_llama
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, weights

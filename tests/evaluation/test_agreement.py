@@ -11,12 +11,12 @@ import torch
 from torch import nn
 
 from llama_c4.data.cache import TokenCache
-from llama_c4.evaluation.agreement import ForwardPasses
+from llama_c4.evaluation.forward_consistency import ForwardPasses
 from llama_c4.evaluation.probe import AgreementProbe
 from llama_c4.evaluation.validation import evaluate_blocks
-from llama_c4.plan import Progress, TrainingPlan
-from llama_c4.runtime.context import Precision
+from llama_c4.runtime.device_and_precision import Precision
 from llama_c4.runtime.seeding import rng_state
+from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, write_cache
 from tests.evaluation.tiny import TinyModel, runtime
 from tests.tiny_llama import tiny_llama

@@ -17,7 +17,7 @@ from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.evaluation.probe import SubsetProbe, TrainingSampleProbe, full_record
 from llama_c4.evaluation.validation import evaluate_blocks
 from llama_c4.evaluation.validator import Validator
-from llama_c4.plan import Progress, TrainingPlan
+from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, small_tokens, write_cache
 from tests.evaluation.tiny import TinyModel, runtime
 

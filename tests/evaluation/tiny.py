@@ -6,7 +6,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from llama_c4.runtime.context import Precision, Runtime
+from llama_c4.runtime.device_and_precision import Precision, Runtime
 from tests.data.small_cache import VOCAB_SIZE
 
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from llama_c4.evidence.crossed import shares
+from llama_c4.stats.variance_components import shares
 
 
 def test_worked_values():

@@ -6,10 +6,16 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.evidence.best import contrast_with_best, gupta_critical, luck_of_winner, may_be_best, order_by_mean
-from llama_c4.evidence.difference import Difference, difference, pairing_gain
-from llama_c4.evidence.distributions import detectable, t_quantile
-from llama_c4.evidence.noise import Noise, moderated, pooled
+from llama_c4.stats.distributions import detectable, t_quantile
+from llama_c4.stats.multiple_comparisons import (
+    contrast_with_best,
+    gupta_critical,
+    luck_of_winner,
+    may_be_best,
+    order_by_mean,
+)
+from llama_c4.stats.seed_variance import Noise, moderated, pooled
+from llama_c4.stats.t_tests import Difference, difference, pairing_gain
 from tests.evidence.published import COSINE, WSD
 
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 from scipy import stats
 
-from llama_c4.evidence.distributions import detectable, f_tail, root, t_tail, tukey_critical, tukey_tail
+from llama_c4.stats.distributions import detectable, f_tail, root, t_tail, tukey_critical, tukey_tail
 
 
 @pytest.mark.parametrize(("groups", "df"), [(2, 3), (3, 1), (6, 7.5), (24, 200), (3600, 10), (6, math.inf)])
@@ -33,5 +33,5 @@ def test_a_root_outside_the_bracket_is_clipped():
 
 
 def test_scipy_is_imported_only_when_used():
-    modules = "llama_c4.commands.main, llama_c4.campaign.definition, llama_c4.report.comparison"
+    modules = "llama_c4.commands.main, llama_c4.campaign.definition, llama_c4.studies.comparison"
     subprocess.run([sys.executable, "-c", f"import sys, {modules}; assert 'scipy' not in sys.modules"], check=True)

@@ -6,9 +6,9 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.evidence.best import contrast_with_best
-from llama_c4.evidence.difference import difference
-from llama_c4.evidence.noise import moderated
+from llama_c4.stats.multiple_comparisons import contrast_with_best
+from llama_c4.stats.seed_variance import moderated
+from llama_c4.stats.t_tests import difference
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ import tracemalloc
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import moderated, pooled
+from llama_c4.stats.seed_variance import moderated, pooled
 from tests.evidence.published import COSINE, WSD
 
 

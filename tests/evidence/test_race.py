@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import Noise
-from llama_c4.evidence.race import Race, spread_allowed
+from llama_c4.stats.race import Race, spread_allowed
+from llama_c4.stats.seed_variance import Noise
 
 SIGMA, LOOKS, CARRY = 0.00354, (3, 5, 8), 4
 HARDEST = [0, 0, 0.005, 0.005, 0.005, 0.005]

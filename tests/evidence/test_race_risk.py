@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import Noise
-from llama_c4.evidence.race import Race
-from llama_c4.evidence.race_risk import estimate_risk
+from llama_c4.stats.race import Race
+from llama_c4.stats.race_risk import estimate_risk
+from llama_c4.stats.seed_variance import Noise
 from tests.evidence.real_losses import resample, simulation_error
 
 SEEDS, RACES = (3, 5, 8), 400

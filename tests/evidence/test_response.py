@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import Noise, moderated
-from llama_c4.evidence.response import fitted, response
+from llama_c4.stats.optimum_fit import fitted, response
+from llama_c4.stats.seed_variance import Noise, moderated
 from tests.evidence.real_losses import load_curves, resample, simulation_error
 
 SPREAD = 0.00354

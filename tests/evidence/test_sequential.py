@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.evidence.sequential import SequentialRule, dunnett_risk
+from llama_c4.stats.sequential_test import SequentialRule, dunnett_risk
 from tests.evidence.real_losses import resample, simulation_error
 
 SD = 0.0035

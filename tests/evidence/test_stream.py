@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import Noise
-from llama_c4.evidence.stream import Rule, chance_to_keep, factor_for, false_keep
+from llama_c4.stats.legacy_sequential_test import Rule, chance_to_keep, factor_for, false_keep
+from llama_c4.stats.seed_variance import Noise
 
 NOISE = 0.0035
 GAINS = (0.005, 0.0075, 0.010, 0.0125)

@@ -5,8 +5,8 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.evidence.difference import Difference
-from llama_c4.evidence.text import TextError, on_other_text, text_error
+from llama_c4.stats.evaluation_variance import TextError, on_other_text, text_error
+from llama_c4.stats.t_tests import Difference
 
 
 def test_worked_values():

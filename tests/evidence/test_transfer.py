@@ -6,9 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import Noise
-from llama_c4.evidence.response import response
-from llama_c4.evidence.transfer import transfer
+from llama_c4.stats.optimum_fit import response
+from llama_c4.stats.optimum_transfer import transfer
+from llama_c4.stats.seed_variance import Noise
 
 SIZES = (20_000_000, 50_000_000, 90_000_000)
 GRID = [0.004 * 2 ** (step / 2) for step in range(-4, 4)]

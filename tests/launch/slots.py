@@ -11,8 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from llama_c4.config.errors import DivergedError, TrainingError
-from llama_c4.launch.places import SlotPlace, read_record
-from llama_c4.runtime.stop import StopRequest
+from llama_c4.launch.paths import SlotPlace, read_record
+from llama_c4.runtime.stop_signals import StopRequest
 
 PREFIX = "tests.launch.slots"
 STEPS, HALF = 20, 10
@@ -156,7 +156,7 @@ def dies_of_signals(folder: Path, stage: str, slot: int) -> None:
 
 def submits(folder: Path, stage: str, slot: int) -> None:
     """A job that submits jobs and does not wait for them."""
-    from llama_c4.launch.slurm import SlurmCluster
+    from llama_c4.launch.slurm.cluster import SlurmCluster
     from tests.launch.stages import stage_of
 
     (folder / "inner").mkdir()

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from llama_c4.launch.resources import read_resources
+from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.stages import Cluster, Condition, Stage
 from tests.launch.slots import PREFIX
 

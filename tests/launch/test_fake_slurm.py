@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from llama_c4.config.errors import ConfigError, TrainingError
-from llama_c4.launch import scheduler
-from llama_c4.launch.follow import follow
 from llama_c4.launch.manifest import new_submission, note_submitting, read_manifest
-from llama_c4.launch.places import SlotPlace, SlotRecord, make_folders, write_record
-from llama_c4.launch.requeue import requeue
-from llama_c4.launch.slurm import SlurmCluster, chunks
+from llama_c4.launch.monitor import follow
+from llama_c4.launch.paths import SlotPlace, SlotRecord, make_folders, write_record
+from llama_c4.launch.slurm import scheduler
+from llama_c4.launch.slurm.cluster import SlurmCluster, chunks
+from llama_c4.launch.slurm.requeue import requeue
 from llama_c4.launch.stages import SlotState, Stage
 from tests.launch.fake_slurm import FakeSlurm
 from tests.launch.slots import rows
@@ -361,7 +361,9 @@ def test_a_preempted_job_is_waited_for_until_it_has_ended(
 
     record(folder, "a", 0, "stopped")
     fake.says("squeue", row(folder, "1", "RUNNING"))
-    monkeypatch.setattr("llama_c4.launch.slurm.time", SimpleNamespace(sleep=look_again, monotonic=time.monotonic))
+    monkeypatch.setattr(
+        "llama_c4.launch.slurm.cluster.time", SimpleNamespace(sleep=look_again, monotonic=time.monotonic)
+    )
     SlurmCluster().wait(folder, one, tell=told.append)
     assert told == ["1 running", "1 stopped", "1 running", "1 succeeded"]
 

@@ -14,8 +14,15 @@ from llama_c4.campaign.definition import CampaignDefinition, parse_definition
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.sweep import plan_sweep
-from llama_c4.launch.forecast import data_faults, expected_device, forecasts, kept_bytes, known_rates, state_bytes
 from llama_c4.launch.stages import Stage
+from llama_c4.launch.sweeps.cost_forecast import (
+    data_faults,
+    expected_device,
+    forecasts,
+    kept_bytes,
+    known_rates,
+    state_bytes,
+)
 from llama_c4.model.accounting import estimate_memory_bytes
 from tests.campaign.conftest import published, tree
 from tests.campaign.slots import write_run

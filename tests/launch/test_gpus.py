@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.launch.gpus import CUDA, HIP, ROCR, visible_gpus
 from llama_c4.launch.local import _Queue
-from llama_c4.launch.sweep import read_sweep
+from llama_c4.launch.local_gpus import CUDA, HIP, ROCR, visible_gpus
+from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.stages import stage_of
 
 LISTING = """GPU 0: NVIDIA A30 (UUID: GPU-aa)

@@ -10,18 +10,18 @@ import pytest
 
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.yaml_text import read_tree
-from llama_c4.launch.command_launcher import select_work_launcher, split_launcher_overrides
+from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.job import begin
-from llama_c4.launch.launcher_config import select_launcher
 from llama_c4.launch.local import LocalCluster
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.requeue import count_timeout
-from llama_c4.launch.resources import ALIASES, build_resources, dump_layer, merge_layers, read_layer
-from llama_c4.launch.sbatch import build_arguments, build_options
-from llama_c4.launch.settings import FIELDS, warn_about_idle_gpus
-from llama_c4.launch.slurm import SlurmCluster
-from llama_c4.launch.sweep import read_sweep
+from llama_c4.launch.settings.command_launcher import select_work_launcher, split_launcher_overrides
+from llama_c4.launch.settings.launcher_config import select_launcher
+from llama_c4.launch.settings.resources import ALIASES, build_resources, dump_layer, merge_layers, read_layer
+from llama_c4.launch.settings.schema import FIELDS, warn_about_idle_gpus
+from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.launch.slurm.requeue import count_timeout
+from llama_c4.launch.slurm.sbatch import build_arguments, build_options
+from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.launch.lab_files import LAB_FILES, OVERRIDES, lab, write_config
 from tests.launch.stages import run, stage_of
 from tests.launch.test_fake_slurm import fake

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from llama_c4.launch.limits import refusals, seconds_of, too_short
 from llama_c4.launch.local import LocalCluster
+from llama_c4.launch.slurm.limits import refusals, seconds_of, too_short
 from tests.launch.fake_slurm import FakeSlurm
 from tests.launch.stages import stage_of
 from tests.launch.test_fake_slurm import fake

@@ -18,7 +18,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.local import LocalCluster, _Queue, visible_gpus
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.places import SlotPlace, planned_slots, read_record
+from llama_c4.launch.paths import SlotPlace, planned_slots, read_record
 from llama_c4.launch.stages import Cluster
 from tests.control_groups import show_groups
 from tests.launch.slots import GO, HALF, STEPS, rows

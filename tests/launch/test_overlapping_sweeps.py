@@ -11,9 +11,9 @@ from llama_c4.config.compose import compose_config, load_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.local import LocalCluster
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.places import jobs_folder
-from llama_c4.launch.sweep import run_sweep
-from llama_c4.runtime.lock import FolderLock
+from llama_c4.launch.paths import jobs_folder
+from llama_c4.launch.sweeps.sweep import run_sweep
+from llama_c4.runtime.folder_lock import FolderLock
 from tests.campaign.slots import write_run
 from tests.launch.stages import stage_of
 from tests.launch.test_fake_slurm import fake, record
@@ -98,7 +98,7 @@ def test_a_corrupt_plan_of_another_sweep_causes_a_warning(submit, text, capsys):
 def test_a_sweep_waits_for_and_reports_only_its_runs_in_another_sweep(submit, monkeypatch, capsys):
     submit("1,2")
     clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: end("1_1", "diverged"))
-    monkeypatch.setattr("llama_c4.launch.submitted_runs.time", clock)
+    monkeypatch.setattr("llama_c4.launch.sweeps.submitted_runs.time", clock)
     assert submit("2", "hydra.launcher.detach=false", code=1) == []
     assert "(optim.lr=2): diverged" in capsys.readouterr().err
 

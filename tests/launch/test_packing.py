@@ -7,8 +7,8 @@ from pathlib import Path
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.launch.packing import estimated_share, measured_share, plan_packs
-from llama_c4.run.pack import PackedRun
+from llama_c4.launch.sweeps.pack_assignment import estimated_share, measured_share, plan_packs
+from llama_c4.run.packed_runs import PackedRun
 from tests.end_to_end.conftest import micro_overrides
 
 
@@ -84,7 +84,7 @@ def test_a_trial_that_is_killed_does_not_fit(tmp_path: Path) -> None:
 
 
 def test_this_machine_is_estimated_and_measured(tmp_path: Path) -> None:
-    from llama_c4.config.packs import pack_config
+    from llama_c4.config.packed_runs import pack_config
 
     config = pack_config([job.config for job in jobs(tmp_path, *SIX[:2])])
     expected, measured = estimated_share(config), measured_share(config)

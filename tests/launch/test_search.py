@@ -9,11 +9,11 @@ import pytest
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from llama_c4.commands.guard import guarded
+from llama_c4.commands.error_handling import guarded
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
-from llama_c4.launch.search_space import read_search_space
-from llama_c4.launch.sweep import read_sweep, run_sweep
+from llama_c4.launch.search.search_space import read_search_space
+from llama_c4.launch.sweeps.sweep import read_sweep, run_sweep
 from tests.campaign.slots import write_run
 from tests.config.test_sweep import with_tokens
 
@@ -54,8 +54,8 @@ class Objective:
 @pytest.fixture(autouse=True)
 def _without_data(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.launch.sweep.open_data", with_tokens)
-    monkeypatch.setattr("llama_c4.launch.search.data_faults", lambda jobs: [])
+    monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
+    monkeypatch.setattr("llama_c4.launch.search.search.data_faults", lambda jobs: [])
 
 
 def search(train, trials, *overrides):

@@ -13,9 +13,9 @@ from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.conf_files import LAUNCH, conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.clusters import CLUSTERS
-from llama_c4.launch.launcher_config import select_launcher
-from llama_c4.launch.resources import read_defaults, read_resources
-from llama_c4.launch.settings import FIELDS, load_resources, split_launch
+from llama_c4.launch.settings.launcher_config import select_launcher
+from llama_c4.launch.settings.resources import read_defaults, read_resources
+from llama_c4.launch.settings.schema import FIELDS, load_resources, split_launch
 
 
 def read(launcher, overrides):

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.launch.limits import refusals
-from llama_c4.launch.share import with_share_of_cores
-from llama_c4.launch.slurm import SlurmCluster
+from llama_c4.launch.slurm.cluster import SlurmCluster
+from llama_c4.launch.slurm.cpu_share import with_share_of_cores
+from llama_c4.launch.slurm.limits import refusals
 from tests.launch.fake_slurm import FakeSlurm
 from tests.launch.stages import stage_of
 from tests.launch.test_fake_slurm import fake

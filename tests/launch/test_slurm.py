@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from llama_c4.config.compose import compose_config, load_config, to_yaml
-from llama_c4.launch import scheduler
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.places import SlotPlace
-from llama_c4.launch.slurm import SlurmCluster
+from llama_c4.launch.paths import SlotPlace
+from llama_c4.launch.slurm import scheduler
+from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.stages import SlotStatus, Stage
 from llama_c4.run.train import run_training
 from tests.end_to_end.conftest import ROOT, micro_overrides

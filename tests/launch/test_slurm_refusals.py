@@ -12,7 +12,7 @@ import pytest
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.slurm import SlurmCluster
+from llama_c4.launch.slurm.cluster import SlurmCluster
 from tests.launch.slots import HALF, STEPS, rows
 from tests.launch.slurm.cluster import TestCluster
 from tests.launch.slurm.configuration import CPUS

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.slurm import SlurmCluster
+from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.stages import ENDED
 from tests.launch.slots import FAILS, HALF, LATE, STEPS, rows
 from tests.launch.slurm.cluster import TestCluster

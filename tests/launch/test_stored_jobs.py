@@ -6,7 +6,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.launch.stored_jobs import load_job, store_jobs
-from llama_c4.run.hydra_description import describe_job
+from llama_c4.run.hydra.description import describe_job
 
 
 def test_copied_variables_survive_an_interrupted_update(tmp_path, monkeypatch):

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.launch.jobs import cancel_jobs, show_all, show_jobs
-from llama_c4.launch.launcher_config import select_launcher
+from llama_c4.launch.job_status import cancel_jobs, show_all, show_jobs
+from llama_c4.launch.settings.launcher_config import select_launcher
 from llama_c4.launch.work import Unit, run_work
-from llama_c4.runtime.stop import EXIT_STOPPED
+from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from tests.launch.stages import wait_until
 from tests.launch.units import calls
 

@@ -7,7 +7,7 @@ import time
 from typing import Any
 
 from llama_c4.metrics.console import build_display
-from llama_c4.plan import TrainingPlan
+from llama_c4.training_plan import TrainingPlan
 
 UPDATES, EPOCH = 60, 20
 TARGETS = 6_801_408

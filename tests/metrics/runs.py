@@ -13,7 +13,7 @@ from torch import Tensor
 from llama_c4.metrics.logger import RunLogger
 from llama_c4.metrics.sinks import JsonlSink
 from llama_c4.metrics.throughput import PeakMemory, TrainingClock
-from llama_c4.plan import Progress, Update
+from llama_c4.training_plan import Progress, Update
 
 CONTEXT_LENGTH = 16
 

@@ -22,10 +22,10 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from llama_c4.metrics.console import BarSink, GuardedStream, PlainSink, bar_line, build_display, open_log
-from llama_c4.metrics.pack_screen import PackScreen
+from llama_c4.metrics.console_text import TimeLeft, line_of
+from llama_c4.metrics.pack_console import PackScreen
 from llama_c4.metrics.sinks import FINAL
-from llama_c4.metrics.text import TimeLeft, line_of
-from llama_c4.plan import TrainingPlan
+from llama_c4.training_plan import TrainingPlan
 from tests.processes import shown_on
 
 from .runs import Clock, validation
@@ -326,7 +326,7 @@ def test_a_dead_stream_stays_dead() -> None:
 CHATTY = """
 import sys
 from llama_c4.metrics.console import build_display
-from llama_c4.plan import TrainingPlan
+from llama_c4.training_plan import TrainingPlan
 display = build_display(sys.argv[1], stream=sys.stdout, plan=TrainingPlan(10, batch_blocks=1, boundaries=(9,)))
 for _ in range(3000):
     display.message("x" * 70)

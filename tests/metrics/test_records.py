@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from llama_c4.metrics.best import BestTracker
+from llama_c4.metrics.best_validation import BestTracker
 from llama_c4.metrics.records import FIELDS, check_record, from_line, from_strict, to_line, to_strict
 
 from .runs import validation

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from llama_c4.metrics import units
+from llama_c4.metrics import formatting
 
 
 @pytest.mark.parametrize(
@@ -26,29 +26,29 @@ from llama_c4.metrics import units
     ],
 )
 def test_a_count_is_said_with_its_letter(value: float | None, text: str) -> None:
-    assert units.count(value) == text
+    assert formatting.count(value) == text
 
 
 @pytest.mark.parametrize(
     ("value", "text"), [(0, "0"), (1250, "1.25k"), (2e6, "2M"), (0.00025, "0.00025"), (3.45, "3.45"), (999, "999")]
 )
 def test_a_tick_has_all_its_digits(value: float, text: str) -> None:
-    assert units.tick(value) == text
+    assert formatting.tick(value) == text
 
 
 @pytest.mark.parametrize(
     ("seconds", "text"), [(-5, "0 s"), (59, "59 s"), (60, "1 min"), (7199, "1 h"), (86_400, "1 d"), (9e6, "104 d")]
 )
 def test_an_age_is_said_in_its_largest_unit(seconds: float, text: str) -> None:
-    assert units.age(seconds) == text
+    assert formatting.age(seconds) == text
 
 
 @pytest.mark.parametrize(
     ("part", "total", "text"), [(999, 1000, "99%"), (5, 5, "100%"), (1, None, "–"), (None, 5, "–")]
 )
 def test_a_hundred_percent_means_done(part: float | None, total: float | None, text: str) -> None:
-    assert units.percent(part, total) == text
+    assert formatting.percent(part, total) == text
 
 
 def test_control_characters_of_a_name_do_not_reach_the_terminal() -> None:
-    assert units.printable("a\x1b[31mb\tc\nd é 試") == r"a\x1b[31mb\tc\nd é 試"
+    assert formatting.printable("a\x1b[31mb\tc\nd é 試") == r"a\x1b[31mb\tc\nd é 試"

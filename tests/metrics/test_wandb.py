@@ -22,11 +22,11 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.metrics import wandb_process
 from llama_c4.metrics.sinks import JsonlSink
-from llama_c4.metrics.wandb_run import WandbRun, build_init_arguments
-from llama_c4.metrics.wandb_sink import Feed, WandbSink, log_item, rebuild_wandb
-from llama_c4.metrics.wandb_workspace import CURVES
+from llama_c4.metrics.wandb import process as wandb_process
+from llama_c4.metrics.wandb.run_identity import WandbRun, build_init_arguments
+from llama_c4.metrics.wandb.sink import Feed, WandbSink, log_item, rebuild_wandb
+from llama_c4.metrics.wandb.workspace import CURVES
 from tests.metrics.wandb_files import pieces, whole_piece
 from tests.metrics.wandb_server import WandbServer
 
@@ -113,8 +113,8 @@ def test_two_runs_in_one_process_are_two_runs(tmp_path: Path) -> None:
 KILLED = """
 import os, signal, sys
 from pathlib import Path
-from llama_c4.metrics.wandb_run import WandbRun
-from llama_c4.metrics.wandb_sink import WandbSink
+from llama_c4.metrics.wandb.run_identity import WandbRun
+from llama_c4.metrics.wandb.sink import WandbSink
 sink = WandbSink(Path(sys.argv[1]), WandbRun(id="a", mode="offline"), config={}, written=lambda: update, message=print)
 for update in range(1, 51):
     sink.write({"kind": "train", "update": update, "loss": 3.0})

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import pytest
 
 from llama_c4.campaign.candidates import placed
-from llama_c4.config.command import overrides_of
 from llama_c4.config.compose import compose_config, to_yaml
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.hydra_compose import compose_hydra, current_config
-from llama_c4.metrics.wandb_environment import read_tags, read_variable
-from llama_c4.metrics.wandb_run import WandbRun, build_init_arguments, resolve_run, save_run
+from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.metrics.wandb.environment import read_tags, read_variable
+from llama_c4.metrics.wandb.run_identity import WandbRun, build_init_arguments, resolve_run, save_run
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.wandb_agent import is_standalone_call
 

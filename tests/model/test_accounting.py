@@ -14,12 +14,13 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import DynamicsName, LlamaConfig, ModelConfig, SpeedrunConfig, WindowConfig
 from llama_c4.data.batch import Batch
-from llama_c4.dynamics import second_order
-from llama_c4.model import accounting, products
+from llama_c4.dynamics.recording import second_order
+from llama_c4.model import accounting
 from llama_c4.model.llama import Llama, build_model
+from llama_c4.model.ops import linear
 from llama_c4.model.speedrun import build_speedrun
 from llama_c4.run.estimate import memory_bytes
-from llama_c4.trainer.accumulators import ACCUMULATORS
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from tests.tiny_llama import llama_config
 from tests.tiny_packed import packed_config, packed_engine, update_at
 from tests.tiny_speedrun import speedrun_config
@@ -107,7 +108,7 @@ def test_the_memory_estimate_is_within_a_sixth_of_what_torch_allocates(
 ) -> None:
     if precision.endswith("for it"):
         precision = "bfloat16"
-        monkeypatch.setattr(products, "_CPU_MULTIPLIES_BFLOAT16", False)
+        monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", False)
     config = LlamaConfig(
         name="llama", vocab_size=vocabulary, context_length=128, num_layers=layers, hidden_size=64, num_heads=2,
         intermediate_size=192, rope_theta=1e4, norm_eps=1e-5, init_std=0.02,
@@ -164,7 +165,7 @@ def test_the_estimate_of_packed_workers_has_the_activations_of_all_or_of_the_one
 
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "float64"])
 def test_the_estimate_counts_the_masks_that_part_documents(precision: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(products, "_CPU_MULTIPLIES_BFLOAT16", True)
+    monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", True)
     config = llama_config(vocab_size=64, context_length=256, num_layers=4, hidden_size=16, document_end=0)
     measured = peak_of_tensors(config, micro_batch_size=8, precision=precision, loss="plain")
     estimate = accounting.estimate_memory_bytes(config, micro_batch_size=8, precision=precision, loss="plain")
@@ -209,7 +210,7 @@ def test_accounting_needs_no_torch() -> None:
 
 
 def test_the_loss_walks_in_the_slices_that_the_estimate_assumes() -> None:
-    from llama_c4.model import loss
+    from llama_c4.model.ops import cross_entropy as loss
 
     assert loss.CHUNK_ROWS is accounting.CHUNK_ROWS
     assert torch.device("cpu").type in accounting.CHUNK_ROWS

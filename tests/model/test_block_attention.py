@@ -11,9 +11,10 @@ from torch import Tensor
 from torch.nn.attention import flex_attention
 from torch.nn.attention.flex_attention import BlockMask, create_block_mask, create_mask
 
-from llama_c4.model import attention, speedrun
+from llama_c4.model import speedrun
 from llama_c4.model.llama import build_model
-from llama_c4.model.visibility import visible_masks
+from llama_c4.model.ops import attention
+from llama_c4.model.ops.attention_masks import visible_masks
 from tests.tiny_llama import llama_config
 from tests.tiny_speedrun import tiny_speedrun
 

@@ -12,7 +12,7 @@ import torch.nn.functional as F
 
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.model.compiled import compile_loss, compiled_kernels
-from llama_c4.model.loss import chunked_cross_entropy_sum
+from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum
 from tests.compiler import needs_compiler
 from tests.tiny_llama import tiny_llama
 

@@ -8,11 +8,11 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.autograd import gradcheck, gradgradcheck
 
-from llama_c4.model import double_backward_attention as attention
-from llama_c4.model import double_backward_loss as loss
-from llama_c4.model.attention import reference_attention
-from llama_c4.model.double_backward_gate import double_backward_gate
-from llama_c4.model.double_backward_products import graph_alone
+from llama_c4.model.double_backward import attention
+from llama_c4.model.double_backward import cross_entropy as loss
+from llama_c4.model.double_backward.linear import graph_alone
+from llama_c4.model.double_backward.swiglu import double_backward_gate
+from llama_c4.model.ops.attention import reference_attention
 
 
 def draw(*shape: int, seed: int = 0) -> Tensor:

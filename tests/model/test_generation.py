@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.model import visibility
 from llama_c4.model.generation import Reader, choose, write_tokens
 from llama_c4.model.llama import Llama, build_model
+from llama_c4.model.ops import attention_masks
 from llama_c4.model.sampling import Sampling
 from tests.tiny_llama import llama_config
 from tests.tiny_training import tiny_runtime
@@ -35,7 +35,7 @@ def model(attention: str = "auto", *, workers: int | None = None, **changes: Any
 
 @pytest.fixture(autouse=True)
 def _short_windows(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(visibility, "WINDOW_UNIT", 2)
+    monkeypatch.setattr(attention_masks, "WINDOW_UNIT", 2)
 
 
 def random_tokens(*shape: int) -> torch.Tensor:

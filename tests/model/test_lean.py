@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 import torch
 
-from llama_c4.model import forms, llama
+from llama_c4.model import backends, llama
 from llama_c4.model.layers import RMSNorm
-from llama_c4.model.lean import gate_lean, rms_norm_lean, unit_lean
-from llama_c4.model.products import linear
+from llama_c4.model.ops.fused import gate_lean, rms_norm_lean, unit_lean
+from llama_c4.model.ops.linear import linear
 from tests.tiny_llama import llama_config
 
 
@@ -23,7 +23,7 @@ def unit_and_scale(x: torch.Tensor, scale: torch.Tensor, eps: float) -> torch.Te
 @pytest.mark.parametrize("lean_norm", [rms_norm_lean, unit_and_scale])
 def test_lean_norm_equals_the_plain_one_in_value_and_gradients(lean_norm: object) -> None:
     x, scale, upstream = normal(3, 5, 16), normal(16, seed=1), normal(3, 5, 16, seed=2).detach()
-    plain, lean = forms.rms_norm(x, scale, 1e-3), lean_norm(x, scale, 1e-3)
+    plain, lean = backends.rms_norm(x, scale, 1e-3), lean_norm(x, scale, 1e-3)
     torch.testing.assert_close(lean, plain, rtol=1e-13, atol=1e-13)
     expected = torch.autograd.grad(plain, (x, scale), upstream)
     torch.testing.assert_close(torch.autograd.grad(lean, (x, scale), upstream), expected, rtol=1e-12, atol=1e-12)
@@ -34,9 +34,9 @@ def test_lean_norm_equals_the_plain_one_in_value_and_gradients(lean_norm: object
 def test_a_scale_folded_into_the_weights_changes_no_product_and_no_gradient(place: str, workers: tuple[int]) -> None:
     x, scale, upstream = normal(*workers, 2, 5, 16), normal(*workers, 16, seed=1), normal(*workers, 2, 5, 12, seed=2)
     weight = normal(*workers, 12, 16, seed=3)
-    chosen = forms.build_forms("auto", device=torch.device(place), dtype=x.dtype, head_size=4)
+    chosen = backends.build_forms("auto", device=torch.device(place), dtype=x.dtype, head_size=4)
     found = linear(chosen.normalize(x, scale, 1e-3), chosen.fold(weight, scale.unsqueeze(-2)))
-    expected = linear(forms.rms_norm(x, scale, 1e-3), weight)
+    expected = linear(backends.rms_norm(x, scale, 1e-3), weight)
     torch.testing.assert_close(found, expected, rtol=1e-12, atol=1e-12)
     gradients = [torch.autograd.grad(value, (x, scale, weight), upstream.detach()) for value in (found, expected)]
     torch.testing.assert_close(*gradients, rtol=1e-11, atol=1e-11)
@@ -44,18 +44,18 @@ def test_a_scale_folded_into_the_weights_changes_no_product_and_no_gradient(plac
 
 def test_lean_gate_equals_the_plain_one_in_value_and_gradients() -> None:
     joint, upstream = normal(3, 5, 32), normal(3, 5, 16, seed=2).detach()
-    plain, lean = forms.gate(joint), gate_lean(joint)
+    plain, lean = backends.gate(joint), gate_lean(joint)
     torch.testing.assert_close(lean, plain, rtol=1e-13, atol=1e-13)
     expected = torch.autograd.grad(plain, joint, upstream)
     torch.testing.assert_close(torch.autograd.grad(lean, joint, upstream), expected, rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.parametrize("form", [forms.rms_norm, rms_norm_lean, unit_and_scale])
+@pytest.mark.parametrize("form", [backends.rms_norm, rms_norm_lean, unit_and_scale])
 def test_both_norms_pass_gradcheck(form: object) -> None:
     assert torch.autograd.gradcheck(lambda x, scale: form(x, scale, 0.1), (normal(2, 3, 4), normal(4, seed=1)))
 
 
-@pytest.mark.parametrize("form", [forms.gate, gate_lean])
+@pytest.mark.parametrize("form", [backends.gate, gate_lean])
 def test_both_gates_pass_gradcheck(form: object) -> None:
     assert torch.autograd.gradcheck(form, normal(2, 3, 4))
 
@@ -77,7 +77,7 @@ def test_a_second_derivative_of_a_lean_form_is_an_error_and_not_a_wrong_number(f
 @pytest.mark.parametrize("attention", ["auto", "reference"])
 def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) -> None:
     cpu = torch.device("cpu")
-    chosen = forms.build_forms(attention, device=cpu, dtype=torch.float32, head_size=4)
+    chosen = backends.build_forms(attention, device=cpu, dtype=torch.float32, head_size=4)
     norm = RMSNorm(512, lambda size: torch.nn.Parameter(torch.ones(size)), eps=1e-5, normalize=chosen.normalize)
     x = (normal(2, 512).detach() * 300).bfloat16()
     exact = x.double() / (x.double().square().mean(-1, keepdim=True) + 1e-5).sqrt()
@@ -88,7 +88,7 @@ def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) ->
 def test_the_epsilon_is_inside_the_root() -> None:
     x, scale = torch.full((1, 4), 1e-3, dtype=torch.float64), torch.ones(4, dtype=torch.float64)
     expected = torch.full((1, 4), 1e-3 / (1e-6 + 3e-6) ** 0.5, dtype=torch.float64)
-    for form in (forms.rms_norm, rms_norm_lean, unit_and_scale):
+    for form in (backends.rms_norm, rms_norm_lean, unit_and_scale):
         torch.testing.assert_close(form(x, scale, 3e-6), expected, rtol=1e-12, atol=0)
 
 
@@ -96,7 +96,7 @@ def test_in_bfloat16_scales_of_weights_are_as_exact_as_scales_of_vectors(monkeyp
     """Gradients against float64; the forms of a GPU, with products that the CPU may emulate."""
     config = llama_config(context_length=64, hidden_size=64, intermediate_size=160, num_layers=3, init_std=0.1)
     tokens = torch.randint(0, 17, (8, 65), generator=torch.Generator().manual_seed(1))
-    build_forms = forms.build_forms
+    build_forms = backends.build_forms
 
     def gradients(place: str, dtype: torch.dtype, *, narrow: bool) -> dict[str, torch.Tensor]:
         chosen = build_forms("auto", device=torch.device(place), dtype=dtype, head_size=32)

@@ -12,8 +12,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model import products
-from llama_c4.model.products import linear
+from llama_c4.model.ops import linear as products
+from llama_c4.model.ops.linear import linear
 
 EMULATED = pytest.mark.skipif(products.cpu_multiplies_bfloat16(), reason="this CPU multiplies bfloat16 itself")
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.model.rotary import RotaryTable, interleave_halves, rotary_table, rotate
+from llama_c4.model.rope import RotaryTable, interleave_halves, rotary_table, rotate
 from tests.tiny_llama import tiny_llama
 
 T, H, K = 6, 3, 8

@@ -13,11 +13,11 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting, speedrun, speedrun_layout
-from llama_c4.model.attention import reference_attention
 from llama_c4.model.compiled import compile_loss
-from llama_c4.model.sliced_attention import sliced_attention, sliced_masks
+from llama_c4.model.ops.attention import reference_attention
+from llama_c4.model.ops.attention_masks import earliest_visible
+from llama_c4.model.ops.sliced_attention import sliced_attention, sliced_masks
 from llama_c4.model.speedrun import Speedrun, frequencies_and_scale
-from llama_c4.model.visibility import earliest_visible
 from tests.tiny_speedrun import BEGIN, tiny_speedrun
 
 TOKENS = torch.tensor([63, 11, 35, 10, 62, 2, 63, 50, 32, 28, 38, 62, 37, 26, 29, 46, 63])

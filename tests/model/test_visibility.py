@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.convert import export_hugging_face
+from llama_c4.checkpoint.huggingface import export_hugging_face
 from llama_c4.config.errors import CheckpointError
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model import visibility
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.visibility import follows, segment_begins, visible_masks
+from llama_c4.model.ops import attention_masks
+from llama_c4.model.ops.attention_masks import follows, segment_begins, visible_masks
 from tests.tiny_llama import llama_config
 
 END, T = 0, 12
@@ -82,7 +82,7 @@ def test_every_segment_computes_what_it_would_alone(attention: str, cap: int | N
 def test_masks_are_those_of_the_definition(
     cap: int | None, windows: tuple[int, ...] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(visibility, "WINDOW_UNIT", 2)
+    monkeypatch.setattr(attention_masks, "WINDOW_UNIT", 2)
     config = llama_config(document_end=END, segment_cap=cap, window_blocks=windows)
     masks = visible_masks(TOKENS, config)
     assert len(masks) == len(windows or (None,))
@@ -102,7 +102,7 @@ def test_a_window_alone_is_one_mask_for_all_sequences() -> None:
 def test_fused_attention_with_masks_equals_the_reference(
     windows: tuple[int, ...] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(visibility, "WINDOW_UNIT", 2)
+    monkeypatch.setattr(attention_masks, "WINDOW_UNIT", 2)
     fused, reference = (model(name, window_blocks=windows, segment_cap=7) for name in ("auto", "reference"))
     losses = [m.loss_sum(TOKENS, TOKENS.roll(-1)) for m in (fused, reference)]
     torch.testing.assert_close(losses[0], losses[1], rtol=1e-12, atol=0)

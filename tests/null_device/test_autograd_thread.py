@@ -8,7 +8,7 @@ PROGRAM = """
 import threading
 import torch
 from llama_c4.config.compose import compose_config
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.runtime.process_state import library_call
 
 def print_backward_thread():

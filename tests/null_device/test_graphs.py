@@ -36,7 +36,7 @@ def test_a_graph_leaves_little_to_the_host(trained: Callable[..., dict[str, Any]
 INVALIDATED_CAPTURE = """
 import gc, torch
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.graphed import WARMUP, Recorder, record_cuda_graph
+from llama_c4.trainer.cuda_graphs import WARMUP, Recorder, record_cuda_graph
 
 def work(batches):
     return torch.ones(2**28, device="cuda").sum().item()  # synchronizes, which a capture forbids

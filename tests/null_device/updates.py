@@ -9,11 +9,11 @@ import sys
 import torch
 from torch._dynamo.utils import counters
 
-from llama_c4.benchmark.training import train_briefly
 from llama_c4.config.compose import compose_config
-from llama_c4.plan import Update
 from llama_c4.run.estimate import memory_bytes
-from llama_c4.runtime.context import build_runtime
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.training_plan import Update
+from llama_c4.tuning.timed_run import train_briefly
 
 COUNTED = ("launches", "waits", "replays", "faults")
 

@@ -10,8 +10,8 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.build import build_optimizer, set_lr
+from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
 from llama_c4.optim.param_groups import param_groups
-from llama_c4.optim.state import load_optimizer_state, optimizer_state
 from tests.tiny_training import TinyModel, accum_adamw, adamw
 
 KERNELS = ["auto", "fused", "foreach", "plain"]

@@ -13,7 +13,7 @@ from torch import nn
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.optim.build import OPTIMIZERS, build_optimizer, set_lr
-from llama_c4.optim.state import load_optimizer_state, optimizer_state
+from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
 from tests.optim.cases import (
     BUILT_IN,
     LRS,

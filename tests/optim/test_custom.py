@@ -12,7 +12,7 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.optim.build import build_optimizer, checked_custom
-from llama_c4.optim.state import load_optimizer_state, optimizer_state
+from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
 from tests.optim.cases import optim_of, step, trained
 from tests.tiny_llama import tiny_llama
 from tests.tiny_training import bitwise_equal, weights

@@ -10,9 +10,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import AnvilConfig, NorMuonConfig
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.matrix_rules import RULES, build_rule, equalize
-from llama_c4.optim.momentum import momentum_at
-from llama_c4.optim.state import load_optimizer_state, optimizer_state
+from llama_c4.optim.momentum_schedule import momentum_at
+from llama_c4.optim.muon_variants import RULES, build_rule, equalize
+from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
 from llama_c4.run.estimate import plan_of
 from tests.optim.cases import LRS, gradients_at, optim_of, trained
 from tests.optim.references import REFERENCES

@@ -8,8 +8,16 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.optim.matrix_rules import ANVIL_MARGINS
-from llama_c4.optim.orthogonal import ANVIL, NEWTON_SCHULZ, POLAR_EXPRESS, Map, oriented, orthogonalize, unit_norm
+from llama_c4.optim.muon_variants import ANVIL_MARGINS
+from llama_c4.optim.orthogonalization import (
+    ANVIL,
+    NEWTON_SCHULZ,
+    POLAR_EXPRESS,
+    Map,
+    oriented,
+    orthogonalize,
+    unit_norm,
+)
 
 # maps, range of the composite for σ in [3e-3, 1 / margin], slope at 0
 ENVELOPES = {

@@ -12,7 +12,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import leaf_of
 from llama_c4.data.batch import Batch
-from llama_c4.optim.local import FIRST_STEP, STORAGES
+from llama_c4.optim.packed_optimizer import FIRST_STEP, STORAGES
 from llama_c4.trainer.lanes import Lane
 from tests.optim.cases import NAMES, VARIANTS, optim_of
 from tests.tiny_llama import llama_engine, tiny_llama

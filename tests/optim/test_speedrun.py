@@ -15,13 +15,13 @@ from torch import Tensor, nn
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import SpeedrunOptimConfig
-from llama_c4.dynamics.layout import FlatLayout
-from llama_c4.dynamics.second_order import ball_of
+from llama_c4.dynamics.flat_params import FlatLayout
+from llama_c4.dynamics.recording.second_order import ball_of
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.decay import decay_rates
-from llama_c4.optim.momentum import momentum_at, rescaled
-from llama_c4.optim.stability import stability_scale
-from llama_c4.optim.state import load_optimizer_state, optimizer_state
+from llama_c4.optim.momentum_schedule import momentum_at, rescaled
+from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
+from llama_c4.optim.stability_threshold import stability_scale
+from llama_c4.optim.weight_decay import decay_rates
 from llama_c4.run.build import engine_of, model_of
 from llama_c4.run.estimate import plan_of
 from tests.optim.references import ANVIL

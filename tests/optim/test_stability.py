@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from llama_c4.optim.descent import Descent
+from llama_c4.optim.sgd import Descent
 
 LR = 0.1
 

@@ -12,8 +12,8 @@ from torch import Tensor
 from llama_c4.commands.main import main
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import CHUNK_ROWS
-from llama_c4.parity import command
-from llama_c4.parity.rows import ALLOWED, GROUPS, ROWS
+from llama_c4.parity import runner
+from llama_c4.parity.cases import ALLOWED, GROUPS, ROWS
 from llama_c4.parity.trace import Trace
 from tests.end_to_end.conftest import SHAPE
 
@@ -60,7 +60,7 @@ def test_the_loss_that_trains_on_a_gpu_gets_whole_slices_and_a_rest(monkeypatch:
             seen.append((config.runtime.precision, *divmod(rows, CHUNK_ROWS["cuda"])))
         return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
 
-    monkeypatch.setattr(command, "trace_losses", note)
+    monkeypatch.setattr(runner, "trace_losses", note)
     assert main(["parity", "model=20m", "--skip", "transformers"]) == 0
     assert [precision for precision, whole, rest in seen if whole >= 2 and rest] == ["float32", "bfloat16"]
 
@@ -101,7 +101,7 @@ def test_a_gpu_compares_compiled_with_eager_at_the_size_of_training(monkeypatch:
         seen.append((config.model.hidden_size, config.training.micro_batch_size, config.runtime.compile))
         return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
 
-    monkeypatch.setattr(command, "trace_losses", note)
-    monkeypatch.setattr(command, "kind_of_device", lambda choice: torch.device("cuda"))
+    monkeypatch.setattr(runner, "trace_losses", note)
+    monkeypatch.setattr(runner, "kind_of_device", lambda choice: torch.device("cuda"))
     assert main(["parity", "runtime.device=cpu", *ONLY_COMPILED]) == 0
     assert {(320, 128, True), (320, 128, False)} <= set(seen)

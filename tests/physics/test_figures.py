@@ -10,7 +10,7 @@ from matplotlib.image import imread
 
 from llama_c4.physics.edge_of_stability import SharpnessPoint
 from llama_c4.physics.figures import draw_batches, draw_sharpness
-from llama_c4.report.figures import png_of
+from llama_c4.report.plotting.render import png_of
 
 
 def test_every_run_has_its_line_beside_the_threshold() -> None:

@@ -10,8 +10,8 @@ import pytest
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.physics.full_batch_budget import fastest, fit, main
-from llama_c4.report.final_losses import recipes_of
-from llama_c4.report.ledger import scan
+from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.run_summary import scan
 
 S_MIN, B_NOISE, LOSS = 20.0, 3000.0, 5.0
 SIZES = (500, 2000, 8000)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from llama_c4.physics.generalization import both_losses, cells
-from llama_c4.report.final_losses import recipes_of
-from llama_c4.report.ledger import RunSummary
+from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.run_summary import RunSummary
 
 
 def run(

@@ -3,7 +3,7 @@
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.report.loss_table import read_table
+from llama_c4.studies.loss_table.reader import read_table
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from llama_c4.report.dynamics_plots import DYNAMICS_PLOTS
 from llama_c4.report.html import write_report
-from llama_c4.report.plots import PLOTS
+from llama_c4.report.plotting.catalog import PLOTS
+from llama_c4.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
 from tests.report.conftest import healthy, write_dynamics, write_run
 
 webdriver = pytest.importorskip("selenium.webdriver", reason="needs selenium (a development dependency)")

@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.report.curves import Curve, curve, intervals, since
-from llama_c4.report.ledger import read_run
+from llama_c4.report.plotting.curves import Curve, curve, intervals, since
+from llama_c4.results.run_summary import read_run
 from tests.report.conftest import BATCH_TOKENS, inf_at_60, nan_at_5_to_9, write_run
 
 

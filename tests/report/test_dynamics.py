@@ -8,14 +8,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.report.dynamics_plots import DYNAMICS_PLOTS
-from llama_c4.report.dynamics_records import with_dynamics
-from llama_c4.report.figures import figure_file, svg
 from llama_c4.report.html import write_report
-from llama_c4.report.ledger import RunSummary, read_run
-from llama_c4.report.lines import lines_of
-from llama_c4.report.plot import NARROW, WIDE, Plot
-from llama_c4.report.plots import wanted_plots
+from llama_c4.report.plotting.catalog import wanted_plots
+from llama_c4.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
+from llama_c4.report.plotting.grouping import lines_of
+from llama_c4.report.plotting.render import figure_file, svg
+from llama_c4.report.plotting.spec import NARROW, WIDE, Plot
+from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.results.run_summary import RunSummary, read_run
 from tests.report.conftest import BATCH_TOKENS, UPDATES, write_dynamics, write_run
 
 BY_NAME = {plot.name: plot for plot in DYNAMICS_PLOTS}

@@ -7,7 +7,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.report.evidence_card import markdown, read_studies, section, tree
+from llama_c4.report.study_summary import markdown, read_studies, section, tree
 from tests.evidence.published import COSINE
 from tests.report.studies import write_study
 

@@ -10,13 +10,13 @@ from pathlib import Path
 import matplotlib
 import pytest
 
-from llama_c4.report.figures import figure_file, svg
-from llama_c4.report.fonts import families_for
-from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.lines import lines_of
-from llama_c4.report.plot import LAYOUTS, NARROW, WIDE, Plot
-from llama_c4.report.plots import PLOTS, wanted_plots
-from llama_c4.report.telling import short_names
+from llama_c4.report.plotting.catalog import PLOTS, wanted_plots
+from llama_c4.report.plotting.fonts import families_for
+from llama_c4.report.plotting.grouping import lines_of
+from llama_c4.report.plotting.render import figure_file, svg
+from llama_c4.report.plotting.spec import LAYOUTS, NARROW, WIDE, Plot
+from llama_c4.results.labels import short_names
+from llama_c4.results.run_summary import RunSummary, read_run, scan
 from tests.report.conftest import always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
 
 BY_NAME = {plot.name: plot for plot in PLOTS}

@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.forecast import known_rates
-from llama_c4.report.dynamics_records import with_dynamics
-from llama_c4.report.figures import svg
-from llama_c4.report.foreign.nanogpt_dynamics import NAMES, translate_statistics
-from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.plot import WIDE
-from llama_c4.report.plots import PLOTS, wanted_plots
-from llama_c4.report.recipes import recipes
+from llama_c4.launch.sweeps.cost_forecast import known_rates
+from llama_c4.published.readers.nanogpt_dynamics import NAMES, translate_statistics
+from llama_c4.report.plotting.catalog import PLOTS, wanted_plots
+from llama_c4.report.plotting.render import svg
+from llama_c4.report.plotting.spec import WIDE
+from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.studies.recipes import recipes
 
 NANOGPT_CONFIG = {
     "mode": "full",

@@ -12,13 +12,13 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
-from llama_c4.report import figures
-from llama_c4.report.details import differing_settings
 from llama_c4.report.html import page, write_report
-from llama_c4.report.ledger import RunSummary, read_run, scan
 from llama_c4.report.markup import NOTHING, Markup, element
-from llama_c4.report.plot import LAYOUTS, Plot
-from llama_c4.report.plots import PLOTS
+from llama_c4.report.plotting import render
+from llama_c4.report.plotting.catalog import PLOTS
+from llama_c4.report.plotting.spec import LAYOUTS, Plot
+from llama_c4.report.run_details import differing_settings
+from llama_c4.results.run_summary import RunSummary, read_run, scan
 from tests.report.conftest import healthy, write_run
 
 HOSTILE = "<script>alert(1)</script>&\"'"
@@ -183,8 +183,8 @@ def test_a_figure_that_cannot_be_drawn_leaves_the_earlier_report_as_it_was(
             raise ZeroDivisionError
         return drawing(plot, *args)
 
-    drawing = getattr(figures, failing)
-    monkeypatch.setattr(figures, failing, fail_at_the_last)
+    drawing = getattr(render, failing)
+    monkeypatch.setattr(render, failing, fail_at_the_last)
     for place in (out, tmp_path / "fresh.html"):
         with pytest.raises(ZeroDivisionError):
             write_report([write_run(tmp_path / place.stem, "later")], place)

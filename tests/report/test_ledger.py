@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.runtime import lock as lock_module
-from llama_c4.runtime.lock import FolderBusy, FolderLock, is_locked
+from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.runtime import folder_lock as lock_module
+from llama_c4.runtime.folder_lock import FolderBusy, FolderLock, is_locked
 from tests.report.conftest import TOTAL, UPDATES, always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
 
 

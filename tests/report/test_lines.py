@@ -9,12 +9,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.report.corpus import by_corpus
-from llama_c4.report.ledger import RunSummary, read_run, scan
-from llama_c4.report.lines import MAX_LINES, lines_of, shown_runs
-from llama_c4.report.plots import PLOTS
-from llama_c4.report.tables import ranked
-from llama_c4.report.telling import labels
+from llama_c4.report.plotting.catalog import PLOTS
+from llama_c4.report.plotting.grouping import MAX_LINES, lines_of, shown_runs
+from llama_c4.results.corpus import by_corpus
+from llama_c4.results.labels import labels
+from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.studies.run_table import ranked
 from tests.report.conftest import BATCH_TOKENS, healthy, write_run
 
 

@@ -11,11 +11,11 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import DataError
-from llama_c4.report.ledger import scan
-from llama_c4.report.loss_table import read_table
-from llama_c4.report.study import study_of
-from llama_c4.report.table_options import MAX_RUNS, TableOptions
-from llama_c4.report.tables import notes, tab_separated, table_lines
+from llama_c4.results.run_summary import scan
+from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
+from llama_c4.studies.loss_table.reader import read_table
+from llama_c4.studies.run_table import notes, tab_separated, table_lines
+from llama_c4.studies.study import study_of
 from tests.report.studies import write_study
 
 PLAIN = "recipe,seed,loss\na,1,3.25\na,2,3.5\nb,1,3.125\nb,2,3.75\n"

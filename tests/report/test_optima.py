@@ -14,8 +14,8 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
-from llama_c4.report.ledger import read_run, scan
-from llama_c4.report.optima import optima
+from llama_c4.results.run_summary import read_run, scan
+from llama_c4.studies.optima import optima
 from tests.report.conftest import write_run
 
 GRID = (0.002, 0.0028, 0.004, 0.0056, 0.008)

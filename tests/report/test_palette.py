@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from llama_c4.report.palette import DARK, LIGHT, NUM_HUES, stroke
+from llama_c4.report.plotting.palette import DARK, LIGHT, NUM_HUES, stroke
 
 Vector = NDArray[np.float64]
 PAGES = {"light": LIGHT, "dark": DARK}

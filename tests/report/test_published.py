@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.checkpoint.published import copy_run
-from llama_c4.report.dynamics_records import with_dynamics
+from llama_c4.published.layout import copy_run
 from llama_c4.report.html import write_report
-from llama_c4.report.ledger import read_run, scan
-from llama_c4.report.tables import print_runs
+from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.results.run_summary import read_run, scan
+from llama_c4.studies.run_table import print_runs
 
 from .conftest import write_run
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.evidence.noise import pooled
-from llama_c4.report.final_losses import recipes_of
-from llama_c4.report.ledger import scan
-from llama_c4.report.over_seeds import seeds_together
-from llama_c4.report.ranking import behind_words, listed, ranking_of, verdicts, with_reach
+from llama_c4.report.seed_table import seeds_together
+from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.run_summary import scan
+from llama_c4.stats.seed_variance import pooled
+from llama_c4.studies.ranking import behind_words, listed, ranking_of, verdicts, with_reach
 from tests.evidence.published import COSINE
 from tests.report.conftest import healthy, write_run
 

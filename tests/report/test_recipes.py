@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 import llama_c4
-from llama_c4.report.ledger import scan
-from llama_c4.report.recipes import study_records
+from llama_c4.results.run_summary import scan
+from llama_c4.studies.recipes import study_records
 from tests.report.conftest import UPDATES, healthy, write_run
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.report.response import SweepPoint, heat_map, response_chart, varying
+from llama_c4.report.sweep_response import SweepPoint, heat_map, response_chart, varying
 
 
 def grid(losses: dict[tuple[float, float], float | None]) -> list[SweepPoint]:

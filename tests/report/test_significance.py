@@ -11,9 +11,9 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.evidence.noise import moderated
-from llama_c4.report.diagnostics import find_outliers
-from llama_c4.report.ranking import ranking_of
+from llama_c4.stats.seed_variance import moderated
+from llama_c4.studies.diagnostics import find_outliers
+from llama_c4.studies.ranking import ranking_of
 from tests.evidence.published import WSD
 from tests.report.studies import write_study
 

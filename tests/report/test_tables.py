@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.report.ledger import read_run, scan
-from llama_c4.report.tables import COLUMNS, notes, print_runs, ranked, table_lines
+from llama_c4.results.run_summary import read_run, scan
+from llama_c4.studies.run_table import COLUMNS, notes, print_runs, ranked, table_lines
 from tests.campaign import slots
 from tests.processes import shown_on
 from tests.report.conftest import always_nan, healthy, write_run
@@ -181,7 +181,9 @@ def test_a_name_with_a_tab_stays_one_cell(tmp_path: Path, capsys: pytest.Capture
 
 @pytest.mark.parametrize("columns", [40, 70])
 def test_on_a_terminal_the_command_draws_a_table_that_fits(outputs: Path, columns: int) -> None:
-    code = f"import pathlib; from llama_c4.report.tables import print_runs; print_runs(pathlib.Path({str(outputs)!r}))"
+    code = (
+        f"import pathlib; from llama_c4.studies.run_table import print_runs; print_runs(pathlib.Path({str(outputs)!r}))"
+    )
     ours, theirs = pty.openpty()
     environment = {**os.environ, "COLUMNS": str(columns), "NO_COLOR": "1", "TERM": "xterm"}
     done = subprocess.run([sys.executable, "-c", code], stdout=theirs, env=environment)

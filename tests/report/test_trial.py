@@ -15,8 +15,8 @@ import pytest
 import llama_c4
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
-from llama_c4.report import tried
-from llama_c4.report.ledger import read_run
+from llama_c4.results.run_summary import read_run
+from llama_c4.studies.trials import history as tried
 from tests.report.conftest import always_nan, write_run
 
 LUCK = np.random.default_rng(0).normal(0, 0.003, 16).tolist()

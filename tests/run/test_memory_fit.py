@@ -6,10 +6,10 @@ from dataclasses import replace
 import pytest
 import torch
 
-from llama_c4.config.command import overrides_of
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
+from llama_c4.config.overrides.from_config import overrides_of
 from llama_c4.run import memory_fit
 from llama_c4.run.estimate import memory_bytes
 from llama_c4.run.memory_fit import (

@@ -9,15 +9,15 @@ import sys
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime import allocator
-from llama_c4.runtime.allocator import configure_allocator
+from llama_c4.runtime.hardware import allocator
+from llama_c4.runtime.hardware.allocator import configure_allocator
 
 glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 
 FAULTS = """
 import resource, sys
 import numpy as np
-from llama_c4.runtime.allocator import configure_allocator
+from llama_c4.runtime.hardware.allocator import configure_allocator
 configure_allocator(sys.argv[1], on_cpu=sys.argv[2] == "cpu")
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt

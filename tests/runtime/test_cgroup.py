@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.runtime.cgroup import control_groups
-from llama_c4.runtime.cores import usable_cores
-from llama_c4.runtime.memory import free_memory_bytes, total_memory_bytes
+from llama_c4.runtime.hardware.cgroup import control_groups
+from llama_c4.runtime.hardware.cpu_cores import usable_cores
+from llama_c4.runtime.hardware.memory import free_memory_bytes, total_memory_bytes
 from tests.control_groups import show_groups
 
 MIB = 2**20
@@ -63,7 +63,7 @@ def test_without_a_limit_memory_is_the_machines(tmp_path: Path, monkeypatch: pyt
     for version, none in NONE.items():
         show_groups(tmp_path, monkeypatch, memory_files(version, "/a", none), version=version, path="/a")
         assert total_memory_bytes(CPU) == machine
-    monkeypatch.setattr("llama_c4.runtime.cgroup.PROCESS", tmp_path / "no-linux")
+    monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROCESS", tmp_path / "no-linux")
     assert control_groups("memory") == [] and total_memory_bytes(CPU) == machine
 
 
@@ -109,7 +109,7 @@ def group() -> Iterator[Path]:
 def test_a_process_in_a_real_group_finds_its_limit(group: Path) -> None:
     code = (
         f"import os, pathlib; pathlib.Path({str(group / 'cgroup.procs')!r}).write_text(str(os.getpid()))\n"
-        "import torch\nfrom llama_c4.runtime.memory import free_memory_bytes, total_memory_bytes\n"
+        "import torch\nfrom llama_c4.runtime.hardware.memory import free_memory_bytes, total_memory_bytes\n"
         "print(total_memory_bytes(torch.device('cpu')), free_memory_bytes())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

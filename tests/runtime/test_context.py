@@ -15,11 +15,11 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
-from llama_c4.runtime.context import CUBLAS_WORKSPACE, build_runtime, usable_threads
-from llama_c4.runtime.environment import environment
+from llama_c4.runtime.code_version import source_sha256
+from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, usable_threads
+from llama_c4.runtime.distributed import Ranks
+from llama_c4.runtime.environment_record import environment
 from llama_c4.runtime.process_state import library_call
-from llama_c4.runtime.ranks import Ranks
-from llama_c4.runtime.source import source_sha256
 from tests.tiny_training import tiny_runtime
 
 
@@ -83,7 +83,7 @@ def test_threads_are_set_and_null_takes_the_usable_cores() -> None:
 
 
 def test_threads_are_what_omp_asks_for_and_no_more_than_the_cores(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("llama_c4.runtime.context.usable_cores", lambda: 8)
+    monkeypatch.setattr("llama_c4.runtime.device_and_precision.usable_cores", lambda: 8)
     for text, found in (("2", 2), ("4,2", 4), ("99", 8), ("", 8), ("0", 1)):
         monkeypatch.setenv("OMP_NUM_THREADS", text)
         assert usable_threads() == found
@@ -145,7 +145,8 @@ def test_compile_is_on_when_asked_for_and_keeps_a_cache_that_the_user_shares(mon
 def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset() -> None:
     # A process of its own: where freed pages are retained, as after other tests, nothing falls.
     code = (
-        "import torch\nfrom llama_c4.runtime.memory import peak_memory_bytes as peak, reset_peak_memory as reset\n"
+        "import torch\n"
+        "from llama_c4.runtime.hardware.memory import peak_memory_bytes as peak, reset_peak_memory as reset\n"
         "cpu = torch.device('cpu')\nblock = torch.ones(2**25)\nhigh = peak(cpu)\ndel block\n"
         "print(high, peak(cpu) if reset(cpu) else 0)"
     )
@@ -169,7 +170,7 @@ def test_environment_is_plain_json_with_versions_hardware_source_and_no_secret(m
 
 
 def test_environment_knows_the_commit_only_in_a_checkout(tmp_path: Path) -> None:
-    from llama_c4.runtime.source import git_state
+    from llama_c4.runtime.code_version import git_state
 
     assert git_state(tmp_path) is None
     own = ("user.name=n", "user.email=e@example.org", "commit.gpgsign=false")

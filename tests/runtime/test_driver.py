@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime import driver
-from llama_c4.runtime.context import build_runtime
-from llama_c4.runtime.driver import has_kernels_for
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.runtime.hardware import nvidia_driver
+from llama_c4.runtime.hardware.nvidia_driver import has_kernels_for
 from tests.runtime.test_context import config
 
 TOO_OLD = "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU driver by …"
@@ -25,8 +25,8 @@ def _old_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    monkeypatch.setattr(driver, "NVIDIA_DRIVER", tmp_path / "version")
-    monkeypatch.setattr(driver, "DEVICES", tmp_path)
+    monkeypatch.setattr(nvidia_driver, "NVIDIA_DRIVER", tmp_path / "version")
+    monkeypatch.setattr(nvidia_driver, "DEVICES", tmp_path)
     (tmp_path / "version").write_text(
         "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.15  Tue Mar  5 22:23:56 UTC 2024\n"
         "GCC version:  gcc version 12.2.0 (Debian 12.2.0-14)\n"

@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from llama_c4.runtime.imports import SPINS
+from llama_c4.runtime.torch_import import SPINS
 
 TOLD = """
 import os
-from llama_c4.runtime.imports import importing_torch
+from llama_c4.runtime.torch_import import importing_torch
 with importing_torch():
     print(os.environ.get("GOMP_SPINCOUNT"))
 """

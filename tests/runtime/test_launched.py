@@ -7,7 +7,7 @@ import os
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.launched import VARIABLES, RankInfo, environment_with, own_place
+from llama_c4.runtime.torchrun_env import VARIABLES, RankInfo, environment_with, own_place
 
 
 def set_variables(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:

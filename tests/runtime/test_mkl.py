@@ -13,8 +13,8 @@ import torch
 
 import llama_c4
 from llama_c4.config.errors import ConfigError, StoppedError
-from llama_c4.runtime import mkl
-from llama_c4.runtime.mkl import configure_mkl
+from llama_c4.runtime.hardware import mkl
+from llama_c4.runtime.hardware.mkl import configure_mkl
 from tests.end_to_end.conftest import micro_overrides
 
 has_avx512 = pytest.mark.skipif(
@@ -25,7 +25,7 @@ NAME_OF_KERNELS = "(Intel(R) AVX-512)"
 
 PRODUCT = """
 import sys, torch
-from llama_c4.runtime.mkl import configure_mkl
+from llama_c4.runtime.hardware.mkl import configure_mkl
 if "late" in sys.argv:
     torch.ones(64, 64) @ torch.ones(64, 64)
 print("configured:", configure_mkl(sys.argv[1], on_cpu=sys.argv[2] == "cpu"))

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.own_process import in_own_process
+from llama_c4.runtime.child_process import in_own_process
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.runtime.work import add, failing, killed
 
@@ -32,7 +32,7 @@ def test_it_ends_with_its_parent_and_so_does_what_it_has_started(how: signal.Sig
     code = f"""
 import signal
 from pathlib import Path
-from llama_c4.runtime.own_process import in_own_process
+from llama_c4.runtime.child_process import in_own_process
 from tests.runtime.work import endless
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell lets its background jobs ignore it

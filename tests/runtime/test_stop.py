@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from llama_c4.runtime.stop import SIGNALS, StopRequest
+from llama_c4.runtime.stop_signals import SIGNALS, StopRequest
 
 
 @pytest.fixture(autouse=True)
@@ -99,7 +99,7 @@ def test_outside_of_the_main_thread_only_the_deadline_counts() -> None:
 
 def test_two_sigterms_from_outside_leave_the_process_in_command_of_its_exit() -> None:
     code = (
-        "import sys, time\nfrom llama_c4.runtime.stop import StopRequest\n"
+        "import sys, time\nfrom llama_c4.runtime.stop_signals import StopRequest\n"
         "with StopRequest() as stop:\n    print('ready', flush=True)\n"
         "    while not stop.requested: time.sleep(0.005)\ntime.sleep(0.3)\nsys.exit(stop.exit_code)"
     )

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from llama_c4.config.schema import PackedConfig
-from llama_c4.config.worker_rules import num_workers_fault
+from llama_c4.config.validation.worker_rules import num_workers_fault
 from llama_c4.topology.graphs import TOPOLOGIES, Cyclic, build_topology
 from llama_c4.topology.rounds import Dense, Neighbours, NoMixing
 from tests.topology.packed_configs import SIZES, expected_matrix, offsets, packed_config, serves

@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.topology import mixing
+from llama_c4.topology import gossip_mixing
+from llama_c4.topology.gossip_mixing import consensus_distance, mix_
 from llama_c4.topology.graphs import TOPOLOGIES, build_topology
-from llama_c4.topology.mixing import consensus_distance, mix_
 from llama_c4.topology.rounds import Dense, Mean, Neighbours, NoMixing, Round
 from tests.topology.packed_configs import CUSTOM, SIZES, packed_config, serves
 
@@ -30,7 +30,7 @@ def name_of(value: object) -> str:
 @pytest.fixture
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Slices of a few columns, so that a short arena has many, and a last one that is shorter."""
-    monkeypatch.setitem(mixing.SLICE_ELEMENTS, "cpu", 24)
+    monkeypatch.setitem(gossip_mixing.SLICE_ELEMENTS, "cpu", 24)
 
 
 def arena_of(n: int, width: int = 37, dtype: torch.dtype = torch.float64) -> Tensor:
@@ -63,7 +63,7 @@ def test_slices_do_not_show(monkeypatch: pytest.MonkeyPatch, round: Round, width
     whole, sliced = arena_of(3, width), arena_of(3, width)
     mix_(whole, round, gamma)
     np.testing.assert_allclose(whole.numpy(), mixed(round, sliced, gamma), rtol=0, atol=1e-12)
-    monkeypatch.setitem(mixing.SLICE_ELEMENTS, "cpu", 24)
+    monkeypatch.setitem(gossip_mixing.SLICE_ELEMENTS, "cpu", 24)
     mix_(sliced, round, gamma)
     torch.testing.assert_close(sliced, whole, rtol=0, atol=1e-14)
 

@@ -9,8 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from llama_c4.data.batch import Batch
-from llama_c4.plan import Update
 from llama_c4.trainer.engine import Engine, Progress, Record, StepOutcome
+from llama_c4.training_plan import Update
 from tests.tiny_training import TinyStream
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.trainer.accumulators import ACCUMULATORS, Accumulator, FixedPointSum
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS, Accumulator, FixedPointSum
 
 N = 2000
 PARAMETERS = [torch.zeros(7, 5), torch.zeros(11)]

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 from torch._inductor.exc import InductorError
 
-from llama_c4.benchmark.turns import failure_class
 from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.compilation import compile_for_shape
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.tuning.interleave import failure_class
 from tests.compiler import needs_compiler
 from tests.tiny_training import TinyModel, TinyStream, bitwise_equal, tiny_engine, tiny_plan, weights
 

@@ -16,14 +16,14 @@ from torch import Tensor
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
-from llama_c4.plan import Progress, Update
 from llama_c4.runtime.compilation import CompilationError
-from llama_c4.runtime.stop import Stopped
-from llama_c4.trainer.accumulators import ACCUMULATORS
+from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.trainer.engine import Engine, StepOutcome, UpdateObserver
-from llama_c4.trainer.exactness import compare, evenly_spaced, make_sure, unrepeatable
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.micro_batches import path_of, read_micro_batches, write_micro_batches
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
+from llama_c4.trainer.micro_batch_records import path_of, read_micro_batches, write_micro_batches
+from llama_c4.trainer.reproducibility import compare, evenly_spaced, make_sure, unrepeatable
+from llama_c4.training_plan import Progress, Update
 from tests.tiny_training import (
     T,
     TinyModel,

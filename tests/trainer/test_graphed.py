@@ -19,20 +19,20 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
-from llama_c4.plan import Progress, Update
 from llama_c4.run import build
-from llama_c4.trainer.accumulators import ACCUMULATORS
-from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.graphed import (
+from llama_c4.trainer.cuda_graphs import (
     WARMUP,
     GraphedFullBatchEngine,
     GraphedPackedEngine,
     GraphedSyncEngine,
     record_cuda_graph,
 )
+from llama_c4.trainer.full_batch import FullBatchEngine
+from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.trainer.lanes import Lane
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import Progress, Update
 from tests.end_to_end.runs import assert_same
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from llama_c4.plan import Update
 from llama_c4.trainer.engine import UpdateObserver
 from llama_c4.trainer.sync import SyncEngine
+from llama_c4.training_plan import Update
 from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_engine, tiny_plan, weights
 
 PLAN = tiny_plan()

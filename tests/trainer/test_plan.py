@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.plan import Progress, TrainingPlan, build_plan
+from llama_c4.training_plan import Progress, TrainingPlan, build_plan
 from tests.tiny_training import tiny_plan, training
 
 P_20M = 20_403_520

@@ -10,7 +10,7 @@ import torch
 from torch._subclasses.fake_tensor import DataDependentOutputException, FakeTensorMode
 
 from llama_c4.data.batch import Batch
-from llama_c4.plan import Progress
+from llama_c4.training_plan import Progress
 from tests.tiny_llama import llama_engine, tiny_llama
 from tests.tiny_packed import packed_config, packed_engine, packed_llama
 from tests.tiny_training import T, adamw, tiny_plan

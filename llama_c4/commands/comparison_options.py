@@ -1,0 +1,83 @@
+"""Command-line options for reading a loss table, shared by the commands that accept one."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser, ArgumentTypeError, Namespace
+from collections.abc import Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
+
+if TYPE_CHECKING:
+    from llama_c4.studies.study import LossTable
+
+RUNS_OR_TABLE_HELP = "run folders, folders that contain runs, or one loss table (CSV, TSV or JSON Lines)"
+
+
+def add_table_options(parser: ArgumentParser) -> None:
+    """Add one option per field of `TableOptions`."""
+    group = parser.add_argument_group("loss tables", "Columns with common names are detected without these options.")
+    text = "group runs by this column; repeat it for several hyperparameters"
+    group.add_argument("--recipe-column", action="append", metavar="NAME", help=text)
+    group.add_argument("--seed-column", metavar="NAME", help="read seeds from this column")
+    group.add_argument("--loss-column", metavar="NAME", help="read final losses from this column")
+    group.add_argument("--status-column", metavar="NAME", help="skip runs that this column marks failed or unfinished")
+    text = f"reject tables with more than N runs; default: {MAX_RUNS}"
+    group.add_argument("--max-table-runs", type=_positive_int, metavar="N", help=text)
+
+
+def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = None) -> LossTable | None:
+    """Read the loss table among a command's paths, or return None if all are folders.
+
+    The caller must print the table's `warnings`: they name the skipped rows.
+
+    Args:
+        args: Parsed arguments, including those of `add_table_options`.
+        paths: Run folders, or one table.
+        over: A hyperparameter. If it is a column, recipe names include it as `over=VALUE`.
+
+    Raises:
+        DataError: The table is invalid or not the only path, or a table option was given without a table.
+    """
+    from llama_c4.studies.loss_table.reader import read_table
+
+    given = {field.name: value for field in fields(TableOptions) if (value := getattr(args, field.name)) is not None}
+    files = [path for path in paths if path.exists() and not path.is_dir()]  # includes pipes, such as /dev/stdin
+    if files and len(paths) > 1:
+        raise DataError(f"{files[0]}: a table cannot be combined with other paths. Pass one table, or only folders.")
+    if files:
+        return read_table(files[0], TableOptions(**given), over=over)
+    if given:
+        flags = ", ".join(f"--{name.replace('_', '-')}" for name in given)
+        raise DataError(f"{flags}: applies only to a loss table, but {paths[0]} is not a file. Remove the option.")
+    return None
+
+
+def _positive_int(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise ArgumentTypeError(f"{text}: expected an integer >= 1, such as {10 * MAX_RUNS}")
+    return int(text)
+
+
+def add_format(parser: ArgumentParser) -> None:
+    """Add `--format` to a command that also has `--json`."""
+    text = "print the results as a table with a methods sentence, for a paper or a spreadsheet"
+    parser.add_argument("--format", choices=("markdown", "csv", "latex"), help=text)
+
+
+def check_format(args: Namespace) -> None:
+    """Raise a ConfigError if both `--format` and `--json` are given."""
+    if args.format and args.json:
+        raise ConfigError(f"--format={args.format}: cannot be combined with --json. Remove one of them.")
+
+
+def add_pairing(parser: ArgumentParser) -> None:
+    """Add both options as `paired`, which is None without either."""
+    group = parser.add_mutually_exclusive_group()
+    text = "test per-seed differences, using only the seeds that both recipes have; default: chosen from the runs"
+    group.add_argument("--paired", action="store_const", const=True, help=text)
+    text = "test the means of all runs, ignoring their seeds"
+    group.add_argument("--unpaired", action="store_const", const=False, dest="paired", help=text)

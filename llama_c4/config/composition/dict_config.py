@@ -1,0 +1,108 @@
+"""Turn a `DictConfig` that the user's own Hydra application composed into a `RunConfig`.
+
+Some defaults yield to explicit values: `training.total_tokens` replaces the default budget, for example. A merged
+config does not record where its values came from, so a value counts as explicit if the running application overrides
+its key or if no built-in file contains it.
+"""
+
+from __future__ import annotations
+
+import copy
+import sys
+from collections.abc import Collection
+from functools import cache
+from typing import Any, cast
+
+from hydra.core.hydra_config import HydraConfig
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.config.compose import apply_cache_defaults, apply_presets, expand_home, restore_config
+from llama_c4.config.composition.hydra_compose import compose_hydra
+from llama_c4.config.composition.hydra_files import read_package
+from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
+from llama_c4.config.conf_files import CONTROL, conf_dir, group_choices, sweeps_dir
+from llama_c4.config.dotted_keys import flat
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import fields_of
+from llama_c4.config.formatting import show
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, displaced
+from llama_c4.config.validation.validate import TreeCheck
+from llama_c4.config.yaml_io import read_text
+
+
+def convert_dict_config(config: DictConfig) -> RunConfig:
+    """Validate a config without modifying it. Top-level keys other than our sections belong to the application.
+
+    Raises:
+        ConfigError: With all errors.
+    """
+    sections = [name for name in fields_of(RunConfig) if isinstance(OmegaConf.select(config, name), DictConfig)]
+    if "preset" not in config and {"model", "optim", "run"} <= {*sections}:  # a run's resolved config.yaml
+        tree, unresolved = resolve_settings(config, sections)
+        if not unresolved:
+            return restore_config(tree)
+    if absent := [name for name in fields_of(RunConfig) if name not in sections]:
+        raise ConfigError(
+            f"the config lacks the sections {', '.join(absent)}. Add `train` to its defaults list and "
+            "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
+        )
+    config = copy.deepcopy(config)
+    OmegaConf.set_readonly(config, False)
+    OmegaConf.set_struct(config, False)
+    container: Any = OmegaConf.to_container(config)
+    values = flat({name: container[name] for name in sections})
+    hydra = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
+    overridden = {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
+    explicit = overridden | {key for key, value in values.items() if (key, show(value)) not in _list_built_in_values()}
+    _choose_alternatives(config, values, explicit)
+
+    names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
+    tree, unresolved = resolve_settings(config, names)
+    expand_home(tree)
+    if values.get("data.name") != "c4":  # not the default corpus
+        explicit.add("data")
+    if corpus := apply_cache_defaults(tree, unresolved, explicit):
+        default = flat(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
+        kept = {name: value for name, value in container["data"].items() if value != default.get(name)}
+        data: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
+        config.data = data | kept
+        return convert_dict_config(config)
+    is_archive = tree["dynamics"].get("gradients") is not None  # no other choice of `dynamics` stores gradients
+    choices = {CONTROL: "NAME", "dynamics": "archive" if is_archive else "", **(hydra.runtime.choices if hydra else {})}
+    errors = apply_presets(config, tree, explicit, choices)
+    errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
+    return TreeCheck(tree, {}, copy.deepcopy(tree), is_saved=False, faults=errors, unsure=set(unresolved)).finish()
+
+
+def is_multirun_job() -> bool:
+    """Check whether the caller is a job of a Hydra multirun."""
+    return HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN
+
+
+def _choose_alternatives(config: DictConfig, values: dict[str, Any], explicit: Collection[str]) -> None:
+    """Set the defaults that explicit settings replace to null, with a note: the user may have assigned such a value."""
+    values = {key: value for key, value in values.items() if value is not None}
+    for key in sorted(values.keys() & explicit):
+        for default in displaced({key: values[key]}):
+            if default in values and default not in explicit:
+                print(f"note: {key}={values[key]} replaces {default}={values.pop(default)}", file=sys.stderr)
+                OmegaConf.update(config, default, None)
+    for meaning, keys in ALTERNATIVES.items():
+        if len(given := [f"{key}={values[key]}" for key in keys if key in values]) > 1:
+            raise ConfigError(f"{' and '.join(given)} each set {meaning}; set all but one to null")
+
+
+@cache
+def _list_built_in_values() -> set[tuple[str, str]]:
+    """List the (dotted key, unresolved value) pairs of all built-in files."""
+    pairs = set()
+    for group in group_choices():
+        for path in (path for root in (conf_dir(), sweeps_dir()) for path in (root / group).glob("*.yaml")):
+            text = read_text(path)
+            package = (read_package(text) or group).removeprefix("_global_")
+            tree: Any = OmegaConf.to_container(OmegaConf.create(text))
+            pairs |= {(key, show(value)) for key, value in flat(tree, f"{package}.".lstrip(".")).items()}
+    return pairs

@@ -1,0 +1,245 @@
+"""Compose a command's config with Hydra: its defaults list, then its value overrides.
+
+Hydra merges the defaults list once per set of group choices, and each job applies its values to a copy. Merging takes
+over ten times as long as everything else that planning does for a job.
+"""
+
+from __future__ import annotations
+
+import pickle
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from hydra import compose
+from hydra.core.hydra_config import HydraConfig
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, hydra_started
+from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
+from llama_c4.config.composition.interpolation import resolve_settings
+from llama_c4.config.conf_files import conf_dir, group_choices
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import fields_of
+from llama_c4.config.overrides.group_choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
+from llama_c4.config.overrides.hints import explain_syntax
+from llama_c4.config.overrides.parser import Override, Request, read_overrides
+from llama_c4.config.schema import RunConfig
+
+_timestamps: ContextVar[dict[Any, str] | None] = ContextVar("timestamps", default=None)
+
+
+class MergedDefaults:
+    """The files of a defaults list as Hydra has merged them.
+
+    Attributes:
+        choices: Config group → the selected file, as in `hydra.runtime.choices`.
+        files: The files that were read.
+    """
+
+    def __init__(self, config: DictConfig, log: FileLog) -> None:
+        OmegaConf.set_struct(config, False)
+        self.choices = {str(group): str(choice) for group, choice in config.hydra.runtime.choices.items()}
+        self.files = log.loaded
+        self._pickled = pickle.dumps(config)  # unpickling is several times as fast as deepcopy
+        self._user_paths = [folder / f"{name}.yaml" for folder in log.folders for name in log.requested]
+        self._modified = self._read_modification_times()
+
+    def copy(self) -> DictConfig:
+        return pickle.loads(self._pickled)
+
+    @cached_property
+    def settings(self) -> dict[str, Any]:
+        """The run's resolved settings without value overrides. Do not modify them."""
+        with current_config(config := self.copy()):
+            return resolve_settings(config, fields_of(RunConfig))[0]
+
+    def is_stale(self) -> bool:
+        return self._modified != self._read_modification_times()
+
+    def _read_modification_times(self) -> dict[Path, int]:
+        return {path: path.stat().st_mtime_ns for path in self._user_paths if path.exists()}
+
+
+_merged: dict[tuple[object, ...], MergedDefaults] = {}
+
+
+@dataclass
+class Composition:
+    """A command's config, composed from its valid overrides so that all errors can be reported together.
+
+    Attributes:
+        config: Unresolved, with the `hydra` node.
+        applied: Dotted key → the value as typed, for the task overrides that were applied.
+        missing_groups: Groups that keep their default because the requested file does not exist.
+    """
+
+    request: Request
+    defaults: MergedDefaults
+    config: DictConfig
+    applied: dict[str, str]
+    missing_groups: list[str]
+    errors: list[str]
+
+    @property
+    def is_multirun(self) -> bool:
+        try:
+            return self.config.hydra.mode == RunMode.MULTIRUN
+        except OmegaConfBaseException as error:
+            raise ConfigError(f"hydra.mode: {str(error).splitlines()[0]}; set it to RUN or MULTIRUN") from error
+
+
+def compose_hydra(overrides: Sequence[str], *, job_num: int | None = None) -> DictConfig:
+    """Return the config of `compose_command`, or raise ConfigError with all its errors."""
+    composition = compose_command(overrides, job_num=job_num)
+    if composition.errors:
+        raise ConfigError(*composition.errors)
+    return composition.config
+
+
+def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> Composition:
+    """Compose a new config. Overrides with several values are skipped, as in the config that Hydra gives a sweeper.
+
+    Args:
+        job_num: `hydra.job.num` for a job of a sweep; None otherwise.
+    Raises:
+        ConfigError: A config file is invalid.
+    """
+    request = read_overrides(overrides)
+    defaults, missing = merge_defaults(request)
+    config, applied, errors = defaults.copy(), {}, [*request.faults, *missing.values()]
+    if (timestamps := _timestamps.get()) is not None:
+        OmegaConf.get_cache(config)["now"] = timestamps
+    for key in request.displaced:
+        section, _, name = key.rpartition(".")
+        if name in config[section].keys():  # noqa: SIM118 - `in` on the node would resolve the value
+            config[section][name] = None
+    for override in (*request.values.values(), *request.hydra):
+        try:
+            if override.is_hydra:
+                apply_hydra_override(config, override)
+            elif override.prefix == "~":
+                delete_key(config, override)
+            elif not override.is_sweep:
+                OmegaConf.update(config, override.key, override.parse_value(), merge=False)
+                applied[override.key] = override.value.strip()
+        except ConfigError as error:
+            errors += error.faults
+        except (OmegaConfBaseException, ValueError) as error:
+            errors.append(explain_syntax(override.text, override.key, error))
+    with current_config(config):
+        errors += fill_runtime(config, request, job_num)
+    return Composition(request, defaults, config, applied, list(missing), errors)
+
+
+def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
+    """Merge the selected files; also return an error message for each group whose choice does not exist."""
+    groups = {o.key: o for o in (*request.choices.values(), *request.hydra) if o.is_group and not o.is_sweep}
+    try:
+        return _merge(groups.values(), request.folders), {}
+    except ConfigError as error:
+        missing = {key: hint for key, choice in groups.items() if (hint := explain_choice(choice, request.folders))}
+        if not missing:
+            raise ConfigError(*request.faults, *error.faults) from error
+    try:
+        return _merge((choice for key, choice in groups.items() if key not in missing), request.folders), missing
+    except ConfigError as error:
+        raise ConfigError(*request.faults, *missing.values(), *error.faults) from error
+
+
+def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaults:
+    overrides = [choice.for_hydra for choice in choices]
+    key, source = (*overrides, *folders), " ".join(overrides)
+    if key in _merged and not _merged[key].is_stale():
+        return _merged[key]
+    with hydra_started(folders) as log:
+        try:
+            config = compose("train", overrides=overrides, return_hydra_config=True)
+        except ConfigError:
+            raise
+        except Exception as error:  # for malformed input Hydra also raises TypeError, KeyError and AssertionError
+            hints = check_files(log.loaded) or [
+                f"{file.path}: {hint}"
+                for file in log.loaded
+                if file.group and not file.package
+                for hint in explain_defaults(file.defaults, file.group, folders)
+            ]
+            raise ConfigError(*hints or [_explain_failure(source, error)]) from error
+    if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
+        raise ConfigError(f"{source}: a file whose name starts with _ can only be included by other files")
+    absent = [name for name in fields_of(RunConfig) if name not in config.keys()]  # noqa: SIM118
+    unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
+    absent += [group for group in unset if not config.hydra.runtime.choices.get(group)]
+    if errors := [*check_files(log.loaded), *(f"{source}: {name} is required; choose {name}=NAME" for name in absent)]:
+        raise ConfigError(*errors)
+    _reapply_plugin_files(config, log)
+    _merged[key] = MergedDefaults(config, log)
+    return _merged[key]
+
+
+def _reapply_plugin_files(config: DictConfig, log: FileLog) -> None:
+    """Let `# @package _global_` files of Hydra's groups, such as a lab's launcher, win over the built-in defaults.
+
+    Hydra merges them before train.yaml, which would silently reset keys such as `hydra.sweep.dir`. Experiments, sweeps
+    and the user's other files still win.
+    """
+    defaults, explicit = set[str](), set[str]()
+    for file in (file for file in log.loaded if file.group != "hydra"):
+        is_default = file.path.is_relative_to(conf_dir()) and file.group not in GLOBAL_GROUPS
+        (defaults if is_default else explicit).update(file.settings)
+    for file in reversed(log.loaded):  # a file is loaded before the files it extends
+        for key, value in file.settings.items() if file.group == "hydra" else ():
+            if key in defaults and key not in explicit:
+                try:
+                    OmegaConf.update(config, key, value, merge=False, force_add=True)
+                except OmegaConfBaseException as error:
+                    raise ConfigError(f"{file.path}: {_summarize(error)}") from error
+
+
+def _explain_failure(source: str, error: Exception) -> str:
+    """Add a hint to Hydra's error for the group overrides in `source`."""
+    reason = _summarize(error)
+    if missing := re.search(r"Could not find '(hydra/[\w/]+)/([^/']+)'", reason):
+        group, name = missing.groups()
+        if name in PLUGIN_PACKAGES:
+            return f"{group}={name}: the plugin is not installed; run pip install {PLUGIN_PACKAGES[name]}"
+        options = ", ".join(getattr(error, "options", None) or ())
+        return f"{group}={name} is not a choice of {group}; it has {options}; your own files need --config-dir"
+    if "BasicLauncherConf" in reason:
+        reason += "; select a launcher with this setting, such as hydra/launcher=submitit_slurm"
+    return f"{source}: cannot be composed: {reason}"
+
+
+def _summarize(error: Exception) -> str:
+    """Format Hydra's message on one line, without the search path."""
+    message = re.split(r"\n\s*(Config search path|reference_type=|object_type=)", str(error) or str(error.__cause__))[0]
+    return " ".join(message.replace("\n\n", ". ").split())
+
+
+@contextmanager
+def current_config(config: DictConfig) -> Iterator[None]:
+    """Make `HydraConfig.get()` and `${hydra:...}` refer to a config, without the copy that `set_config` makes."""
+    singleton: Any = HydraConfig.instance()
+    previous, singleton.cfg = singleton.cfg, config
+    try:
+        yield
+    finally:
+        singleton.cfg = previous
+
+
+@contextmanager
+def constant_timestamps() -> Iterator[None]:
+    """Give `${now:...}` the same value in all configs composed in this context, as in the jobs of a Hydra sweep."""
+    outer = _timestamps.get()
+    token = _timestamps.set({} if outer is None else outer)
+    try:
+        yield
+    finally:
+        _timestamps.reset(token)

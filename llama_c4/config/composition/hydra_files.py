@@ -1,0 +1,231 @@
+"""Hydra's search path and config source: the built-in YAML files first, then the user's."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import hydra
+from hydra.core.config_search_path import ConfigSearchPath, SearchPathQuery
+from hydra.core.object_type import ObjectType
+from hydra.core.plugins import Plugins
+from hydra.core.singleton import Singleton
+from hydra.plugins.config_source import ConfigResult, ConfigSource
+from hydra.plugins.search_path_plugin import SearchPathPlugin
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+from yaml import YAMLError
+
+from llama_c4.config.conf_files import LAUNCH, choice_file, conf_dir, group_choices, is_choice, sweeps_dir
+from llama_c4.config.dotted_keys import at, flat, put
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import branches
+from llama_c4.config.overrides.group_choices import explain_sections
+from llama_c4.config.validation.exclusive_keys import displaced
+from llama_c4.config.yaml_io import read_text, reason_of
+
+GLOBAL_GROUPS = ("experiment", "sweep")
+"""Groups whose files default to `# @package _global_`."""
+Names = list[str]
+_PACKAGE = re.compile(r"\s*#\s*@package:?\s+(\S+)\s*")
+_APPLICATION_STATE = ("GlobalHydra", "JobRuntime", "VersionBase", "HydraConfig")
+"""The singletons that belong to one Hydra application."""
+
+
+@dataclass(frozen=True)
+class LoadedFile:
+    """A YAML file that Hydra has read.
+
+    Attributes:
+        group: Its top-level config group.
+        package: The dotted key under which its settings are merged; empty for `_global_`.
+        defaults: Its defaults list, unchecked.
+        settings: Full dotted key → unresolved value.
+    """
+
+    path: Path
+    group: str
+    package: str
+    defaults: Any
+    settings: dict[str, Any]
+
+
+@dataclass
+class FileLog:
+    """The user's config folders, and the files that Hydra has looked for and read."""
+
+    folders: Sequence[Path]
+    requested: set[str] = field(default_factory=set)
+    loaded: list[LoadedFile] = field(default_factory=list)
+
+
+_log: ContextVar[FileLog | None] = ContextVar("file_log", default=None)
+
+
+class _SchemaFreeResult(ConfigResult):
+    """A file that Hydra must not validate against an installed plugin's schema of the same name."""
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # Hydra skips that validation for a schema source, but resets the flag after loading.
+        super().__setattr__(name, True if name == "is_schema_source" else value)
+
+
+class YamlFolder(ConfigSource):
+    """A config source that also accepts byte-order marks, dotted keys and comments above `# @package`."""
+
+    def __init__(self, provider: str, path: str) -> None:
+        super().__init__(provider, path)
+        self.folders = log.folders if (log := _log.get()) else ()
+
+    @staticmethod
+    def scheme() -> str:
+        return "llama-c4"
+
+    def available(self) -> bool:
+        return Path(self.path).is_dir()
+
+    def is_group(self, config_path: str) -> bool:
+        return (Path(self.path) / config_path).is_dir()
+
+    def is_config(self, config_path: str) -> bool:
+        if log := _log.get():
+            log.requested.add(config_path.removesuffix(".yaml"))
+        return self._find(config_path).is_file()
+
+    def list(self, config_path: str, results_filter: ObjectType | None) -> Names:
+        """List groups and choices, except those whose names start with an underscore."""
+        paths = sorted((Path(self.path) / config_path).iterdir())
+        not_groups = (Path(self.path) / LAUNCH, sweeps_dir() / "wandb")
+        groups = [path.name for path in paths if path.is_dir() and path not in not_groups and path.name[0] not in "_."]
+        choices = [path.stem for path in paths if is_choice(path)]
+        return (results_filter != ObjectType.CONFIG) * groups + (results_filter != ObjectType.GROUP) * choices
+
+    def load_config(self, config_path: str) -> ConfigResult:
+        """Read a file; raises ConfigError, which names it."""
+        path = self._find(config_path)
+        self._check_shadowing(path, config_path)
+        subfolder = config_path.rpartition("/")[0]
+        group = subfolder.partition("/")[0]
+        try:
+            text = read_text(path)
+            config = pickle.loads(_parse_yaml(text))
+        except OSError as error:
+            raise ConfigError(f"{path}: cannot be read ({error.strerror or error})") from error
+        except (YAMLError, OmegaConfBaseException, RecursionError, ValueError) as error:
+            raise ConfigError(f"{path}: is not valid YAML ({reason_of(error, text)}); write KEY: VALUE") from error
+        if not isinstance(config, DictConfig) or (not text.strip() and group in group_choices()):
+            raise ConfigError(f"{path}: holds no settings; write KEY: VALUE")
+
+        header = read_package(text) or ("_global_" if group in GLOBAL_GROUPS else None)
+        package = header or (subfolder.replace("/", ".") if group == "hydra" else group)
+        package = package.removeprefix("_global_").lstrip(".")
+        prefix = f"{package}." if package else ""
+        tree: Any = OmegaConf.to_container(config, resolve=False)
+        errors = [f"{key} is set twice; remove one" for key in _nest_dotted_keys(tree)]
+        errors += explain_sections(tree, group, self.folders) if group and not package else ()
+        if errors:
+            raise ConfigError(*(f"{path}: {error}" for error in errors))
+        defaults = tree.get("defaults", [])
+        for entry in defaults if isinstance(defaults, list) else ():
+            if isinstance(entry, dict):  # YAML reads the choice `off` as false
+                entry.update({key: "off" for key, value in entry.items() if value is False})
+        # A file that sets the budget in one unit replaces the unit of the files it extends.
+        for key in displaced({key: value for key, value in flat(tree, prefix).items() if value is not None}):
+            put(tree, key.removeprefix(prefix), None)
+        if log := _log.get():
+            settings = flat({key: value for key, value in tree.items() if key != "defaults"}, prefix)
+            log.loaded.append(LoadedFile(path, group, package, defaults, settings))
+        if tree != OmegaConf.to_container(config, resolve=False):
+            config = OmegaConf.create(tree)
+        result = _SchemaFreeResult if config_path.startswith("hydra/launcher/submitit_") else ConfigResult
+        return result(self.provider, self.full_path(), config, {"package": header})
+
+    def _find(self, config_path: str) -> Path:
+        name = config_path.removesuffix(".yaml")
+        # Many labs already have a hydra/launcher/slurm.yaml, which replaces the built-in file.
+        replacements = [folder / f"{name}.yaml" for folder in self.folders if name.startswith("hydra/launcher/")]
+        return next(filter(Path.is_file, replacements), None) or choice_file(Path(self.path), name)
+
+    def _check_shadowing(self, path: Path, config_path: str) -> None:
+        """Reject a user's file that Hydra would skip for the selected built-in one, unless it is a copy."""
+        if Path(self.path) in self.folders or config_path.rpartition("/")[0].split("/")[0] not in group_choices():
+            return
+        for other in (folder / f"{config_path.removesuffix('.yaml')}.yaml" for folder in self.folders):
+            if other.is_file() and other.read_bytes() != path.read_bytes():
+                raise ConfigError(f"{other} would never be read, because a built-in file has that name; rename it")
+
+
+@lru_cache(maxsize=256)  # a sweep over config groups reads most files once per combination
+def _parse_yaml(text: str) -> bytes:
+    """Parse YAML to a pickled config, from which each caller gets its own copy."""
+    return pickle.dumps(OmegaConf.load(io.StringIO(text)))
+
+
+def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:
+    """Move values with dotted keys into their sections, in place; return the keys that were set in both forms."""
+    duplicates = []
+    for section in (tree, *(tree[name] for name in branches() if isinstance(tree.get(name), dict))):
+        for key in [key for key in section if isinstance(key, str) and "." in key]:
+            value = section.pop(key)
+            duplicates += [key] if at(section, key) is not None else []
+            put(section, key, value)
+    return duplicates
+
+
+def read_package(text: str) -> str | None:
+    """Return NAME from a `# @package NAME` line above a file's settings."""
+    for line in text.splitlines():
+        if match := _PACKAGE.fullmatch(line):
+            return match[1]
+        if line.strip() and not line.lstrip().startswith(("#", "---", "%")):
+            return None
+    return None
+
+
+class SearchPath(SearchPathPlugin):
+    """Extend the search path of any Hydra application whose primary config folder is ours."""
+
+    def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
+        log = _log.get()
+        folders = (sweeps_dir(), *log.folders, conf_dir() / "_plugins") if log else (sweeps_dir(),)
+        for element in search_path.get_path():
+            if element.path == str(conf_dir()):
+                element.path = f"{YamlFolder.scheme()}://{element.path}"
+                for folder in reversed(folders):
+                    url = f"{YamlFolder.scheme()}://{folder}"
+                    search_path.append("llama-c4", url, anchor=SearchPathQuery(provider=element.provider))
+                return
+
+
+def behaviour() -> dict[str, str]:
+    """Return the `version_base` argument that Hydra 1.3 needs and Hydra 1.4 warns about."""
+    return {"version_base": "1.3"} if hydra.__version__.startswith("1.3.") else {}
+
+
+@contextmanager
+def hydra_started(folders: Sequence[Path]) -> Iterator[FileLog]:
+    """Initialize Hydra with the built-in and the user's config folders, and restore the caller's Hydra afterwards."""
+    for plugin in (YamlFolder, SearchPath):  # each time: launchers call Singleton.set_state, which forgets them
+        Plugins.instance().register(plugin)
+    instances = Singleton._instances  # Hydra has no public way to nest applications
+
+    def detach() -> dict[type, Any]:
+        return {cls: instances.pop(cls) for cls in list(instances) if cls.__name__ in _APPLICATION_STATE}
+
+    saved, log = detach(), FileLog(folders)
+    token = _log.set(log)
+    try:
+        with hydra.initialize_config_dir(str(conf_dir()), **behaviour()):
+            yield log
+    finally:
+        _log.reset(token)
+        detach()
+        instances.update(saved)

@@ -1,0 +1,218 @@
+"""Validate the `hydra` node of a config, fill in its runtime values, and map its directories to the run folder."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBaseException
+
+from llama_c4.config.composition.hydra_files import LoadedFile
+from llama_c4.config.composition.interpolation import explain_unresolved, read_unresolved
+from llama_c4.config.dotted_keys import flat
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import typed as typed_value
+from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, Request, read_overrides
+
+UNSET_DIR = "."
+"""Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`: `run.*` determines the run folder."""
+RUN_DIRS, SWEEP_DIRS = ("hydra.run.dir",), ("hydra.sweep.dir", "hydra.sweep.subdir")
+_READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
+_READ_ONLY_REASON = "is set by Hydra and cannot be changed; remove it"
+_PLUGINS = ("hydra.launcher", "hydra.sweeper")
+"""Nodes whose keys the selected plugin validates."""
+
+
+def check_files(files: Iterable[LoadedFile]) -> list[str]:
+    """List errors for `hydra.*` settings in config files that Hydra would overwrite or crash on."""
+    errors = []
+    for file in files:
+        errors += [f"{file.path}: {key} {_READ_ONLY_REASON}" for key in file.settings if _READ_ONLY.match(key)]
+        if isinstance(names := file.settings.get("hydra.job.env_copy"), list):
+            errors += [f"{file.path}: {error}" for error in _check_environment(names)]
+    return errors
+
+
+def _check_environment(names: Iterable[object]) -> list[str]:
+    unset = [name for name in map(str, names) if name not in os.environ and "${" not in name]
+    return [f"hydra.job.env_copy: the environment variable {name} is not set; export or remove it" for name in unset]
+
+
+def apply_hydra_override(config: DictConfig, override: Override) -> None:
+    """Apply an override of a `hydra.*` setting; raises ConfigError unless Hydra's schema accepts it."""
+    key, text = override.key, override.text
+    if override.is_sweep:
+        fix = "choose one" if override.is_group else f"quote text with commas: {key}='\"{override.value}\"'"
+        raise ConfigError(f"{text}: Hydra's own settings cannot be swept; {fix}")
+    if override.is_group:
+        return
+    value = override.parse().value()
+    if read_only := next(filter(_READ_ONLY.match, flat({key: value})), None):
+        raise ConfigError(f"{text}: {read_only} {_READ_ONLY_REASON}")
+    if override.prefix == "~":
+        delete_key(config, override)
+        return
+    if key in _PLUGINS and not isinstance(value, dict):
+        raise ConfigError(f"{text}: this is a config group; type {key.replace('.', '/')}={override.value}")
+    if key.startswith(f"{SWEEP_PARAMS}."):  # the keys of this dictionary contain dots
+        key, value = SWEEP_PARAMS, {key.removeprefix(f"{SWEEP_PARAMS}."): value}
+    is_open = key.startswith(tuple(f"{node}." for node in (*_PLUGINS, "hydra.job.env_set")))
+    OmegaConf.set_struct(config.hydra, not override.prefix)  # `+` extends dictionaries, but not Hydra's dataclasses
+    try:
+        if key == SWEEP_PARAMS and config.hydra.sweeper.get("params") is None:
+            config.hydra.sweeper.params = {}  # OmegaConf cannot merge into a null dictionary
+        OmegaConf.update(config, key, value, force_add=is_open)
+    except (ConfigAttributeError, ConfigKeyError) as error:
+        known = flat({"hydra": OmegaConf.to_container(config.hydra)})
+        similar = get_close_matches(key, known, n=1, cutoff=0.8)
+        fix = f"did you mean {similar[0]}?" if similar else "--cfg hydra lists Hydra's settings"
+        if error.object_type is dict:
+            fix += f" (to add a key, type +{text})"
+        raise ConfigError(f"{text}: there is no setting {key}; {fix}") from error
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"{text}: {str(error).splitlines()[0]}") from error
+    finally:
+        OmegaConf.set_struct(config.hydra, None)
+
+
+def delete_key(config: DictConfig, override: Override) -> None:
+    """Apply `~KEY` to a key that no schema requires, such as a callback."""
+    path, _, name = override.key.rpartition(".")
+    if override.key.startswith(f"{SWEEP_PARAMS}."):
+        path, name = SWEEP_PARAMS, override.key.removeprefix(f"{SWEEP_PARAMS}.")
+    parent = OmegaConf.select(config, path)
+    if not isinstance(parent, DictConfig) or name not in parent.keys():  # noqa: SIM118 - `in` would resolve the value
+        raise ConfigError(f"{override.text}: there is no setting {override.key} to delete")
+    if override.key == "hydra" or OmegaConf.get_type(parent) is not dict:
+        raise ConfigError(f"{override.text}: Hydra requires this key; set {override.key}=VALUE instead")
+    del parent[name]
+
+
+def fill_runtime(config: DictConfig, request: Request, job_num: int | None) -> list[str]:
+    """Set the values that Hydra derives for each job, and return any errors."""
+    hydra = config.hydra
+    job = hydra.job
+    hydra.overrides.task = task = [override.for_hydra for override in request.task]
+    hydra.overrides.hydra = [override.for_hydra for override in request.hydra]
+    hydra.runtime.cwd = str(Path.cwd())
+    job.num, job.id = job_num or 0, str(job_num or 0)
+    if job_num is not None:
+        hydra.mode = RunMode.MULTIRUN
+    try:
+        job.override_dirname = format_override_dirname(job.config.override_dirname, task)
+        for name in filter(os.environ.__contains__, job.env_copy):
+            job.env_set[name] = os.environ[name]
+        errors = _check_environment(job.env_copy)
+    except OmegaConfBaseException as error:
+        return [f"{error.full_key}: {str(error).splitlines()[0]}"]
+    if keys := _find_set_dirs(config, is_sweep=job_num is not None):
+        with suppress(ConfigError):  # `apply_directories` reports it; a sweeper's config may lack the swept values
+            hydra.runtime.output_dir = str(Path(*(_resolve_dir(config, key) for key in keys)).absolute())
+    return errors
+
+
+def format_override_dirname(style: DictConfig, task: Iterable[str]) -> str:
+    """Join task overrides as `hydra.job.config.override_dirname` specifies."""
+    excluded = set(style.exclude_keys)
+    # A value that interpolates the directory name cannot be part of it.
+    items = [text for text in task if text.partition("=")[0].lstrip("+~") not in excluded and "${hydra" not in text]
+    return str(style.item_sep).join(sorted(items)).replace("'", "").replace("=", style.kv_sep)
+
+
+def apply_directories(
+    config: DictConfig, run: dict[str, Any], request: Request, applied: Mapping[str, str], *, is_sweep: bool
+) -> None:
+    """Set `run.output_dir` and `run.name` from Hydra's directories, where those are set.
+
+    An override of `run.*` takes precedence over a directory from a file, unless one interpolates the other.
+
+    Args:
+        run: The resolved `run` section; changed in place.
+        applied: Dotted key → typed value of the task overrides.
+    Raises:
+        ConfigError: A directory cannot be resolved, or two overrides contradict each other.
+    """
+    templates = _find_set_dirs(config, is_sweep=is_sweep)
+    if not templates:
+        return
+    text = " ".join(templates.values())
+    if "${run.name}" in text and run.get("name") is None:
+        raise ConfigError(f"{' and '.join(templates)}: {text} uses run.name, which is null; set run.name=NAME")
+    base_key, name_key = SWEEP_DIRS if is_sweep else RUN_DIRS * 2
+    typed = {override.key: override.text for override in request.hydra}
+
+    def takes_effect(key: str, run_key: str) -> bool:
+        value = applied.get(run_key, "null")
+        if key not in templates or value == "null" or "${" in value or run_key in text:
+            return key in templates
+        if key in typed:
+            raise ConfigError(f"{typed[key]} and {run_key}={value} both set the run folder; change {key} instead")
+        return False
+
+    if takes_effect(base_key, "run.output_dir"):
+        base = _resolve_dir(config, base_key)
+        run["output_dir"] = str(base if is_sweep else base.parent)
+    if takes_effect(name_key, "run.name"):
+        path = _resolve_dir(config, name_key)
+        run["name"] = path.name
+        if is_sweep and isinstance(run.get("output_dir"), str):
+            run["output_dir"] = str(run["output_dir"] / path.parent)
+
+
+def pin_timestamps(config: DictConfig, *, is_sweep: bool) -> list[str]:
+    """Return overrides that replace `${now:...}` in Hydra's directories, so that a later command finds the runs."""
+    timestamps, pinned = OmegaConf.get_cache(config)["now"], []
+    for key, template in _find_set_dirs(config, is_sweep=is_sweep).items():
+        with suppress(ConfigError):
+            resolved, value = str(_resolve_dir(config, key)), template
+            for arguments, text in timestamps.items():
+                value = value.replace(f"${{now:{arguments[0]}}}", text)
+            if any(text in resolved for text in timestamps.values()):  # also through another key
+                pinned.append(f"{key}={typed_value(resolved if value == template else value)}")
+    return pinned
+
+
+def _find_set_dirs(config: DictConfig, *, is_sweep: bool) -> dict[str, str]:
+    """Return dotted key → unresolved value of the directories that are set and apply in this mode."""
+    node, keys = (config.hydra.sweep, SWEEP_DIRS) if is_sweep else (config.hydra.run, RUN_DIRS)
+    templates = {key: str(read_unresolved(node, key.rpartition(".")[2])) for key in keys}
+    return {key: template for key, template in templates.items() if Path(template) != Path(UNSET_DIR)}
+
+
+def _resolve_dir(config: DictConfig, key: str) -> Path:
+    try:
+        value = OmegaConf.select(config, key, throw_on_missing=True)
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"{key} has no value: {explain_unresolved(key, error)}") from error
+    return Path(os.path.expanduser(value))  # noqa: PTH111 - Path raises for an unknown user
+
+
+def check_mode(request: Request, *, is_sweep: bool) -> list[str]:
+    """List errors for `hydra` overrides that have no effect when training a single run or a sweep."""
+    errors = []
+    for override in request.hydra:
+        node = override.key.replace("/", ".").split(".")[:2][-1]
+        if override.prefix == "~" or override.value in (UNSET_DIR, "basic", "null"):
+            continue
+        if node in ("help", "hydra_help"):
+            errors.append(f"{override.text}: applies only to train.py --{node.replace('_', '-')}; remove the override")
+        elif not is_sweep and node in ("launcher", "sweeper", "sweep"):
+            errors.append(f"{override.text}: applies only to sweeps; add -m, or remove the override")
+        elif is_sweep and node == "run":
+            errors.append(f"{override.text}: applies only to single runs; set hydra.sweep.dir instead")
+        elif node == "mode" and override.value.endswith("MULTIRUN") != is_sweep:
+            errors.append(f"{override.text}: this is {'a sweep' if is_sweep else 'a single run'}; remove the override")
+    return errors
+
+
+def reject_hydra_overrides(overrides: Sequence[str], caller: str, *, allowed: Collection[str] = ()) -> None:
+    """Raise ConfigError for `hydra` overrides given to something that starts no Hydra job."""
+    if unused := [override.text for override in read_overrides(overrides).hydra if override.key not in allowed]:
+        raise ConfigError(*(f"{text}: applies to `llama-c4 train`, not to {caller}; remove it" for text in unused))

@@ -1,0 +1,92 @@
+"""Distinguish a user's top-level variables and custom groups from mistyped settings."""
+
+from __future__ import annotations
+
+import re
+import sys
+from difflib import get_close_matches
+from functools import cache
+from typing import Any
+
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.config.composition.hydra_compose import Composition
+from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
+from llama_c4.config.dotted_keys import at
+from llama_c4.config.fields import fields_of, leaves
+from llama_c4.config.overrides.aliases import ALIASES
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.validate import ELSEWHERE, FREE_FORM
+
+
+def list_extra_nodes(config: DictConfig) -> list[str]:
+    """List the top-level keys that this package does not define."""
+    known = {*fields_of(RunConfig), "hydra", "preset", CONTROL, LAUNCH, WIDEN, FREE_FORM}
+    return [str(name) for name in config if name not in known]
+
+
+def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
+    """Accept extra nodes that are interpolated somewhere, come from a custom group, or were added with `+`.
+
+    Returns:
+        The other nodes, which validation reports as unknown settings, and errors in the accepted ones.
+    """
+    names = list_extra_nodes(composition.config)
+    if not names:
+        return [], []
+    files, request = composition.defaults.files, composition.request
+    # Files count even where an override replaces the interpolation.
+    settings = [item for file in files for item in file.settings.items()]
+    settings += [(override.key, override.value) for override in (*request.task, *request.hydra)]
+    # `seed`, used only in a folder name, would label runs with a seed that they do not have.
+    recipe_names = {key.rpartition(".")[2] for key, (leaf, *_) in leaves().items() if leaf.kind == "recipe"}
+    referenced = {
+        name
+        for key, value in settings
+        for name in re.findall(r"\$\{(?:oc\.[\w.]+:)?[\s.']*([\w-]+)", str(value))
+        if not (name in recipe_names - {"name", "version"} and key.startswith(("run.", "hydra.", "logging.")))
+    }
+    defined: Any = OmegaConf.to_container(composition.defaults.copy())
+    unknown, errors = [], []
+    for name in names:
+        overrides = [override for key, override in request.values.items() if key.split(".")[0] == name]
+        group_files = [file for file in files if file.package.split(".")[0] == name]
+        is_deliberate = group_files or (name not in defined and all(override.prefix for override in overrides))
+        if name not in referenced and (not is_deliberate or _resembles_setting(name)):
+            unknown.append(name)
+            continue
+        for override in overrides:
+            path, _, key = override.key.rpartition(".")
+            if (
+                not override.prefix
+                and isinstance(parent := at(defined, path), dict | None)
+                and key not in (parent or ())
+            ):
+                errors.append(f"{override.text}: there is no setting {override.key}; to add it, type +{override.text}")
+        if name in referenced:
+            continue
+        misplaced = [
+            f"{file.path}: {key} has no effect; start the file with `# @package _global_`"
+            for file in group_files
+            for key in file.settings
+            if (inner := key.removeprefix(f"{file.package}.")) in leaves() or inner.startswith(("hydra.", "launch."))
+        ]
+        errors += misplaced[:1]
+        if not misplaced:
+            _warn_unused(name)
+    return unknown, errors
+
+
+def resembles_section(name: str) -> bool:
+    """Check whether a top-level key is probably a misspelled section, such as `trainig`."""
+    return bool(get_close_matches(name, fields_of(RunConfig), cutoff=0.8))
+
+
+def _resembles_setting(name: str) -> bool:
+    reserved = {*ELSEWHERE, *ALIASES, *group_choices(), *(key.rpartition(".")[2] for key in leaves())}
+    return name in reserved or resembles_section(name)
+
+
+@cache  # once, not for each job
+def _warn_unused(name: str) -> None:
+    print(f"note: no setting refers to `{name}`, so it is recorded but does not affect training", file=sys.stderr)

@@ -1,0 +1,1 @@
+"""Parse, explain, complete and generate Hydra overrides."""

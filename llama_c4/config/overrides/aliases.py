@@ -1,0 +1,48 @@
+"""Alternative spellings of overrides: aliases, `--key=value` flags and Python literals. Does not import Hydra."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterable
+
+from llama_c4.config.conf_files import group_choices
+from llama_c4.config.formatting import typed
+
+ALIASES = {
+    "optimizer": "optim",
+    "schedule": "lr_schedule",
+    "scheduler": "lr_schedule",
+    "lr_scheduler": "lr_schedule",
+    "dataset": "data",
+    "training.tokens_per_parameters": "training.tokens_per_parameter",
+}
+"""Alternative names of a group, which also apply to its keys, or of a setting."""
+
+
+def resolve_alias(key: str) -> str:
+    """Return the standard name of a config group or dotted key."""
+    root, dot, rest = key.partition(".")
+    return ALIASES.get(key) or f"{ALIASES.get(root, root)}{dot}{rest}"
+
+
+def translate_flags(arguments: Iterable[str]) -> list[str]:
+    """Turn `--optim.lr=0.002`, the form that a W&B agent passes, into `optim.lr=0.002`; keep all other arguments."""
+    translated = []
+    for argument in arguments:
+        flag = re.fullmatch(r"--([+\w./@]+)=(.*)", argument, re.DOTALL)
+        if flag and (not flag[1].isidentifier() or resolve_alias(flag[1]) in {*group_choices(), "run"}):
+            argument = f"{flag[1]}={translate_python_value(flag[2])}"
+        translated.append(argument)
+    return translated
+
+
+def translate_python_value(text: str) -> str:
+    """Rewrite Python's `str()` of None, a list or a dictionary in Hydra's grammar."""
+    if text != "None" and not text.startswith(("[", "{")):
+        return text
+    try:
+        value = ast.literal_eval(text)
+    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+        return text
+    return text if isinstance(value, tuple) else typed(value)  # a tuple is a sweep of lists

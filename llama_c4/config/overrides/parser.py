@@ -1,0 +1,235 @@
+"""Parse overrides with Hydra's grammar, after resolving aliases and quoting the values of text settings.
+
+Without the quotes, Hydra would read `run.name=1E234` as a number. `+` and `++` are optional for built-in groups and
+settings, because the schema decides which keys exist.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import Override as ParsedOverride
+from hydra.errors import HydraException
+from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.composition.search_path import folders_of, split_folders
+from llama_c4.config.conf_files import LAUNCH, group_choices
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import branches, coerce_value, is_text_key, is_text_list, leaves, nullable_branches
+from llama_c4.config.formatting import typed
+from llama_c4.config.overrides.aliases import resolve_alias, translate_python_value
+from llama_c4.config.overrides.hints import explain_spaces, explain_syntax, explain_unassignable
+from llama_c4.config.validation.exclusive_keys import displaced
+
+SWEEP_PARAMS = "hydra.sweeper.params"
+_HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
+_TEXT_FUNCTIONS = re.compile(r"(choice|shuffle|sort|tag|str)\((.*)\)", re.DOTALL)
+_NOT_TEXT = re.compile(r"(?<![^,(\s])([-+]?\.?\d[\d_.]*(e[-+]?\d+)?|true|false|inf|nan)(?![^,)\s])", re.IGNORECASE)
+"""A choice such as `1e-3`, which Hydra parses as a number or boolean unless it is quoted."""
+
+
+@dataclass(frozen=True)
+class Override:
+    """One command-line override.
+
+    Attributes:
+        text: The argument as typed, for messages.
+        key: Dotted key or config group, with aliases resolved.
+        value: The text after `=`.
+        prefix: `+`, `++`, `~` or empty.
+        is_group: Whether it selects a file of a config group.
+    """
+
+    text: str
+    key: str
+    value: str
+    prefix: str = ""
+    is_group: bool = False
+
+    @property
+    def is_hydra(self) -> bool:
+        return re.split("[./]", self.key)[0] == "hydra"
+
+    @property
+    def for_hydra(self) -> str:
+        """The override as Hydra's parser receives it."""
+        if self.prefix == "~":
+            return f"~{self.key}"
+        value = self.value
+        if self.is_group:
+            value = _NOT_TEXT.sub(lambda match: repr(match[0]), value)
+        elif is_text_key(self.key):
+            value = quote_text(value, lists=is_text_list(self.key))
+        return f"{self.prefix}{self.key}={value}"
+
+    @property
+    def is_sweep(self) -> bool:
+        return self.parse().is_sweep_override()
+
+    def parse(self) -> ParsedOverride:
+        """Parse the override; raises ConfigError with a hint if Hydra cannot."""
+        try:
+            return _parse(self.for_hydra)
+        except (HydraException, OmegaConfBaseException, ValueError, RecursionError) as error:
+            raise ConfigError(explain_syntax(self.text, self.key, error)) from error
+
+    def parse_value(self) -> Any:
+        return coerce_value(self.key, self.parse().value())
+
+
+@lru_cache(maxsize=4096)  # the jobs of a sweep share most of their overrides
+def _parse(text: str) -> ParsedOverride:
+    parsed = OverridesParser.create().parse_overrides([text])[0]
+    if not parsed.is_sweep_override():
+        OmegaConf.create({"value": parsed.value()})  # checks the syntax of interpolations
+    return parsed
+
+
+@dataclass
+class Request:
+    """A command's overrides by kind. The last override of a key wins, as in Hydra.
+
+    Attributes:
+        folders: The user's config folders.
+        choices: Config group → override.
+        values: Dotted key → override.
+        hydra: Overrides of Hydra's own groups and settings.
+        faults: An error message for each invalid override, which the other attributes omit.
+    """
+
+    folders: list[Path] = field(default_factory=list)
+    choices: dict[str, Override] = field(default_factory=dict)
+    values: dict[str, Override] = field(default_factory=dict)
+    hydra: list[Override] = field(default_factory=list)
+    faults: list[str] = field(default_factory=list)
+
+    @property
+    def task(self) -> list[Override]:
+        """The overrides of the run's configuration, which Hydra calls task overrides."""
+        return [*self.choices.values(), *self.values.values()]
+
+    @property
+    def displaced(self) -> list[str]:
+        """The keys that become null because an alternative is set, such as another unit of the budget."""
+        values = {key: o.value.strip() for key, o in self.values.items()}
+        return displaced({key: None if value.lower() == "null" else value for key, value in values.items()})
+
+
+def read_overrides(arguments: Iterable[str]) -> Request:
+    """Parse a command's overrides and collect all errors."""
+    request = Request()
+    folder_arguments, texts = split_folders(list(arguments))
+    for text in folder_arguments:
+        try:
+            request.folders += folders_of(text)
+        except ConfigError as error:
+            request.faults += error.faults
+    errors: list[str] = []
+    for text in texts:
+        try:
+            _add_override(request, text)
+        except ConfigError as error:
+            errors += error.faults
+    if errors:
+        request.faults += explain_spaces(texts) or errors
+    for section in sorted(nullable_branches() & request.values.keys()):
+        inside = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
+        request.faults += [f"{text}: {request.values[section].text} sets it as well; remove one" for text in inside]
+    return request
+
+
+def _add_override(request: Request, text: str) -> None:
+    override = _normalize(text, request.folders)
+    key, value = override.key, override.parse().value()
+    if isinstance(value, dict) and (key == "hydra" or key in branches().keys() - nullable_branches()):
+        for name, item in value.items():  # Hydra merges a dictionary into its section
+            _add_override(request, f"{key}.{name}={typed(item)}")
+    elif override.is_hydra:
+        request.hydra.append(override)
+    elif override.is_group:
+        request.choices[key] = override
+    elif key not in leaves() and (reason := explain_unassignable(key)):
+        raise ConfigError(f"{text}: {reason}")
+    else:
+        request.values[key] = override
+
+
+def _normalize(text: str, folders: Sequence[Path]) -> Override:
+    """Split an argument into prefix, key and value, and translate the spellings that Hydra itself would reject."""
+    if (escaped := text.encode("utf-8", "backslashreplace").decode()) != text:
+        raise ConfigError(f"{escaped}: is not UTF-8 text; type the value in UTF-8")
+    head, equals, value = text.partition("=")
+    key = head.lstrip("+~")
+    prefix, key = head.removesuffix(key), key.strip()
+    if prefix == "~" and equals:
+        raise ConfigError(f"{text}: a deletion takes no value; type ~{key}")
+    # Hydra accepts an empty key, and a carriage return inside the quotes that text gets.
+    if not key or (prefix != "~" and not equals) or text.endswith("\r"):
+        raise ConfigError(explain_syntax(text, key, ValueError()))
+
+    group_dirs = [folder / key for folder in folders if re.fullmatch(r"[\w-]{1,200}", key) and key != LAUNCH]
+    if not any(path.stem == value for group_dir in group_dirs for path in group_dir.glob("*.yaml")):
+        key = resolve_alias(key)
+    is_built_in = key in group_choices() or bool(_HYDRA_GROUP.fullmatch(key))
+    if (value == "None" and key in {*leaves(), *nullable_branches()} and not is_text_key(key)) or value[:2] == "{'":
+        value = translate_python_value(value)
+    if value[:1] != "{" and (is_built_in or re.search("[/@]", key) or any(map(Path.is_dir, group_dirs))):
+        prefix = "~" if prefix == "~" or value == "null" else "" if is_built_in else prefix[:1]
+        return Override(text, key, value.removesuffix(".yaml"), prefix, is_group=True)
+    if prefix == "~" and (key in leaves() or key in nullable_branches()):  # every setting exists, so it becomes null
+        return Override(text, key, "null")
+    if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":
+        value = typed(value)
+    return Override(text, key, value, prefix)
+
+
+def quote_text(raw: str, *, lists: bool = True) -> str:
+    """A value of a text field with every bare word in quotes, also inside sweeps, lists and `choice(…)`.
+
+    `null`, quoted words, interpolations (`${…}`) and words with Hydra's backslash escapes stay as they are. Without
+    `lists` a word in brackets is text, such as the token `[SEP]`.
+    """
+    parts = split_top_level(raw)
+    if len(parts) > 1:
+        return ",".join(quote_text(part, lists=lists) for part in parts)
+    word = raw.strip()
+    call = _TEXT_FUNCTIONS.fullmatch(word)
+    if call:
+        return f"{call[1]}({quote_text(call[2], lists=lists)})"
+    if lists and word.startswith("[") and word.endswith("]"):
+        return f"[{quote_text(word[1:-1])}]"
+    if not word or word[0] in "'\"" or word.lower() == "null" or "${" in word or "\\" in word:
+        return word
+    mark = '"' if "'" in word else "'"
+    return mark + (word.replace(mark, "\\" + mark) if mark in word else word) + mark
+
+
+def split_top_level(raw: str) -> Sequence[str]:
+    """Split at commas that stand outside of quotes and brackets. A quote opens only at the start of a word."""
+    parts, start, depth, quote, fresh, skip = [], 0, 0, "", True, False
+    for i, char in enumerate(raw):
+        if skip:
+            skip = False
+        elif char == "\\":
+            skip, fresh = True, False
+        elif quote:
+            quote = "" if char == quote else quote
+        elif char in "'\"" and fresh:
+            quote, fresh = char, False
+        elif char in "([{":
+            depth, fresh = depth + 1, True
+        elif char in ")]}":
+            depth, fresh = depth - 1, False
+        elif char == "," and depth <= 0:
+            parts.append(raw[start:i])
+            start, fresh = i + 1, True
+        elif not char.isspace():
+            fresh = char in ",:"
+    return [*parts, raw[start:]]

@@ -1,0 +1,1 @@
+"""Validate a composed config against the schema and the rules that span several keys."""

@@ -1,0 +1,121 @@
+"""Report what each split of a cache contains, what was dropped, and signs of a wrong split."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+
+from llama_c4.config.formatting import counted
+from llama_c4.config.schema import DataConfig, FilesConfig, MarkovConfig
+from llama_c4.data.cache import TokenCache
+from llama_c4.data.provenance import is_legacy, read_provenance
+from llama_c4.data.sources.json_rows import skipped_rows
+from llama_c4.data.sources.split_names import AMBIGUOUS, infer_split
+from llama_c4.data.sources.text_files import has_row_suffix, uncompressed_name
+from llama_c4.data.split_overlap import Overlap, measure_overlap
+from llama_c4.data.tokenization.tokenizer import kept_tokenizer
+
+_LISTED_FILES = 6
+_COMMON_SEPARATOR = "<|endoftext|>"
+_SEARCHED_TOKENS = 1 << 16
+_NOTABLE_OVERLAP = 0.01
+_DEFAULT_HOLDOUT_EVERY = 20
+
+
+def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]]:
+    """Return the report lines and the warnings that `prepare` prints."""
+    if isinstance(data, MarkovConfig):
+        return [], []
+    provenance, lines, warnings = read_provenance(cache.path), list[str](), split_warnings(cache)
+    if "overlap" in provenance:
+        overlap = Overlap(**provenance["overlap"])
+    else:
+        train, validation = ([shard.path for shard in split.shards] for split in (cache.train, cache.validation))
+        overlap = measure_overlap(train, validation, cache.eos_id)
+    for split, num_scanned in (cache.train, overlap.train), (cache.validation, overlap.validation):
+        files = provenance.get("dataset_files", {}).get(split.name) or cache.manifest["splits"][split.name]["files"]
+        line = "one token stream" if cache.eos_id is None else counted(split.num_documents or num_scanned, "document")
+        line += f" from {_format_files([file['name'] for file in files])}" if files else ""
+        lines.append(f"{split.name}: {line}" + ("" if split.complete else "; stopped at the requested token count"))
+    if isinstance(data, FilesConfig) and _shares_files(cache, data):
+        first = cache.manifest["splits"]["validation"]["files"][0]["name"]
+        held_out = f"the first of every {data.holdout_every} documents, starting in {first}"
+        if data.holdout_fraction is not None:
+            held_out = f"the last {100 * data.holdout_fraction:g}% of each document"
+        lines.append(f"both splits are drawn from the same files: validation gets {held_out}")
+    skipped = defaultdict(list)
+    for name, reason in provenance.get("skipped_files", {}).items():
+        skipped[reason].append(name)
+    lines += [f"skipped, {reason}: {_format_files(names)}" for reason, names in skipped.items()]
+    if skipped and isinstance(data, FilesConfig):
+        lines.append("to train on skipped files, select them with a glob and set data.split_by_name=false")
+    if AMBIGUOUS in skipped:
+        warnings.append(
+            f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and went unused. Select validation data with "
+            "data.validation_files, or treat all files as one corpus with data.split_by_name=false."
+        )
+    if rows := skipped_rows(cache.manifest):
+        lines.append(rows)
+    if (packing := provenance.get("packing")) and (dropped := packing["read"] - packing["kept"]) > 0:
+        lines.append(
+            f"sequence packing dropped {dropped:,} of {packing['read']:,} tokens read "
+            f"({dropped / packing['read']:.1%}); data.longest_document=null keeps all of them"
+        )
+    if cache.eos_id is None and not overlap.duplicates:
+        lines.append("duplicates: not counted, because data.document_begin=null")
+    else:
+        lines.append(f"duplicates: {overlap.describe()}")
+    if overlap.share > _NOTABLE_OVERLAP:
+        warnings.append(
+            f"{overlap.share:.1%} of the validation tokens are trained on; validation loss will be too low."
+        )
+    names = {file["name"] for file in cache.manifest["splits"]["train"]["files"]}
+    if copies := sorted(name for name in names if name != uncompressed_name(name) and uncompressed_name(name) in names):
+        warnings.append(f"{_format_files(copies)} also read in uncompressed form. Select one copy with a glob.")
+    if isinstance(data, FilesConfig):
+        warnings.extend(_ineffective_settings(cache, data))
+    return lines, warnings
+
+
+def split_warnings(cache: TokenCache) -> list[str]:
+    """Warn if the manifest of a legacy cache shows that held-out files were mixed with the training files."""
+    splits = {file["name"]: infer_split(file["name"]) for file in cache.manifest["splits"]["train"]["files"]}
+    held_out = [name for name, split in splits.items() if split in ("validation", "test")]
+    if not held_out or len(set(splits.values())) == 1 or not is_legacy(cache.path):
+        return []
+    message = (
+        f"data.cache_dir={cache.path}: the training split was drawn from {_format_files(held_out)} named as validation "
+        "or test data. The cache is used unchanged. Prepare a new data.cache_dir to split by file name."
+    )
+    return [message]
+
+
+def _shares_files(cache: TokenCache, data: FilesConfig) -> bool:
+    train, validation = (cache.manifest["splits"][split]["files"] for split in ("train", "validation"))
+    return data.validation_files is None and all(train[0][key] == validation[0][key] for key in ("name", "bytes"))
+
+
+def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]:
+    train = cache.manifest["splits"]["train"]["files"]
+    is_interleaved = _shares_files(cache, data) and data.holdout_fraction is None
+    if not is_interleaved and data.holdout_every != _DEFAULT_HOLDOUT_EVERY:
+        yield f"data.holdout_every={data.holdout_every}: has no effect with validation files or data.holdout_fraction."
+    num_documents = cache.train.num_documents + (cache.validation.num_documents if is_interleaved else 0)
+    is_unsplit = cache.train.complete and cache.validation.complete and num_documents <= len(train)
+    if data.separator is not None and (is_unsplit or all(has_row_suffix(file["name"]) for file in train)):
+        yield (
+            f"data.separator='{data.separator}': did not split any training file. It must match a whole line of a "
+            "plain text file. For one document per line, use 'data.separator=\\n'."
+        )
+    if data.separator is None and not any(has_row_suffix(file["name"]) for file in train):
+        tokenizer = kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+        if _COMMON_SEPARATOR in tokenizer.decode(cache.train.read(0, min(cache.train.num_tokens, _SEARCHED_TOKENS))):
+            yield (
+                f"{_COMMON_SEPARATOR} occurs in the files and was encoded as ordinary text. To split documents there, "
+                f"prepare a new cache with 'data.separator={_COMMON_SEPARATOR}'."
+            )
+
+
+def _format_files(names: Sequence[str]) -> str:
+    listed = names if len(names) <= _LISTED_FILES else [*names[: _LISTED_FILES - 1], "…", names[-1]]
+    return f"{counted(len(names), 'file')} ({', '.join(listed)})"

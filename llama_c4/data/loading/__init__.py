@@ -1,0 +1,1 @@
+"""Data loaders: read shuffled batches from a token cache."""

@@ -1,0 +1,1 @@
+"""Build a token cache from a corpus (`llama-c4 prepare`)."""

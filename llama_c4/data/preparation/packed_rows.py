@@ -1,0 +1,226 @@
+"""The preparation of packed rows: of token files, and of any corpus of text.
+
+Packing takes seconds or minutes, so it always starts from the beginning; a text is tokenized first, in a cache of its
+own within the working folder, and that continues after an interruption.
+"""
+
+from __future__ import annotations
+
+import math
+import shutil
+from collections.abc import Iterable, Iterator
+from dataclasses import asdict, replace
+from itertools import chain
+from pathlib import Path
+from typing import Any, cast
+
+import numpy as np
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import TextConfig, TokenFilesConfig
+from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache, Tokens, TokenSplit
+from llama_c4.data.cache_match import file_differences, is_enough, refuse, setting_differences
+from llama_c4.data.preparation.partial_cache import INNER, WorkingFolder, claim_working_folder
+from llama_c4.data.preparation.progress import PreparationDisplay
+from llama_c4.data.preparation.sequence_packing import pack_stream
+from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter, disk_faults
+from llama_c4.data.preparation.text import TextPreparation, ancestors_of, reaches, train_target
+from llama_c4.data.provenance import read_provenance
+from llama_c4.data.sources.build import row_settings, token_file_settings
+from llama_c4.data.token_files import TokenFiles
+
+_PIECE_TOKENS = 1 << 24
+
+
+class TokenFilesPreparation:
+    """Writes rows or the stream of token files, up to the tokens that are asked for.
+
+    Args:
+        context_length: T of a row.
+        train_tokens_needed: Where `data.train_tokens` is null.
+    """
+
+    def __init__(
+        self,
+        data: TokenFilesConfig,
+        *,
+        vocab_size: int,
+        context_length: int,
+        train_tokens_needed: int | None,
+        display: PreparationDisplay,
+    ) -> None:
+        self._data, self._display, self._context_length = data, display, context_length
+        self._vocab_size = vocab_size
+        self._targets = {
+            "train": data.train_tokens or train_tokens_needed,
+            "validation": None if data.validation_tokens is None else data.validation_tokens + 1,
+        }
+
+    def is_enough(self, cache: TokenCache) -> bool:
+        return all(is_enough(split, self._targets[split.name]) for split in (cache.train, cache.validation))
+
+    def check_base(self, cache: TokenCache) -> None:
+        settings = token_file_settings(self._data, vocab_size=self._vocab_size)
+        rows = row_settings(self._data, context_length=self._context_length)
+        source = self._source()
+        refuse(cache, setting_differences(cache.manifest, settings | rows) + file_differences(cache, source.files))
+        cache.verify()
+
+    def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        settings, source = token_file_settings(self._data, vocab_size=self._vocab_size), self._source()
+        work.resume({"settings": settings}, base=None)
+        is_packed = self._data.longest_document is not None
+        source.check_metadata(self._display.warn)
+        splits = {
+            "validation": self._write(work, "validation", source.stream("validation"), source),
+            "train": self._write(work, "train", source.rows() if is_packed else source.stream("train"), source),
+        }
+        overlap = asdict(work.overlap(splits, self._data.document_begin))
+        skipped = source.selection.skipped_names()
+        work.write_provenance({"overlap": overlap, "packing": source.packing, "skipped_files": skipped})
+        return {
+            **settings,
+            **(row_settings(self._data, context_length=self._context_length) if is_packed else {}),
+            "format": FORMAT,
+            "version": VERSION,
+            "eos_id": self._data.document_begin,
+            "tokenizer": None,
+            "entropy_floor": None,
+            "ancestors": ancestors_of(base),
+            "validation_complete": self._targets["validation"] is None,
+            "splits": splits,
+        }
+
+    def _source(self) -> TokenFiles:
+        return TokenFiles(self._data, vocab_size=self._vocab_size, context_length=self._context_length)
+
+    def _write(self, work: WorkingFolder, split: str, pieces: Iterator[Tokens], source: TokenFiles) -> dict[str, Any]:
+        record = write_tokens(work, split, pieces, self._data.shard_tokens, self._targets[split], self._display)
+        files = [{"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in source.read[split]]
+        return {**record, "files": files}
+
+
+class PackedTextPreparation:
+    """Tokenizes a corpus and packs its training documents; the validation split stays the stream that it is.
+
+    Args:
+        text: Prepares the same corpus as a stream.
+    """
+
+    def __init__(
+        self,
+        data: TextConfig,
+        *,
+        vocab_size: int,
+        context_length: int,
+        train_tokens_needed: int | None,
+        display: PreparationDisplay,
+    ) -> None:
+        self._data, self._vocab_size, self._display = data, vocab_size, display
+        self._rows = row_settings(data, context_length=context_length)
+        self._target = train_target(data, train_tokens_needed)
+        self._text = self._preparation(self._target)
+
+    def is_enough(self, cache: TokenCache) -> bool:
+        return self._text.is_enough(cache)
+
+    def check_base(self, cache: TokenCache) -> None:
+        refuse(cache, setting_differences(cache.manifest, self._rows))
+        self._text.check_base(cache)
+
+    def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        asked = {**asdict(cast("Any", self._data)), "cache_dir": None, "train_tokens": None, "prepare_processes": None}
+        work.resume({**self._rows, "data": asked, "vocab_size": self._vocab_size}, base=None)
+        text = self._prepared(work.path / INNER, self._target)
+        fingerprint = text.manifest["tokenizer"]["fingerprint"]
+        if (
+            base is not None
+            and base.manifest["tokenizer"]["fingerprint"] != fingerprint
+            and self._data.tokenizer == "train"
+        ):
+            raise DataError(
+                f"data.cache_dir={base.path}: cannot be extended, because data.tokenizer={self._data.tokenizer} now "
+                f"gives another tokenizer. Prepare a new data.cache_dir."
+            )
+        train = self._pack(work, text)
+        while not reaches(train, self._target):  # documents were cut
+            assert self._target is not None
+            missing = self._target / max(train["tokens"], self._target // 2)
+            text = self._prepared(work.path / INNER, math.ceil(text.train.num_tokens * missing))
+            train = self._pack(work, text)
+        with disk_faults(work.path):
+            for name in (TOKENIZER, *(shard.path.name for shard in text.validation.shards)):
+                shutil.copyfile(text.path / name, work.path / name)
+        packing = {"read": text.train.num_tokens, "kept": train["tokens"]}
+        work.write_provenance({**read_provenance(text.path), "packing": packing})
+        manifest = {key: value for key, value in text.manifest.items() if key != "identity"}
+        splits = {"validation": manifest["splits"]["validation"], "train": train}
+        return {**manifest, **self._rows, "ancestors": ancestors_of(base), "splits": splits}
+
+    def _preparation(self, train_tokens: int | None) -> TextPreparation:
+        data = replace(cast("Any", self._data), train_tokens=train_tokens)
+        return TextPreparation(
+            data, vocab_size=self._vocab_size, train_tokens_needed=train_tokens, display=self._display
+        )
+
+    def _prepared(self, folder: Path, train_tokens: int | None) -> TokenCache:
+        """The corpus as a stream, with so many tokens."""
+        preparation = self._preparation(train_tokens)
+        text = TokenCache.open(folder) if folder.exists() else None
+        if text is not None and preparation.is_enough(text):
+            return text
+        with claim_working_folder(folder) as work:
+            try:
+                return work.publish(preparation.build(work, text))
+            except BaseException:
+                work.discard_if_empty()
+                raise
+
+    def _pack(self, work: WorkingFolder, text: TokenCache) -> dict[str, Any]:
+        assert text.eos_id is not None
+        rows = self._rows["rows"]
+        # What ends a document begins the next one; before the first there is none.
+        pieces = chain([np.array([text.eos_id], np.uint16)], _pieces(text.train))
+        packed = pack_stream(
+            pieces, begin=text.eos_id, longest=rows["longest_document"], row_tokens=rows["context_length"] + 1
+        )
+        record = write_tokens(work, "train", packed, self._data.shard_tokens, None, self._display)
+        of_text = text.manifest["splits"]["train"]
+        return {**record, **{key: of_text[key] for key in ("documents", "complete", "files", "skipped")}}
+
+
+def _pieces(split: TokenSplit) -> Iterator[Tokens]:
+    for start in range(0, split.num_tokens, _PIECE_TOKENS):
+        yield split.read(start, min(_PIECE_TOKENS, split.num_tokens - start))
+
+
+def write_tokens(
+    work: WorkingFolder,
+    split: str,
+    pieces: Iterable[Tokens],
+    shard_tokens: int,
+    target: int | None,
+    display: PreparationDisplay,
+) -> dict[str, Any]:
+    """Write tokens [n], or rows of them [n, T + 1], until there are as many as asked for; rows stay whole.
+
+    Returns:
+        The manifest's record of the split.
+    """
+    display.start(split)
+    writer = SplitWriter(work.path, split, shard_tokens=shard_tokens, start=FullShards(), on_full_shard=lambda _: None)
+    complete = True
+    try:
+        for piece in pieces:
+            width = piece[0].size if len(piece) else 1
+            wanted = len(piece) if target is None else -(-(target - writer.num_tokens) // width)
+            writer.add(EncodedBatch(piece[:wanted].reshape(-1), [], np.empty(0, np.int64)))
+            fraction = None if target is None else writer.num_tokens / target
+            display.update(tokens=writer.num_tokens, fraction=fraction)
+            if target is not None and writer.num_tokens >= target:
+                complete = False
+                break
+        record = writer.finish()
+    finally:
+        writer.abort()
+    return {**record, "text_bytes": None, "cursor": None, "complete": complete, "files": [], "skipped": {}}

@@ -1,0 +1,1 @@
+"""Corpora: C4, Hugging Face datasets, local text files, the embedded sample and synthetic tokens."""

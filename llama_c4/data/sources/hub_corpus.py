@@ -1,0 +1,147 @@
+"""Any data set of the hub that has a text in each row; where it has no validation split, a part is held out."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import time
+from collections.abc import Callable, Generator
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import HubConfig
+from llama_c4.data.sources.dataset_folder import find_side_files, read_saved_splits, select_declared
+from llama_c4.data.sources.documents import Document, Reading, SourceFile, documents_of_rows, part_of
+from llama_c4.data.sources.hub import stream_rows
+from llama_c4.data.sources.split_names import FileSelection, relative_names
+from llama_c4.data.sources.text_files import find_files, readable
+
+_MIN_HASHED_BYTES = 1 << 30
+
+
+class HubCorpus:
+    """The document source over a streamed data set.
+
+    Args:
+        data: Names it and says how its texts stand in it.
+        sleep: Waits so many seconds between two tries.
+        legacy: See `provenance.is_legacy`.
+    Attributes:
+        folder: The dataset's local folder; None if it is on the Hub.
+    """
+
+    def __init__(self, data: HubConfig, *, sleep: Callable[[float], None] = time.sleep, legacy: bool = False) -> None:
+        self._data = data
+        self._sleep = sleep
+        self._legacy = legacy
+        folder = Path(data.dataset).expanduser()
+        self.folder = folder.resolve() if folder.is_dir() else None
+
+    def settings(self) -> dict[str, object]:
+        data = self._data
+        names = ("dataset", "dataset_config", "dataset_files", "text_field", "holdout_every")
+        commit = {} if data.revision is None else {"revision": data.revision}  # any one will do
+        return {"kind": "hub", **{name: getattr(data, name) for name in names}, **commit}
+
+    def files(self, split: str) -> list[SourceFile] | None:
+        return None
+
+    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+        """Documents in the order of the hub's files; raises what `stream_rows` does."""
+        data = self._data
+        name = f"{data.dataset} ({data.dataset_config or 'default'}, {split}, revision {data.revision})"
+        with contextlib.closing(stream_rows(lambda: self._open(split), name, self._sleep)) as rows:
+            documents = documents_of_rows(rows, split, reading, text_field=data.text_field)
+            if data.holdout_every is None:
+                yield from documents
+            else:
+                yield from part_of(documents, split, reading, holdout_every=data.holdout_every)
+
+    @cached_property
+    def selection(self) -> FileSelection[str]:
+        """The paths or URLs of each split. Skipped files of a local folder include those that `datasets` ignores."""
+        # A one-row stream gives the listing the same retries and error messages as reading.
+        (splits,) = stream_rows(lambda: [self._builder().config.data_files], self._data.dataset, self._sleep)
+        selection = self._select(splits)
+        if self.folder is not None:
+            files = find_files(str(self.folder))
+            selection.skip_others(map(str, find_side_files(relative_names(files))), "side file")
+            selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
+        return selection
+
+    def local_files(self, split: str) -> list[SourceFile]:
+        """List the files of a split of a local dataset, with names relative to its folder."""
+        paths = [Path(file) for file in self.selection.files(split)]
+        return [
+            SourceFile(os.path.relpath(path, self.folder), path.stat().st_size, path=path)
+            for path in paths
+            if path.is_file()
+        ]
+
+    def file_records(self, split: str, *, text_bytes: int | None) -> list[dict[str, Any]]:
+        """Describe the files of a split for `provenance.json`.
+
+        Args:
+            split: `train` or `validation`.
+            text_bytes: Amount of text in the cache; None if the split was read to its end. A local copy can hold
+                terabytes, so files far beyond that amount are not hashed.
+        """
+        if self.folder is None:
+            return [{"name": name} for name in relative_names(self.selection.files(split)).values()]
+        records, offset = list[dict[str, Any]](), 0
+        for file in self.local_files(split):
+            digest = None
+            if text_bytes is None or offset < _MIN_HASHED_BYTES + 4 * text_bytes:
+                with readable(file.name), (self.folder / file.name).open("rb") as content:
+                    digest = hashlib.file_digest(content, "sha256").hexdigest()
+            records.append({"name": file.name, "bytes": file.num_bytes, "sha256": digest})
+            offset += file.num_bytes
+        return records
+
+    def _builder(self) -> Any:
+        import datasets
+
+        data = self._data
+        files: str | dict[str, list[str]] | None = data.dataset_files
+        if self.folder and files is None and not self._legacy and (saved := read_saved_splits(self.folder)):
+            files = {
+                split: [os.path.relpath(path, self.folder) for path in saved[split]] for split in saved if saved[split]
+            }
+        return datasets.load_dataset_builder(
+            str(self.folder or data.dataset), data.dataset_config, data_files=files, revision=data.revision
+        )
+
+    def _select(self, splits: Any) -> FileSelection[str]:
+        """Use the dataset's validation split, or else its last training file, unless `data.holdout_every` is set."""
+        data = self._data
+        declared = {str(split): list(files) for split, files in splits.items()}
+        selection = select_declared(declared, by_name=data.split_by_name and not self._legacy)
+        if not selection.train:
+            raise DataError(
+                f"data.dataset={data.dataset}: has no training files (splits: {', '.join(declared)}). "
+                "Select them with data.dataset_files=GLOB."
+            )
+        if data.holdout_every is not None:
+            selection.replace_validation([])
+        elif not selection.validation:
+            if len(selection.train) < 2:
+                raise DataError(
+                    f"data.dataset={data.dataset}: has no validation split, and one file alone; hold one document in "
+                    "a hundred out with data.holdout_every=100"
+                )
+            selection.validation = [selection.train.pop()]
+        return selection
+
+    def _open(self, split: str) -> Any:
+        from datasets.data_files import DataFilesDict, DataFilesList
+
+        builder = self._builder()
+        declared = builder.config.data_files
+        selection, metadata = self._select(declared), next(iter(declared.values())).origin_metadata
+        builder.config.data_files = DataFilesDict(
+            {name: DataFilesList(selection.files(name), metadata) for name in ("train", "validation")}
+        )
+        return builder.as_streaming_dataset(split=split)

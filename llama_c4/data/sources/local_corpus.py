@@ -1,0 +1,108 @@
+"""Read local texts from a folder, file or glob, and assign them to the training and validation splits."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from functools import cached_property
+from pathlib import Path
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.schema import FilesConfig
+from llama_c4.data.sources.dataset_folder import find_side_files, read_card_splits, read_saved_splits, select_declared
+from llama_c4.data.sources.documents import Document, Reading, SourceFile, part_of
+from llama_c4.data.sources.split_names import FileSelection, relative_names, select_by_name
+from llama_c4.data.sources.text_files import TextForm, check_file, documents_of_files, find_files
+from llama_c4.data.sources.utf8 import character_start
+
+
+class FilesCorpus:
+    """A document source over local files, which are listed on first use.
+
+    Args:
+        data: Location and format of the files.
+        legacy: See `provenance.is_legacy`.
+    """
+
+    def __init__(self, data: FilesConfig, *, legacy: bool = False) -> None:
+        self._data = data
+        self._by_name = data.split_by_name and not legacy
+        self._form = TextForm(field=data.text_field, plain=True, separator=data.separator, legacy=legacy)
+
+    def settings(self) -> dict[str, object]:
+        held_out = {"holdout_every": self._data.holdout_every} if self._data.validation_files is None else {}
+        return {"kind": "files", "text_field": self._form.field, "separator": self._form.separator, **held_out}
+
+    def files(self, split: str) -> list[SourceFile] | None:
+        return [SourceFile(name, path.stat().st_size, path=path) for name, path in self._named(split)]
+
+    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+        """Documents in the order of the files' names, numbers compared as numbers; see `documents_of_files`."""
+        documents = documents_of_files(self._named(split), reading, self._form)
+        if self.selection.validation:
+            yield from documents
+        elif self._data.holdout_fraction is None:
+            yield from part_of(documents, split, reading, holdout_every=self._data.holdout_every)
+        else:
+            for text, seen in documents:
+                end = character_start(text, int(len(text) * (1 - self._data.holdout_fraction)))
+                yield Document(text[:end] if split == "train" else text[end:], seen)
+
+    @cached_property
+    def selection(self) -> FileSelection[Path]:
+        """The files of each split. Without validation files, part of the training files is held out."""
+        data, validation = self._data, FileSelection[Path]()
+        if data.validation_files is not None:
+            validation = self._select("data.validation_files", data.validation_files, held_out=None)
+        selection = self._select("data.files", data.files or "", {path.resolve() for path in validation.validation})
+        if data.validation_files is not None:
+            train = {path.resolve() for path in selection.train}
+            selection.skipped |= {path: why for path, why in validation.skipped.items() if path.resolve() not in train}
+            selection.replace_validation(validation.validation)
+        if not selection.train:
+            raise DataError(
+                f"data.files={data.files}: has no training split, only validation or test files or other splits. "
+                "Set data.files to the training files or their folder."
+            )
+        if selection.validation and data.holdout_fraction is not None:
+            raise DataError(
+                f"data.holdout_fraction={data.holdout_fraction}: has no effect because {selection.validation[0]} is "
+                "validation data. Remove the setting, or select only training files."
+            )
+        for path in (*selection.train, *selection.validation):
+            check_file(path, self._form)
+        return selection
+
+    def _select(self, key: str, location: str, held_out: set[Path] | None) -> FileSelection[Path]:
+        """Sort the files of one setting into splits.
+
+        Args:
+            key, location: The setting and its value.
+            held_out: Resolved paths to leave out; None if the setting selects validation data.
+        """
+        files, folder = find_files(location), Path(location).expanduser()
+        if not files:
+            raise DataError(f"{key}={location}: no files there; name a folder that holds some, a file or a glob")
+        names = {path: name for path, name in relative_names(files).items() if path.resolve() not in (held_out or ())}
+        has_layout = self._by_name and folder.is_dir()
+        declared = (read_saved_splits(folder) or read_card_splits(folder)) if has_layout else None
+        side_files = dict.fromkeys(find_side_files(names) if has_layout else [], "side file")
+        names = {path: name for path, name in names.items() if path not in side_files}
+        if declared:
+            selection = select_declared(declared)
+            selection.train = [path for path in selection.train if path.resolve() not in (held_out or ())]
+            if held_out is None:
+                selection.train, selection.validation = [], selection.validation or selection.train
+        elif held_out is None:
+            selection = FileSelection(validation=list(names))
+        elif self._by_name:
+            selection = select_by_name(names, explicit=not folder.is_dir())
+        else:
+            selection = FileSelection(train=list(names))
+        if held_out is None and not selection.validation:
+            raise DataError(f"{key}={location}: has no validation split. Select the files with a glob.")
+        selection.skip_others(side_files, "side file")
+        selection.skip_others(names, "in no split")
+        return selection
+
+    def _named(self, split: str) -> list[tuple[str, Path]]:
+        return [(name, path) for path, name in relative_names(self.selection.files(split)).items()]

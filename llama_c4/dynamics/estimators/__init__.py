@@ -1,0 +1,1 @@
+"""Estimators of sharpness, curvature, gradient noise and spectra."""

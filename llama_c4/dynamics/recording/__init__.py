@@ -1,0 +1,1 @@
+"""Record training dynamics while a run trains."""

@@ -1,0 +1,36 @@
+"""Find this machine's GPUs and assign them to local jobs, without importing torch."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import Sequence
+
+from llama_c4.runtime.hardware.nvidia_driver import named_gpus
+
+CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
+
+
+def visible_gpus() -> list[str]:
+    """List the GPUs named in the environment, or else all NVIDIA GPUs, each MIG instance as a GPU of its own."""
+    has_nvidia = shutil.which("nvidia-smi") is not None
+    if HIP in os.environ and not has_nvidia:
+        return named_gpus(os.environ[HIP])
+    if CUDA in os.environ:
+        return named_gpus(os.environ[CUDA])
+    if not has_nvidia:
+        # ROCr filters first; HIP numbers the remaining devices from 0.
+        return [str(index) for index in range(len(named_gpus(os.environ.get(ROCR, ""))))]
+    listing = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, text=True).stdout
+    gpus: list[str] = []
+    for index, instances in re.findall(r"^GPU (\d+):.*((?:\n[ \t].*)*)", listing, flags=re.MULTILINE):
+        gpus += re.findall(r"UUID: (MIG-[^)]+)", instances) or [index]
+    return gpus
+
+
+def build_gpu_environment(gpus: Sequence[str]) -> dict[str, str]:
+    """Return the environment variables that restrict a job to some of the `visible_gpus`."""
+    names = (CUDA, HIP) if HIP in os.environ or ROCR in os.environ else (CUDA,)
+    return dict.fromkeys(names, ",".join(gpus))

@@ -1,0 +1,1 @@
+"""Hyperparameter search with Hydra sweeper plugins such as Optuna."""

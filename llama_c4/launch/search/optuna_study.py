@@ -1,0 +1,96 @@
+"""Prepare the settings and the stored study of the stock Optuna sweeper so that the same command resumes a search."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from hydra.utils import get_object, instantiate
+from omegaconf import DictConfig
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import differences, settings_of_kind
+from llama_c4.config.sweep import Job
+from llama_c4.launch.search.search_space import SearchSpace
+
+REFERENCE = "llama_c4_reference"
+"""The study attribute that holds one point and the recipe it had when the study began."""
+
+
+class History(NamedTuple):
+    """A stored study's number of ended trials, and the overrides and loss of each completed trial by number."""
+
+    num_ended: int
+    completed: dict[int, tuple[list[str], float]]
+
+
+def seed_sampler(sweeper: DictConfig, offset: int = 0) -> None:
+    """Set the sampler's seed to the user's seed (default 0) plus `offset`, if the sampler takes a seed."""
+    sampler = sweeper.sampler
+    if "seed" in sampler or "seed" in inspect.signature(get_object(sampler._target_)).parameters:
+        sampler.seed = ((sampler.get("seed") or 0) + offset) % 2**32
+
+
+def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str]:
+    """List how the current fixed settings change the recipe of the reference point, except in newly searched keys."""
+    try:
+        config = space.plan(reference["point"], reference["number"]).config
+    except ConfigError as error:
+        return error.faults
+    added = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
+    changes = differences(reference["recipe"], settings_of_kind(config, "recipe"))
+    return [text for key, text in changes.items() if not added & {key, key.partition(".")[0]}]
+
+
+def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> History:
+    """Requeue the stored study's interrupted trials, and reduce `sweeper.n_trials` to the number still missing.
+
+    Left alone, the sweeper would abandon those trials and add `n_trials` new ones with every command.
+
+    Raises:
+        ConfigError: The storage cannot be opened, or its study has another objective or other fixed settings.
+    """
+    import optuna
+    from optuna.trial import TrialState
+
+    try:
+        location = sweeper.storage
+        storage: Any = optuna.storages.get_storage(location if isinstance(location, str) else instantiate(location))
+        study = optuna.create_study(storage=storage, study_name=sweeper.study_name, load_if_exists=True)
+    except Exception as error:  # each database driver has its own exceptions
+        # The URL is not shown because it may contain a password.
+        reason = f"{type(error).__name__}: {error}".splitlines()[0]
+        raise ConfigError(
+            f"hydra.sweeper.storage: cannot be opened ({reason}). Expected a URL such as sqlite:///search.db in an "
+            "existing folder. Optuna 2 needs SQLAlchemy < 2, which the extra llama-c4[optuna] installs."
+        ) from error
+    if study.directions != [optuna.study.StudyDirection.MINIMIZE]:
+        raise ConfigError(
+            f"hydra.sweeper.study_name={sweeper.study_name}: the stored study does not minimize a single objective. "
+            "Choose another name."
+        )
+    trials = study.trials
+    if REFERENCE not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
+        point, recipe = example.overrides[len(space.fixed) :], settings_of_kind(example.config, "recipe")
+        study.set_user_attr(REFERENCE, {"point": point, "number": example.hydra_job_num, "recipe": recipe})
+    elif changes := _list_changes(study.user_attrs[REFERENCE], space):
+        raise ConfigError(
+            f"hydra.sweeper.study_name={sweeper.study_name}: the stored trials used other fixed settings "
+            f"({', '.join(changes)}). Restore them, or choose another study_name."
+        )
+    is_optuna_2 = optuna.__version__.startswith("2.")
+    for trial in trials:
+        # Optuna 2's grid sampler would move a requeued trial to another cell. It revisits unfinished cells itself.
+        if trial.state is TrialState.RUNNING and not (is_optuna_2 and "grid_id" in trial.system_attrs):
+            set_state = storage.set_trial_state if is_optuna_2 else storage.set_trial_state_values
+            set_state(trial._trial_id, TrialState.WAITING)
+    completed = {
+        trial.number: ([f"{key}={value}" for key, value in trial.params.items()], float(trial.values[0]))
+        for trial in trials
+        if trial.state is TrialState.COMPLETE
+    }
+    sweeper.n_trials = max(0, sweeper.n_trials - len(completed))
+    if not any("grid_id" in trial.system_attrs for trial in trials):  # a grid sampler's seed numbers its cells
+        seed_sampler(sweeper, offset=len(trials))  # the original seed would propose the first points again
+    return History(sum(trial.state.is_finished() for trial in trials), completed)

@@ -1,0 +1,260 @@
+"""Hyperparameter search: run the trials that a sweeper plugin, such as Optuna's, proposes.
+
+A search resumes by replay. A seeded sampler that sees the same losses proposes the same points, and a point whose run
+folder has a final loss is answered from that folder.
+"""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import json
+import math
+import random
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, cast
+
+from hydra._internal.callbacks import Callbacks
+from hydra.core.global_hydra import GlobalHydra
+from hydra.core.plugins import Plugins
+from hydra.core.utils import JobReturn, JobStatus
+from hydra.errors import HydraException
+from hydra.plugins.sweeper import Sweeper
+from hydra.types import HydraContext
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.compose import load_config, to_yaml
+from llama_c4.config.composition.hydra_files import hydra_started
+from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.errors import ConfigError, TrainingError, UserError
+from llama_c4.config.formatting import counted
+from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.sweep import Job
+from llama_c4.config.validation.sweep_limit import check_sweep_size
+from llama_c4.launch.search.optuna_study import reopen_study, seed_sampler
+from llama_c4.launch.search.search_space import SearchSpace
+from llama_c4.launch.search.sweeper_config import OPTUNA_SWEEPER
+from llama_c4.launch.settings.launcher_config import SelectedLauncher
+from llama_c4.launch.sweeps.cost_forecast import data_faults
+from llama_c4.run.hydra.job import read_loss
+from llama_c4.run.hydra.settings import importable_launch_directory
+from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
+from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED, ended_by_signals
+
+RunBatch = Callable[[Sequence[Job]], tuple[int, list[str]]]
+"""Runs jobs, and returns the exit code and one line per failed job."""
+
+
+@dataclass
+class _Trial:
+    """A proposed point. `job` is None if the point is invalid; `loss` is None if the job has no result."""
+
+    number: int
+    point: Sequence[str]
+    job: Job | None = None
+    loss: float | None = None
+
+
+def _find_shared_dir(examples: Sequence[Job]) -> Path:
+    """Return the part of the output directory that does not depend on the point, or `outputs` if there is none."""
+    first, *others = dict.fromkeys(Path(job.config.run.output_dir) for job in examples)
+    candidates = (first, *first.parents[:-1])
+    return next((path for path in candidates if all(other.is_relative_to(path) for other in others)), Path("outputs"))
+
+
+class Search:
+    """A validated search, and the task that the launchers in `hydra_plugins.llama_c4_launcher` serve.
+
+    Attributes:
+        num_trials: The trial budget; 1 if the sweeper has no `n_trials`.
+        folder: Where the sweeper writes `optimization_results.yaml`.
+    """
+
+    def __init__(
+        self, config: DictConfig, space: SearchSpace, examples: Sequence[Job], launcher: SelectedLauncher
+    ) -> None:
+        """Raise ConfigError if the sweeper rejects its settings. Writes nothing."""
+        self._config = config = copy.deepcopy(config)
+        self._space, self._examples, self._resources = space, examples, launcher.resources
+        self._has_fixed_name = len({job.config.run.name for job in examples}) == 1
+        self._trials: list[_Trial] = []
+        self._jobs: dict[str, Job] = {}  # by recipe identity
+        self._first_number = 0
+
+        sweeper = config.hydra.sweeper
+        is_optuna = sweeper._target_ == OPTUNA_SWEEPER
+        if is_optuna and not (space.dimensions or sweeper.get("search_space") or sweeper.get("custom_search_space")):
+            raise ConfigError(
+                "hydra/sweeper=optuna: the search space is empty. Add an override such as "
+                "'optim.lr=tag(log,interval(1e-4,1e-2))', or set hydra.sweeper.params."
+            )
+        self.num_trials = int(sweeper.get("n_trials", 1))
+        check_sweep_size(self.num_trials, "hydra.sweeper.n_trials")
+        self._has_storage = is_optuna and sweeper.get("storage") is not None
+        if "params" in sweeper:
+            sweeper.params = None  # already part of the search space
+        for key in read_overrides(space.fixed).values.keys() & (sweeper.get("search_space") or {}).keys():
+            del sweeper.search_space[key]
+        plugin = "Training" if launcher.name in (None, "basic") else str(launcher.name).capitalize()
+        config.hydra.launcher = {"_target_": f"hydra_plugins.llama_c4_launcher.{plugin}Launcher"}
+        try:
+            OmegaConf.resolve(sweeper)
+            self._name = self._derive_name()
+            self.folder = _find_shared_dir(examples) / "sweeps" / self._name
+            sweep_dir = Path(config.hydra.sweep.dir).expanduser()
+            # An override of run.output_dir takes precedence over a hydra.sweep.dir from a file.
+            if sweep_dir != Path(UNSET_DIR) and self.folder.is_relative_to(sweep_dir):
+                self.folder = sweep_dir
+            config.hydra.sweep.dir = str(self.folder)
+            self._build_sweeper()
+        except (HydraException, OmegaConfBaseException, ImportError, TypeError, ValueError) as error:
+            reason = str(error.__cause__ or error).partition("\n")[0].rstrip(".")
+            raise ConfigError(f"hydra.sweeper: {reason}. Check hydra.sweeper and its sampler.") from error
+        if is_optuna:
+            seed_sampler(sweeper)
+
+    def _derive_name(self) -> str:
+        """Name the search after its study or its points; the trial budget and the launcher do not count."""
+        sweeper = cast("dict[str, Any]", OmegaConf.to_container(self._config.hydra.sweeper))
+        content = [sweeper.get("storage"), sweeper.get("study_name")]
+        if not all(content):
+            settings = {key: sweeper[key] for key in sweeper.keys() - {"n_trials", "n_jobs", "max_failure_rate"}}
+            example = self._examples[0].config
+            content = [settings, self._space.arguments, recipe_identity(example), example.run.name]
+        return f"search-{hashlib.sha256(json.dumps(content, sort_keys=True, default=str).encode()).hexdigest()[:8]}"
+
+    def _build_sweeper(self) -> Sweeper:
+        with hydra_started(read_overrides(self._space.fixed).folders), importable_launch_directory():
+            context = HydraContext(config_loader=GlobalHydra.instance().config_loader(), callbacks=Callbacks())
+            return Plugins.instance().instantiate_sweeper(
+                hydra_context=context, task_function=cast("Any", self), config=self._config
+            )
+
+    def run(self, run_batch: RunBatch) -> int:
+        """Run the search to its end, print the best trial and return 0.
+
+        Raises:
+            ConfigError: A token cache is missing, or the stored study cannot be used.
+            TrainingError: More trials failed than the sweeper tolerates, or no trial has a finite loss.
+            SystemExit: The search was stopped (75 or 130), or it submitted a batch and detached (0).
+        """
+        self._run_batch = run_batch
+        if not self.folder.exists() and (errors := data_faults(self._examples)):
+            raise ConfigError(*errors)
+        with ended_by_signals(), ExitStack() as stack:
+            try:
+                stack.enter_context(FolderLock(self.folder, f".{self._name}.lock"))
+            except FolderBusy as error:
+                raise ConfigError(
+                    f"{self.folder}: another process is running this search. Wait for it or stop it; for parallel "
+                    "trials, set hydra.sweeper.n_jobs."
+                ) from error
+            if self._has_storage:
+                self._load_study()
+            print(f"search over {' '.join(self._space.arguments) or 'hydra.sweeper'} in {self.folder}", flush=True)
+            stack.callback(random.setstate, random.getstate())
+            random.seed(0)  # shuffle() and Optuna 2's grid sampler use the global generator
+            try:
+                self._build_sweeper().sweep(self._space.arguments)
+            except ValueError as error:
+                if not self._trials or any(trial.loss is not None for trial in self._trials):
+                    raise ConfigError(f"hydra.sweeper rejected {' '.join(self._space.arguments)}: {error}") from error
+        self._report_best()
+        return 0
+
+    def _load_study(self) -> None:
+        sweeper = self._config.hydra.sweeper
+        sweeper.study_name = sweeper.study_name or self._name
+        self._first_number, completed = reopen_study(sweeper, self._space, self._examples[0])
+        print(f"study {sweeper.study_name}: {counted(len(completed), 'completed trial')}, {sweeper.n_trials} to run")
+        for number, (point, loss) in completed.items():
+            self._trials.append(trial := _Trial(number, point, loss=loss))
+            with suppress(ConfigError):  # an invalid point has no run folder
+                trial.job = self._plan(trial)
+
+    def launch_trials(self, points: Sequence[Sequence[str]], initial_job_idx: int) -> list[JobReturn]:
+        """Train the points that have no result yet, and return one result per point."""
+        trials = [_Trial(number, point) for number, point in enumerate(points, self._first_number + initial_job_idx)]
+        for trial in trials:
+            try:
+                trial.job = self._plan(trial)
+            except ConfigError as error:
+                print(f"trial {trial.number} is invalid and counts as loss inf: {error}", file=sys.stderr)
+        sampler_state = random.getstate()  # training in this process reseeds the global generator
+        failures = self._train([trial.job for trial in trials if trial.job and trial.job.hydra_job_num == trial.number])
+        random.setstate(sampler_state)
+        self._trials += trials
+        return [self._collect(trial, failures) for trial in trials]
+
+    def _plan(self, trial: _Trial) -> Job:
+        """Plan a trial in a run folder of its own; a repeated point gets the earlier trial's job."""
+        job = self._space.plan(trial.point, trial.number)
+        identity, config = recipe_identity(job.config), cast("Any", job.config)
+        if identity not in self._jobs:
+            if config.run.name is not None and (self._has_fixed_name or self._is_taken(run_folder(config), identity)):
+                config = replace(config, run=replace(config.run, name=f"{config.run.name}-{identity[:8]}"))
+            self._jobs[identity] = replace(job, config=config)
+        return self._jobs[identity]
+
+    def _is_taken(self, folder: Path, identity: str) -> bool:
+        if any(run_folder(job.config) == folder for job in self._jobs.values()):
+            return True
+        try:
+            return recipe_identity(load_config(folder)) != identity
+        except UserError:  # no run yet, or a corrupt run that training reports
+            return False
+
+    def _train(self, jobs: Sequence[Job]) -> list[str]:
+        """Run the jobs that have neither finished nor diverged, and return the launcher's failure reports."""
+        pending = [job for job in jobs if job.config.run.on_finished == "restart" or read_loss(job.config) is None]
+        if not pending:
+            return []
+        # A cluster finds its earlier submission by the whole batch, and skips the jobs that have ended.
+        code, failures = self._run_batch(pending if self._resources is None else jobs)
+        if code in EXITS_OF_STOPPED:
+            raise SystemExit(code)
+        is_detached = self._resources is not None and self._resources.detach and not code
+        if is_detached and any(read_loss(job.config) is None for job in pending):
+            print("the search needs these results to continue; run the same command again when the jobs have ended")
+            raise SystemExit(0)
+        return failures
+
+    def _collect(self, trial: _Trial, failures: Sequence[str]) -> JobReturn:
+        job, name = trial.job, f"trial {trial.number} ({' '.join(trial.point)})"
+        result = JobReturn(overrides=list(trial.point), status=JobStatus.COMPLETED)
+        result.return_value = trial.loss = math.inf if job is None else read_loss(job.config)
+        if job is None:
+            return result
+        result.cfg = cast("DictConfig", OmegaConf.create(to_yaml(job.config)))
+        result.working_dir = str(run_folder(job.config))
+        if trial.loss is None:
+            reasons = [reason for line in failures if (reason := line.partition(f"({job.label}): ")[2])]
+            reason = reasons[0] if reasons else f"{result.working_dir} has no final validation loss"
+            result.status = JobStatus.FAILED
+            result.return_value = TrainingError(
+                f"{name} failed: {reason}\nThe same command resumes the search. Raise hydra.sweeper.max_failure_rate "
+                "to tolerate failed trials."
+            )
+        outcome = "failed" if trial.loss is None else "diverged" if trial.loss == math.inf else f"loss {trial.loss:.4f}"
+        repeated = "" if job.hydra_job_num == trial.number else f" (same run as trial {job.hydra_job_num})"
+        print(f"{name}: {outcome}{repeated}", flush=True)
+        return result
+
+    def _report_best(self) -> None:
+        total = counted(len(self._trials), "trial")
+        finite = [trial for trial in self._trials if trial.loss is not None and math.isfinite(trial.loss)]
+        if not finite:
+            raise TrainingError(f"no finite loss in {total}: all diverged, failed or were invalid.")
+        best = min(finite, key=lambda trial: cast("float", trial.loss))
+        print(f"best of {total}: trial {best.number} ({' '.join(best.point)}), validation loss {best.loss:.4f}")
+        # A stored study may have trials of other commands, whose folders are unknown.
+        if best.job is not None and run_folder(best.job.config).is_dir():
+            print(f"run folder: {run_folder(best.job.config)}")
+        if (results := self.folder / "optimization_results.yaml").is_file():
+            print(f"results: {results}")

@@ -1,0 +1,152 @@
+"""Split a search's overrides into searched and fixed ones, and validate the space on example points."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from hydra.core.override_parser.types import IntervalSweep, Override, RangeSweep, ValueType
+
+from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.sweep import Job, expand_sweep, plan_jobs
+from llama_c4.run.estimate import check_job
+
+NUM_ATTEMPTS = 12
+"""The number of random points tried in order to find a valid one."""
+_NEEDLESS_QUOTES = re.compile(r"(?<![^,(])'(?!(?:null|true|false|inf|nan)')([a-z_]\w*)'(?![^,)])", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Dimension:
+    """One searched key.
+
+    Attributes:
+        prefix: The `+` or `++` that the user put before the key.
+        distribution: The sweep expression that the sweeper gets.
+        examples: All values of a choice, or some values of an interval or range, in Hydra's grammar.
+        is_choice: Whether the user listed the values.
+    """
+
+    prefix: str
+    distribution: str
+    examples: list[str]
+    is_choice: bool
+
+
+@dataclass(frozen=True)
+class SearchSpace:
+    """The searched keys, and the fixed overrides, which bypass the sweeper so that it cannot reformat them."""
+
+    dimensions: dict[str, Dimension]
+    fixed: list[str]
+
+    @property
+    def arguments(self) -> list[str]:
+        """Return the overrides for `Sweeper.sweep`."""
+        return [f"{key}={dimension.distribution}" for key, dimension in self.dimensions.items()]
+
+    def plan(self, point: Sequence[str], number: int) -> Job:
+        """Plan the trial with the sampled overrides `point`, or raise ConfigError if it is invalid."""
+        prefixes = {key: dimension.prefix for key, dimension in self.dimensions.items()}
+        sampled = [prefixes.get(override.partition("=")[0], "") + override for override in point]
+        try:
+            (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_job, job_nums=[number])
+        except ConfigError as error:
+            raise ConfigError(*(message.removeprefix("every job: ") for message in error.faults)) from error
+        if not job.config.evaluation.full_at_end:
+            raise ConfigError(
+                "evaluation.full_at_end=false: a search needs each trial's final validation loss. Set it to true."
+            )
+        return Job(0, job.overrides, " ".join(point), job.config, number)
+
+
+def read_search_space(overrides: Sequence[str]) -> SearchSpace:
+    """Parse overrides, including those from `hydra.sweeper.params`; raise ConfigError if one is malformed."""
+    request, folders = read_overrides(overrides), split_folders(overrides)[0]
+    if request.faults:
+        raise ConfigError(*request.faults)
+    dimensions, fixed = {}, [*folders, *(override.text for override in request.hydra)]
+    for override in request.task:
+        parsed = override.parse()
+        if not parsed.is_sweep_override():
+            fixed.append(override.text)
+            continue
+        distribution = override.for_hydra.partition("=")[2]
+        if parsed.is_choice_sweep():
+            examples = [job[-1].partition("=")[2] for job in expand_sweep([*folders, override.text])]
+            if parsed.value_type is ValueType.GLOB_CHOICE_SWEEP:  # sweepers parse without a config loader
+                distribution = f"choice({','.join(examples)})"
+        else:
+            examples = _list_numeric_examples(parsed, override.text)
+        distribution = _NEEDLESS_QUOTES.sub(r"\1", distribution)
+        dimensions[override.key] = Dimension(override.prefix, distribution, examples, parsed.is_choice_sweep())
+    return SearchSpace(dimensions, fixed)
+
+
+def _list_numeric_examples(override: Override, text: str) -> list[str]:
+    """List evenly spaced values inside an interval or range, whose end points need not be valid."""
+    sweep = override.value()
+    fractions = [(index + 0.5) / NUM_ATTEMPTS for index in range(NUM_ATTEMPTS)]
+    if isinstance(sweep, RangeSweep):
+        assert sweep.start is not None and sweep.stop is not None
+        if not (sweep.step > 0 and 0 <= sweep.stop - sweep.start < float("inf")):
+            raise ConfigError(f"{text}: expected range(LOW,HIGH,STEP) with finite LOW <= HIGH and STEP > 0.")
+        steps = (sweep.stop - sweep.start) // sweep.step
+        return [str(sweep.start + round(fraction * steps) * sweep.step) for fraction in fractions]
+    assert isinstance(sweep, IntervalSweep) and sweep.start is not None and sweep.end is not None
+    low, high, is_log = sweep.start, sweep.end, "log" in sweep.tags
+    if not 0 <= high - low < float("inf") or (is_log and low <= 0):
+        raise ConfigError(f"{text}: expected interval(LOW,HIGH) with finite {'0 < ' * is_log}LOW <= HIGH.")
+    if unknown := sweep.tags - {"log"}:
+        raise ConfigError(f"{text}: unknown tag {min(unknown)}. Use tag(log,interval(LOW,HIGH)) or no tag.")
+    # An irrational offset keeps the examples of a continuous interval from being integers by accident.
+    fractions = [fraction + 2**0.5 / 1000 for fraction in fractions]
+    values = [low * (high / low) ** fraction if is_log else low + (high - low) * fraction for fraction in fractions]
+    return [str(round(value) if isinstance(low, int) else value) for value in values]
+
+
+def plan_examples(space: SearchSpace) -> list[Job]:
+    """Plan valid example trials that cover every listed choice and both ends of every interval, where possible.
+
+    Raises:
+        ConfigError: No example is valid, or a listed choice gives the same error in every combination tried.
+    """
+    rng = random.Random(0)
+    outcomes: dict[tuple[str, ...], Job | ConfigError] = {}
+
+    def find_valid(pinned: dict[str, str]) -> list[ConfigError]:
+        """Try random points with the pinned values, and return their errors if none is valid."""
+        errors = []
+        for _ in range(NUM_ATTEMPTS):
+            values = {key: rng.choice(dimension.examples) for key, dimension in space.dimensions.items()} | pinned
+            point = tuple(f"{key}={value}" for key, value in values.items())
+            if point not in outcomes:
+                try:
+                    outcomes[point] = space.plan(point, len(outcomes))
+                except ConfigError as error:
+                    outcomes[point] = error
+            if isinstance(outcome := outcomes[point], Job):
+                return []
+            errors.append(outcome)
+        return errors
+
+    def list_shared(errors: Sequence[ConfigError]) -> list[str]:
+        return [text for first in errors[:1] for text in first.faults if all(text in error.faults for error in errors)]
+
+    if errors := find_valid({}):
+        raise ConfigError(
+            *list_shared(errors)
+            or [
+                f"{' '.join(space.arguments)}: none of {len(outcomes)} example points is valid. Narrow the search "
+                f"space; for integers use choice(...), range(...) or int(interval(...)). First error: {errors[0]}"
+            ]
+        )
+    for key, dimension in space.dimensions.items():
+        for value in dimension.examples if dimension.is_choice else (dimension.examples[0], dimension.examples[-1]):
+            if (shared := list_shared(find_valid({key: value}))) and dimension.is_choice:
+                raise ConfigError(*shared)
+    return [outcome for outcome in outcomes.values() if isinstance(outcome, Job)]

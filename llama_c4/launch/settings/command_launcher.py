@@ -1,0 +1,150 @@
+"""Launcher overrides of the commands that submit jobs without a Hydra sweep: campaign, analyse and evaluate."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from typing import Any, cast
+
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, current_config
+from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.composition.search_path import is_folder_word, split_folders
+from llama_c4.config.conf_files import LAUNCH, group_choices
+from llama_c4.config.dotted_keys import flat
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.fields import fields_of
+from llama_c4.config.formatting import show
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+from llama_c4.launch.allocation import ANY
+from llama_c4.launch.clusters import CLUSTERS
+from llama_c4.launch.settings.launcher_config import (
+    GROUP,
+    SelectedLauncher,
+    is_launcher_setting,
+    parse_key,
+    select_launcher,
+)
+from llama_c4.launch.settings.schema import LAUNCHER
+
+CHOOSE = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or your own launcher file"
+_ENVIRONMENT = "hydra.job.env_set"
+_APPLIED = (
+    *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENVIRONMENT, "hydra.job.env_copy"),
+    *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
+    "hydra.job.override_dirname",
+)
+"""Prefixes of the keys that a launcher file may change for analyses and evaluations. Jobs inherit `env_copy`."""
+
+
+def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[list[str], list[str]]:
+    """Split overrides into those about the launcher, including config folders, and the rest.
+
+    Args:
+        on: The value of `--on`, which becomes a `hydra/launcher` override.
+    Raises:
+        ConfigError: Another Hydra setting is overridden, several launchers are given, or a custom config group
+            changes a run setting.
+    """
+    launcher, others, errors = [], [], []
+    custom = list_custom_groups(overrides)
+    for override in overrides:
+        key = parse_key(override)
+        if (key == GROUP or override in custom) and set(override) & set(",("):
+            errors.append(f"{override}: expected one launcher.")
+        elif key == GROUP or override in custom or is_launcher_setting(override) or is_folder_word(override):
+            launcher.append(override)
+        elif key.startswith(("hydra.", "hydra/")):
+            errors.append(f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER}*.")
+        else:
+            others.append(override)
+    if errors:
+        raise ConfigError(*errors)
+    if custom:
+        _reject_run_settings(split_folders(overrides)[0], custom)
+    if on is not None and GROUP not in map(parse_key, launcher):
+        launcher.append(f"{GROUP}={on}")
+    return launcher, others
+
+
+def list_custom_groups(overrides: Sequence[str]) -> list[str]:
+    """List the overrides that select a file of the user's own config groups, such as `+launcher=mila`."""
+    return [choice.text for group, choice in read_overrides(overrides).choices.items() if group not in group_choices()]
+
+
+def _reject_run_settings(folders: Sequence[str], choices: Sequence[str]) -> None:
+    """Raise ConfigError if the files that `choices` load set a run setting, even to its default value."""
+    composition = compose_command([*folders, *choices])
+    if composition.errors:
+        raise ConfigError(*composition.errors)
+    plain = compose_command(folders)
+    defaults, default_files = _flatten(plain.config), {file.path for file in plain.defaults.files}
+    explicit = {key for file in composition.defaults.files if file.path not in default_files for key in file.settings}
+    if settings := [
+        f"{key}={show(value)}"
+        for key, value in _flatten(composition.config).items()
+        if key.partition(".")[0] in fields_of(RunConfig) and (key in explicit or value != defaults.get(key))
+    ]:
+        raise ConfigError(
+            f"{' '.join(choices)}: sets {', '.join(settings)}, but this command takes only launcher settings from a "
+            "custom group. Move the run settings to an experiment file."
+        )
+
+
+def check_backend(name: str | None, overrides: Sequence[str], on: str | None) -> str:
+    """Return the launcher's name if it can run arbitrary jobs and agrees with `--on`; raise ConfigError otherwise."""
+    choice = next((override for override in reversed(overrides) if parse_key(override) == GROUP), None)
+    if name is None or name not in CLUSTERS:
+        raise ConfigError(f"{choice or GROUP}: expected a launcher with a job queue. {CHOOSE}.")
+    if on not in (None, name):
+        raise ConfigError(f"--on {on}: conflicts with {choice}, which runs jobs on {name}. Remove --on.")
+    return name
+
+
+def warn_about_directories(config: DictConfig, used: str) -> None:
+    """Warn if a file sets Hydra's output folders. This is not an error, as sweeps share the same launcher file."""
+    for section in ("run", "sweep"):
+        folder = _flatten(config.hydra[section])["dir"]
+        if folder != UNSET_DIR:
+            print(f"warning: hydra.{section}.dir={folder}: applies only to train; {used}.", file=sys.stderr)
+
+
+def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLauncher:
+    """Select the launcher of an analysis or evaluation, given the first result of `split_launcher_overrides`.
+
+    Raises:
+        ConfigError: A setting is invalid, or the launcher file sets something that applies only to training.
+    """
+    selected = select_launcher(overrides)
+    if selected.name == "basic" and on is None and not list_custom_groups(overrides):
+        return selected
+    check_backend(selected.name, overrides, on)
+    config = compose_hydra([override for override in overrides if not is_launcher_setting(override)])
+    plain = compose_hydra([])
+    defaults = _flatten(plain)
+    errors = [
+        f"{key}={show(value)}: applies only to training. Move it from the launcher file to an experiment file."
+        for key, value in _flatten(config).items()
+        if value != defaults.get(key) and key.partition(".")[0] in plain and not key.startswith(_APPLIED)
+    ]
+    if errors:
+        raise ConfigError(*errors)
+    warn_about_directories(config, "results are written to the run folders")
+    try:
+        with current_config(config):
+            variables = dict(config.hydra.job.env_set)
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Correct the launcher file.") from error
+    if variables and selected.resources is not None:
+        environment = selected.resources.environment
+        if environment is None:
+            raise ConfigError(f"{_ENVIRONMENT}: not supported by the {selected.name} launcher. Export the variables.")
+        environment[ANY] = variables | environment.get(ANY, {})
+    return selected
+
+
+def _flatten(config: DictConfig) -> Mapping[str, Any]:
+    return flat(cast("dict[str, Any]", OmegaConf.to_container(config)))

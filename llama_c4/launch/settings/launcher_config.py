@@ -1,0 +1,250 @@
+"""Select the launcher of a command and collect its settings from the composed config and the command line.
+
+From lowest to highest precedence: the launcher's defaults, the user's `launch/BACKEND.yaml`, `hydra.launcher` in
+files, a `launch` node in files, the command line.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.errors import HydraException
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.conf_files import LAUNCH, WIDEN, conf_dir
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import show, visible
+from llama_c4.config.overrides.parser import quote_text, read_overrides
+from llama_c4.config.yaml_io import read_tree
+from llama_c4.launch.clusters import CLUSTERS
+from llama_c4.launch.settings.resources import CUSTOM, Layer, build_resources, merge_layers, read_layer
+from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig
+
+GROUP = "hydra/launcher"
+_PLUGIN = "hydra_plugins.hydra_submitit_launcher.submitit_launcher"
+TARGETS = {
+    "hydra._internal.core_plugins.basic_launcher.BasicLauncher": "basic",
+    **{f"hydra_plugins.llama_c4_launcher.{name.title()}Launcher": name for name in ("packed", *CLUSTERS)},
+    f"{_PLUGIN}.SlurmLauncher": "slurm",
+    f"{_PLUGIN}.LocalLauncher": "local",
+}
+"""`hydra.launcher._target_` → launcher name."""
+_FILE_HINT = "write one setting per line, such as partition: gpu"
+_LABELS = ("name", "comment", "submitit_folder")
+"""Settings that may differ between the jobs of an array, which takes the first job's values."""
+
+
+class SelectedLauncher(NamedTuple):
+    """The launcher's name (None for a third-party plugin) and its job resources, if it submits jobs."""
+
+    name: str | None
+    resources: LaunchConfig | None
+
+
+class LauncherSettings(NamedTuple):
+    """The launcher's name and its unvalidated settings from config files and from the command line."""
+
+    name: str | None
+    files: Layer
+    typed: Layer
+
+
+def select_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) -> SelectedLauncher:
+    """Select the launcher and validate its settings.
+
+    Args:
+        overrides: The command's overrides as typed, including `launch.*`.
+        jobs: Each job's overrides, whose config files may choose or configure the launcher.
+    Raises:
+        ConfigError: A setting is invalid or unsupported, or the jobs need different launchers or resources.
+    """
+    name, files, typed = read_launcher(overrides, jobs)
+    if name is None or name not in CLUSTERS:
+        return SelectedLauncher(name, None)
+    return SelectedLauncher(name, build_resources(name, merge_layers(files, typed)))
+
+
+def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) -> LauncherSettings:
+    """Collect the launcher's settings without validating their values; see `select_launcher`."""
+    typed = [override for override in overrides if is_launcher_setting(override)]
+    jobs = [*jobs] or [overrides]
+    folders = read_overrides(split_folders(jobs[0])[0]).folders
+    first, *others = (_read_config(config, typed, folders) for config in _compose_distinct(jobs, typed))
+    for other in others:
+        if other.name != first.name:
+            choices = " or ".join(sorted(f"{GROUP}={launcher.name or 'PLUGIN'}" for launcher in (first, other)))
+            raise ConfigError(f"The config files of the jobs select several launchers; add {choices}")
+        layers = [merge_layers(launcher.files, launcher.typed) for launcher in (first, other)]
+        for field in sorted({*layers[0], *layers[1]}.difference(_LABELS)):
+            values = [layer[field].value if field in layer else None for layer in layers]
+            if values[0] != values[1]:
+                settings = " and ".join(str(layer.get(field, "the default")) for layer in layers)
+                raise ConfigError(
+                    f"The jobs request {settings}, but a job array has one set of resources. Set one value on the "
+                    "command line, or run separate sweeps."
+                )
+    return first
+
+
+def parse_key(override: str) -> str:
+    """Return an override's key without `+`, `++` or `~`."""
+    return override.partition("=")[0].lstrip("+~").strip()
+
+
+def is_launcher_setting(override: str) -> bool:
+    """Check whether an override sets a launcher setting, in either spelling."""
+    key = parse_key(override)
+    return key.startswith((LAUNCHER, f"{LAUNCH}.")) and key != f"{LAUNCHER}_target_"
+
+
+def _compose_distinct(jobs: Sequence[Sequence[str]], typed: Sequence[str]) -> Iterator[DictConfig]:
+    """Compose one config per set of group choices, or per job if launcher settings may interpolate swept values."""
+    may_vary: dict[tuple[str, ...], bool] = {}
+    seen = set[tuple[str, ...]]()
+    for job in jobs:
+        overrides = [override for override in job if not is_launcher_setting(override) and parse_key(override) != WIDEN]
+        choices, config = tuple(override for override in overrides if "." not in parse_key(override)), None
+        if choices not in may_vary:
+            config = compose_hydra(overrides)
+            settings = f"{OmegaConf.select(config, 'hydra.launcher')} {config.get(LAUNCH)} {typed}"
+            may_vary[choices] = bool(re.search(r"\$\{(?!hydra[.:]|oc\.env:|now:)", settings))
+        relevant = tuple(overrides) if may_vary[choices] else choices
+        if relevant not in seen:
+            seen.add(relevant)
+            yield config or compose_hydra(overrides)
+
+
+def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence[Path]) -> LauncherSettings:
+    choice = config.hydra.runtime.choices.get(GROUP)
+    built_in = _find_built_in(choice, folders)
+    node = cast("dict[str, Any]", OmegaConf.to_container(OmegaConf.select(config, "hydra.launcher") or DictConfig({})))
+    if "_target_" not in node:
+        node = built_in | node
+    if "_target_" not in node:
+        raise ConfigError(f"{GROUP}={choice}: the file sets no _target_. Start it with `defaults: [submitit_slurm]`.")
+    name = TARGETS.get(str(node.pop("_target_")))
+    if name is None:  # a third-party plugin validates its own node
+        node, overrides = {}, [override for override in overrides if not parse_key(override).startswith(LAUNCHER)]
+    standard, older = (_parse_overrides(overrides, prefix) for prefix in (LAUNCHER, f"{LAUNCH}."))
+    node = _merge_nested(node, standard)  # other settings may interpolate the overridden values
+    resolved = _resolve(config, "hydra.launcher", node)
+    launch_node = _resolve(config, LAUNCH, config.get(LAUNCH) or {})
+    typed = [(LAUNCHER, _select_nested(resolved, standard)), (f"{LAUNCH}.", _resolve(config, LAUNCH, older))]
+    resolved = {key: value for key, value in resolved.items() if value is not None}
+    sources = [(LAUNCHER, resolved), (f"{LAUNCH}.", launch_node), *typed]
+    if name is None or name not in CLUSTERS:
+        given = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}
+        reason = f"not supported by the {choice} launcher. Add {GROUP}=submitit_slurm or {GROUP}=submitit_local"
+        if errors := [
+            f"{key}={show(value)}: {reason}, or remove it." for key, value in given.items() if value is not None
+        ]:
+            raise ConfigError(*errors)
+        return LauncherSettings(name, {}, {})
+    inherited = {key: resolved.pop(key) for key in list(resolved) if key in built_in and node.get(key) == built_in[key]}
+    paths = [path for folder in folders if (path := folder / LAUNCH / f"{name}.yaml").is_file()][:1]
+    sources = [
+        (LAUNCHER, inherited),
+        *((f"{path}: ", _resolve(config, LAUNCH, read_tree(path, way=_FILE_HINT))) for path in paths),
+        *sources[:2],
+    ]
+    files = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in sources))
+    command_line = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in typed))
+    for field, setting in read_layer(name, typed[0][1], LAUNCHER).items():
+        if field not in command_line or command_line[field].value != setting.value:
+            raise ConfigError(f"{setting}: conflicts with {command_line.get(field, 'launch.*')}. Remove one of them.")
+    return LauncherSettings(name, files, command_line)
+
+
+def _find_built_in(choice: str | None, folders: Sequence[Path], visited: tuple[str | None, ...] = ()) -> dict[str, Any]:
+    """Read the built-in launcher file that a choice replaces or extends; empty if there is none.
+
+    Hydra does not load it if the user's file has the same name, or names it in `override /hydra/launcher`.
+    """
+    paths = [path for folder in folders if (path := folder / GROUP / f"{choice}.yaml").is_file()]
+    defaults = read_tree(paths[0], way=_FILE_HINT).get("defaults") if paths and choice not in visited else None
+    for entry in defaults or ():
+        parents = [value for key, value in entry.items() if GROUP in key] if isinstance(entry, dict) else [entry]
+        for parent in parents:
+            if built_in := _find_built_in(Path(str(parent).partition("@")[0]).stem, folders, (*visited, choice)):
+                return built_in
+    for root in (conf_dir(), conf_dir() / "_plugins"):
+        if (path := root / GROUP / f"{choice}.yaml").is_file():
+            return read_tree(path)
+    return {}
+
+
+def _parse_overrides(overrides: Sequence[str], prefix: str) -> dict[str, Any]:
+    """Parse the overrides whose keys start with `prefix` into nested settings."""
+    settings: dict[str, Any] = {}
+    for override in overrides:
+        if (key := parse_key(override)).startswith(prefix):
+            value = _parse_value(override, key.removeprefix(prefix))
+            for part in reversed(key.removeprefix(prefix).split(".")):
+                value = {part: value}
+            settings = _merge_nested(settings, value)
+    return settings
+
+
+def _parse_value(override: str, name: str) -> Any:
+    """Parse the value of an override. Deleting a setting with `~` sets it to null."""
+    key = parse_key(override)
+    if "=" not in override and not override.startswith("~"):
+        raise ConfigError(f"{override}: expected {key}=VALUE.")
+    text = "null" if override.startswith("~") or override.partition("=")[2] == "None" else override.partition("=")[2]
+    hint = f"To pass it as text, quote it twice: {key}='\"{visible(text)}\"'"
+    if name in FIELDS and FIELDS[name].is_text:
+        text = quote_text(text, lists=FIELDS[name].is_list)
+    try:
+        parsed = OverridesParser.create().parse_overrides([f"value={text}"])[0]
+    except (HydraException, ValueError, RecursionError) as error:
+        raise ConfigError(f"{visible(override)}: cannot parse the value. {hint}") from error
+    if parsed.is_sweep_override():
+        raise ConfigError(f"{override}: has several values, but all jobs get the same resources. {hint}")
+    return parsed.value()
+
+
+def _merge_nested(base: Any, update: Any) -> Any:
+    if not isinstance(base, dict) or not isinstance(update, dict):
+        return update
+    return base | {key: _merge_nested(base.get(key), value) for key, value in update.items()}
+
+
+def _select_nested(resolved: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the resolved values of the typed settings, without the sbatch options that came from files."""
+    selected = {key: resolved[key] for key in typed}
+    if isinstance(typed.get(CUSTOM), dict):
+        selected[CUSTOM] = {option: resolved[CUSTOM][option] for option in typed[CUSTOM]}
+    return selected
+
+
+def _resolve(config: DictConfig, key: str, settings: Any) -> dict[str, Any]:
+    """Put settings into the config at `key` and return them with interpolations resolved."""
+    if not isinstance(settings, Mapping):
+        raise ConfigError(f"{key}={settings}: expected KEY: VALUE pairs. Select a launcher with {GROUP}=NAME.")
+    if not settings:
+        return {}
+    try:
+        OmegaConf.update(config, key, settings, merge=False, force_add=True)
+        node = OmegaConf.select(config, key)
+        with current_config(config):
+            resolved = cast("dict[str, Any]", OmegaConf.to_container(node, resolve=True, throw_on_missing=True))
+    except OmegaConfBaseException as error:
+        hint = "Set it on the command line; write a shell variable as $NAME"
+        raise ConfigError(f"{error.full_key or key}: {str(error).splitlines()[0]}. {hint}.") from error
+    folder = resolved.get("submitit_folder")
+    if folder and isinstance(folder, str):
+        written = cast("dict[str, Any]", OmegaConf.to_container(node))["submitit_folder"]
+        # An unset ${hydra.sweep.dir} stands for the sweep's folder, to which relative paths refer later.
+        if not (written.startswith("${hydra") and folder.split("/")[0] == UNSET_DIR):
+            expanded = os.path.expanduser(folder)  # noqa: PTH111 - pathlib raises for an unknown user
+            resolved["submitit_folder"] = str(Path(expanded).absolute())
+    return resolved

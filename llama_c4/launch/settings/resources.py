@@ -1,0 +1,228 @@
+"""Merge job settings from several sources and validate them as a `LaunchConfig`.
+
+Each source (a file, a campaign stage, the command line) is read into a *layer*, which maps the fields of `LaunchConfig`
+to values and remembers how the user wrote them. Values are validated after merging, so an override can correct a file.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+from difflib import get_close_matches
+from functools import cache
+from typing import Any, NamedTuple
+
+from pydantic import ValidationError
+
+from llama_c4.config.conf_files import LAUNCH, conf_dir
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import show, visible
+from llama_c4.config.yaml_io import read_tree
+from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig, load_resources, split_gres
+from llama_c4.launch.slurm.sbatch import OPTION_FIELDS, explain_rejection
+
+ALIASES = {
+    "timeout_min": "time",
+    "gpus_per_node": "gpus",
+    "cpus_per_task": "cpus",
+    "mem_gb": "mem",
+    "array_parallelism": "parallel",
+    "signal_delay_s": "signal_seconds",
+}
+"""Key of hydra-submitit-launcher → field of `LaunchConfig`, where they differ. Every source accepts both names."""
+CUSTOM = "additional_parameters"
+"""A layer holds each entry separately, as `additional_parameters.OPTION`."""
+GPU_FIELDS = ("gpus", "gpus_per_task", "gres", f"{CUSTOM}.gpus")
+MEMORY_FIELDS = ("mem", "mem_per_cpu", "mem_per_gpu")
+CPU_FIELDS = ("cpus", "cpus_per_gpu")
+_EXPECTED = {
+    "timeout_min": "a whole number of minutes, such as 720",
+    "time": "a time such as 90 (minutes), 12:00:00 or 1-12:00:00, in quotes if it is in a YAML file",
+    "mem_gb": "a number of gigabytes, such as 32",
+    **dict.fromkeys(MEMORY_FIELDS, "a size such as 16G"),
+    **dict.fromkeys(("gpus", "gpus_per_task"), "a number of GPUs, on SLURM optionally with a type, such as a100:1"),
+    **dict.fromkeys(("setup", "srun_args"), "a list of strings in brackets"),
+    CUSTOM: "sbatch options with their values, such as {mail-type:END}",
+}
+
+
+class Setting(NamedTuple):
+    """A setting's key and value as the user wrote them, and the value converted for its field."""
+
+    key: str
+    written: Any
+    value: Any
+
+    @property
+    def name(self) -> str:
+        return self.key.rpartition(".")[2]
+
+    def __str__(self) -> str:
+        return visible(f"{self.key}={show(self.written)}")
+
+
+Layer = dict[str, Setting]
+
+
+@cache
+def read_defaults(backend: str) -> Mapping[str, Any]:
+    """Return the fields that a back end supports, with their defaults."""
+    return read_tree(conf_dir() / LAUNCH / f"{backend}.yaml")
+
+
+def read_layer(backend: str, settings: Mapping[str, Any], prefix: str) -> Layer:
+    """Read one source of settings, whose keys start with `prefix` in messages.
+
+    Raises:
+        ConfigError: The source gives different values to the two names of a setting.
+    """
+    layer: Layer = {}
+    for name, value in settings.items():
+        field = name if name in read_defaults(backend) else ALIASES.get(name, str(name))
+        setting = Setting(f"{prefix}{name}", value, _convert(field, name, value))
+        if layer.setdefault(field, setting).value != setting.value:
+            raise ConfigError(f"{layer[field]} and {setting} are the same setting. Remove one of them.")
+    if CUSTOM in layer and isinstance(layer[CUSTOM].value, dict):
+        for name, value in layer.pop(CUSTOM).value.items():
+            key, option = f"{prefix}{CUSTOM}.{name}", str(name).lstrip("-").replace("_", "-")
+            if option in OPTION_FIELDS and value is not None:  # wins over the named setting, as in submitit
+                # Left as a number, and so rejected, if YAML may have made it from an unquoted HOURS:MINUTES:SECONDS.
+                text = value if option == "time" and type(value) is int and value >= 3600 else str(value)
+                layer[OPTION_FIELDS[option]] = Setting(key, value, _convert(OPTION_FIELDS[option], option, text))
+            else:
+                layer[f"{CUSTOM}.{option}"] = Setting(key, value, value)
+    return layer
+
+
+def _convert(field: str, name: str, value: Any) -> Any:
+    """Convert a value to its field's type and unit. Invalid values are left to `build_resources`."""
+    if field not in FIELDS or not isinstance(value, (str, int, float)) or isinstance(value, bool):
+        return value
+    leaf = FIELDS[field]
+    text = str(int(value) if isinstance(value, float) and value.is_integer() else value)
+    if field in MEMORY_FIELDS:
+        size = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]+)?) ?(?:([KMGT])(?:I?B)?)?", text.upper())
+        if size is None:
+            return value
+        number, unit = float(size[1]), size[2] or ("G" if name == "mem_gb" else "")
+        if number.is_integer():
+            return f"{int(number)}{unit}"
+        return f"{math.ceil(number * 1024 ** ('KMGT'.index(unit or 'M') - 1))}M"
+    if {int, float} & set(leaf.types) and re.fullmatch(r"[0-9]{1,15}", text):  # ${oc.env:…} yields strings
+        return int(text)
+    if leaf.is_text and not leaf.is_list and name != "time":  # YAML reads an unquoted 12:00:00 as 43200
+        return text or None
+    return value
+
+
+def merge_layers(*layers: Layer) -> Layer:
+    """Merge layers; later ones win, also over other ways to request the same resource, which sbatch would reject."""
+    merged: Layer = {}
+    for layer in layers:
+        gpu_types = re.findall(r"([^:,\s]+):\d+", " ".join(list_gpu_requests(merged)))
+        for fields in (CPU_FIELDS, MEMORY_FIELDS):
+            if any(layer[field].value is not None for field in fields if field in layer):
+                merged = {field: setting for field, setting in merged.items() if field not in fields}
+        if list_gpu_requests(layer):
+            gres = merged.get("gres")
+            merged = {field: setting for field, setting in merged.items() if field not in GPU_FIELDS}
+            if gres and (others := split_gres(str(gres.value or ""))[1]):
+                merged["gres"] = Setting(gres.key, others, others)
+        merged |= layer
+        # A plain count changes the number of GPUs, not their type.
+        if len(gpu_types) == 1 and (gpus := layer.get("gpus")) and type(gpus.value) is int and gpus.value > 0:
+            merged["gpus"] = gpus._replace(value=f"{gpu_types[0]}:{gpus.value}")
+    return merged
+
+
+def list_gpu_requests(layer: Layer) -> list[str]:
+    """List a layer's GPU requests, each as `[TYPE:]COUNT`."""
+    values = {
+        field: str(layer[field].value) for field in GPU_FIELDS if field in layer and layer[field].value is not None
+    }
+    return [*split_gres(values.pop("gres", ""))[0], *values.values()]
+
+
+def dump_layer(layer: Layer) -> dict[str, Any]:
+    """Return a layer's values as nested settings, by field name."""
+    settings = {field: setting.value for field, setting in layer.items() if "." not in field}
+    options = {field.partition(".")[2]: s.value for field, s in layer.items() if "." in field and s.value is not None}
+    return {CUSTOM: options, **settings} if options else settings
+
+
+def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> LaunchConfig:
+    """Validate settings and fill in the back end's defaults.
+
+    Args:
+        portable: Accept settings of other back ends, as a campaign file may hold them.
+    Raises:
+        ConfigError: With one message per invalid setting.
+    """
+    defaults = read_defaults(backend)
+    errors = check_keys(backend, layer, portable=portable)
+    layer = {field: setting for field, setting in layer.items() if field not in errors}
+    errors |= _check_values(layer, defaults)
+    valid = {field: setting for field, setting in layer.items() if field not in errors}
+    sources = {field: str(setting) for field, setting in valid.items()}
+    try:
+        resources = load_resources({**defaults, **dump_layer(valid), "sources": sources})
+    except ValidationError as error:
+        for field in (str(details["loc"][0]) for details in error.errors()):
+            expected = _EXPECTED.get(layer[field].name) or _EXPECTED.get(field) or FIELDS[field].rule
+            errors[field] = f"{layer[field]}: expected {expected}."
+    if errors:
+        raise ConfigError(*errors.values())
+    return resources
+
+
+def read_resources(backend: str, settings: Mapping[str, Any], *, key: str) -> LaunchConfig:
+    """Validate the resources that a campaign stores under `key`. Raises ConfigError."""
+    resources = build_resources(backend, read_layer(backend, settings, f"{key}."), portable=True)
+    resources.sources.clear()  # the user may have written them elsewhere
+    return resources
+
+
+def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[str, str]:
+    """Return field → error for the settings that are unknown or, unless `portable`, that the back end lacks."""
+    standard = {field: name for name, field in ALIASES.items()}
+    supported = [standard.get(field, field) for field in read_defaults(backend)]
+    errors = {}
+    for field, setting in layer.items():
+        head = CUSTOM if field.startswith(f"{CUSTOM}.") else field
+        if head not in FIELDS:
+            prefix = setting.key.removesuffix(field)
+            near = get_close_matches(field, [*supported, *read_defaults(backend)], n=1, cutoff=0.7)
+            hint = f"Did you mean {prefix}{near[0]}?" if near else f"Available: {', '.join(supported)}."
+            if CUSTOM in supported:
+                hint += f" Other sbatch options belong in {prefix}{CUSTOM}."
+            errors[field] = f"{setting}: unknown launcher setting. {hint}"
+        elif portable or setting.value is None:
+            continue
+        elif head not in read_defaults(backend):
+            errors[field] = f"{setting}: not supported by the {backend} launcher. Available: {', '.join(supported)}."
+        elif backend == "local" and field == "gpus" and isinstance(setting.value, str):
+            errors[field] = f"{setting}: expected a number. Select local GPUs with CUDA_VISIBLE_DEVICES."
+    return errors
+
+
+def _check_values(layer: Layer, defaults: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (field, error) for the rules that the field types do not express."""
+    for field, setting in layer.items():
+        value = setting.value
+        if value is None:
+            if defaults.get(field) not in (None, [], {}):
+                yield field, f"{setting}: expected a value (default: {show(defaults[field])})."
+        elif "." in field:
+            if reason := explain_rejection(field.partition(".")[2], value):
+                yield field, f"{setting}: {reason}. Remove it or set it to null."
+        elif isinstance(value, str) and not value.isprintable():
+            yield field, f"{setting}: expected one line of text. Shell commands belong in {LAUNCHER}setup."
+        elif field in ("nodes", "tasks_per_node") and value != 1:
+            hint = f"Set {LAUNCHER}{field}=1; runtime.processes=N trains on N GPUs of the node"
+            yield field, f"{setting}: expected 1, because a job is one task on one node. {hint}."
+        elif field == "srun_args" and isinstance(value, list) and value:
+            if "use_srun" in layer and layer["use_srun"].value is False:
+                yield field, f"{setting}: has no effect with {layer['use_srun']}. Remove one of them."
+            elif re.search(r"(^| )(-[nN] ?|--(nodes|ntasks[a-z-]*)[= ])(?!1( |$))\d", " ".join(map(str, value))):
+                yield field, f"{setting}: a job is one task on one node. Use runtime.processes=N for N GPUs."

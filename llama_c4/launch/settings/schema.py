@@ -1,0 +1,163 @@
+"""The resources and options of a job. `launcher_config` and `resources` read them from the user's settings."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, TypeAdapter
+
+from llama_c4.config.conf_files import LAUNCH
+from llama_c4.config.fields import leaves_of
+from llama_c4.config.formatting import show
+from llama_c4.config.schema import RunConfig, frozen, observation
+
+LAUNCHER = "hydra.launcher."
+MEMORY = r"^[0-9]+[KMGT]?$"
+Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1-9][0-9]{0,5}$")]
+
+
+@frozen
+class LaunchConfig:
+    """A job of a sweep or campaign and how its cluster treats it; no part of a run's configuration or identity.
+
+    `conf/launch/NAME.yaml` has the settings that mean something on the cluster NAME; the others are null there.
+    """
+
+    account: str | None = observation(min_length=1)
+    partition: str | None = observation(min_length=1)
+    qos: str | None = observation(min_length=1)
+    constraint: str | None = observation(min_length=1)
+    """Features that a node must have, as sbatch takes them."""
+    gpus: Gpus | None = observation()
+    """GPUs reserved for a job, as COUNT or TYPE:COUNT. Training uses `runtime.processes` of them."""
+    cpus: int | None = observation(gt=0)
+    """Cores of a job; null takes its GPUs' share of them."""
+    mem: str | None = observation(pattern=MEMORY)
+    """Memory of a job, in MiB without a letter."""
+    time: str | None = observation(pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$")
+    """Time limit of one start: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 asks for none."""
+    signal_seconds: int | None = observation(gt=0)
+    """So long before the time limit a job is told to save its state, and goes back into the queue."""
+    restarts: int | None = observation(ge=0)
+    """How often a job that was preempted or met its time limit starts again."""
+    parallel: int | None = observation(gt=0)
+    """Most jobs of one stage at a time."""
+    max_array_size: int | None = observation(gt=0)
+    """Most jobs of one array; null asks the scheduler."""
+    slots: int | None = observation(gt=0)
+    """Most jobs on this machine at a time."""
+    python: str | None = observation(min_length=1)
+    """Interpreter of the jobs, a word of bash that may hold variables of `environment`; null takes this one."""
+    setup: tuple[str, ...] | None = observation()
+    """Lines of bash that a job begins with."""
+    environment: dict[str, dict[str, str | int]] | None = observation()
+    """Architecture as `uname -m` tells it, or `any` → variables that a job has there."""
+    code_change: Literal["tell", "refuse"] | None = observation()
+    """What a job does that finds other code than it was submitted with."""
+    detach: bool | None = observation()
+    """A sweep is submitted and left alone."""
+    exclude: str | None = observation(min_length=1)
+    gres: str | None = observation(min_length=1)
+    gpus_per_task: Gpus | None = observation()
+    cpus_per_gpu: int | None = observation(gt=0)
+    mem_per_cpu: str | None = observation(pattern=MEMORY)
+    mem_per_gpu: str | None = observation(pattern=MEMORY)
+    nodes: int | None = observation(default=1)
+    tasks_per_node: int | None = observation(default=1)
+    max_num_timeout: int | None = observation(ge=0)
+    """Maximum number of requeues at the time limit. Unlike `restarts`, it does not count preemptions."""
+    name: str | None = observation(min_length=1)
+    """Prefix of the job name; null uses the name of the sweep's folder."""
+    comment: str | None = observation(min_length=1)
+    submitit_folder: str | None = observation(min_length=1)
+    """Folder of the batch scripts and SLURM's output, relative to the sweep's folder; null uses `jobs`."""
+    stderr_to_stdout: bool | None = observation(default=False)
+    use_srun: bool | None = observation(default=True)
+    srun_args: tuple[str, ...] | None = observation()
+    additional_parameters: dict[str, str | int | bool] | None = observation()
+    """Further sbatch options by their long names."""
+    timeout_min: float | None = observation(ge=0)
+    """Minutes after which a local job saves a checkpoint and stops; 0 means no limit. SLURM jobs use `time`."""
+    mem_gb: float | None = observation(ge=0)
+    """Memory of a local job in GiB, which limits the number of concurrent jobs. SLURM jobs use `mem`."""
+    sources: dict[str, str] = observation(default_factory=dict)
+    """Field → `KEY=VALUE` as the user wrote it, for messages. Not a setting."""
+
+    @property
+    def gpu_specs(self) -> dict[str, str]:
+        """Field → comma-separated `[TYPE:]COUNT`, for each field that requests GPUs."""
+        requests = {
+            "gpus": self.gpus,
+            "gpus_per_task": self.gpus_per_task,
+            "gres": ",".join(split_gres(self.gres or "")[0]) or None,
+            "additional_parameters.gpus": (self.additional_parameters or {}).get("gpus"),
+        }
+        return {field: str(request) for field, request in requests.items() if request is not None}
+
+    @property
+    def gpu_requests(self) -> dict[str, int]:
+        """Field → number of GPUs, for each field that requests GPUs."""
+        count = re.compile(r"(?:^|[:,])([0-9]{1,9})(?=,|$)")
+        return {field: sum(map(int, count.findall(spec))) for field, spec in self.gpu_specs.items()}
+
+    @property
+    def num_gpus(self) -> int | None:
+        """Number of GPUs per job, however they are requested; None leaves it to the cluster."""
+        return max(self.gpu_requests.values(), default=None)
+
+    def describe(self, field: str) -> str:
+        """Format a field as `KEY=VALUE`, in the user's spelling if the user set it."""
+        return self.sources.get(field) or f"{field}={show(getattr(self, field))}"
+
+
+FIELDS = {leaf.key: leaf for leaf in leaves_of(LaunchConfig, "") if leaf.key != "sources"}
+
+
+def load_resources(record: Mapping[str, Any]) -> LaunchConfig:
+    """Build resources from plain values; missing fields are unset. Raises pydantic's ValidationError."""
+    unset = {field: None for field, leaf in FIELDS.items() if leaf.info.is_required()}
+    return _build_adapter().validate_json(json.dumps({**unset, **record}, default=str))
+
+
+@cache
+def _build_adapter() -> TypeAdapter[LaunchConfig]:
+    return TypeAdapter(LaunchConfig)
+
+
+def split_gres(gres: str) -> tuple[list[str], str]:
+    """Split sbatch's `--gres` into the GPU requests, each as `[TYPE:]COUNT`, and the remaining resources."""
+    gpus, others = [], []
+    for entry in gres.split(","):
+        name, *parts = re.sub(r"^gres[:/]", "", entry.strip()).split(":")
+        if name == "gpu":
+            gpus.append(":".join(parts if parts and parts[-1].isdigit() else [*parts, "1"]))
+        else:
+            others.append(entry)
+    return gpus, ",".join(others)
+
+
+def split_launch(overrides: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split overrides into `launch.*` and the rest."""
+    launch = [override for override in overrides if override.lstrip("+~").startswith(f"{LAUNCH}.")]
+    return launch, [override for override in overrides if override not in launch]
+
+
+def warn_about_idle_gpus(launch: LaunchConfig, runs: Sequence[RunConfig] = ()) -> None:
+    """Warn if jobs reserve more GPUs than they use.
+
+    Args:
+        launch: The jobs' resources.
+        runs: The runs they train; empty for analyses and evaluations, which use one GPU.
+    """
+    used = min((run.runtime.processes for run in runs), default=1)
+    field, reserved = max(launch.gpu_requests.items(), key=lambda request: request[1], default=("gpus", 0))
+    if reserved > used:
+        fix = f"Set {LAUNCHER}gpus_per_node={used}"
+        if runs and all(run.topology.name == "sync" for run in runs):
+            fix += f", or runtime.processes={reserved} for data-parallel training"
+        print(f"warning: {launch.describe(field)}: a job uses only {used} of these GPUs. {fix}.", file=sys.stderr)

@@ -1,0 +1,1 @@
+"""The SLURM launcher, built on submitit."""

@@ -1,0 +1,1 @@
+"""Run the jobs of a Hydra multirun with the selected launcher."""

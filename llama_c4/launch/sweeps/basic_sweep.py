@@ -1,0 +1,51 @@
+"""The launcher `basic`: train the jobs one after another in this process."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from llama_c4.config.errors import TrainingError, UserError
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.sweep import Job
+from llama_c4.run.data_checks import Prepared
+from llama_c4.run.hydra.job import HydraJob, describe_job, run_hydra_job
+from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+
+Train = Callable[[RunConfig, Prepared | None], int]
+"""Trains one configuration, given its plan and token cache if they are open, and returns the exit code."""
+
+
+def run_basic_sweep(jobs: Sequence[Job], works: Sequence[Prepared | None], train: Train) -> tuple[int, list[str]]:
+    """Train all jobs, and return the exit code and one line per failed job.
+
+    Raises:
+        SystemExit: A signal or a deadline stopped a job.
+    """
+    failed = []
+    for job, work in zip(jobs, works, strict=True):
+        name = f"job {job.hydra_job_num}"
+        print(f"[{job.number + 1}/{len(jobs)}] {name}: {job.label}", flush=True)
+        hydra_job = describe_job(job.config, job.overrides, job_num=job.hydra_job_num)
+        code, reason = try_job(hydra_job, partial(train, job.config, work))
+        if code in EXITS_OF_STOPPED:
+            print(f"{name} was stopped; the same command resumes the sweep", file=sys.stderr)
+            raise SystemExit(code)
+        if code:
+            failed.append(f"{name} ({job.label}): {reason}")
+            print(f"{name} failed: {reason}", file=sys.stderr)
+    return (1 if failed else 0), failed
+
+
+def try_job(job: HydraJob, train: Callable[[], int]) -> tuple[int, str]:
+    """Run a job, and return its exit code and the reason to report if the code is not 0."""
+    try:
+        code = run_hydra_job(job, train)
+    except (UserError, TrainingError) as error:
+        return error.exit_code, str(error)
+    except Exception as error:  # one job's crash must not cancel the others
+        traceback.print_exc()
+        return 1, f"{type(error).__name__}: {error}"
+    return code, f"exit code {code}, see its run folder"

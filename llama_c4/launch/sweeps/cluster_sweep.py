@@ -1,0 +1,168 @@
+"""`-m hydra/launcher=slurm|local|debug`: the jobs of a sweep as one stage of a cluster.
+
+All jobs are composed and validated first. Their resolved configurations and Hydra settings are stored as files, and a
+submitted job receives only its index.
+
+The folder of a sweep is named after what it trains, so the same command finds it again: it submits what did not end
+well, watches what still runs, and starts nothing twice. Runs that another sweep has submitted stay in that sweep; the
+remaining runs get a folder of their own.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from llama_c4.config.compose import to_yaml
+from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.config.formatting import counted, path_word
+from llama_c4.config.identity import recipe_identity, run_folder
+from llama_c4.config.sweep import Job
+from llama_c4.launch.clusters import cluster_named
+from llama_c4.launch.monitor import follow, outcome
+from llama_c4.launch.paths import SlotPlace, make_folders
+from llama_c4.launch.settings.schema import LaunchConfig
+from llama_c4.launch.stages import TRAIN_CALL, Cluster, SlotStatus, Stage
+from llama_c4.launch.stored_jobs import store_jobs
+from llama_c4.launch.sweeps.cost_forecast import data_faults, expected_device, forecast_table, forecasts, known_rates
+from llama_c4.launch.sweeps.submitted_runs import (
+    STAGE,
+    SubmittedRun,
+    find_submitted,
+    list_sweep_dirs,
+    read_planned_runs,
+    wait_for_slots,
+)
+from llama_c4.run.data_checks import is_finished
+from llama_c4.run.hydra.description import describe_jobs
+from llama_c4.run.hydra.settings import check_jobs
+from llama_c4.runtime.atomic_io import write_json, write_text
+
+
+def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> tuple[int, list[str]]:
+    """Submit all jobs and, unless they are to be left alone, wait until they have ended.
+
+    Returns:
+        The exit code (0, 1 where a job failed, 75 where one was stopped) and a line for every job that failed.
+    Raises:
+        ConfigError: A job cannot run, or its run folder belongs to another recipe.
+        TrainingError: The scheduler refused.
+    """
+    folder, cluster = sweep_folder(jobs, on=on), cluster_named(on)
+    stage = Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
+    _look_ahead(jobs, stage, cluster)
+    submitted = find_submitted(jobs, folder, on=on)
+    if all(run.folder == folder for run in submitted):
+        submitted = []  # the cluster itself resumes a folder
+    others = _report_submitted(submitted, len(jobs))
+    numbers = {run.job.number for run in submitted}
+    ended: list[tuple[SlotStatus, Job, Path]] = []
+    if remaining := [job for job in jobs if job.number not in numbers]:
+        folder = sweep_folder(remaining, on=on)
+        remaining = _restore_order(folder, remaining)
+        write_plan(folder, remaining)
+        _link_folder(folder, remaining)
+        statuses = follow(folder, [replace(stage, num_slots=len(remaining))], on=on, cluster=cluster)
+        ended = [(status, remaining[status.slot], folder) for status in statuses]
+    if launch.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
+        return 0, []
+    for other, slots in others.items():
+        ended += [(status, slots[status.slot], other) for status in wait_for_slots(other, set(slots))]
+    code, failed = outcome([status for status, _, _ in ended])
+    return code, [_line(status, job, owner) for status, job, owner in ended if status in failed]
+
+
+def _report_submitted(submitted: Sequence[SubmittedRun], total: int) -> dict[Path, dict[int, Job]]:
+    """Print which sweeps have some of the jobs, and return sweep folder → slot → job."""
+    folders: dict[Path, dict[int, Job]] = {}
+    for run in submitted:
+        folders.setdefault(run.folder, {})[run.slot] = run.job
+    for folder, slots in folders.items():
+        count = f"{len(slots)} of {counted(total, 'job')}"
+        print(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {path_word(folder)}`", flush=True)
+    return folders
+
+
+def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
+    """Order jobs as in the folder's plan, because the states of slots are stored by index."""
+    place = SlotPlace(folder, STAGE, 0)
+    if not place.plan.exists():
+        return list(jobs)
+    by_run = {str(run_folder(job.config)): job for job in jobs}
+    stored = [run["run"] for run in read_planned_runs(folder)]
+    if sorted(stored) != sorted(by_run):
+        raise CheckpointError(f"{place.plan}: lists other runs. Restore it, or remove {folder} once its jobs end.")
+    return [by_run[run] for run in stored]
+
+
+def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
+    """Link the sweep's folder from its other output directories, where later sweeps look for it."""
+    for directory in list_sweep_dirs(jobs):
+        link = directory / folder.name
+        try:
+            if not link.exists():
+                directory.mkdir(parents=True, exist_ok=True)
+                link.unlink(missing_ok=True)  # its target was deleted
+                link.symlink_to(os.path.relpath(folder.resolve(), directory.resolve()))
+        except OSError as error:
+            raise CheckpointError(
+                f"{link}: cannot create a link ({error.strerror}). Use one writable output directory for all jobs."
+            ) from error
+
+
+def _look_ahead(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
+    """Tell what the jobs will take, and refuse those that could not run."""
+    known = known_rates(Path(jobs[0].config.run.output_dir))
+    device = expected_device(is_here=cluster.is_here, gpus=stage.resources.num_gpus)
+    print(forecast_table(forecasts({STAGE: len(jobs)}, {STAGE: jobs}, given={}, known=known, device=device)))
+    refused = [*cluster.refusals([stage]), *data_faults(jobs)]
+    for job in jobs:
+        try:
+            is_finished(job.config, run_folder(job.config))
+        except UserError as error:
+            refused.append(f"job {job.number} ({job.label}): {error}")
+    if refused:
+        raise ConfigError(*refused)
+
+
+def sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
+    """Where a sweep keeps its jobs: beside its runs, under a name that follows from them and the cluster."""
+    runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
+    digest = hashlib.sha256(json.dumps([on, runs]).encode()).hexdigest()
+    candidates = [directory / f"{on}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
+    existing = [path for path in candidates if path.is_dir() and not path.is_symlink()]
+    return (existing or [path for path in candidates if not path.is_symlink()] or candidates)[0]
+
+
+def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
+    """The resolved configuration of every job, and the list of them, which comes last."""
+    hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+    check_jobs(hydra_jobs)
+    make_folders(folder, STAGE)
+    place = SlotPlace(folder, STAGE, 0)
+    configs = place.plan.parent / "configs"
+    configs.mkdir(exist_ok=True)
+    for slot, job in enumerate(jobs):
+        write_text(configs / f"{slot:03d}.yaml", to_yaml(job.config))
+    store_jobs(place.plan.parent, hydra_jobs)
+    runs = [
+        {
+            "config": str((configs / f"{slot:03d}.yaml").relative_to(folder)),
+            "label": job.label,
+            "run": str(run_folder(job.config)),
+            "recipe": recipe_identity(job.config),
+        }
+        for slot, job in enumerate(jobs)
+    ]
+    write_json(place.plan, {"runs": runs})
+
+
+def _line(status: SlotStatus, job: Job, folder: Path) -> str:
+    log = SlotPlace(folder, status.stage, status.slot).log
+    place = log if log.exists() else run_folder(job.config)
+    where = f"; see {place}" if place.exists() else ""
+    return f"job {job.number} ({job.label}): {status.told.splitlines()[0]}{where}"

@@ -1,0 +1,177 @@
+"""Run planned jobs with a third-party Hydra launcher, such as joblib.
+
+The launcher only transports the jobs. It gets a placeholder config per job, so Hydra's `run_job` writes no files and
+fires no callbacks; the task then runs the planned job as every other launcher does.
+"""
+
+from __future__ import annotations
+
+import copy
+import multiprocessing
+import os
+import signal
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from pathlib import Path
+from typing import Any
+
+from hydra._internal.callbacks import Callbacks
+from hydra._internal.config_loader_impl import ConfigLoaderImpl
+from hydra.core.hydra_config import HydraConfig
+from hydra.core.plugins import Plugins
+from hydra.core.singleton import Singleton
+from hydra.types import HydraContext
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.config.sweep import Job
+from llama_c4.launch.search.sweeper_config import check_plugin
+from llama_c4.launch.sweeps.basic_sweep import Train, try_job
+from llama_c4.run.hydra.description import describe_jobs
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, EXITS_OF_STOPPED, SIGNALS, StopRequest
+
+JOBLIB_LAUNCHER = "hydra_plugins.hydra_joblib_launcher.joblib_launcher.JoblibLauncher"
+
+
+def check_plugin_launcher(config: DictConfig) -> None:
+    """Raise ConfigError for an unknown key in `hydra.launcher`, or a joblib setting that cannot work."""
+    check_plugin(config, "launcher")
+    try:
+        with current_config(config):
+            settings = dict(config.hydra.launcher)
+    except OmegaConfBaseException as error:
+        raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Set it to a valid value.") from error
+    if settings["_target_"] != JOBLIB_LAUNCHER:
+        return
+    if settings.get("n_jobs") == 0:
+        raise ConfigError("hydra.launcher.n_jobs=0: expected a number of workers, or -1 for one per CPU.")
+    for key, expected in {"backend": "loky", "prefer": "processes", "require": None}.items():
+        if settings.get(key) not in (None, expected):
+            raise ConfigError(
+                f"hydra.launcher.{key}={settings[key]}: jobs need the worker processes of joblib's default backend, "
+                "loky. Remove this setting."
+            )
+
+
+def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
+    """Train all jobs, and return the exit code and one line per failed job.
+
+    Raises:
+        TrainingError: The launcher itself failed, for example because a worker was killed.
+    """
+    config, task = _build_launcher_config(jobs), _Task(jobs, train)
+    context = HydraContext(config_loader=_PlaceholderLoader(), callbacks=Callbacks())
+    hydra_config: Any = HydraConfig.instance()  # a launcher that runs a job in this process replaces it
+    outcomes: list[tuple[int, str]] = []
+    with _forward_signals() as stop_codes:
+        try:
+            launcher = Plugins.instance().instantiate_launcher(hydra_context=context, task_function=task, config=config)
+            results = launcher.launch([[f"job={job.number}"] for job in jobs], initial_job_idx=jobs[0].hydra_job_num)
+            outcomes = [result.return_value for result in results]
+        except Exception as error:  # plugins have no common exception type
+            if not stop_codes:
+                raise TrainingError(
+                    f"{config.hydra.launcher._target_} failed: {type(error).__name__}: {error}\n"
+                    "Check hydra.launcher; the same command resumes the sweep."
+                ) from error
+        finally:
+            Singleton._instances[HydraConfig] = hydra_config
+    failed = [
+        f"job {job.hydra_job_num} ({job.label}): {reason}"
+        for job, (code, reason) in zip(jobs, outcomes, strict=not stop_codes)
+        if code not in (0, *EXITS_OF_STOPPED)
+    ]
+    stop_codes += [code for code, _ in outcomes if code in EXITS_OF_STOPPED]
+    if stop_codes:
+        print("the sweep was stopped; the same command resumes it", file=sys.stderr)
+        return stop_codes[0], failed
+    return (1 if failed else 0), failed
+
+
+def _build_launcher_config(jobs: Sequence[Job]) -> DictConfig:
+    """Return the `hydra` node with resolved launcher settings and without the job settings that the task applies."""
+    config = compose_hydra(jobs[0].overrides, job_num=jobs[0].hydra_job_num)
+    hydra = config.hydra
+    hydra.sweep.dir, hydra.sweep.subdir = str(Path(jobs[0].config.run.output_dir).absolute()), "."
+    with current_config(config):
+        OmegaConf.resolve(hydra.launcher)
+        hydra.job.name = str(hydra.job.name)
+    hydra.output_subdir, hydra.job.chdir, hydra.job.env_set, hydra.verbose = None, False, {}, False
+    hydra.hydra_logging = hydra.job_logging = {"root": None}
+    if hydra.launcher._target_ == JOBLIB_LAUNCHER and hydra.launcher.get("n_jobs"):
+        from joblib import effective_n_jobs
+
+        # A worker without a job would die of a stop signal, and joblib would kill the others before they save.
+        hydra.launcher.n_jobs = min(effective_n_jobs(hydra.launcher.n_jobs), len(jobs))
+    return OmegaConf.masked_copy(config, "hydra")
+
+
+class _PlaceholderLoader(ConfigLoaderImpl):
+    """Serve a config that holds only the job's index, without composing."""
+
+    def __init__(self) -> None:
+        pass
+
+    def load_sweep_config(self, master_config: DictConfig, sweep_overrides: list[str]) -> DictConfig:
+        config = copy.deepcopy(master_config)
+        config.merge_with_dotlist(list(sweep_overrides))
+        return config
+
+
+class _Task:
+    """The task function, which the launcher may pickle and call in another process."""
+
+    def __init__(self, jobs: Sequence[Job], train: Train) -> None:
+        hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
+        self._jobs = list(zip(jobs, hydra_jobs, strict=True))
+        self._train, self._driver_pid, self._stop_code = train, os.getpid(), 0
+
+    def __call__(self, placeholder: DictConfig) -> tuple[int, str]:
+        if os.getppid() == self._driver_pid:
+            self._stop_code = self._stop_code or _listen_in_worker().exit_code
+        if self._stop_code:
+            return self._stop_code, "not started"
+        job, hydra_job = self._jobs[placeholder.job]
+        print(f"[{job.number + 1}/{len(self._jobs)}] job {job.hydra_job_num}: {job.label}", flush=True)
+        code, reason = try_job(hydra_job, partial(self._train, job.config, None))
+        sys.stdout.flush()
+        if code in EXITS_OF_STOPPED:
+            self._stop_code = code
+            if os.getppid() == self._driver_pid:  # each job gets its own copy of the task, so notify the worker
+                signal.raise_signal(signal.SIGTERM)
+        return code, reason
+
+
+@cache
+def _listen_in_worker() -> StopRequest:
+    """Catch stop signals for the rest of the worker's life, so that it survives them between jobs."""
+    return StopRequest().__enter__()
+
+
+@contextmanager
+def _forward_signals() -> Iterator[list[int]]:
+    """Let worker processes save a checkpoint on a stop signal, and collect the signals' exit codes.
+
+    Exits at once on a second Ctrl-C, or if the launcher has no workers on this machine.
+    """
+    codes: list[int] = []
+
+    def forward(number: int, frame: object) -> None:
+        codes.append(EXIT_INTERRUPTED if number == signal.SIGINT else EXIT_STOPPED)
+        workers = multiprocessing.active_children()
+        if not workers or codes.count(EXIT_INTERRUPTED) > 1:
+            raise SystemExit(codes[0])
+        for worker in workers:
+            with suppress(ProcessLookupError):
+                worker.terminate()
+
+    previous = {number: signal.signal(number, forward) for number in SIGNALS}
+    try:
+        yield codes
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)

@@ -1,0 +1,123 @@
+"""Find the jobs that earlier sweeps submitted for the same run folders, and wait for them.
+
+Every output directory of a sweep has the sweep's folder, or a link to it, in `sweeps/`.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.errors import CheckpointError, ConfigError
+from llama_c4.config.formatting import path_word
+from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder
+from llama_c4.config.sweep import Job
+from llama_c4.launch.clusters import cluster_named
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.paths import MANIFEST, SlotPlace, read_record
+from llama_c4.launch.slurm import cluster as slurm
+from llama_c4.launch.slurm.scheduler import SchedulerError
+from llama_c4.launch.stages import DONE, SlotStatus
+from llama_c4.run.data_checks import is_done
+from llama_c4.run.hydra.job import read_loss
+from llama_c4.runtime.atomic_io import read_json
+
+STAGE = "sweep"
+
+
+@dataclass(frozen=True)
+class SubmittedRun:
+    """A job of this command and the slot that has its run. An inactive slot has finished or diverged."""
+
+    job: Job
+    folder: Path
+    slot: int
+    is_active: bool
+
+
+def list_sweep_dirs(jobs: Sequence[Job]) -> list[Path]:
+    """List the `sweeps/` directory of each distinct output directory, in job order."""
+    return list(dict.fromkeys(Path(job.config.run.output_dir) / "sweeps" for job in jobs))
+
+
+def read_planned_runs(folder: Path) -> list[dict[str, str]]:
+    """Read a sweep's plan, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
+    path = SlotPlace(folder, STAGE, 0).plan
+    with suppress(KeyError, TypeError):
+        runs: list[dict[str, str]] = read_json(path)["runs"]
+        if runs and all(isinstance(run[key], str) for run in runs for key in ("run", "config")):
+            return runs
+    raise CheckpointError(f"{path}: expected a list of runs. Restore the file, or remove {folder} once its jobs end.")
+
+
+def find_submitted(jobs: Sequence[Job], own_folder: Path, *, on: str) -> list[SubmittedRun]:
+    """Find the jobs that any sweep has queued or running, or that a sweep on the back end `on` has completed.
+
+    Raises:
+        ConfigError: A queued or running job will train another recipe in one of the run folders.
+        SchedulerError: SLURM does not answer.
+    """
+    folders = {own_folder.resolve(): own_folder}
+    for directory in list_sweep_dirs(jobs):
+        for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{MANIFEST}")):
+            folders.setdefault(folder.resolve(), folder.resolve() if folder.is_symlink() else folder)
+    by_run = {run_folder(job.config).resolve(): job for job in jobs}
+    found: dict[int, SubmittedRun] = {}
+    for folder in folders.values():
+        try:
+            for run in _match_slots(folder, by_run, on):
+                if run.job.number not in found or run.is_active > found[run.job.number].is_active:
+                    found[run.job.number] = run
+        except CheckpointError as error:  # one corrupt folder must not block every later sweep
+            if folder == own_folder:
+                raise
+            print(f"warning: cannot check {folder} for queued runs: {error}", file=sys.stderr)
+    return list(found.values())
+
+
+def _match_slots(folder: Path, by_run: dict[Path, Job], on: str) -> Iterator[SubmittedRun]:
+    if not (submissions := read_manifest(folder)):
+        return
+    last, plan = submissions[-1], read_planned_runs(folder)
+    jobs = {slot: job for slot, run in enumerate(plan) if (job := by_run.get(Path(last.cwd, run["run"]).resolve()))}
+    done = {slot for slot in jobs if (record := read_record(SlotPlace(folder, STAGE, slot))) and record.state in DONE}
+    active = cluster_named(last.cluster).find_active(folder, last.as_stage) - done if jobs.keys() - done else set()
+    for slot, job in jobs.items():
+        if slot not in active and not (slot in done and last.cluster == on and _has_result(job)):
+            continue
+        config_file = folder / plan[slot]["config"]
+        if (plan[slot].get("recipe") or recipe_identity(load_config(config_file))) == recipe_identity(job.config):
+            yield SubmittedRun(job, folder, slot, slot in active)
+        elif slot in active:
+            changes = ", ".join(recipe_differences(load_config(config_file), job.config))
+            raise ConfigError(
+                f"{run_folder(job.config)}: a queued or running job trains another recipe there ({changes}). Choose "
+                f"another hydra.sweep.dir or run.name, or run `llama-c4 jobs {path_word(folder)} --cancel`."
+            )
+
+
+def _has_result(job: Job) -> bool:
+    return job.config.run.on_finished != "restart" and (read_loss(job.config) is not None or is_done(job.config))
+
+
+def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
+    """Wait until some slots of a sweep have left the queue, without starting or waiting for its other slots."""
+    last = read_manifest(folder)[-1]
+    cluster, pause, last_active = cluster_named(last.cluster), slurm.FIRST_POLL_SECONDS, time.monotonic()
+    while True:
+        with suppress(SchedulerError):  # a busy controller answers a later poll
+            if slots & cluster.find_active(folder, last.as_stage):
+                last_active = time.monotonic()
+            else:
+                found = [status for status in cluster.statuses(folder, [last.as_stage]) if status.slot in slots]
+                is_overdue = time.monotonic() - last_active > slurm.PATIENCE_SECONDS  # accounting lags the queue
+                if is_overdue or all(status.state != "unknown" for status in found):
+                    # A local slot stays pending if its driver has died.
+                    return [replace(s, state="stopped") if s.state == "pending" else s for s in found]
+        time.sleep(pause)
+        pause = min(slurm.LAST_POLL_SECONDS, pause * 1.2)

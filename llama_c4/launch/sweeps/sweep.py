@@ -1,0 +1,188 @@
+"""Sweeps (`-m`): validate the jobs, then run them in batches with the launcher that `hydra/launcher` selects."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import cycle, islice
+from pathlib import Path
+
+from hydra.types import RunMode
+from omegaconf import DictConfig
+
+from llama_c4.config.compose import choices_of, widen_of, with_sweep_axes
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_node import UNSET_DIR
+from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.formatting import counted
+from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
+from llama_c4.launch.search.search import Search
+from llama_c4.launch.search.search_space import plan_examples, read_search_space
+from llama_c4.launch.search.sweeper_config import BASIC_SWEEPER, check_same_sweeper, check_sweeper
+from llama_c4.launch.settings.launcher_config import select_launcher
+from llama_c4.launch.settings.schema import LaunchConfig, split_launch, warn_about_idle_gpus
+from llama_c4.launch.sweeps.basic_sweep import Train, run_basic_sweep
+from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
+from llama_c4.launch.sweeps.cost_forecast import open_data
+from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
+from llama_c4.launch.sweeps.widen_grid import Widening, split_widen, widening_of, wider
+from llama_c4.run.data_checks import Prepared
+from llama_c4.run.estimate import check_job
+from llama_c4.run.hydra.job import check_job_settings, load_callbacks
+from llama_c4.run.hydra.job_logging import configure_logging
+from llama_c4.run.hydra.settings import read_logging
+from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+
+LAUNCHERS = ("basic", "packed")
+"""The launchers that train in this process."""
+
+
+@dataclass(frozen=True)
+class Sweep:
+    """A validated grid or search.
+
+    Attributes:
+        launcher: One of `LAUNCHERS` or `CLUSTERS`; None for a third-party launcher.
+        launch: The jobs' resources, if the launcher is a cluster.
+        jobs: A grid's jobs. For a search, one stand-in per trial, for estimates only.
+        config: The full Hydra config without the swept values.
+        widening: How the grid may be extended.
+        search: The search, if `hydra/sweeper` selects a sweeper plugin.
+    """
+
+    launcher: str | None
+    launch: LaunchConfig | None
+    jobs: list[Job]
+    config: DictConfig
+    widening: Widening | None
+    search: Search | None
+
+
+def read_sweep(overrides: list[str]) -> Sweep:
+    """Compose and validate a sweep without writing anything.
+
+    Raises:
+        ConfigError: The sweeper, the launcher or a job is invalid, or two jobs of a grid are the same run.
+    """
+    widen, overrides = split_widen(overrides)
+    job_overrides = with_sweep_axes(split_launch(overrides)[1])
+    config = compose_hydra(job_overrides)
+    config.hydra.mode = RunMode.MULTIRUN
+    with current_config(config):
+        check_sweeper(config)
+    space = None if config.hydra.sweeper._target_ == BASIC_SWEEPER else read_search_space(job_overrides)
+    jobs = plan_sweep(job_overrides, check=check_job) if space is None else plan_examples(space)
+    if space is not None and str(times := widen or widen_of(jobs[0].overrides) or 0) != "0":
+        raise ConfigError(f"widen={times}: applies only to grids. Set widen=0 and search a wider interval.")
+    widening = widening_of(widen, jobs)
+    # Jobs with the same group choices have the same Hydra settings.
+    variants = list({tuple(choices_of(job.overrides).items()): job for job in jobs}.values())
+    launcher, launch = selected = select_launcher(overrides, [job.overrides for job in jobs])
+    for job in variants:
+        job_config = compose_hydra(job.overrides, job_num=job.hydra_job_num)
+        check_job_settings(job_config)
+        check_same_sweeper(config, job_config, job.label)
+        if launcher is None:
+            check_plugin_launcher(job_config)
+    if launch is not None:
+        warn_about_idle_gpus(launch, [job.config for job in jobs])
+        if launch.detach and (size := config.hydra.sweeper.get("max_batch_size")) and size < len(jobs):
+            raise ConfigError(
+                f"hydra.sweeper.max_batch_size={size}: a detached sweep cannot wait between batches. Remove it and "
+                "limit the launcher instead, such as with hydra.launcher.array_parallelism."
+            )
+    if space is None:
+        return Sweep(launcher, launch, jobs, config, widening, None)
+    with current_config(config):
+        search = Search(config, space, jobs, selected)
+    return Sweep(launcher, launch, list(islice(cycle(jobs), search.num_trials)), config, None, search)
+
+
+def run_sweep(overrides: list[str], *, train: Train) -> int:
+    """Run a grid or a search.
+
+    All jobs of a grid and their token caches are validated before the first job starts. A failed job is reported and
+    the others continue; a job that a signal stopped ends the sweep.
+
+    Args:
+        overrides: As typed.
+        train: Trains one job with the basic launcher or a third-party launcher.
+    Returns:
+        0, 1 if a job failed, or the exit code of a stopped job.
+    Raises:
+        ConfigError: As `read_sweep`, or a token cache is missing.
+        TrainingError: A search or a third-party launcher failed.
+        SystemExit: A signal stopped a job in this process, or as `Search.run`.
+    """
+    sweep = read_sweep(overrides)
+    config = sweep.config
+    arguments = {"config": config, "config_name": config.hydra.job.config_name}
+    if Path(read_unresolved(config.hydra.sweep, "dir")) == Path(UNSET_DIR):  # callbacks write their files there
+        config.hydra.sweep.dir = str(sweep.search.folder) if sweep.search else sweep.jobs[0].config.run.output_dir
+    with current_config(config), configure_logging("hydra.hydra_logging", read_logging(config, "hydra.hydra_logging")):
+        callbacks = load_callbacks(config)
+        callbacks.on_multirun_start(**arguments)
+        try:
+            return sweep.search.run(partial(_run_batch, sweep, train)) if sweep.search else _run_grid(sweep, train)
+        finally:
+            callbacks.on_multirun_end(**arguments)
+
+
+def _run_grid(sweep: Sweep, train: Train) -> int:
+    print(f"sweep of {counted(len(sweep.jobs), 'job')}; a run that is finished already is skipped", flush=True)
+    code, failed = _run_in_batches(sweep, sweep.jobs, train)
+    jobs, widening = list(sweep.jobs), sweep.widening
+    left = widening.times if widening else 0
+    while widening and code not in EXITS_OF_STOPPED and (more := wider(jobs, widening.key, may_grow=left > 0)):
+        try:
+            new = plan_jobs(more, check=check_job, earlier=jobs)
+        except ConfigError as error:
+            print(f"the grid ends here, since such runs are refused: {error}", file=sys.stderr)
+            break
+        new_code, new_failed = _run_in_batches(sweep, new, train)
+        code, failed, left = new_code or code, failed + new_failed, left - 1
+        jobs += new
+    if failed:
+        print(f"{len(failed)} of {len(jobs)} jobs failed:", *failed, sep="\n  ", file=sys.stderr)
+    return code
+
+
+def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]:
+    """Give the launcher at most `hydra.sweeper.max_batch_size` jobs at a time."""
+    size = sweep.config.hydra.sweeper.get("max_batch_size") or len(jobs)
+    if size < len(jobs):
+        _open_caches(jobs)  # report the missing caches of later batches now
+    code, failed = 0, list[str]()
+    for start in range(0, len(jobs), size):
+        batch_code, batch_failed = _run_batch(sweep, train, jobs[start : start + size])
+        code, failed = batch_code or code, failed + batch_failed
+        if code in EXITS_OF_STOPPED:
+            break
+    return code, failed
+
+
+def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, list[str]]:
+    """Run jobs with the sweep's launcher, and return the exit code and one line per failed job."""
+    jobs = [replace(job, number=number) for number, job in enumerate(jobs)]
+    logging.getLogger("hydra").info("Launching %s", counted(len(jobs), "job"))
+    if sweep.launcher is not None and sweep.launch is not None:
+        return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
+    works = _open_caches(jobs)
+    if sweep.launcher is None:
+        return run_plugin_sweep(jobs, train)
+    if sweep.launcher == "packed":
+        from llama_c4.launch.sweeps.packed_sweep import run_packed_sweep
+
+        return run_packed_sweep(jobs, works)
+    return run_basic_sweep(jobs, works, train)
+
+
+def _open_caches(jobs: Sequence[Job]) -> list[Prepared | None]:
+    works, errors = open_data(jobs)
+    if errors:
+        raise ConfigError(*errors)
+    return works

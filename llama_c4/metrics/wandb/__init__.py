@@ -1,0 +1,1 @@
+"""Log metrics to Weights & Biases (W&B)."""

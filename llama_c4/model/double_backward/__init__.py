@@ -1,0 +1,1 @@
+"""Operations with closed-form second derivatives, for Hessian-vector products."""

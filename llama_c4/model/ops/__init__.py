@@ -1,0 +1,1 @@
+"""Attention, linear, normalization and cross-entropy kernels for training."""

@@ -1,0 +1,99 @@
+"""Descent by the gradient, by a momentum, or by its sign; element-wise, with decoupled weight decay.
+
+With gradient g and momentum m, which starts at 0, an update is x ← (1 − lr·wd) x − lr·d, where d is
+
+    sgd         g
+    heavy_ball  m, after m ← β m + g
+    nesterov    g + β m, after m ← β m + g
+    sign        sign(m), after m ← β m + (1 − β) g; sign(0) = 0
+
+Sources: Polyak 1964; Sutskever et al. 2013 for Nesterov's form; Bernstein et al. 2018 for signs (Signum).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from llama_c4.optim.base import Live, batches, check_saved
+
+Direction = Callable[[list[Tensor], list[Tensor], float], list[Tensor]]
+"""(Gradients, momenta, β) → directions; momenta are changed in place."""
+
+
+def _gradient(grads: list[Tensor], momenta: list[Tensor], beta: float) -> list[Tensor]:
+    return grads
+
+
+def _heavy_ball(grads: list[Tensor], momenta: list[Tensor], beta: float) -> list[Tensor]:
+    torch._foreach_mul_(momenta, beta)
+    torch._foreach_add_(momenta, grads)
+    return momenta
+
+
+def _nesterov(grads: list[Tensor], momenta: list[Tensor], beta: float) -> list[Tensor]:
+    return list(torch._foreach_add(grads, _heavy_ball(grads, momenta, beta), alpha=beta))
+
+
+def _sign(grads: list[Tensor], momenta: list[Tensor], beta: float) -> list[Tensor]:
+    torch._foreach_lerp_(momenta, grads, 1 - beta)
+    return list(torch._foreach_sign(momenta))
+
+
+DIRECTIONS: dict[str, Direction] = {
+    "sgd": _gradient,
+    "heavy_ball": _heavy_ball,
+    "nesterov": _nesterov,
+    "sign": _sign,
+}
+
+
+class Descent(torch.optim.Optimizer):
+    """The optimizers of the module's text.
+
+    State of a parameter: `step` (int, updates done) and, but for sgd, `momentum`.
+    """
+
+    def __init__(
+        self, params: Iterable[Any], *, form: str, lr: float, momentum: float, weight_decay: float, foreach: bool
+    ) -> None:
+        """
+        Args:
+            params: Parameters or groups, as torch takes them.
+            form: A key of `DIRECTIONS`.
+            lr: Learning rate; changed in the groups before a step.
+            momentum: β; sgd has none.
+            weight_decay: Decoupled decay.
+            foreach: Work on lists of tensors instead of one tensor at a time.
+        """
+        defaults = {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, "foreach": foreach}
+        super().__init__(params, defaults | {"semantics": f"{form}/1"})
+        self._direction = DIRECTIONS[form]
+        self._keys = () if form == "sgd" else ("momentum",)
+
+    @torch.no_grad()
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        """Apply one update to every parameter that has a gradient."""
+        for group in self.param_groups:
+            for params in batches(group, self.state, self._keys):
+                self._update(params, group)
+
+    def _update(self, params: list[Tensor], group: dict[str, Any]) -> None:
+        grads = [p.grad for p in params if p.grad is not None]
+        momenta = [self.state[p][key] for key in self._keys for p in params]
+        directions = self._direction(grads, momenta, group["momentum"])
+        torch._foreach_mul_(params, 1 - group["lr"] * group["weight_decay"])
+        torch._foreach_add_(params, directions, alpha=-group["lr"])
+        for p in params:
+            self.state[p]["step"] += 1
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        """Take over a saved state, after it has been checked whole; a refused one changes nothing."""
+        check_saved(state_dict, self.param_groups, self._shapes)
+        super().load_state_dict(state_dict)
+
+    def _shapes(self, live: Live) -> dict[str, tuple[int, ...]]:
+        return dict.fromkeys(self._keys, tuple(live.parameter.shape))

@@ -1,0 +1,33 @@
+"""The part of an update that weight decay makes, where it is a plain shrinking of the weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import nn
+
+from llama_c4.optim.matrix_optimizer import MatrixOptimizer
+from llama_c4.optim.named_state import is_built_in
+
+
+def decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> list[float] | None:
+    """The fraction r of every parameter that the last step took away, x ← (1 - r) x - …
+
+    Returns:
+        In the order of the parameters; None where a rule decides element by element what decays (NorMuon, ANVIL, Adam
+        beside it), or a custom class does what nobody here knows.
+    """
+    if not is_built_in(optimizer) and any(group["weight_decay"] for group in optimizer.param_groups):
+        return None
+    rates: dict[int, float] = {}
+    for group in optimizer.param_groups:
+        ratio = group.get("lr_ratio", 1.0)
+        if isinstance(optimizer, MatrixOptimizer) and group["role"] == "matrix":
+            if not group["semantics"].startswith("muon/") and group["weight_decay"]:
+                return None
+            ratio = 1.0  # the decay of matrices follows lr alone
+        elif group.get("role") == "adam" and group["weight_decay"]:
+            return None
+        rates |= dict.fromkeys(map(id, group["params"]), group["lr"] * ratio * group["weight_decay"])
+    return [rates.get(id(p), 0.0) for p in parameters]

@@ -1,0 +1,167 @@
+"""A run in the published layout (`published/layout.py`), opened as a run folder of links.
+
+Commands read this folder and store their results in it; the published folder is never written. Runs of other programs
+are translated by the readers in `foreign/`. Does not import torch.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from llama_c4.checkpoint.paths import (
+    ANALYSIS_FOLDER,
+    CONFIG_FILE,
+    EXPORT_FOLDER,
+    PROBE_SETS,
+    PUBLISHED_ANALYSES,
+    SCALARS_FILE,
+    STATE_FILE,
+    STATUS_FILE,
+    STEP_FOLDERS,
+    TOKENIZER_FILE,
+    TOKENIZER_INFO_FILE,
+    UNITS_FILE,
+    UPDATES_FOLDER,
+    WEIGHTS_FILE,
+    final_path,
+    steps_in,
+)
+from llama_c4.config.errors import TrainingError
+from llama_c4.config.yaml_io import write_tree
+from llama_c4.metrics.readers import read_json
+from llama_c4.metrics.records import to_line
+from llama_c4.published.readers.detect import read_foreign_run
+from llama_c4.published.readers.files import ENVIRONMENT_FILE, RECORDS_FILE, RESULT_FILE, SETTINGS_FILE, RunFiles
+from llama_c4.published.readers.tiny_llm import RESOLVED_FILE
+from llama_c4.runtime.atomic_io import json_text, write_failure
+
+VIEWS = Path("outputs", "caches", "published")
+_MAX_ERRORS = 5
+
+
+def is_published(folder: Path) -> bool:
+    """Check whether a folder is a dataset export of a run, or a run of another program; it may be incomplete."""
+    has_status = (folder / STATUS_FILE).is_file()
+    if (folder / CONFIG_FILE).exists() and (has_status or not (folder / SETTINGS_FILE).exists()):
+        return False
+    if has_status and {"state", "run_id"} <= read_json(folder / STATUS_FILE, []).keys():
+        return False  # our own run folder, which has lost its configuration
+    if (folder / RESOLVED_FILE).is_file() and (has_status or (folder / RESULT_FILE).is_file()):
+        return True
+    return (folder / RECORDS_FILE).is_file() or any((folder / EXPORT_FOLDER).glob(f"step_*/{WEIGHTS_FILE}"))
+
+
+def is_foreign(folder: Path) -> bool:
+    """Whether another program has published the run of a folder."""
+    return not (folder / CONFIG_FILE).is_file()
+
+
+def as_run_folder(published: Path) -> Path:
+    """The run folder of links to a published run, made or brought up to date.
+
+    Raises:
+        TrainingError: It cannot be written.
+    """
+    published, first = published.resolve(), b""
+    with suppress(FileNotFoundError), (published / RECORDS_FILE).open("rb") as records:
+        first = records.readline()  # tells it from another run that lay here before
+    digest = hashlib.sha256(os.fsencode(published) + first).hexdigest()[:12]
+    view = VIEWS / f"{published.name}-{digest}"
+    try:
+        link_run(published, view)
+    except OSError as error:
+        raise TrainingError(write_failure(view, error, needed_bytes=0)) from error
+    return view
+
+
+def link_run(published: Path, folder: Path) -> None:
+    """Fill a run folder with links to what a published run has.
+
+    Args:
+        published: As an absolute path.
+    Raises:
+        OSError: As the system reports it.
+    """
+    links = _of_steps(published, UPDATES_FOLDER) if is_foreign(published) else _places(published)
+    tokenizer = [Path(name) for name in (TOKENIZER_FILE, TOKENIZER_INFO_FILE) if (published / name).is_file()]
+    for place, file in (*links, *((name, published / name) for name in tokenizer)):
+        (folder / place).parent.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            (folder / place).symlink_to(file)
+    if is_foreign(published):
+        _translate(published, folder)
+        return
+    result = read_json(published / RESULT_FILE, [])
+    status = {"state": result.get("status", "published"), "run_id": result.get("run_id", folder.name), "message": ""}
+    _put(folder / STATUS_FILE, json_text(status).encode(), like=published)
+
+
+def _places(published: Path) -> Iterator[tuple[Path, Path]]:
+    """Places in a run folder → the published files that belong there."""
+    for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, SCALARS_FILE, UNITS_FILE):
+        if (published / name).is_file():
+            yield Path(name), published / name
+    for file in (published / SCALARS_FILE).parent.glob(PROBE_SETS):
+        yield file.relative_to(published), file
+    yield from _of_steps(published, *STEP_FOLDERS)
+    for folder, step in steps_in(published / EXPORT_FOLDER):
+        if (state := folder / "resume_state" / STATE_FILE).is_file():
+            yield final_path(step), state
+    for folder, step in steps_in(published / PUBLISHED_ANALYSES):
+        for file in folder.iterdir():
+            yield ANALYSIS_FOLDER / f"update_{step:08d}" / file.name, file
+
+
+def _of_steps(published: Path, *folders: Path) -> Iterator[tuple[Path, Path]]:
+    for folder in folders:
+        for file, step in steps_in(published / folder):
+            yield folder / f"update_{step + 1:08d}{file.suffix}", file
+
+
+def _put(file: Path, content: bytes, *, like: Path) -> None:
+    """Write a small file, whole for other readers, as old as the records of the published run."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    side = file.with_name(f".{file.name}.{os.getpid()}")
+    side.write_bytes(content)
+    with suppress(FileNotFoundError):
+        shutil.copystat(like / RECORDS_FILE, side)
+    side.replace(file)
+
+
+def _translate(published: Path, folder: Path) -> None:
+    """Write the files of a run folder from another program's run."""
+    files = RunFiles(published)
+    run = read_foreign_run(files)
+    settings = dict(run.settings)
+    if "runtime.seed" not in settings or all(key.startswith(("run.", "runtime.")) for key in settings):
+        # Grouping runs needs both a seed and a recipe. Without them, each folder is its own recipe.
+        settings["folder"] = "/".join(published.parts[-2:])
+    errors = list(dict.fromkeys(files.errors))
+    if len(errors) > _MAX_ERRORS:
+        errors[_MAX_ERRORS:] = [f"{published}: {len(errors) - _MAX_ERRORS} more errors"]
+    assumed = "; ".join(run.assumptions)
+    status = {
+        "state": run.state,
+        "run_id": folder.name,
+        "message": f"{run.message}. Assumed: {assumed}" if assumed else run.message,
+        "lr": run.lr,
+        "total_targets": run.total_targets,
+        "assumptions": assumed,
+        "read_errors": errors,
+    }
+    final = next((record for record in run.records if record["kind"] == "final_validation"), None)
+    result = {} if final is None else {**final, **run.totals, "status": run.state}
+    _put(folder / CONFIG_FILE, write_tree(settings).encode(), like=published)
+    for name, records in (
+        (RECORDS_FILE, run.records),
+        (SCALARS_FILE, run.dynamics),
+        (ENVIRONMENT_FILE, [run.environment]),
+        (RESULT_FILE, [result]),
+        (STATUS_FILE, [status]),
+    ):
+        _put(folder / name, b"".join(map(to_line, records)), like=published)

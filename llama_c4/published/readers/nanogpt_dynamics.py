@@ -1,0 +1,89 @@
+"""Read the training dynamics of a nanogpt-fullbatch run (`instr/fb_hooks.py`, `posthoc_curvature.py`).
+
+Step t is measured at the weights after t updates, along update t + 1, both during training and at checkpoints.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+from zipfile import BadZipFile
+
+from llama_c4.checkpoint.paths import ARRAYS_FOLDER, PUBLISHED_ANALYSES, SCALARS_FILE
+from llama_c4.published.readers.files import RunFiles
+from llama_c4.published.readers.foreign_run import make_dynamics_record
+
+NAMES = {
+    "norm/weights": "norm/weight",
+    "gns/B_simple_tokens": "gns/b_simple_of_set",
+    "gns/frac_mb_neg_align_prevG": "gns/anti_aligned",
+    "line/g_dot_u": "line/slope",
+    "line/uHu_fit": "line/curvature",
+    "line/dL_actual": "line/change",
+    "curv/uHv": "curv/update_quadratic",
+    "curv/uHv_over_vv": "curv/update",
+    "curv/gHv_over_vv": "curv/grad",
+    "curv/uHu_over_neg2gu": "curv/stability_ratio",
+    "sharp/lambda_max": "extremes/top_1",
+    "sharp/lambda_min": "extremes/bottom_1",
+}
+"""Their name → our name for the same quantity."""
+_SINGULAR_VALUES = re.compile(r"spec/sv/([wgu])/(\w+)/(\w+)")
+_TENSORS = {"w": "weight", "g": "grad", "u": "update"}
+# Their eff_rank uses the entropy of σ²/Σσ² and our effective_rank uses that of σ/Σσ, so the names must differ.
+_SUMMARIES = {"top": "largest", "eff_rank": "energy_rank"}
+
+
+def read_dynamics(files: RunFiles, batch_tokens: int | None) -> list[dict[str, Any]]:
+    """Read the measurements made during training, then those made at checkpoints."""
+    # metrics.jsonl repeats the scalars, which helps when dynamics/ was not downloaded.
+    logged = files.read_jsonl(SCALARS_FILE) or files.metrics
+    analyses = sorted((files.folder / PUBLISHED_ANALYSES).glob("step_*.json"))
+    posthoc = [files.read_json(path.relative_to(files.folder)) for path in analyses]
+    records = []
+    for rows in (logged, posthoc):
+        for row in rows:
+            step, statistics = row.integer("step"), row.statistics()
+            if step is None or not statistics:
+                continue
+            if step == 0:  # the publication marks its eigenvalues at initialization as not meaningful
+                statistics = {key: value for key, value in statistics.items() if not key.startswith("sharp/")}
+            curve = _read_line_probe(files, step) if rows is logged and "line/a_star" in statistics else {}
+            records.append(make_dynamics_record(step, batch_tokens) | translate_statistics(statistics) | curve)
+    return records
+
+
+def translate_statistics(statistics: Mapping[str, float]) -> dict[str, float]:
+    """Convert statistics to our names and signs. A statistic without a counterpart keeps its name."""
+    translated = {}
+    for key, value in statistics.items():
+        if match := _SINGULAR_VALUES.fullmatch(key):
+            tensor, bank, summary = match.groups()
+            translated[f"spec/sv/{_TENSORS[tensor]}/{_SUMMARIES.get(summary, summary)}/{bank}"] = value
+        elif key == "cos/grad_update":
+            translated["cos/update_descent"] = -value
+        else:
+            translated[NAMES.get(key, key)] = value
+    sharpness = statistics.get("sharp/adam_precond_lambda_max")
+    if sharpness is not None and (threshold := statistics.get("sharp/adam_eos_threshold_min_beta1")):
+        translated["adam_precond/over_threshold"] = sharpness / threshold
+    return translated
+
+
+def _read_line_probe(files: RunFiles, step: int) -> dict[str, list[float]]:
+    """Convert their absolute losses L(θ + a·u) to our changes L(θ + a·u) - L(θ), for a ≠ 0."""
+    path = files.folder / ARRAYS_FOLDER / f"step_{step:06d}.npz"
+    if not path.is_file():
+        return {}
+    import numpy as np  # slow to import, and most listings of runs never get here
+
+    try:
+        with path.open("rb") as file, np.load(file, allow_pickle=False) as arrays:
+            points, losses = arrays["line_alphas"], arrays["line_losses"]
+        changes = losses - losses[points == 0].item()
+    except (OSError, ValueError, LookupError, EOFError, BadZipFile) as error:
+        files.errors.append(f"{path}: cannot read the line probe ({error})")
+        return {}
+    kept = (points != 0) & np.isfinite(changes)
+    return {"line/points": points[kept].tolist(), "line/changes": changes[kept].tolist()}

@@ -1,0 +1,1 @@
+"""Define and draw figures with matplotlib."""

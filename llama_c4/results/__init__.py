@@ -1,0 +1,1 @@
+"""Read run folders as summaries, labels and final losses."""

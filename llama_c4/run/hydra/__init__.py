@@ -1,0 +1,1 @@
+"""Apply Hydra's job settings to a run: environment, logging, callbacks and `.hydra/`."""

@@ -1,0 +1,152 @@
+"""Describe the Hydra side of a job, so that another process can run it without the user's config files."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+from hydra.conf import HydraConf
+from hydra.core.utils import setup_globals
+from hydra.types import RunMode
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_dirname
+from llama_c4.config.composition.interpolation import read_unresolved
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.config.schema import RunConfig
+
+_RUN_NODES = tuple(field.name for field in dataclasses.fields(cast("Any", RunConfig)))
+_RUN_PREFIXES = tuple(f"{name}." for name in _RUN_NODES)
+_INTERNAL_NODES = ("preset", "control", "launch", "widen")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class HydraJob:
+    """A run with its Hydra settings. Picklable.
+
+    Attributes:
+        settings: YAML of the `hydra` node and the user's extra top-level nodes. Only `${now:...}` is resolved, so it
+            holds no values from the environment.
+        overrides: `hydra.overrides.task`.
+        num: `hydra.job.num`; None in a single run.
+        scheduler_id: `hydra.job.id`, if a scheduler started the job.
+        copied_env: Values of `hydra.job.env_copy` in the launching process. They may be secrets.
+        inherits_env: The parent process has already applied `env_set`, whose values may extend the previous ones.
+        resume: The folder given to `--resume`, whose `.hydra/` is kept.
+    """
+
+    config: RunConfig
+    settings: str
+    overrides: tuple[str, ...] = ()
+    num: int | None = None
+    scheduler_id: str | None = None
+    copied_env: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+    inherits_env: bool = False
+    resume: Path | None = None
+
+    @property
+    def folder(self) -> Path:
+        """The absolute path of the run folder."""
+        return (self.resume or run_folder(self.config)).absolute()
+
+
+def describe_job(config: RunConfig, overrides: Sequence[str], *, job_num: int | None = None) -> HydraJob:
+    """Compose the Hydra settings of a run.
+
+    Args:
+        overrides: The overrides that produced `config`, including `--config-dir=` and `hydra...` overrides.
+        job_num: `hydra.job.num`; None in a single run.
+    """
+    return describe_jobs([(config, overrides, job_num)])[0]
+
+
+def describe_config(config: RunConfig, *, job_num: int | None = None) -> HydraJob:
+    """Describe a run whose command is unknown, with default Hydra settings and overrides that reproduce it."""
+    try:
+        overrides = overrides_of(config)
+    except ConfigError:  # some values cannot be written as overrides; config.yaml still has them
+        overrides = []
+    return describe_job(config, overrides, job_num=job_num)
+
+
+def describe_jobs(runs: Iterable[tuple[RunConfig, Sequence[str], int | None]]) -> list[HydraJob]:
+    """Call `describe_job` for many runs, composing only once for runs that differ only in run settings."""
+    composed: dict[tuple[str, ...], tuple[str, dict[str, str]]] = {}
+    jobs = []
+    for config, overrides, num in runs:
+        key = tuple(text for text in overrides if not text.lstrip("+~").startswith(_RUN_PREFIXES))
+        if key not in composed:
+            composed[key] = _extract_settings(compose_hydra(overrides, job_num=num))
+        settings, copied_env = composed[key]
+        task = tuple(override.for_hydra for override in read_overrides(overrides).task)
+        jobs.append(HydraJob(config=config, settings=settings, overrides=task, num=num, copied_env=copied_env))
+    return jobs
+
+
+def _extract_settings(full_config: DictConfig) -> tuple[str, dict[str, str]]:
+    tree = cast("dict[str, Any]", OmegaConf.to_container(full_config, enum_to_str=True))
+    with current_config(full_config):
+        names = list(full_config.hydra.job.env_copy)
+    # Hydra copies the values into env_set, from where they would reach hydra.yaml and the files of callbacks.
+    tree["hydra"]["job"]["env_set"] |= {name: f"${{oc.env:{name}}}" for name in names}
+    settings = {name: node for name, node in tree.items() if name not in (*_RUN_NODES, *_INTERNAL_NODES)}
+    settings |= {name: tree[name] for name in _INTERNAL_NODES if name in tree and f"${{{name}" in str(settings)}
+
+    def format_timestamp(match: re.Match[str]) -> str:
+        full_config._timestamp = match[0]  # this config's resolver cache holds the time of the command
+        return str(full_config._timestamp)
+
+    settings = _map_text(settings, partial(re.sub, r"(?<!\\)\$\{now:[^${},]+\}", format_timestamp))
+    return OmegaConf.to_yaml(settings), {name: os.environ[name] for name in names if name in os.environ}
+
+
+def build_full_config(job: HydraJob) -> DictConfig:
+    """Build the config that callbacks and `HydraConfig` expose: run settings, extra nodes and the `hydra` node."""
+    if not OmegaConf.has_resolver("hydra"):  # a submitted job composes nothing
+        setup_globals()
+    settings = cast("DictConfig", OmegaConf.create(job.settings))
+    hydra = OmegaConf.structured(HydraConf)
+    OmegaConf.set_struct(hydra, False)
+    del hydra["defaults"]
+    hydra.merge_with(settings.pop("hydra"))
+    hydra.mode = RunMode.RUN if job.num is None else RunMode.MULTIRUN
+    hydra.overrides.task = list(job.overrides)
+    hydra.run.dir = hydra.runtime.output_dir = _escape(str(job.folder))
+    if job.num is not None:
+        hydra.job.num, hydra.job.id = job.num, job.scheduler_id or str(job.num)
+        if read_unresolved(hydra.sweep, "subdir") == UNSET_DIR:
+            hydra.sweep.subdir = _escape(job.folder.name)
+        if read_unresolved(hydra.sweep, "dir") == UNSET_DIR:
+            hydra.sweep.dir = _escape(str(job.folder.parent))
+    full_config = OmegaConf.create(build_run_nodes(job.config))
+    full_config.merge_with(settings)
+    full_config.hydra = hydra
+    job_node = full_config.hydra.job
+    job_node.override_dirname = format_override_dirname(job_node.config.override_dirname, job.overrides)
+    return full_config
+
+
+def build_run_nodes(config: RunConfig) -> dict[str, Any]:
+    """Convert run settings to containers that OmegaConf reads literally."""
+    return cast("dict[str, Any]", _escape(dataclasses.asdict(cast("Any", config))))
+
+
+def _escape(value: Any) -> Any:
+    return _map_text(value, partial(re.sub, r"(\\*)\$\{", r"\1\1\\${"))
+
+
+def _map_text(value: Any, convert: Callable[[str], str]) -> Any:
+    if isinstance(value, Mapping):
+        return {key: _map_text(item, convert) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_map_text(item, convert) for item in value]
+    return convert(value) if isinstance(value, str) else value

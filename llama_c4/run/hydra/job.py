@@ -1,0 +1,278 @@
+"""Run a training call as a Hydra job. Does not import torch.
+
+Hydra's `run_job` writes into the output directory first, but a run folder may be written only after it is claimed. So a
+job has two phases: `run_hydra_job` sets up the process (environment, `HydraConfig`, logging, run callbacks), and the
+training code enters `start_job` once it holds the folder (`.hydra/`, log files, working directory, job callbacks).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import math
+import os
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+
+from hydra._internal.callbacks import Callbacks
+from hydra.core.utils import JobReturn, JobStatus
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.checkpoint.paths import STATUS_FILE
+from llama_c4.checkpoint.run_folder import RESULT_FILE, read_status
+from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
+from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
+from llama_c4.config.identity import run_folder
+from llama_c4.config.schema import RunConfig
+from llama_c4.metrics.records import from_strict
+from llama_c4.run.hydra.description import HydraJob, build_full_config, build_run_nodes, describe_job
+from llama_c4.run.hydra.job_logging import JobLog, configure_logging
+from llama_c4.run.hydra.output_dir import select_task_config, warn_about_dropped_settings, write_output
+from llama_c4.run.hydra.settings import (
+    JobSettings,
+    check_job_settings,
+    importable_launch_directory,
+    load_callbacks,
+    load_job_callbacks,
+    read_job_settings,
+    read_logging,
+)
+from llama_c4.runtime.atomic_io import read_json
+from llama_c4.runtime.torchrun_env import environment_with, own_place
+
+__all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "read_loss", "run_hydra_job"]
+
+_READ_ONCE = ("CUDA_VISIBLE_DEVICES", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF", "OMP_", "MKL_")
+"""Prefixes of environment variables that torch and its libraries read only once per process."""
+_env_before_torch: dict[str, str] = {}
+
+
+@dataclasses.dataclass
+class ActiveJob:
+    """A job whose process is set up.
+
+    Attributes:
+        folder: The absolute path of the run folder.
+        result: Set when `start_job` exits.
+    """
+
+    job: HydraJob
+    folder: Path
+    full_config: DictConfig
+    settings: JobSettings
+    callbacks: Callbacks
+    log: JobLog
+    task: Callable[..., object]
+    result: JobReturn | None = None
+
+
+_active: ContextVar[Sequence[ActiveJob]] = ContextVar("active_jobs", default=())
+
+
+def find_active_job(folder: Path) -> ActiveJob | None:
+    """Return the job that trains into a run folder; None if training was called outside a job."""
+    folder = folder.absolute()
+    return next((active for active in _active.get() if active.folder == folder), None)
+
+
+def describe_resumed_job(config: RunConfig, folder: Path) -> HydraJob:
+    """Describe the job of `--resume`. It has default Hydra settings, because stored settings could execute code."""
+    if own_place().rank == 0:
+        warn_about_dropped_settings(folder)
+    return dataclasses.replace(describe_job(config, []), resume=folder)
+
+
+def run_hydra_job(job: HydraJob, train: Callable[[], int]) -> int:
+    """Call `train` with the job's Hydra settings applied, and restore the process afterwards.
+
+    Args:
+        train: Trains `job.config` and returns the exit code. It should import torch itself, so that
+            `hydra.job.env_set` applies first. Its exceptions propagate.
+    Raises:
+        ConfigError: A Hydra setting is invalid; nothing was written.
+    """
+    with activate_jobs([job], train) as (active,), current_config(active.full_config):
+        if job.num is not None or not active.callbacks.callbacks:
+            return train()
+        arguments = {"config": active.full_config, "config_name": active.full_config.hydra.job.config_name}
+        active.callbacks.on_run_start(**arguments)
+        failure = None
+        try:
+            return train()
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            active.callbacks.on_run_end(**arguments, job_return=active.result or _build_return(active, failure))
+
+
+@contextmanager
+def activate_jobs(
+    jobs: Sequence[HydraJob], task: Callable[..., object], *, packed: bool = False
+) -> Iterator[list[ActiveJob]]:
+    """Set up this process for one job, or for the jobs of the packed launcher.
+
+    Args:
+        task: Passed to callbacks as `task_function`.
+    Raises:
+        ConfigError: A Hydra setting is invalid, or packed jobs cannot share it.
+    """
+    configs, settings = [build_full_config(job) for job in jobs], []
+    for job, config in zip(jobs, configs, strict=True):
+        with environment_with(job.copied_env), current_config(config):
+            settings.append(read_job_settings(config))
+    if packed:
+        _check_packable(settings)
+    shared, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, own_place().rank == 0
+    with ExitStack() as stack:
+        if is_rank_zero:
+            _warn_about_late_variables(shared.env)
+        stack.enter_context(environment_with({} if jobs[0].inherits_env else shared.env))
+        stack.enter_context(importable_launch_directory())
+        if not in_sweep and is_rank_zero:
+            with current_config(configs[0]):
+                hydra_logging = read_logging(configs[0], "hydra.hydra_logging")
+            if hydra_logging:
+                stack.enter_context(configure_logging("hydra.hydra_logging", hydra_logging))
+                logging.getLogger("hydra").info("Launching 1 job: %s", " ".join(jobs[0].overrides))
+        handlers = stack.enter_context(configure_logging("hydra.job_logging", shared.logging, shared.verbose))
+        log, active = JobLog(handlers, jobs[0].folder), []
+        for job, config, job_settings in zip(jobs, configs, settings, strict=True):
+            with current_config(config):
+                callbacks = (
+                    load_job_callbacks(config, in_sweep=in_sweep, packed=packed) if is_rank_zero else Callbacks()
+                )
+            active.append(ActiveJob(job, job.folder, config, job_settings, callbacks, log, task))
+        stack.callback(_active.reset, _active.set(active))
+        yield active
+
+
+def _check_packable(settings: Sequence[JobSettings]) -> None:
+    first = settings[0]
+    conflicts = {
+        "hydra.job.chdir=true: packed jobs share one working directory. Set hydra.job.chdir=false": any(
+            job.chdir for job in settings
+        ),
+        "hydra.job.env_set: packed jobs share one environment. Give all jobs the same values": any(
+            job.env != first.env for job in settings
+        ),
+        "hydra.job_logging: packed jobs share their log handlers and files. Select hydra/job_logging=stdout": any(
+            job.logging != first.logging for job in settings
+        ),
+        "hydra.verbose: packed jobs share their loggers. Give all jobs the same value": any(
+            job.verbose != first.verbose for job in settings
+        ),
+    }
+    if errors := [f"{text}, or replace hydra/launcher=packed." for text, applies in conflicts.items() if applies]:
+        raise ConfigError(*errors)
+
+
+def _warn_about_late_variables(env: Mapping[str, str]) -> None:
+    for name in (name for name in env if name.startswith(_READ_ONCE)):
+        if "torch" not in sys.modules:
+            _env_before_torch[name] = env[name]
+        elif env[name] != _env_before_torch.get(name, os.environ.get(name)):
+            print(
+                f"warning: hydra.job.env_set.{name}={env[name]} may have no effect, because this process has already "
+                "imported torch. Export it in the shell, or use -m hydra/launcher=submitit_local.",
+                file=sys.stderr,
+            )
+
+
+@contextmanager
+def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
+    """Enter the job of a run folder that rank 0 has claimed. Other ranks only follow `hydra.job.chdir`.
+
+    Args:
+        config: The settings that train, after fitting them to the device's memory.
+    """
+    active = find_active_job(folder)
+    if active is None:
+        yield
+        return
+    full_config, settings = active.full_config, active.settings
+    if config != active.job.config:
+        full_config.merge_with(build_run_nodes(config))
+    with current_config(full_config), contextlib.chdir(folder) if settings.chdir else contextlib.nullcontext():
+        if own_place().rank > 0:
+            yield
+            return
+        if settings.output is not None and active.job.resume is None:
+            write_output(full_config, settings.output)
+        active.log.open_files()
+        if settings.logging or settings.verbose:
+            logging.getLogger("llama_c4").info("Job %s runs in %s", full_config.hydra.job.name, active.folder)
+            logging.getLogger("llama_c4").debug("Overrides: %s", " ".join(active.job.overrides))
+        active.callbacks.on_job_start(config=full_config, task_function=active.task)
+        failure = None
+        try:
+            yield
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            if active.callbacks.callbacks:
+                active.result = _build_return(active, failure)
+                active.callbacks.on_job_end(config=full_config, job_return=active.result)
+
+
+@contextmanager
+def scratch_job(active: ActiveJob | None = None) -> Iterator[None]:
+    """Give user code a `HydraConfig` with a temporary output directory, to validate it before a folder is claimed.
+
+    Args:
+        active: The job that will run the code; None uses the default Hydra settings.
+    """
+    with tempfile.TemporaryDirectory(prefix="llama_c4-check-") as scratch, ExitStack() as stack:
+        if active is None:
+            full_config = compose_hydra([], job_num=0)
+            full_config.hydra.run.dir = full_config.hydra.runtime.output_dir = scratch
+        else:
+            full_config = build_full_config(dataclasses.replace(active.job, resume=Path(scratch)))
+        stack.enter_context(current_config(full_config))
+        if active is not None and active.settings.chdir:
+            stack.enter_context(contextlib.chdir(scratch))
+        yield
+
+
+def _build_return(active: ActiveJob, failure: BaseException | None) -> JobReturn:
+    """Report a finished or diverged run as completed with its loss, and any other run as failed."""
+    if isinstance(failure, DivergedError):
+        value: object = math.inf
+    elif failure is not None:
+        value = failure
+    elif (status := read_status(active.folder))["state"] in ("finished", "diverged"):
+        value = _read_folder_loss(active.folder)
+    else:
+        value = (StoppedError if status["state"] == "interrupted" else TrainingError)(status["message"])
+    hydra_config = OmegaConf.masked_copy(active.full_config, "hydra")
+    hydra_config.hydra._set_parent(active.full_config)  # as in HydraConfig: it may interpolate run settings
+    return JobReturn(
+        overrides=list(active.job.overrides),
+        cfg=select_task_config(active.full_config),
+        hydra_cfg=hydra_config,
+        working_dir=str(Path.cwd()),
+        task_name=active.full_config.hydra.job.name,
+        status=JobStatus.FAILED if isinstance(value, BaseException) else JobStatus.COMPLETED,
+        _return_value=value,
+    )
+
+
+def read_loss(config: RunConfig) -> float | None:
+    """Read a job's return value: the final validation loss in nats, inf if it diverged, None if it has no loss."""
+    return _read_folder_loss(run_folder(config))
+
+
+def _read_folder_loss(folder: Path) -> float | None:
+    state = read_status(folder)["state"] if (folder / STATUS_FILE).is_file() else None
+    if state != "finished":
+        return math.inf if state == "diverged" else None
+    loss = from_strict(read_json(folder / RESULT_FILE)).get("loss")
+    if loss is None:
+        return None
+    return float(loss) if math.isfinite(loss) else math.inf

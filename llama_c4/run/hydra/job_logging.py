@@ -1,0 +1,158 @@
+"""Apply Hydra's logging settings for the duration of a job, writing log files only into a claimed run folder."""
+
+from __future__ import annotations
+
+import io
+import logging
+import sys
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, cast
+
+from hydra.core.utils import configure_log
+from omegaconf import OmegaConf
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.run.hydra.output_dir import is_reserved
+
+PROGRESS_LOGGER = "llama_c4.progress"
+_MAX_HELD_RECORDS = 10_000
+"""Bounds memory on ranks other than 0, which never open the log files."""
+
+
+def _list_loggers() -> list[logging.Logger]:
+    known = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(logger for logger in known if isinstance(logger, logging.Logger))]
+
+
+def _list_handlers() -> set[logging.Handler]:
+    return {handler for logger in _list_loggers() for handler in logger.handlers}
+
+
+def _read_state(logger: logging.Logger) -> tuple[Any, ...]:
+    return logger.level, list(logger.handlers), list(logger.filters), logger.propagate, logger.disabled
+
+
+@contextmanager
+def configure_logging(
+    key: str, settings: dict[str, Any] | None, verbose: bool | str | list[str] = False
+) -> Iterator[set[logging.Handler]]:
+    """Apply a `dictConfig` and `hydra.verbose` with Hydra's `configure_log`, and undo exactly those changes on exit.
+
+    Args:
+        key: The config key of `settings`, for error messages.
+    Yields:
+        The new handlers.
+    Raises:
+        ConfigError: `logging` rejects the settings.
+    """
+    node = OmegaConf.create({"settings": settings or {"root": None}, "verbose": verbose})
+    if verbose and settings is None and not logging.root.handlers:
+        node.settings = None  # selects Hydra's console handler; without a handler, debug records would be dropped
+    before = {logger: _read_state(logger) for logger in _list_loggers()}
+    old_handlers, initial = _list_handlers(), _read_state(logging.Logger(""))
+    failure = None
+    try:
+        with _hide_existing_handlers():
+            configure_log(node.settings, node.verbose)
+    except Exception as error:  # handlers and formatters can be user code
+        failure = error
+    changed = [logger for logger in _list_loggers() if _read_state(logger) != before.get(logger, initial)]
+    handlers = _list_handlers() - old_handlers
+    try:
+        if failure is not None:
+            reason = f"{failure}: {failure.__cause__}" if failure.__cause__ else str(failure)
+            raise ConfigError(
+                f"{key}: {' '.join(reason.split())}. Expected a complete logging.config dictionary; to change only "
+                f"parts of Hydra's default, also select {key.replace('.', '/')}=default."
+            ) from failure
+        yield handlers
+    finally:
+        for logger in changed:
+            level, logger.handlers, logger.filters, logger.propagate, logger.disabled = before.get(
+                logger, _read_state(logging.Logger(""))
+            )
+            logger.setLevel(level)
+        for handler in handlers:
+            handler.close()
+
+
+@contextmanager
+def _hide_existing_handlers() -> Iterator[None]:
+    """Keep `dictConfig` from closing every handler of the process; `logging` has no public way to do that."""
+    module = cast("Any", logging)
+    references, names = list(module._handlerList), dict(module._handlers)
+    module._handlerList.clear()
+    try:
+        yield
+    finally:
+        module._handlerList[:0] = references
+        module._handlers.update(names)
+
+
+def place_log_files(settings: dict[str, Any], folder: Path, *, chdir: bool) -> dict[str, Any]:
+    """Make log file names absolute, and delay opening the files.
+
+    A bare name, as in the colorlog plugin, is in the run folder. Other paths are relative to the working directory.
+
+    Raises:
+        ConfigError: A log file would replace a file of the run.
+    """
+    handlers = settings.get("handlers")
+    for name, handler in handlers.items() if isinstance(handlers, dict) else ():
+        if isinstance(handler, dict) and "filename" in handler:
+            path = Path(str(handler["filename"]))
+            is_in_folder = path.absolute().is_relative_to(folder)
+            path = folder / path if (chdir or len(path.parts) <= 1) and not is_in_folder else path.absolute()
+            appends_to_run_log = path == folder / "run.log" and handler.get("mode", "a") == "a"
+            if path.is_relative_to(folder) and is_reserved(path.relative_to(folder)) and not appends_to_run_log:
+                raise ConfigError(
+                    f"hydra.job_logging.handlers.{name}.filename={handler['filename']}: the run folder uses this "
+                    "name. Choose another, such as train.log."
+                )
+            handler.update(filename=str(path), delay=True)
+    return settings
+
+
+class JobLog:
+    """The handlers of `hydra.job_logging`. Records for files are held back until `open_files`."""
+
+    def __init__(self, handlers: set[logging.Handler], folder: Path) -> None:
+        self._held: dict[logging.FileHandler, deque[logging.LogRecord]] = {}
+        for handler in handlers:
+            if isinstance(handler, logging.FileHandler):
+                self._held[handler] = deque(maxlen=_MAX_HELD_RECORDS)
+                handler.addFilter(cast("Any", self._held[handler].append))  # returns None, which drops the record
+                has_progress = Path(handler.baseFilename) == folder / "run.log"
+            else:  # rich's handler has a console instead of a stream
+                stream = getattr(handler, "stream", None)
+                has_progress = stream in (sys.stdout, sys.stderr) or hasattr(handler, "console")
+            if has_progress:
+                handler.addFilter(lambda record: record.name != PROGRESS_LOGGER)
+
+    def open_files(self) -> None:
+        """Start writing the log files. Raises ConfigError if a file cannot be written."""
+        while self._held:
+            handler, records = self._held.popitem()
+            path = Path(handler.baseFilename)
+            try:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                path.open("a").close()
+            except OSError as error:
+                raise ConfigError(
+                    f"hydra.job_logging: cannot write {path} ({error.strerror}). Choose another filename."
+                ) from error
+            handler.removeFilter(cast("Any", records.append))
+            for record in records:
+                handler.handle(record)
+
+
+class ProgressStream(io.StringIO):
+    """A text stream that logs each line to `PROGRESS_LOGGER`."""
+
+    def write(self, text: str) -> int:
+        for line in text.splitlines():
+            logging.getLogger(PROGRESS_LOGGER).info(line)
+        return len(text)

@@ -1,0 +1,90 @@
+"""Write and inspect `hydra.output_subdir` (`.hydra/`) in a run folder."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import yaml
+from omegaconf import DictConfig, OmegaConf
+
+from llama_c4.checkpoint.paths import ANALYSIS_FOLDER, EXPORT_FOLDER, HYDRA_FILE, RESCUE_FOLDER, STEP_FOLDERS
+from llama_c4.config.dotted_keys import at
+from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.runtime.atomic_io import remove_side_files, write_failure, write_text
+
+HEADER = "# Written by llama_c4"
+"""Distinguishes our files from those of a Hydra application that trains into its own output directory."""
+_RESERVED = {
+    *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, EXPORT_FOLDER, RESCUE_FOLDER, *STEP_FOLDERS)),
+    *(f"{name}.json" for name in ("best", "environment", "result", "samples", "status")),
+    *(f"{name}.jsonl" for name in ("evaluations", "lineage", "metrics")),
+    *(".lock", "config.yaml", "dynamics", "final.pt", "run.log", "validation_sums"),
+}
+
+
+def is_reserved(relative: Path) -> bool:
+    """Return whether a path relative to the run folder is that folder or belongs to the run's own files."""
+    return not relative.parts or relative.parts[0] in _RESERVED
+
+
+def locate_output(folder: Path, subdir: str | None) -> Path | None:
+    """Return the path of `hydra.output_subdir`. Raises ConfigError unless it is a free subfolder of the run folder."""
+    if subdir is None:
+        return None
+    relative = Path(os.path.relpath(folder / subdir, folder))
+    if is_reserved(relative) or relative.parts[0] == "..":
+        raise ConfigError(
+            f"hydra.output_subdir={subdir}: expected a subfolder of the run folder that the run does not use itself. "
+            "Use .hydra, or null to write nothing."
+        )
+    return folder / relative
+
+
+def select_task_config(full_config: DictConfig) -> DictConfig:
+    """Copy a config without its `hydra` node."""
+    return OmegaConf.masked_copy(full_config, [str(name) for name in full_config if name != "hydra"])
+
+
+def write_output(full_config: DictConfig, output: Path) -> None:
+    """Write Hydra's three files, unresolved, unless another application's files are there.
+
+    Raises:
+        TrainingError: The files cannot be written.
+    """
+    nodes = {
+        output / HYDRA_FILE: OmegaConf.masked_copy(full_config, "hydra"),
+        output / "config.yaml": select_task_config(full_config),
+        output / "overrides.yaml": full_config.hydra.overrides.task,
+    }
+    try:
+        if any(path.exists() and not _is_ours(path) for path in nodes):
+            return
+        output.mkdir(parents=True, exist_ok=True)
+        remove_side_files(output)
+    except OSError as error:
+        raise TrainingError(write_failure(output, error, needed_bytes=0)) from error
+    for path, node in nodes.items():
+        write_text(path, f"{HEADER}\n{OmegaConf.to_yaml(node)}")
+
+
+def _is_ours(path: Path) -> bool:
+    return HEADER.encode() in path.read_bytes()
+
+
+def warn_about_dropped_settings(folder: Path) -> None:
+    """Name the stored settings that `--resume` does not apply. The file is only parsed: it may come from anyone."""
+    for path in sorted(folder.rglob(HYDRA_FILE)):
+        try:
+            stored = yaml.safe_load(path.read_bytes()) if _is_ours(path) else None
+        except (OSError, ValueError, yaml.YAMLError):
+            print(f"warning: {path} is unreadable; --resume uses the default Hydra settings.", file=sys.stderr)
+            continue
+        keys = ("callbacks", "job.env_set", "job.chdir", "job_logging.handlers")
+        if dropped := [f"hydra.{key}" for key in keys if at(stored, f"hydra.{key}")]:
+            print(
+                f"warning: --resume does not apply {', '.join(dropped)} from {path}. "
+                "Repeat the original command to resume with these settings.",
+                file=sys.stderr,
+            )

@@ -1,0 +1,1 @@
+"""Export runs as datasets, and import published runs and weights."""

@@ -1,0 +1,180 @@
+"""A run with its fixed set and its card, as a folder to publish: `llama-c4 export --as dataset`."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, cast
+
+from llama_c4.checkpoint.paths import PUBLISHED_ANALYSES, SUMS_FILE, TOKENIZER_FILE, state_files
+from llama_c4.checkpoint.weights import load_weights
+from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.conf_files import SHAPE, model_names
+from llama_c4.config.errors import CheckpointError, DataError, TrainingError
+from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
+from llama_c4.config.workers import check_is_one_model
+from llama_c4.data.fixed_set_files import SetRule, make_fixed_set
+from llama_c4.model.accounting import num_parameters
+from llama_c4.published.dataset_card import Card, run_section, write_card, write_card_of_analyses
+from llama_c4.published.layout import checksum_line, copy_run, write_sums
+from llama_c4.results.run_summary import run_folders
+from llama_c4.run.build import trained_cache_of
+from llama_c4.run.estimate import plan_of, takes_whole_set
+from llama_c4.run.model_tokenizer import find_tokenizer, tokenizer_files
+from llama_c4.runtime.atomic_io import json_text, new_folder, replace_files, sync_file, write_failure
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
+
+
+def run_publication(run_dir: Path, to: Path) -> int:
+    """Export everything that a run has recorded.
+
+    Args:
+        run_dir: The run folder; a run that is still going on is taken as far as it is.
+        to: A new folder, or an earlier dataset export of a run, to which this run is added.
+    Raises:
+        CheckpointError: The run is missing or corrupt, or has no checkpoint, or its workers are independent; `to`
+            is another kind of folder, or already has this run's subfolder.
+        DataError: The token cache with the fixed set is gone, or `to` has another fixed set.
+        TrainingError: The export cannot be written.
+    """
+    if not (run_dir / "config.yaml").is_file() or not state_files(run_dir):
+        raise CheckpointError(f"{run_dir}: is no run folder with a state; `llama-c4 runs` lists the runs")
+    config = load_config(run_dir)
+    check_is_one_model(config.topology, None, place=run_dir)
+    card = _card(run_dir, folder_name(config), config)
+    if (to / SUMS_FILE).is_file() and any(run_folders(to)):
+        with FolderLock(to):
+            try:
+                _add_run(run_dir, config, card, to)
+            except OSError as error:
+                raise TrainingError(write_failure(to, error, needed_bytes=0)) from error
+            finally:
+                (to / LOCK_FILE).unlink()  # it names this machine, and the folder will be published
+        return 0
+    with new_publication(to, source=run_dir) as side:
+        _write_run(run_dir, config, side / card.run, fixed_set=side / "dataset")
+        write_card(side, card)
+    return 0
+
+
+def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Path) -> None:
+    """Copy a run and its tokenizer to `folder`. Write its fixed set, or verify the set that is there."""
+    stored = load_weights(run_dir)
+    if config.data.fixed_tokens is not None:
+        cache = trained_cache_of(config, stored.header.cache_identity, state=stored.path)
+        make_fixed_set(fixed_set, cache, SetRule.of(config.model, fixed_tokens=config.data.fixed_tokens))
+    files = {"config.json": json_text(dataclasses.asdict(cast("Any", config))).encode()}
+    if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
+        try:
+            files |= tokenizer_files(find_tokenizer(config, stored))
+        except (DataError, CheckpointError) as error:
+            print(f"warning: exporting without a tokenizer, so recipients cannot generate: {error}", file=sys.stderr)
+    copy_run(run_dir, folder)
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
+    if (folder / PUBLISHED_ANALYSES).exists():
+        write_card_of_analyses(folder / PUBLISHED_ANALYSES)
+
+
+def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
+    """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums.
+
+    The run's subfolder appears last. After a kill at any earlier point, the same command completes the export.
+    """
+    staging, readme = to / ".export", to / "README.md"
+    shutil.rmtree(staging, ignore_errors=True)  # left by a killed export; the caller holds the lock
+    if (to / card.run).exists():
+        raise CheckpointError(f"{to / card.run}: exists already and is not overwritten; choose another folder")
+    staging.mkdir()
+    try:
+        set_root = to if (to / "dataset").exists() else staging
+        _write_run(run_dir, config, staging / card.run, fixed_set=set_root / "dataset")
+        text, section = readme.read_bytes() if readme.exists() else b"", run_section(staging, card).encode()
+        if section not in text:
+            text += b"\n" + section
+        (staging / readme.name).write_bytes(text)
+        folders = [name for name in ("dataset", card.run) if (staging / name).exists()]
+        replaced = (b"README.md\n", *(f"{name}/".encode() for name in folders))
+        lines = (line + b"\n" for line in (to / SUMS_FILE).read_bytes().splitlines())
+        sums = [line for line in lines if not line[66:].startswith(replaced)]  # 64 hex digits, 2 spaces, path
+        for path in sorted(filter(Path.is_file, staging.rglob("*"))):
+            sync_file(path)
+            sums.append(checksum_line(path, staging).encode())
+        replace_files({readme: text, to / SUMS_FILE: b"".join(sums)})
+        for name in folders:
+            (to / name).parent.mkdir(parents=True, exist_ok=True)
+            (staging / name).rename(to / name)
+    finally:
+        shutil.rmtree(staging, ignore_errors=True)
+    print(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(sums)} files")
+
+
+@contextmanager
+def new_publication(to: Path, *, source: Path) -> Iterator[Path]:
+    """A folder to fill, which then gets its checksums and its place, whole or not at all.
+
+    Args:
+        to: The folder to make.
+        source: The folder that is published, for a message about space.
+    Raises:
+        CheckpointError: The folder exists.
+        TrainingError: It cannot be written.
+    """
+    try:
+        with new_folder(to) as side:
+            yield side
+            count = write_sums(side)
+            for path in filter(Path.is_file, side.rglob("*")):
+                sync_file(path)
+    except FileExistsError as error:
+        raise CheckpointError(f"{to}: exists already and is not overwritten; choose another folder") from error
+    except OSError as error:
+        needed = sum(path.stat().st_size for path in source.rglob("*") if path.is_file())
+        raise TrainingError(write_failure(to, error, needed_bytes=needed)) from error
+    print(f"wrote {to}: {count} files; `sha256sum -c SHA256SUMS` in it checks them")
+
+
+def folder_name(config: RunConfig) -> str:
+    """Name the run's subfolder as the published collection does; a non-default batch size is a rung of a ladder."""
+    batch, is_fresh = config.training.batch_tokens, config.data.fixed_tokens is None
+    if takes_whole_set(config.data, config.training):
+        return "full_batch"
+    if batch != compose_config([f"model={_nearest_preset(config.model)}"]).training.batch_tokens:
+        return f"batch_ladder/batch_{batch}/{'fresh_data' if is_fresh else 'fixed_set'}"
+    return "fresh_data" if is_fresh else "small_batch_control"
+
+
+def _nearest_preset(model: ModelConfig) -> str:
+    """Find the `model=` choice of the same architecture with the most similar shape; a run does not store its own."""
+    distances = {
+        name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE, shape, strict=True))
+        for shape, name in model_names().items()
+    }
+    is_speedrun = isinstance(model, SpeedrunConfig)
+    candidates = [name for name in distances if name.startswith("speedrun") == is_speedrun or distances[name] == 0]
+    return min(candidates, key=distances.__getitem__)
+
+
+def _card(run_dir: Path, name: str, config: RunConfig) -> Card:
+    title = run_dir.absolute().name
+    return Card(title=title, run=name, settings=dict(_settings(config)), stored_dtype=config.dynamics.stored_dtype)
+
+
+def _settings(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """What a reader wants to know first."""
+    model, plan = config.model, plan_of(config)
+    yield "parameters", f"{num_parameters(model):,}"
+    yield "model", f"{model.num_layers} layers, width {model.hidden_size}, context {model.context_length}"
+    yield "data", config.data.name
+    if config.data.fixed_tokens is not None:
+        passes = plan.total_targets / config.data.fixed_tokens
+        yield "fixed set", f"{config.data.fixed_tokens:,} targets, read {passes:.4g} times"
+    yield "targets per update", f"{config.training.batch_tokens:,}"
+    yield "updates", f"{plan.num_updates:,}"
+    yield "optimizer", f"{config.optim.name}, lr {config.optim.lr}, schedule {config.lr_schedule.name}"
+    yield "seed", str(config.runtime.seed)

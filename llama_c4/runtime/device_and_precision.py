@@ -1,0 +1,260 @@
+"""Where a run computes: ranks, device, precision, determinism, threads.
+
+In a run, only this file, `compile_cache`, `process_state` and `launched` read environment variables.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from typing import Literal
+
+import torch
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.config.schema import RuntimeConfig
+from llama_c4.config.workers import batches_workers, compiles
+from llama_c4.runtime.compilation import can_compile
+from llama_c4.runtime.compile_cache import use_own_cache
+from llama_c4.runtime.distributed import ALONE, Ranks
+from llama_c4.runtime.hardware.allocator import configure_allocator
+from llama_c4.runtime.hardware.cpu_cores import usable_cores
+from llama_c4.runtime.hardware.memory import peak_memory_bytes, reset_peak_memory
+from llama_c4.runtime.hardware.mkl import Kernels, configure_mkl
+from llama_c4.runtime.hardware.nvidia_driver import driver_fault, has_kernels_for, may_open_a_gpu, named_gpus
+from llama_c4.runtime.process_state import is_library_call, undo_after_call
+
+Precision = Literal["float32", "bfloat16", "float64"]
+
+CUBLAS_WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
+DETERMINISTIC_WORKSPACES = (":4096:8", ":16:8")
+"""The two settings that NVIDIA documents as reproducible."""
+SLURM_VARIABLES = (
+    "SLURM_JOB_ID",
+    "SLURM_JOB_NAME",
+    "SLURM_JOB_PARTITION",
+    "SLURM_ARRAY_JOB_ID",
+    "SLURM_ARRAY_TASK_ID",
+    "SLURM_RESTART_COUNT",
+    "SLURM_NODELIST",
+    "SLURM_CPUS_PER_TASK",
+)
+
+_has_set_workspace = False
+"""Whether an earlier run set the workspace in time; the Python API removes the variable after each call."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Runtime:
+    """Everything the parts need to know about the machine; `auto` is resolved."""
+
+    device: torch.device
+    precision: Precision
+    deterministic: bool
+    threads: int
+    compile_mode: str | None
+    """Mode of torch.compile for the full micro-batch shape; None runs eagerly."""
+    optimizer_kernel: str
+    """`auto`, `fused`, `foreach` or `plain`; `auto` is `plain` already where the run is deterministic."""
+    allocator: Literal["retain", "default"]
+    mkl: Kernels
+    batch_workers: bool
+    """Whether packed workers are multiplied in one product; else they take turns."""
+    ranks: Ranks = ALONE
+    """This process among those that train one model."""
+    is_asynchronous: bool = False
+    """Whether the host runs ahead of the device, so that to read a number means to wait for it."""
+    cuda_graph: bool = False
+    """Whether updates are replayed as CUDA graphs; what `auto` comes to depends on the run, see `run.build`."""
+    notes: tuple[str, ...] = ()
+    """Explanations of automatic choices, for the run's log."""
+
+    @property
+    def param_dtype(self) -> torch.dtype:
+        """Of parameters, gradients and moments: float64 in float64 runs, else float32 (under bfloat16 too)."""
+        return torch.float64 if self.precision == "float64" else torch.float32
+
+    def autocast(self) -> AbstractContextManager[object]:
+        """A context in which matrix products run in the run's precision."""
+        if self.precision != "bfloat16":
+            return nullcontext()
+        return torch.autocast(self.device.type, dtype=torch.bfloat16)
+
+    def synchronize(self) -> None:
+        """Wait until the device has done what it was given; a CPU always has."""
+        if self.device.type == "cuda":
+            torch.cuda.synchronize(self.device)
+
+    def peak_memory_bytes(self) -> int | None:
+        """Largest memory since `reset_peak_memory`: of tensors on CUDA, of the whole process on CPU."""
+        return peak_memory_bytes(self.device)
+
+    def reset_peak_memory(self) -> bool:
+        """Let the peak start again; False where the system does not allow it."""
+        return reset_peak_memory(self.device)
+
+
+def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
+    """Resolve every `auto` and set the process up: heap, kernels, threads, deterministic mode, compile cache.
+
+    To be called once, before tensors of any size exist. It changes state of the whole process; a later call for another
+    run in the same process sets threads and determinism again. An enclosing `library_call` restores the state.
+
+    Args:
+        ranks: The processes that train one model; those of one machine share its cores, and each has a GPU of its own.
+    Raises:
+        ConfigError: the machine cannot do what is asked for.
+    """
+    _configure_determinism(config.deterministic)  # first: what asks for devices and what they can do starts CUDA
+    device = _resolve_device(config.device, ranks)
+    if config.cuda_graph is True and (device.type != "cuda" or ranks.size > 1):
+        found = f"{ranks.size} processes train together" if ranks.size > 1 else "there is no CUDA device"
+        raise ConfigError(f"runtime.cuda_graph=true, but {found}; set runtime.cuda_graph=false")
+    precision = _resolve_precision(config.precision, device, ranks)
+    if device.type == "cuda":
+        _check_architecture(config.device, device)
+        # Run backward on the calling thread, as on CPU; a process has only one GPU. Autograd's device thread releases
+        # gradients after backward returns, and aborts the process if Python is exiting by then:
+        # https://github.com/pytorch/pytorch/issues/38228
+        undo_after_call(torch.autograd.set_multithreading_enabled, torch.autograd.is_multithreading_enabled())
+        torch.autograd.set_multithreading_enabled(False)
+    allocator = configure_allocator(config.allocator, on_cpu=device.type == "cpu")
+    mkl = configure_mkl(config.mkl, on_cpu=device.type == "cpu")
+    threads = config.threads or max(1, usable_threads() // ranks.local_size)
+    undo_after_call(torch.set_num_threads, torch.get_num_threads())
+    torch.set_num_threads(threads)
+    is_compiled = compiles(config, device.type)
+    if is_compiled:
+        use_own_cache()
+        is_compiled = config.compile is True or can_compile(device)
+    notes = []
+    if device.type == "cuda" and (config.precision, precision) == ("auto", "float32"):
+        notes.append(
+            f"runtime.precision=auto: using float32, because {torch.cuda.get_device_name(device)} has no bfloat16"
+        )
+    kernel = config.optimizer_kernel
+    return Runtime(
+        device=device,
+        precision=precision,
+        deterministic=config.deterministic,
+        threads=threads,
+        compile_mode=config.compile_mode if is_compiled else None,
+        optimizer_kernel="plain" if kernel == "auto" and config.deterministic else kernel,
+        allocator=allocator,
+        mkl=mkl,
+        batch_workers=batches_workers(config, device.type),
+        ranks=ranks,
+        is_asynchronous=device.type == "cuda",
+        cuda_graph=config.cuda_graph is True,
+        notes=tuple(notes),
+    )
+
+
+def usable_threads() -> int:
+    """Threads that use the cores of this process, or fewer where OMP_NUM_THREADS asks for fewer."""
+    cores = usable_cores()
+    # OMP_NUM_THREADS may be a list, one number for each nesting level.
+    asked = os.environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
+    return max(1, min(cores, int(asked)) if asked.isdigit() else cores)
+
+
+def scheduler_ids() -> dict[str, str]:
+    """The SLURM variables that say which job this is; nothing else of the environment leaves this file."""
+    return {name: os.environ[name] for name in SLURM_VARIABLES if name in os.environ}
+
+
+def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
+    device = kind_of_device(choice)
+    if device.type != "cuda" or ranks.size == 1:
+        return device
+    wanted, there = ranks.local_size, torch.cuda.device_count()
+    if wanted > there:
+        raise ConfigError(
+            f"runtime.processes: {wanted} processes of this machine need a GPU each, and there are {there}; start at "
+            f"most {there} here, or set runtime.device=cpu"
+        )
+    if is_library_call():
+        undo_after_call(torch.cuda.set_device, torch.cuda.current_device())
+    torch.cuda.set_device(ranks.local_rank)
+    return torch.device("cuda", ranks.local_rank)
+
+
+def kind_of_device(choice: str) -> torch.device:
+    """What `runtime.device` comes to here, without an index. Raises ConfigError where there is no such device."""
+    if choice == "cpu":
+        return torch.device("cpu")
+    if (fault := driver_fault()) and (choice == "cuda" or _is_left_a_gpu()):
+        raise ConfigError(f"runtime.device={choice}: {fault}, or set runtime.device=cpu")
+    if torch.cuda.is_available():
+        return torch.device("cuda")
+    if choice == "cuda":
+        built, way = "was built without CUDA", "install a CUDA build of torch on a machine with a GPU"
+        if torch.version.cuda:
+            built, way = "sees no CUDA device", "start it where there is a GPU that CUDA_VISIBLE_DEVICES does not hide"
+        raise ConfigError(
+            f"runtime.device=cuda, but torch {torch.__version__} {built}; set runtime.device=cpu (or auto), or {way}"
+        )
+    return torch.device("cpu")
+
+
+def _is_left_a_gpu() -> bool:
+    """Whether neither the user nor a scheduler keeps this process from all GPUs."""
+    # SLURM names a job's GPUs there, and leaves the variable out where the job asked for none.
+    chosen = os.environ.get("CUDA_VISIBLE_DEVICES", "" if "SLURM_JOB_ID" in os.environ else "0")
+    return bool(named_gpus(chosen)) and may_open_a_gpu()
+
+
+def _check_architecture(choice: str, device: torch.device) -> None:
+    """Reject a GPU for which this torch build has no kernels: torch only warns, and the first kernel fails."""
+    if torch.version.cuda is None:  # ROCm
+        return
+    (major, minor), built = torch.cuda.get_device_capability(device), torch.cuda.get_arch_list()
+    if not has_kernels_for((major, minor), built):
+        build = "torch's cu126 build" if major < 10 else "torch for a newer CUDA version"
+        raise ConfigError(
+            f"runtime.device={choice}: {torch.cuda.get_device_name(device)} is sm_{major}{minor}, but torch "
+            f"{torch.__version__} supports only {', '.join(built)}. Install {build} "
+            "(https://pytorch.org/get-started), or set runtime.device=cpu."
+        )
+
+
+def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Precision:
+    has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+    resolved = ("bfloat16" if has_bfloat16 else "float32") if choice == "auto" else choice
+    if device.type == "cuda":
+        resolved = ranks.from_first(resolved)  # ranks may have different GPUs
+    if resolved == "bfloat16" and device.type == "cuda" and not has_bfloat16:
+        name = torch.cuda.get_device_name(device)
+        raise ConfigError(
+            f"runtime.precision={choice}: {name} has no bfloat16 arithmetic; set runtime.precision=float32"
+        )
+    return resolved  # type: ignore[return-value]  # the schema allows these words only
+
+
+def _configure_determinism(deterministic: bool) -> None:
+    """Strict deterministic algorithms, and the cuBLAS workspace they need before CUDA starts."""
+    global _has_set_workspace
+    undo_after_call(setattr, torch.backends.cudnn, "benchmark", torch.backends.cudnn.benchmark)
+    torch.backends.cudnn.benchmark = False
+    if deterministic:
+        found = os.environ.get(CUBLAS_WORKSPACE)
+        if found is None and torch.cuda.is_initialized() and not _has_set_workspace:
+            raise ConfigError(
+                f"runtime.deterministic=true needs {CUBLAS_WORKSPACE} before CUDA starts, and CUDA runs already; "
+                f"set {CUBLAS_WORKSPACE}={DETERMINISTIC_WORKSPACES[0]} in the environment"
+            )
+        if found is not None and found not in DETERMINISTIC_WORKSPACES:
+            raise ConfigError(
+                f"{CUBLAS_WORKSPACE}={found!r} in the environment is not deterministic; "
+                f"unset it or set one of {', '.join(DETERMINISTIC_WORKSPACES)}"
+            )
+        os.environ.setdefault(CUBLAS_WORKSPACE, DETERMINISTIC_WORKSPACES[0])
+        _has_set_workspace = True
+    enabled, warn_only = (
+        torch.are_deterministic_algorithms_enabled(),
+        torch.is_deterministic_algorithms_warn_only_enabled(),
+    )
+    if (enabled, warn_only) != (deterministic, False):  # the call imports the compiler: two seconds
+        undo_after_call(torch.use_deterministic_algorithms, enabled, warn_only=warn_only)
+        torch.use_deterministic_algorithms(deterministic)

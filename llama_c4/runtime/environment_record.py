@@ -1,0 +1,97 @@
+"""What environment.json says about where a run was computed: enough to explain a number, no secrets."""
+
+from __future__ import annotations
+
+import os
+import platform
+import socket
+from functools import cache
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from llama_c4.runtime.code_version import PACKAGE, git_state, source_sha256
+from llama_c4.runtime.device_and_precision import Runtime, scheduler_ids, usable_threads
+from llama_c4.runtime.hardware.nvidia_driver import driver_version
+
+LIBRARIES = ("llama-c4", "torch", "numpy", "hydra-core", "pydantic", "datasets", "tokenizers", "safetensors", "wandb")
+
+
+def environment(runtime: Runtime) -> dict[str, Any]:
+    """Describe software, hardware, source and scheduler.
+
+    Returns:
+        Plain values: versions, hardware, git (None if unknown), source_sha256, threads, precision, slurm, host.
+    """
+    return {
+        **_software(),
+        "hardware": hardware(runtime.device),
+        "device": str(runtime.device),
+        "precision": runtime.precision,
+        "deterministic": runtime.deterministic,
+        "threads": runtime.threads,
+        "allocator": runtime.allocator,
+        "mkl": runtime.mkl,
+        "batch_workers": runtime.batch_workers,
+        "compile_mode": runtime.compile_mode,
+        "cuda_graph": runtime.cuda_graph,
+        "processes": runtime.ranks.size,
+        "slurm": scheduler_ids(),
+        "host": socket.gethostname(),
+        "pid": os.getpid(),
+    }
+
+
+@cache
+def _software() -> dict[str, Any]:
+    """Looked up once in a process: what it has imported does not change when the files do."""
+    return {"versions": _versions(), "git": git_state(PACKAGE.parent), "source_sha256": source_sha256()}
+
+
+def _versions() -> dict[str, str | None]:
+    found = {"python": platform.python_version(), "system": platform.platform()}
+    try:
+        cudnn = torch.backends.cudnn.version()
+    except RuntimeError:  # an incompatible cuDNN is on the library path; recording versions must not fail the run
+        cudnn = None
+    cuda = {"cuda": torch.version.cuda, "cudnn": None if cudnn is None else str(cudnn)}
+    return found | {name: _version(name) for name in LIBRARIES} | cuda
+
+
+def _version(distribution: str) -> str | None:
+    try:
+        return metadata.version(distribution)
+    except metadata.PackageNotFoundError:
+        return None
+
+
+def hardware(device: torch.device) -> dict[str, Any]:
+    """Processor, cores, memory, and the card where the device is one."""
+    found: dict[str, Any] = {
+        "cpu": _cpu_model(),
+        "cores": os.cpu_count(),
+        "usable_cores": usable_threads(),
+        "memory_bytes": _memory_bytes(),
+        "gpu": None,
+    }
+    if device.type == "cuda":
+        card = torch.cuda.get_device_properties(device)
+        capability = f"{card.major}.{card.minor}"
+        found["gpu"] = {
+            "name": card.name, "memory_bytes": card.total_memory, "capability": capability, "driver": driver_version(),
+        }  # fmt: skip
+    return found
+
+
+def _cpu_model() -> str:
+    """The model name that the kernel gives, else what python knows."""
+    cpuinfo = Path("/proc/cpuinfo")
+    lines = cpuinfo.read_text(errors="replace").splitlines() if cpuinfo.exists() else []
+    names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
+    return names[0] if names else platform.processor() or platform.machine()
+
+
+def _memory_bytes() -> int:
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

@@ -1,0 +1,86 @@
+"""Compare many recipes with the lowest mean: simultaneous intervals, subset selection and selection bias."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cache, cached_property
+from statistics import fmean
+
+import numpy as np
+
+from llama_c4.stats.distributions import errors_of_scale, root, t_quantile, tukey_critical, tukey_tail
+from llama_c4.stats.seed_variance import Losses, Noise, finished
+from llama_c4.stats.t_tests import Difference, difference
+
+
+@dataclass(frozen=True)
+class Contrast:
+    """A difference, adjusted for all pairwise comparisons of `recipes` means (Tukey's method, as in Games-Howell).
+
+    The adjustment allows the reference recipe to be chosen after seeing the losses. Two recipes need none.
+    """
+
+    difference: Difference
+    recipes: int
+
+    @cached_property
+    def interval(self) -> tuple[float, float]:
+        """The simultaneous 95% confidence interval."""
+        half_width = tukey_critical(self.recipes, self.difference.freedom) * self.difference.error
+        return self.difference.mean - half_width, self.difference.mean + half_width
+
+    @cached_property
+    def p(self) -> float:
+        """The adjusted two-sided p-value."""
+        return tukey_tail(self.difference.t, self.recipes, self.difference.freedom)
+
+
+def order_by_mean(losses: Losses) -> list[str]:
+    """List the finished recipes, lowest mean first."""
+    return sorted(finished(losses), key=lambda name: fmean(losses[name].values()))
+
+
+def contrast_with_best(losses: Losses, noise: Noise | None, *, paired: bool | None = None) -> dict[str, Contrast]:
+    """Test each finished recipe against the lowest mean, omitting those for which `difference` has no test."""
+    names = order_by_mean(losses)
+    gaps = {name: difference(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
+    return {name: Contrast(gap, len(names)) for name, gap in gaps.items() if gap is not None}
+
+
+def may_be_best(losses: Losses, noise: Noise) -> list[str]:
+    """Select a subset that contains the truly best recipe with 95% probability (Gupta), lowest mean first.
+
+    It is narrower than the set of recipes whose `Contrast.interval` includes zero, so do not print both together.
+    """
+    excluded = set()
+    for name, contrast in contrast_with_best(losses, noise).items():
+        gap = contrast.difference
+        if gap.t > max(gupta_critical(contrast.recipes, gap.freedom), t_quantile(0.975, gap.freedom)):
+            excluded.add(name)
+    return [name for name in order_by_mean(losses) if name not in excluded]
+
+
+@cache
+def gupta_critical(recipes: int, freedom: float) -> float:
+    """Compute the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_f / f), Dunnett's one-sided critical value."""
+    from scipy.special import ndtr
+
+    scales, weights = errors_of_scale(freedom, points=101)
+    z = np.linspace(-9, 9, 91)
+    density = np.exp(-(z**2) / 2)
+    density /= density.sum()
+
+    def excess_coverage(t: float) -> float:
+        return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (recipes - 1) @ density) - 0.95
+
+    return root(excess_coverage, 1.0, 8 * t_quantile(0.975, freedom))
+
+
+def luck_of_winner(recipes: int, seeds: int, spread: float) -> float:
+    """Compute the selection bias: how far the lowest mean of equal recipes is below its true value, in nats."""
+    from scipy.special import ndtr
+
+    z = np.linspace(-9, 9, 3601)
+    expected_max = np.diff(ndtr(z) ** recipes) @ (z[1:] + z[:-1]) / 2
+    return float(expected_max) * spread / math.sqrt(seeds)

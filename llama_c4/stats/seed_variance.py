@@ -1,0 +1,224 @@
+"""Estimate the variance of the final loss across seeds, sharing information between the recipes of a study.
+
+The model is loss_ij = recipe_i + seed_j + residual_ij, in nats per token. `moderated` gives each recipe its own
+variance, shrunk towards a robust prior; `pooled` assumes that all recipes have the same variance.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from llama_c4.stats.distributions import f_tail, t_quantile
+
+Losses = Mapping[str, Mapping[Any, float]]
+"""Recipe → seed → final loss, nats per token; not finite if the run diverged."""
+
+NEAR = 0.05
+"""Recipes within this many nats of the best are preferred for variance estimates: unstable ones vary far more."""
+PRIOR_DF = 4
+"""Weight of the prior in a moderated variance, in degrees of freedom."""
+MIN_REFERENCE_DF = 8
+"""Recipes beyond `NEAR` contribute to the prior until it has this many degrees of freedom."""
+PRETEST_LEVEL = 0.01
+"""Significance level of the tests for a seed effect and for unequal variances."""
+
+
+class Variance(NamedTuple):
+    """The estimated variance of one observation, in nats², and its degrees of freedom."""
+
+    value: float
+    df: float
+
+
+@dataclass(frozen=True)
+class Noise:
+    """The variation of the final loss across seeds. The field names are JSON keys.
+
+    Attributes:
+        sigma: Residual standard deviation (sd) after removing the recipe and seed effects.
+        freedom: Degrees of freedom of `sigma`.
+        spread: Sd across the seeds of one recipe: pooled, or the prior if `is_moderated`.
+        spread_freedom: Degrees of freedom of `spread`.
+        seed_ratio: F statistic of the seed effect; NaN if the recipes share too few seeds.
+        share: Fraction of the variance that the seed explains (intraclass correlation).
+        recipes: Number of recipes in the estimate.
+        is_uneven: Whether their variances differ (Bartlett's test at `PRETEST_LEVEL`).
+        is_moderated: Whether `spread` is a prior for per-recipe variances rather than the sd of every recipe.
+    """
+
+    sigma: float
+    freedom: float
+    spread: float
+    spread_freedom: float
+    seed_ratio: float = math.nan
+    share: float = 0.0
+    recipes: int = 1
+    is_uneven: bool = False
+    is_moderated: bool = False
+
+    @classmethod
+    def known(cls, sigma: float, freedom: float = math.inf) -> Noise:
+        """Wrap an sd that was measured elsewhere and applies to every recipe."""
+        return cls(sigma, freedom, sigma, freedom)
+
+    @property
+    def is_split(self) -> bool:
+        """Whether `sigma` has enough degrees of freedom to be useful."""
+        return self.freedom >= 4
+
+    @property
+    def has_seed_effect(self) -> bool:
+        """Whether runs with the same seed are clearly correlated (F-test at `PRETEST_LEVEL`)."""
+        if not self.is_split or math.isnan(self.seed_ratio):
+            return False
+        return f_tail(self.seed_ratio, self.spread_freedom - self.freedom, self.freedom) < PRETEST_LEVEL
+
+    @property
+    def of_run(self) -> float:
+        """The sd of the part of a loss that other runs with the same seed do not share."""
+        return self.sigma if self.has_seed_effect else self.spread
+
+    def variance(self, losses: Collection[float]) -> Variance:
+        """Estimate the variance across seeds of the recipe with these losses (one or more, all finite)."""
+        shared = Variance(self.spread**2, self.spread_freedom)
+        return moderate(sample_variance(losses), shared) if self.is_moderated else shared
+
+    def reach(self, seeds: int) -> float:
+        """Compute the 95% CI half-width of a mean over `seeds` runs with sd `spread`."""
+        return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(seeds)
+
+
+def finished(losses: Losses) -> dict[str, dict[Any, float]]:
+    """Select the recipes whose runs all have a finite loss."""
+    return {name: dict(runs) for name, runs in losses.items() if runs and all(map(math.isfinite, runs.values()))}
+
+
+def sample_variance(values: Collection[float]) -> Variance:
+    """Compute the unbiased variance; a single value gives 0 with 0 degrees of freedom."""
+    mean, df = fmean(values), len(values) - 1
+    return Variance(math.fsum((value - mean) ** 2 for value in values) / max(df, 1), df)
+
+
+def moderate(sample: Variance, prior: Variance) -> Variance:
+    """Raise a sample variance s² with f degrees of freedom towards a prior v0.
+
+    v = max(s², (4 v0 + f s²) / (4 + f)), with min(4 + f, the prior's) degrees of freedom and at least f. Unlike the
+    usual empirical Bayes estimate it never shrinks downwards, because an unstable recipe really is noisier.
+    """
+    shrunk = (PRIOR_DF * prior.value + sample.df * sample.value) / (PRIOR_DF + sample.df)
+    return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
+
+
+def moderated(losses: Losses) -> Noise | None:
+    """Estimate the prior of the per-recipe variances that `Noise.variance` returns. Call it once per model size.
+
+    The reference recipes are the replicated recipes within `NEAR` of the best of them, then the next best until they
+    have `MIN_REFERENCE_DF` degrees of freedom, skipping any that are significantly noisier. The prior is the median of
+    s² / median(χ²_f / f), weighted by f, so that one unstable recipe cannot inflate it. One or two reference recipes
+    are pooled instead.
+
+    Returns:
+        None if no finished recipe has two different losses.
+    """
+    replicated = [runs for runs in finished(losses).values() if len(set(runs.values())) > 1]
+    if not replicated:
+        return None
+    from scipy.special import chdtri
+
+    replicated.sort(key=lambda runs: fmean(runs.values()))
+    cutoff = fmean(replicated[0].values()) + NEAR
+    reference, total_squares, total_df = [], 0.0, 0.0
+    for runs in replicated:
+        variance, df = sample_variance(runs.values())
+        if fmean(runs.values()) > cutoff:
+            if total_df >= MIN_REFERENCE_DF:
+                break
+            # In a small sweep, recipes past the stability limit can be the majority and would take over the median.
+            if f_tail(variance * total_df / total_squares, df, total_df) < PRETEST_LEVEL:
+                continue
+        reference.append(runs)
+        total_squares, total_df = total_squares + variance * df, total_df + df
+    noise = replace(_fit_anova(reference), is_moderated=True)
+    if len(reference) < 3:
+        return noise
+    variances, dfs = np.array([sample_variance(runs.values()) for runs in reference]).T
+    prior = np.median(np.repeat(variances * dfs / chdtri(dfs, 0.5), dfs.astype(int)))
+    return replace(noise, spread=math.sqrt(prior))
+
+
+def pooled(losses: Losses, *, near: float = NEAR) -> Noise | None:
+    """Pool the variance of the finished recipes within `near` nats of the best; None if none has two seeds."""
+    means = {name: fmean(runs.values()) for name, runs in finished(losses).items()}
+    cutoff = min(means.values(), default=0.0) + near
+    reference = [losses[name] for name, mean in means.items() if mean <= cutoff and len(losses[name]) > 1]
+    return _fit_anova(reference) if reference else None
+
+
+def pooled_deviations(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR) -> Noise | None:
+    """Pool the variance like `pooled`, from the (mean, sd, number of seeds) of each recipe."""
+    known = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
+    if not known:
+        return None
+    cutoff = min(known)[0] + near
+    reference = [(sd, df) for mean, sd, df in known if mean <= cutoff]
+    total_df = sum(df for _, df in reference)
+    noise = Noise.known(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
+    return replace(noise, recipes=len(reference))
+
+
+def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> Noise:
+    """Fit the additive two-way ANOVA of recipe and seed, in memory linear in the number of runs N."""
+    from scipy.sparse import csr_matrix
+    from scipy.sparse.csgraph import connected_components
+    from scipy.sparse.linalg import LinearOperator, lsqr
+
+    seeds: dict[Any, int] = {}
+    counts = np.array([len(runs) for runs in recipes])
+    recipe_index = np.repeat(np.arange(len(recipes)), counts)  # [N]
+    seed_index = np.array([seeds.setdefault(seed, len(seeds)) for runs in recipes for seed in runs])  # [N]
+
+    def center(values: np.ndarray) -> np.ndarray:
+        return values - (np.bincount(recipe_index, values) / counts)[recipe_index]
+
+    y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
+    within, within_df = float(y @ y), len(y) - len(recipes)
+    noise = Noise.known(math.sqrt(within / within_df), within_df)
+    noise = replace(noise, recipes=len(recipes), is_uneven=_variances_differ(recipes))
+
+    # Each connected set of recipes and seeds has one seed effect that the recipe effects absorb.
+    nodes = len(recipes) + len(seeds)
+    graph = csr_matrix((np.ones(len(y)), (recipe_index, len(recipes) + seed_index)), shape=(nodes, nodes))
+    seed_df = len(seeds) - int(connected_components(graph, directed=False, return_labels=False))
+    if seed_df == within_df:
+        return noise
+    design = LinearOperator(
+        (len(y), len(seeds)),
+        matvec=lambda effects: center(effects[seed_index]),
+        rmatvec=lambda values: np.bincount(seed_index, center(values)),
+        dtype=float,
+    )
+    residuals = y - design @ lsqr(design, y, atol=1e-12, btol=1e-12)[0]
+    unexplained, residual_df = float(residuals @ residuals), within_df - seed_df
+    variance, seed_mean_square = unexplained / residual_df, max(0.0, within - unexplained) / seed_df
+    seed_variance = max(0.0, (seed_mean_square - variance) / (len(y) / len(seeds)))
+    return replace(
+        noise,
+        sigma=math.sqrt(variance),
+        freedom=residual_df,
+        seed_ratio=seed_mean_square / variance if variance else math.inf,
+        share=seed_variance / (seed_variance + variance) if seed_variance else 0.0,
+    )
+
+
+def _variances_differ(recipes: Sequence[Mapping[Any, float]]) -> bool:
+    """Apply Bartlett's test, which unlike Levene's keeps its level with two or three seeds per recipe."""
+    from scipy.stats import bartlett
+
+    samples = [np.fromiter(runs.values(), float) for runs in recipes if len(set(runs.values())) > 1]
+    return len(samples) > 1 and bool(bartlett(*samples).pvalue < PRETEST_LEVEL)

@@ -1,0 +1,277 @@
+"""Sequential tests of up to 100 changes against a baseline, with a family-wise error rate of 5%.
+
+Each change gets two one-sided tests of its gain (baseline loss minus its own), which split the error rate equally:
+
+* A paired t-test on the seeds shared with the baseline, Bonferroni-corrected. It is the stronger test if a seed shifts
+  both recipes alike. That correlation depends on the change, so its variance is never borrowed from other changes.
+* An unpaired test on all runs. Four runs cannot estimate a variance well, so without confirmation this is Dunnett's
+  many-to-one test, which assumes that the change has the baseline's variance. With confirmation it is Welch's t-test,
+  Bonferroni-corrected, and the gain must also be significant on the confirmation seeds by themselves.
+
+A change is accepted only when it has all its runs. Interim analyses can only drop it, and the critical values do not
+rely on them (non-binding futility stopping), so the error rate holds however many runs finish between two analyses.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from statistics import fmean
+
+import numpy as np
+
+from llama_c4.stats.distributions import errors_of_scale, t_quantile
+from llama_c4.stats.legacy_sequential_test import Rule, Verdict
+
+CONFIRMATION_ALPHA = 0.01
+EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
+"""A change continues while a p-value is below these: up to half of `most_runs`, and afterwards."""
+NEGLIGIBLE = 0.01
+"""Smallest gain that counts, in standard deviations across seeds. Pairing can detect even a change in rounding."""
+
+
+@dataclass(frozen=True)
+class GainTest:
+    """A one-sided t-test of the hypothesis that a change does not lower the loss.
+
+    Attributes:
+        runs: Number of runs of the change that it uses.
+        gain: Baseline loss minus the loss of the change, in nats per token.
+        error: Standard error of the gain.
+        alpha: Significance level.
+        min_gain: Smaller gains fail regardless of their p-value.
+    """
+
+    name: str
+    runs: int
+    gain: float
+    error: float
+    df: float
+    alpha: float
+    min_gain: float = 0.0
+
+    @property
+    def t(self) -> float:
+        return self.gain / self.error
+
+    @property
+    def p(self) -> float:
+        return _upper_tail(self.t, self.df)
+
+    @property
+    def passed(self) -> bool:
+        return self.gain > self.min_gain and self.p < self.alpha
+
+    @property
+    def needed(self) -> float:
+        """The gain above which the test passes."""
+        return max(self.min_gain, t_quantile(1 - self.alpha, self.df) * self.error)
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """The two-sided 95% CI of the gain, not adjusted for selection or early stopping."""
+        half_width = t_quantile(0.975, self.df) * self.error
+        return self.gain - half_width, self.gain + half_width
+
+
+@dataclass(frozen=True)
+class Decision:
+    """The verdict on a change.
+
+    Attributes:
+        runs: Number of runs analyzed; 0 before the first analysis.
+        missing: Number of further runs before the next analysis.
+        test: The deciding test on these runs.
+        confirmation: The deciding test on the confirmation seeds, once all have finished.
+    """
+
+    verdict: Verdict
+    runs: int = 0
+    missing: int = 0
+    test: GainTest | None = None
+    confirmation: GainTest | None = None
+
+
+@dataclass(frozen=True)
+class SequentialRule:
+    """The tests of changes against one baseline.
+
+    Attributes:
+        baseline: Seed → final loss, in nats per token.
+        noise: Standard deviation of the baseline across seeds.
+        freedom: Degrees of freedom of `noise`.
+        most_runs: Runs of a change before confirmation, a multiple of 4.
+        confirm: Number of confirmation seeds; 0 for none.
+        paired_alpha: Significance level of the final paired test.
+        unpaired_alpha: Significance level of the final unpaired test.
+    """
+
+    baseline: dict[str, float]
+    noise: float
+    freedom: float
+    most_runs: int
+    confirm: int
+    paired_alpha: float
+    unpaired_alpha: float
+
+    @classmethod
+    def plan(
+        cls,
+        baseline: Mapping[str, float],
+        noise: float,
+        freedom: float,
+        *,
+        most_runs: int,
+        confirm: int,
+        changes: int,
+        risk: float,
+    ) -> SequentialRule:
+        """Choose significance levels that limit the probability of any false positive in `changes` to `risk`."""
+        paired = unpaired = risk / 2 / changes
+        if not confirm:
+            correlation = most_runs / (most_runs + len(baseline))
+            unpaired = dunnett_alpha(risk / 2, changes, correlation, freedom)
+        return cls(dict(baseline), noise, freedom, most_runs, confirm, paired, unpaired)
+
+    @property
+    def mean(self) -> float:
+        return fmean(self.baseline.values())
+
+    @property
+    def runs(self) -> int:
+        return len(self.baseline)
+
+    @property
+    def total_runs(self) -> int:
+        """The number of runs that a change needs to be accepted."""
+        return self.most_runs + self.confirm
+
+    @property
+    def mostly_missed(self) -> float:
+        """The gain that the final unpaired test detects with about 50% power, given equal variances."""
+        of_baseline, of_change = self.noise**2 / self.runs, self.noise**2 / self.total_runs
+        df = self._welch_df(of_change, self.total_runs) if self.confirm else self.freedom
+        return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(of_baseline + of_change)
+
+    def spent(self, changes: int) -> float:
+        """Bound the probability of any false positive among this many ineffective changes."""
+        if self.confirm:
+            return changes * (self.paired_alpha + self.unpaired_alpha)
+        correlation = self.most_runs / (self.most_runs + self.runs)
+        return changes * self.paired_alpha + dunnett_risk(self.unpaired_alpha, changes, correlation, self.freedom)
+
+    def decide(self, losses: Mapping[str, float]) -> Decision:
+        """Judge a change by all its finished runs.
+
+        Args:
+            losses: Seed → final loss. Entries after the first `most_runs` are the confirmation seeds.
+        """
+        runs, first_analysis = len(losses), self.most_runs // 4
+        if runs < first_analysis:
+            return Decision("again", missing=first_analysis - runs)
+        if runs < self.total_runs:
+            alpha = EARLY_FUTILITY if 2 * runs <= self.most_runs else LATE_FUTILITY
+            paired = self._paired(losses, alpha) or self._single_pair(losses)
+            test = _strongest(paired, self._pooled(losses, alpha, "two-sample t-test"))
+            return Decision("again", runs, 1, test) if test.passed else Decision("drop", runs, 0, test)
+        paired = self._paired(losses, self.paired_alpha)
+        if not self.confirm:
+            # Runs beyond `most_runs` raise the correlation between changes, which only lowers the family-wise error.
+            test = _strongest(paired, self._pooled(losses, self.unpaired_alpha, "Dunnett's test"))
+            return Decision("keep" if test.passed else "drop", runs, 0, test)
+        test = _strongest(paired, self._welch(losses, self.unpaired_alpha))
+        new = dict(list(losses.items())[self.most_runs :])
+        confirmation = _strongest(self._paired(new, CONFIRMATION_ALPHA), self._welch(new, CONFIRMATION_ALPHA))
+        return Decision("keep" if test.passed and confirmation.passed else "drop", runs, 0, test, confirmation)
+
+    def _paired_gains(self, losses: Mapping[str, float]) -> list[float]:
+        return [self.baseline[seed] - loss for seed, loss in losses.items() if seed in self.baseline]
+
+    def _paired(self, losses: Mapping[str, float], alpha: float) -> GainTest | None:
+        gains = self._paired_gains(losses)
+        if len(gains) < 2:
+            return None
+        # Identical differences are known only to the float32 precision of a loss.
+        error = max(math.sqrt(_variance(gains) / len(gains)), 2.0**-23)
+        return GainTest(
+            "paired t-test", len(gains), fmean(gains), error, len(gains) - 1, alpha, NEGLIGIBLE * self.noise
+        )
+
+    def _single_pair(self, losses: Mapping[str, float]) -> GainTest | None:
+        """Let a first run continue if it beats its partner: one pair cannot show how precise pairs are."""
+        gains = self._paired_gains(losses)
+        if not gains or len(losses) > 1:
+            return None
+        error = math.sqrt(2) * self.noise
+        return GainTest("t-test of one pair", 1, gains[0], error, self.freedom, 0.5, NEGLIGIBLE * self.noise)
+
+    def _pooled(self, losses: Mapping[str, float], alpha: float, name: str) -> GainTest:
+        error = self.noise * math.sqrt(1 / len(losses) + 1 / self.runs)
+        return GainTest(name, len(losses), self.mean - fmean(losses.values()), error, self.freedom, alpha)
+
+    def _welch(self, losses: Mapping[str, float], alpha: float) -> GainTest:
+        runs = len(losses)
+        of_change = _variance(losses.values()) / runs
+        error, df = math.sqrt(self.noise**2 / self.runs + of_change), self._welch_df(of_change, runs)
+        return GainTest("Welch's t-test", runs, self.mean - fmean(losses.values()), error, df, alpha)
+
+    def _welch_df(self, of_change: float, runs: int) -> float:
+        """Compute the Welch-Satterthwaite degrees of freedom from the variance of the change's mean."""
+        of_baseline = self.noise**2 / self.runs
+        denominator = of_baseline**2 / self.freedom + of_change**2 / (runs - 1)
+        return (of_baseline + of_change) ** 2 / denominator if denominator else math.inf
+
+
+def decide_unpaired(rule: Rule, losses: Sequence[float]) -> Decision:
+    """Apply the unpaired rule of a stored history, and express its threshold as the equivalent t-test."""
+    judgement, test = rule.judge(losses), None
+    if judgement.runs:
+        error = rule.noise * math.sqrt(1 / judgement.runs + 1 / rule.runs)
+        alpha = _upper_tail(judgement.needed / error, rule.freedom)
+        test = GainTest("two-sample t-test", judgement.runs, judgement.gain, error, rule.freedom, alpha)
+    return Decision(judgement.verdict, judgement.runs, judgement.missing, test)
+
+
+def dunnett_risk(alpha: float, changes: int, correlation: float, df: float) -> float:
+    """Compute the family-wise error rate of one-sided t-tests at level `alpha` that share a baseline.
+
+    1 - E[Φ((t S - √r Z) / √(1 - r))^changes], with t the critical value, Z the standardized error of the baseline's
+    mean, S² ~ χ²(df) / df and r the correlation of two test statistics.
+    """
+    from scipy.special import log_ndtr
+
+    scales, scale_weights = errors_of_scale(df, points=201)
+    z = np.linspace(-8, 8, 161)
+    weights = np.exp(-(z**2) / 2)
+    margin = t_quantile(1 - alpha, df) * scales[:, None] - math.sqrt(correlation) * z  # [S, Z]
+    any_passes = -np.expm1(changes * log_ndtr(margin / math.sqrt(1 - correlation)))
+    return float(scale_weights @ any_passes @ weights / weights.sum())
+
+
+@cache
+def dunnett_alpha(risk: float, changes: int, correlation: float, df: float) -> float:
+    """Find the level of the single tests at which `dunnett_risk` equals `risk`."""
+    from scipy.optimize import brentq
+
+    def excess(alpha: float) -> float:
+        return dunnett_risk(alpha, changes, correlation, df) - risk
+
+    return float(brentq(excess, risk / changes / 10, 0.5, xtol=1e-15))
+
+
+def _strongest(paired: GainTest | None, unpaired: GainTest) -> GainTest:
+    """Return a test that passed, if any; among equals, the test that detects smaller gains."""
+    return min(filter(None, (paired, unpaired)), key=lambda test: (not test.passed, test.needed))
+
+
+def _variance(values: Collection[float]) -> float:
+    mean = fmean(values)
+    return math.fsum((value - mean) ** 2 for value in values) / (len(values) - 1)
+
+
+def _upper_tail(t: float, df: float) -> float:
+    from scipy.special import stdtr
+
+    return float(stdtr(df, -t))

@@ -1,0 +1,209 @@
+"""Test the difference between the mean losses of two recipes, in nats per token.
+
+Every test is a t-test, either on per-seed differences or on the means of all runs. `difference` chooses between them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from statistics import fmean, variance
+from typing import Any, Literal
+
+from llama_c4.stats.distributions import detectable, f_tail, t_quantile, t_tail
+from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, Noise, Variance, moderate, sample_variance
+
+TIE = 0.005
+"""Default equivalence margin, in nats per token."""
+MIN_PARTIAL_PAIRS = 3
+"""Fewest shared seeds for which a paired test may leave out unmatched runs."""
+Verdict = Literal["shown", "equal", "undecided"]
+"""JSON values for significant, equivalent and inconclusive."""
+Runs = Mapping[Any, float]
+"""Seed → final loss of a recipe, all finite."""
+
+
+@dataclass(frozen=True)
+class Difference:
+    """The loss of recipe B minus the loss of recipe A. The field names are JSON keys.
+
+    Attributes:
+        mean: Negative if B is better.
+        error: Standard error of the mean.
+        freedom: Degrees of freedom of the error.
+        pairs: Number of seeds in a paired test; 0 for an unpaired test.
+        deviation: Standard deviation of the difference between one run of each recipe.
+        is_borrowed: Whether a recipe's variance comes at least partly from other recipes or from the user.
+        test: Name of the test.
+    """
+
+    mean: float
+    error: float
+    freedom: float
+    pairs: int
+    deviation: float
+    is_borrowed: bool = False
+    test: str = "t-test"
+
+    def half_width(self, level: float = 0.95) -> float:
+        """Compute the half-width of the confidence interval."""
+        return t_quantile((1 + level) / 2, self.freedom) * self.error
+
+    def interval(self, level: float = 0.95) -> tuple[float, float]:
+        """Compute the two-sided confidence interval."""
+        half_width = self.half_width(level)
+        return self.mean - half_width, self.mean + half_width
+
+    @property
+    def t(self) -> float:
+        """The test statistic; 0 for identical runs, the only case without an error."""
+        return self.mean / self.error if self.mean else 0.0
+
+    @property
+    def p(self) -> float:
+        """The two-sided p-value."""
+        return t_tail(self.t, self.freedom)
+
+    def verdict(self, tie: float = TIE) -> Verdict:
+        """Return `shown` if the 95% CI excludes zero, otherwise `equal` if the 90% CI is within ±tie (TOST)."""
+        if abs(self.mean) > self.half_width():
+            return "shown"
+        return "equal" if abs(self.mean) + self.half_width(0.9) <= tie else "undecided"
+
+    @property
+    def could_show(self) -> float:
+        """The minimum detectable effect at 80% power."""
+        return detectable(self.freedom) * self.error
+
+    def seeds_for(self, effect: float) -> int:
+        """Compute the total number of seeds per recipe that detects a true difference with 80% power."""
+        ratio = self.deviation / effect
+
+        def freedom(seeds: int) -> float:
+            own = (seeds - 1) * (1 if self.pairs else 2)
+            return max(self.freedom, own) if self.is_borrowed else own
+
+        # The z-test's sample size is a close lower bound.
+        seeds = max(1 if self.is_borrowed else 2, math.ceil((detectable(math.inf) * ratio) ** 2))
+        while seeds < 1000 and detectable(freedom(seeds)) * ratio > math.sqrt(seeds):
+            seeds += 1
+        return seeds
+
+
+def difference(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool | None = None) -> Difference | None:
+    """Test B minus A.
+
+    Two recipes on their own with the same seeds get the paired t-test. Otherwise the test is unpaired and uses every
+    run, unless the seed effect is clear and pairing gives the narrower interval.
+
+    Args:
+        noise: The study's variance estimate; None uses only these runs.
+        are_pairs: Force the paired test on the shared seeds (True) or the unpaired test (False).
+
+    Returns:
+        None if the variance cannot be estimated.
+    """
+    a, b = independent_runs(a, noise), independent_runs(b, noise)
+    if are_pairs is not None:
+        return _paired(a, b, noise) if are_pairs else _unpaired(a, b, noise)
+    paired, unpaired = _paired(a, b, noise), _unpaired(a, b, noise)
+    if paired is None or unpaired is None:
+        return unpaired
+    same_seeds = a.keys() == b.keys()
+    if same_seeds and (noise is None or (not noise.is_moderated and noise.is_split)):
+        return paired
+    if not same_seeds and paired.pairs < MIN_PARTIAL_PAIRS:
+        return unpaired
+    if noise is None:
+        ratio = (paired.deviation / unpaired.deviation) ** 2
+        is_correlated = 1 - f_tail(ratio, paired.freedom, max(len(a), len(b)) - 1) < PRETEST_LEVEL
+    else:
+        is_correlated = noise.has_seed_effect and paired.is_borrowed
+    return paired if is_correlated and paired.half_width() < unpaired.half_width() else unpaired
+
+
+def independent_runs(runs: Runs, noise: Noise | None) -> Runs:
+    """Count a loss that is identical for all seeds once, unless the sd is given: copies are not replicates."""
+    if len(set(runs.values())) > 1 or (noise is not None and not noise.is_moderated):
+        return runs
+    return dict([next(iter(runs.items()))])
+
+
+def rounding_step(losses: Iterable[float]) -> float:
+    """Find the unit of the last decimal place that the losses use, between 1 and 1e-12."""
+    values = list(losses)
+    return 10.0 ** -next((digits for digits in range(12) if all(round(x, digits) == x for x in values)), 12)
+
+
+def _paired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
+    gaps = [b[seed] - a[seed] for seed in a if seed in b]
+    is_given = noise is not None and not noise.is_moderated
+    if len(gaps) < (1 if is_given else 2):
+        return None
+    sample = sample_variance(gaps)
+    if any(gaps):
+        # Rounded losses can differ by exactly the same amount for every seed. Each has an error of variance step² / 12.
+        sample = Variance(max(sample.value, rounding_step([*a.values(), *b.values()]) ** 2 / 6), sample.df)
+    estimate, test = sample, "paired t-test"
+    if noise is not None:
+        prior = Variance(2 * noise.sigma**2, noise.freedom)
+        if is_given and prior.value:
+            estimate, test = prior, _common_sd_test(prior)
+        # Near-identical recipes give a tiny prior, which must not lend degrees of freedom to a much noisier pair.
+        elif prior.value and f_tail(sample.value / prior.value, sample.df, prior.df) >= PRETEST_LEVEL:
+            # Similar recipes repeat each other's residuals, so the ANOVA overstates its degrees of freedom.
+            prior = Variance(prior.value, min(prior.df, 2 * sample.df))
+            estimate, test = moderate(sample, prior), "moderated paired t-test"
+    if not estimate.df:
+        return None
+    sd, pairs = math.sqrt(estimate.value), len(gaps)
+    return Difference(fmean(gaps), sd / math.sqrt(pairs), estimate.df, pairs, sd, estimate is not sample, test)
+
+
+def _unpaired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
+    small, large = sorted((a, b), key=len)
+    small_var, large_var = sample_variance(small.values()), sample_variance(large.values())
+    max_df = small_var.df + large_var.df
+    if noise is not None:
+        small_var, large_var = noise.variance(small.values()), noise.variance(large.values())
+        max_df = max(max_df, min(max_df + PRIOR_DF, noise.spread_freedom))  # both sides share one prior
+        test = "moderated Welch t-test" if noise.is_moderated else _common_sd_test(large_var)
+    elif len(small) == 1:
+        small_var, test = large_var, "Student's t-test (prediction interval)"
+    elif len(small) < len(large) and small_var.df < PRIOR_DF:
+        # Welch's test would have little more than the small sample's 1 to 3 degrees of freedom.
+        small_var, test = moderate(small_var, large_var), "moderated Welch t-test"
+    else:
+        test = "Welch's t-test"
+    small_part, large_part = small_var.value / len(small), large_var.value / len(large)
+    if not (total := small_part + large_part):
+        return None
+    df = large_var.df
+    if "Welch" in test:
+        df = min(max_df, total**2 / (small_part**2 / small_var.df + large_part**2 / large_var.df))
+    mean, sd = fmean(b.values()) - fmean(a.values()), math.sqrt(small_var.value + large_var.value)
+    return Difference(mean, math.sqrt(total), df, 0, sd, test != "Welch's t-test", test)
+
+
+def _common_sd_test(common: Variance) -> str:
+    return "z-test with the given sd" if math.isinf(common.df) else "t-test with the pooled sd"
+
+
+def bearable_noise(apart: float, seeds: int, others: int) -> float:
+    """The standard deviation over seeds up to which two means so far apart are shown to differ, if it were known."""
+    return abs(apart) / t_quantile(0.975, math.inf) / math.sqrt(1 / seeds + 1 / others)
+
+
+def pairing_gain(a: Runs, b: Runs) -> tuple[float, float]:
+    """What common seeds are worth: the correlation of the two recipes over them, and how many times as many seeds an
+    unpaired comparison would need. NaN where there is no scatter, or fewer than three: two always lie on a line."""
+    common = [seed for seed in a if seed in b]
+    if len(common) < 3:
+        return math.nan, math.nan
+    x, y = [a[seed] for seed in common], [b[seed] for seed in common]
+    of_a, of_b, of_both = variance(x), variance(y), variance([q - p for p, q in zip(x, y, strict=True)])
+    if 0 in (of_a, of_b):
+        return math.nan, math.nan
+    correlation = (of_a + of_b - of_both) / (2 * math.sqrt(of_a * of_b))
+    return correlation, (of_a + of_b) / of_both if of_both else math.inf

@@ -1,0 +1,1 @@
+"""Compare recipes across seeds: rankings, significance tests, hyperparameter optima and sequential trials."""

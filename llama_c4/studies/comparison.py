@@ -1,0 +1,147 @@
+"""Compute the results of `llama-c4 compare` and their JSON form."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from statistics import fmean, median
+from typing import Any
+
+from llama_c4.stats.evaluation_variance import on_other_text
+from llama_c4.stats.multiple_comparisons import Contrast, order_by_mean
+from llama_c4.stats.seed_variance import Losses, Noise, moderated, sample_variance
+from llama_c4.stats.t_tests import TIE, Verdict, difference, pairing_gain
+from llama_c4.studies.diagnostics import check_losses, finite_runs
+from llama_c4.studies.method_descriptions import describe_methods
+from llama_c4.studies.ranking import Ranking, check_pairs, ranking_of
+from llama_c4.studies.study import LossTable
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """Every recipe of a study against one reference.
+
+    Attributes:
+        ranking: The recipes without failed runs.
+        finite: The finished runs of all recipes.
+        noise: The variance estimate in the tests; None for two recipes that use only their own runs.
+        reference: The first of two recipes, or the best of more.
+        contrasts: Recipe → its finished runs minus the reference's, if a test is possible.
+        tie: Equivalence margin, in nats per token.
+    """
+
+    study: LossTable
+    ranking: Ranking
+    finite: Losses
+    noise: Noise | None
+    reference: str
+    contrasts: Mapping[str, Contrast]
+    tie: float
+    warnings: list[str]
+
+    @property
+    def names(self) -> list[str]:
+        """Two recipes in the given order; more by rank, followed by those with failed runs."""
+        ranked = [place.recipe for place in self.ranking.places] if len(self.study.losses) > 2 else []
+        return list(dict.fromkeys([*ranked, *self.study.losses]))
+
+    def is_complete(self, name: str) -> bool:
+        """Check that neither a recipe nor the reference has failed runs."""
+        return name in self.ranking.losses and self.reference in self.ranking.losses
+
+    def verdict(self, name: str) -> Verdict:
+        """Classify a recipe's contrast. Among several recipes, equivalence also uses the simultaneous interval."""
+        contrast = self.contrasts[name]
+        if contrast.recipes == 2:
+            return contrast.difference.verdict(self.tie)
+        low, high = contrast.interval
+        return "shown" if low > 0 or high < 0 else "equal" if max(-low, high) <= self.tie else "undecided"
+
+    def summarize(self, name: str) -> tuple[float | None, float | None, float | None]:
+        """Compute the mean, sd and median of a recipe's finished runs; None where unknown."""
+        if name not in self.finite:
+            return None, None, None
+        if self.study.is_mean:
+            return next(iter(self.study.losses[name].values())), self.study.deviations.get(name), None
+        losses = self.finite[name].values()
+        return fmean(losses), math.sqrt(sample_variance(losses).value) if len(losses) > 1 else None, median(losses)
+
+
+def compare(
+    study: LossTable, *, tie: float = TIE, noise: float | None = None, paired: bool | None = None
+) -> Comparison:
+    """Test the differences between the recipes of a study.
+
+    Args:
+        noise: Known sd across seeds, which replaces the study's estimate.
+        paired: Force paired or unpaired tests.
+
+    Raises:
+        DataError: The table has means without an sd, or paired tests were requested without shared seeds.
+    """
+    losses, known = study.samples(noise)
+    ranking, finite = ranking_of(losses, known=known, paired=paired), finite_runs(losses)
+    estimate = ranking.noise or moderated(finite)
+    if len(losses) == 2:
+        reference, shared_noise, contrasts, untested = next(iter(losses)), known, {}, list(finite)
+    else:
+        reference = (order_by_mean(losses) or order_by_mean(finite) or list(losses))[0]
+        shared_noise, contrasts = estimate, dict(ranking.contrasts)
+        untested = [name for name in finite if name not in ranking.losses]
+    for name in untested:
+        if name == reference or reference not in finite:
+            continue
+        if paired:
+            check_pairs(finite, reference, name)
+        if gap := difference(finite[reference], finite[name], shared_noise, are_pairs=paired):
+            contrasts[name] = Contrast(gap, len(finite))
+    warnings = [*study.warnings, *check_losses(study.losses, estimate, is_mean=study.is_mean)]
+    return Comparison(study, ranking, finite, shared_noise, reference, contrasts, tie, warnings)
+
+
+def record(comparison: Comparison) -> dict[str, Any]:
+    """Convert a comparison to JSON values at full precision."""
+    study, noise = comparison.study, comparison.noise
+    places = {place.recipe: place for place in comparison.ranking.places}
+    result: dict[str, Any] = {
+        "measured": study.measured,
+        "tie": comparison.tie,
+        "reference": comparison.reference,
+        "recipes": [],
+        "warnings": comparison.warnings,
+        "noise": None if noise is None else _finite(asdict(noise)),
+        "methods": describe_methods(comparison.contrasts.values()),
+    }
+    for name in comparison.names:
+        runs, place = study.losses[name], places.get(name)
+        row: dict[str, Any] = {"recipe": name, "seeds": len(runs)}
+        row["diverged"] = len(runs) - len(comparison.finite.get(name, ()))
+        row["mean"], row["sd"], row["median"] = (None,) * 3 if row["diverged"] else comparison.summarize(name)
+        if not study.is_mean:
+            row["losses"] = _finite({draw.seed: loss for draw, loss in runs.items()})
+        if len(study.losses) > 2 and place is not None and place.may_be_best is not None:
+            ends = None if place.behind_low is None else [place.behind_low, place.behind_high]
+            row |= {"behind_best": ends, "may_be_best": place.may_be_best}
+        if name in comparison.contrasts:
+            # A separate key keeps scripts that read `difference` from accepting a recipe that diverges.
+            key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
+            (result if len(study.losses) == 2 else row)[key] = _record_contrast(comparison, name)
+        result["recipes"].append(row)
+    return result
+
+
+def _record_contrast(comparison: Comparison, name: str) -> dict[str, Any]:
+    study, contrast = comparison.study, comparison.contrasts[name]
+    gap = contrast.difference
+    values = asdict(gap) | {"t": gap.t, "p": contrast.p, "interval": list(contrast.interval)}
+    if len(study.losses) == 2:
+        values["correlation"], values["pairing_gain"] = pairing_gain(*comparison.finite.values())
+        values |= {"could_show": gap.could_show, "seeds_for_tie": gap.seeds_for(comparison.tie)}
+        values["interval_on_other_text"] = None if study.text is None else list(on_other_text(gap, study.text))
+    return _finite(values | {"verdict": comparison.verdict(name)})
+
+
+def _finite(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace NaN and infinity, which JSON cannot hold, with None."""
+    return {k: None if isinstance(v, float) and not math.isfinite(v) else v for k, v in values.items()}

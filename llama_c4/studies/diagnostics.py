@@ -1,0 +1,124 @@
+"""Warn about losses that undermine a test: failed runs, copies, coarse rounding, outliers and a wrong given sd."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from statistics import fmean, median
+from typing import Any
+
+from llama_c4.stats.distributions import f_tail, t_tail
+from llama_c4.stats.multiple_comparisons import order_by_mean
+from llama_c4.stats.seed_variance import NEAR, PRETEST_LEVEL, Losses, Noise, Variance, sample_variance
+from llama_c4.stats.t_tests import rounding_step
+
+MAX_WARNINGS = 3
+"""Warnings of each kind; the rest are counted."""
+
+
+def finite_runs(losses: Losses) -> dict[str, dict[Any, float]]:
+    """Drop failed runs, and recipes that have no other runs."""
+    kept = {name: {seed: x for seed, x in runs.items() if math.isfinite(x)} for name, runs in losses.items()}
+    return {name: runs for name, runs in kept.items() if runs}
+
+
+def seed_label(seed: Any) -> str:
+    """Format a seed, which may be a `Draw`."""
+    return str(getattr(seed, "seed", seed))
+
+
+def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
+    """Map recipes to the seed of an outlying run, lowest mean first.
+
+    The run furthest from each recipe's median is tested by its externally studentized residual, at `PRETEST_LEVEL`
+    with a Bonferroni correction for all runs. The variance is the larger of the recipe's other runs' and the study's.
+    """
+    losses = {name: runs for name, runs in finite_runs(losses).items() if len(set(runs.values())) > 1}
+    samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
+    total_squares, total_df = sum(value * df for value, df in samples.values()), sum(df for _, df in samples.values())
+    cutoff = min((median(runs.values()) for runs in losses.values()), default=0.0) + NEAR
+    outliers = {}
+    for name in order_by_mean(losses):
+        runs = losses[name]
+        if len(runs) < 3:
+            continue
+        center = median(runs.values())
+        suspect = max(runs, key=lambda seed: abs(runs[seed] - center))
+        others = [loss for seed, loss in runs.items() if seed != suspect]
+        rest = sample_variance(others)
+        squares = total_squares - samples[name].value * samples[name].df + rest.value * rest.df
+        study = Variance(squares / (total_df - 1), total_df - 1)
+        if center > cutoff:
+            study = rest  # far from the best, a much larger variance is normal
+        elif noise is not None and noise.recipes > 2:
+            # Unstable recipes would mask the outlier in a pooled variance. The median is about half as efficient.
+            study = Variance(noise.spread**2, noise.spread_freedom / 2)
+        variance = max(rest.value, study.value, rounding_step(runs.values()) ** 2 / 12)
+        t = (runs[suspect] - fmean(others)) / math.sqrt(variance * (1 + 1 / len(others)))
+        if t_tail(t, study.df) * (total_df + len(losses)) < PRETEST_LEVEL:
+            outliers[name] = suspect
+    return outliers
+
+
+def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) -> list[str]:
+    """List the warnings for a study.
+
+    Args:
+        is_mean: Whether each recipe's losses only repeat its mean.
+    """
+    losses = {name or "the recipe": runs for name, runs in losses.items()}
+    finite = finite_runs(losses)
+    checks = {"failed runs": _failures(losses, finite)}
+    if not is_mean:
+        checks["identical losses"] = _copies(finite)
+        checks["an outlier"] = _outliers(finite, noise)
+        checks["a larger sd than given"] = _excess_variances(finite, noise)
+    warnings = []
+    for problem, check in checks.items():
+        messages = list(check)
+        warnings += messages[:MAX_WARNINGS]
+        if len(messages) > MAX_WARNINGS:
+            warnings.append(f"other recipes with {problem}: {len(messages) - MAX_WARNINGS:,}")
+    step = rounding_step(loss for runs in finite.values() for loss in runs.values())
+    if noise is not None and step > noise.spread:
+        warnings.append(
+            f"losses appear rounded to {step:g}, more than the sd across seeds, so differences can be off by {step:g} "
+            "beyond their CI. Use more decimals"
+        )
+    return warnings
+
+
+def _failures(losses: Losses, finite: Losses) -> Iterator[str]:
+    for name, runs in losses.items():
+        if failed := len(runs) - len(finite.get(name, ())):
+            text = f"{name}: {failed} of {len(runs)} runs diverged or failed ({failed / len(runs):.0%})"
+            if name in finite:
+                text += f". The mean of its finished runs, {fmean(finite[name].values()):.4f}, is optimistic"
+            yield text
+
+
+def _copies(losses: Losses) -> Iterator[str]:
+    for name, runs in losses.items():
+        if len(runs) > 1 and len(values := set(runs.values())) == 1:
+            yield (
+                f"{name}: all {len(runs)} seeds have the identical loss {values.pop()}, which gives no variance. "
+                "Check that the seed was applied and that the losses are not rounded"
+            )
+
+
+def _outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
+    for name, seed in find_outliers(losses, noise).items():
+        runs = losses[name]
+        yield (
+            f"{name}: seed {seed_label(seed)} is an outlier (loss {runs[seed]:.4f}, median "
+            f"{median(runs.values()):.4f}). It was not removed; inspect that run before adding seeds"
+        )
+
+
+def _excess_variances(losses: Losses, noise: Noise | None) -> Iterator[str]:
+    if noise is None or math.isfinite(noise.spread_freedom):
+        return
+    for name, runs in losses.items():
+        value, df = sample_variance(runs.values())
+        if df and f_tail(value / noise.spread**2, df, math.inf) * len(losses) < PRETEST_LEVEL:
+            yield f"{name}: its sd {math.sqrt(value):.4f} contradicts --noise={noise.spread:g}, so its CI is too narrow"

@@ -1,0 +1,1 @@
+"""Read final losses from CSV, TSV, Markdown and JSON Lines tables."""

@@ -1,0 +1,167 @@
+"""Determine which columns of a loss table hold the loss, seed, status, recipe and hyperparameters."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from difflib import get_close_matches
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.fields import leaves, setting_of
+from llama_c4.results.labels import is_recipe
+from llama_c4.studies.loss_table.options import TableOptions
+from llama_c4.studies.run_table import HEADINGS
+
+# Patterns match normalized names. In a tuple, the first pattern that matches any column decides.
+_VALIDATION_LOSS = r"(final )?(val|valid|validation|eval) (loss|bpb)|loss (val|valid|validation|eval)"
+_LOSS = ("loss", "final validation loss", "final loss", _VALIDATION_LOSS, r"(.+ )?loss( .+)?")
+_SEED = ("seed", "runtime seed", r"(?!.*(data|subset|matching) seed).+ seed|random state")
+_NAME = ("name", "run name", "run", "commit")
+_STATUS = "(run )?(status|state)"
+_NOT_A_SETTING = re.compile(
+    r"|unnamed \d+|index|name|run|run name|commit|user|tags|sweep|runtime|step|global step|update|epoch|iter|iteration|"
+    r"sd|std|stdev|(.+ )?(id|notes?|comments?|description|created|updated|date|time|timestamp|duration|seconds|host|"
+    r"remarks?|hostname|url|seeds?|loss|bpb|ppl|perplexity|acc|accuracy|memory|mfu|throughput)( .+)?"
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Columns:
+    """Column indices by role; None where the table has no such column.
+
+    Attributes:
+        header: All column names.
+        count: Number of seeds, in a table of means.
+        recipe: The columns of `--recipe-column`, or else the column `recipe`.
+        name: Run name.
+        over: The hyperparameter of `--over`.
+        settings: Other columns that may be hyperparameters.
+        is_native: Whether `llama-c4 runs` or `llama-c4 export` wrote the table.
+    """
+
+    header: list[str]
+    loss: int
+    seed: int | None
+    data_seed: int | None
+    count: int | None
+    sd: int | None
+    status: list[int]
+    recipe: list[int]
+    name: int | None
+    over: int | None
+    settings: list[int]
+    is_native: bool
+
+
+def normalize(name: str) -> str:
+    """Reduce a name to lowercase words: `Val/Loss`, `val_loss` and `summary.val_loss` all give `val loss`."""
+    return " ".join(re.findall(r"[^\W_]+", re.sub(r"^(config|summary)\.", "", name.lower())))
+
+
+def config_key(name: str) -> str | None:
+    """Return the llama_c4 config key that a column holds, if any."""
+    key = name.removeprefix("config.")
+    return key if setting_of(key) in leaves() else None
+
+
+def is_known_column(name: str, options: TableOptions) -> bool:
+    """Check whether a cell looks like a column name rather than data or a title."""
+    given = (*options.recipe_column, options.seed_column, options.loss_column, options.status_column)
+    pattern = "|".join((*_LOSS[:-1], *_SEED[:-1], *_NAME, _STATUS, "recipe", "seeds"))
+    return name in given or bool(re.fullmatch(pattern, normalize(name)))
+
+
+def find_columns(header: list[str], options: TableOptions, over: str | None, where: str) -> tuple[Columns, list[str]]:
+    """Assign roles to columns, and return them with warnings about the choice.
+
+    Args:
+        where: File and line of the header, for errors.
+
+    Raises:
+        DataError: A column is missing or ambiguous, or has two roles.
+    """
+    names = [normalize(name) for name in header]
+    taken: set[int] = set()
+
+    def take(matches: list[int], flag: str = "") -> int | None:
+        if len(matches) > 1:
+            listed = ", ".join(f"{header[index]!r} (column {index + 1})" for index in matches[:8])
+            can_choose = flag and len({header[index] for index in matches}) > 1
+            fix = f"Choose one with {flag} NAME." if can_choose else "Rename or remove all but one."
+            raise DataError(f"{where}: ambiguous columns {listed}. {fix}")
+        taken.update(matches)
+        return matches[0] if matches else None
+
+    def lookup(name: str) -> list[int]:
+        exact = [index for index, column in enumerate(header) if column == name]
+        return exact or [index for index, column in enumerate(names) if column == normalize(name)]
+
+    def given(name: str, flag: str) -> int:
+        if taken.intersection(lookup(name)):
+            raise DataError(f"{flag} {name}: another option names the same column. Name each column once.")
+        if (index := take(lookup(name), flag)) is None:
+            raise DataError(f"{flag} {name}: no such column in {where}. Choose from {_closest(name, header)}.")
+        return index
+
+    def matching(pattern: str) -> list[int]:
+        return [index for index, name in enumerate(names) if index not in taken and re.fullmatch(pattern, name)]
+
+    def detect(*patterns: str, flag: str = "") -> int | None:
+        return take(next(filter(None, map(matching, patterns)), []), flag)
+
+    listed = [part for name in options.recipe_column for part in ([name] if lookup(name) else name.split(","))]
+    recipe = [given(name, "--recipe-column") for name in listed]
+    loss = None if options.loss_column is None else given(options.loss_column, "--loss-column")
+    seed = None if options.seed_column is None else given(options.seed_column, "--seed-column")
+    status = matching(_STATUS) if options.status_column is None else [given(options.status_column, "--status-column")]
+    warnings = []
+    if loss is None:
+        # Keras and Hugging Face's Trainer call the training loss `loss`; next to `recipe` it is our own format's loss.
+        has_training_loss = matching(_VALIDATION_LOSS) and "recipe" not in names
+        patterns = _LOSS[1:] if has_training_loss else _LOSS
+        candidates = ([index for index in matching(pattern) if not config_key(header[index])] for pattern in patterns)
+        if (loss := take(next(filter(None, candidates), []), "--loss-column")) is None:
+            raise DataError(
+                f"{where}: no loss column among {_closest('loss', header)}. "
+                "Name it with --loss-column NAME, or start the table with the header recipe,seed,loss."
+            )
+        if names[loss] not in _LOSS[:3] or (names[loss] == "loss" and matching(_LOSS[-1])):
+            others = "".join(f", not {header[index]!r}" for index in matching(_LOSS[-1])[:3])
+            warnings.append(f"losses are read from column {header[loss]!r}{others}; --loss-column selects another")
+    seed = detect(*_SEED, flag="--seed-column") if seed is None else seed
+    count = detect("seeds") if seed is None else None
+    if not recipe and (column := detect("recipe", flag="--recipe-column")) is not None:
+        recipe = [column]
+    is_export = {"run", "state", "final_loss", "best_subset_loss"} <= set(header)
+    is_listing = {"run", "state", "final loss"} <= set(header) <= HEADINGS
+    is_native = is_export or is_listing
+    varied = over and (lookup(over) or [index for index, name in enumerate(header) if name.endswith(f".{over}")])
+    columns = Columns(
+        header=header,
+        loss=loss,
+        seed=seed,
+        data_seed=detect("(runtime )?data seed"),
+        count=count,
+        sd=None if count is None else detect("sd", "std|stdev"),
+        status=status,
+        recipe=recipe,
+        name=None if recipe else detect(*_NAME, flag="--recipe-column"),
+        settings=[index for index in matching(".*") if index not in status and _is_setting(header[index], is_native)],
+        over=take(varied or [], "--over"),
+        is_native=is_native,
+    )
+    return columns, warnings
+
+
+def _is_setting(name: str, is_native: bool) -> bool:
+    if key := config_key(name):
+        return is_recipe(key) or key == "evaluation.context_length"
+    if is_native:
+        return "." in name or name == "lr"
+    is_logged_metric = "/" in name or name.startswith(("_", "summary."))
+    return not is_logged_metric and not _NOT_A_SETTING.fullmatch(normalize(name))
+
+
+def _closest(name: str, header: list[str]) -> str:
+    shown = get_close_matches(name, [column[:60] for column in header], n=12, cutoff=0)
+    return ", ".join(map(repr, shown)) + (f" and {len(header) - len(shown):,} more" if len(header) > len(shown) else "")

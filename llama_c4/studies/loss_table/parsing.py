@@ -1,0 +1,193 @@
+"""Split a table file into a header and rows of text cells: CSV, TSV, Markdown, aligned text or JSON Lines."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import io
+import json
+import re
+import unicodedata
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain, islice
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from llama_c4.config.dotted_keys import flat
+from llama_c4.config.errors import DataError
+
+T = TypeVar("T")
+
+_ALIGNED = "  "
+_DELIMITERS = ("\t", ";", ",", "|", _ALIGNED)
+_HEADER_SEARCH_LINES = 50
+_MAX_LINE_CHARS = 1 << 22
+_TO_ASCII = {0x2212: "-"} | {ord(char) + 0xFEE0: char for char in "0123456789.,+-="}  # minus sign, full-width forms
+_INVISIBLE = re.compile("\x1b\\[[0-9;]*m|[\u00ad\u200b\u200e\u200f\u2060\ufeff\x1a]")
+
+
+class Row(NamedTuple):
+    """The cells of a row and its line number in the file, from 1."""
+
+    line: int
+    cells: list[str]
+
+
+def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) -> tuple[list[Row], Row, list[Row]]:
+    """Read the non-empty rows of a file or pipe, with whitespace and Unicode normalized.
+
+    Args:
+        is_column: Recognizes column names. The line and delimiter that give the most such names define the header.
+        max_rows: Limit on the rows below the header. Reading stops as soon as it is exceeded.
+
+    Returns:
+        The rows above the header, the header, and the rows below it.
+
+    Raises:
+        DataError: The file is unreadable, empty, malformed or too large.
+    """
+    lines = _read_lines(path)
+    start = list(islice(lines, _HEADER_SEARCH_LINES))
+    first = next((line.strip() for line in start if line.strip() and not line.startswith(("#", "//", "```"))), "")
+    if first.startswith(("{", "[{")) or first == "[":
+        numbered = ((number, line) for number, line in enumerate(chain(start, lines), 1) if line.strip())
+        return [], *_parse_json_lines(path, _take(numbered, max_rows, path))
+    index, delimiter = _find_header(path, start, is_column)
+    above = [Row(number, [_clean(line)]) for number, line in enumerate(start[:index], 1) if line.strip(",; \t\n")]
+    rows = _split(path, chain(start[index:], lines), delimiter, offset=index)
+    if delimiter == _ALIGNED:
+        has_name_lines = bool(above) and above[-1].cells == ["run"]
+        rows = _complete_aligned_rows(chain([above.pop()] if has_name_lines else [], rows), has_name_lines)
+    raw = [next(rows), *_take(rows, max_rows, path)]
+    header, *below = (Row(row.line, [_clean(cell) for cell in row.cells]) for row in raw)
+    return above, header, below
+
+
+def size_error(where: object, limit: int) -> DataError:
+    """Build the error for a table above the size limit."""
+    return DataError(
+        f"{where}: the table has more than {limit:,} runs. Expected one row per run with its final loss; "
+        "filter the table, or raise the limit with --max-table-runs N."
+    )
+
+
+def _take(rows: Iterable[T], limit: int, path: Path) -> list[T]:
+    taken: list[T] = []
+    for row in rows:
+        if len(taken) == limit:
+            raise size_error(path, limit)
+        taken.append(row)
+    return taken
+
+
+def _read_lines(path: Path) -> Iterator[str]:
+    not_text = f"{path}: expected a text table. Save workbooks, Parquet and compressed files as CSV in UTF-8."
+    try:
+        with path.open("rb") as file:
+            is_utf16 = file.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            text = io.TextIOWrapper(file, "utf-16" if is_utf16 else "utf-8", errors="surrogateescape")
+            while line := text.readline(_MAX_LINE_CHARS):
+                if "\0" in line:
+                    raise DataError(not_text)
+                if len(line) == _MAX_LINE_CHARS:
+                    raise DataError(f"{path}: a line exceeds {_MAX_LINE_CHARS:,} characters. Write one run per line.")
+                if re.search("[\udc80-\udcff]", line):  # not UTF-8: Excel's plain CSV uses the Windows code page
+                    line = line.encode(errors="surrogateescape").decode("cp1252")
+                yield _INVISIBLE.sub("", line)
+    except UnicodeError:
+        raise DataError(not_text) from None
+    except OSError as error:
+        raise DataError(f"{path}: cannot be read ({error.strerror}). Check the path and its permissions.") from None
+
+
+def _find_header(path: Path, lines: list[str], is_column: Callable[[str], bool]) -> tuple[int, str]:
+    """Return the index of the header line and the delimiter."""
+    scores = {}
+    for index, line in enumerate(lines):
+        for delimiter in _DELIMITERS:
+            with suppress(DataError):  # a title, or the wrong delimiter
+                for _, cells in _split(path, [line], delimiter):
+                    names = {name for name in map(_clean, cells) if is_column(name)}
+                    width = sum(any(map(str.isalnum, cell)) for cell in cells)
+                    scores[index, delimiter] = (len(names), width > 1, -index, width)
+    if not scores:
+        raise DataError(f"{path}: the table is empty. Expected a header such as recipe,seed,loss and one row per run.")
+    return max(scores, key=scores.__getitem__)
+
+
+def _split(path: Path, lines: Iterable[str], delimiter: str, *, offset: int = 0) -> Iterator[Row]:
+    if delimiter in (_ALIGNED, "|"):
+        for number, line in enumerate(lines, offset + 1):
+            if line.strip("|-: \t\n"):  # not a Markdown rule
+                yield Row(number, re.split(r"(?<!\\)\|" if delimiter == "|" else " {2,}", line.strip()))
+        return
+    # An unclosed quote swallows all later rows. It then swallows this sentinel too, which reveals it.
+    reader = csv.reader(chain(lines, ["\0"]), delimiter=delimiter, skipinitialspace=True)
+    number = offset + 1
+    try:
+        for cells in reader:
+            if cells == ["\0"]:
+                return
+            if cells and cells[-1].endswith("\0"):
+                raise csv.Error("unclosed quote")
+            if any(map(str.strip, cells)):
+                yield Row(number, cells)
+            number = offset + reader.line_num + 1
+    except csv.Error as error:
+        raise DataError(f"{path}, line {number}: invalid CSV ({error}). Check the quotes in this row.") from None
+
+
+def _complete_aligned_rows(rows: Iterator[Row], has_name_lines: bool) -> Iterator[Row]:
+    """Undo the terminal layout of `llama-c4 runs`: names on their own lines, and an empty last cell left out."""
+    header: list[str] = []
+    name: list[str] = []
+    for line, cells in rows:
+        if has_name_lines and len(cells) == 1:
+            name = cells
+            continue
+        cells = [*name, *cells]
+        header = header or cells
+        yield Row(line, [*cells, ""] if header[len(cells) :] == ["differs in"] else cells)
+
+
+def _parse_json_lines(path: Path, lines: list[tuple[int, str]]) -> tuple[Row, list[Row]]:
+    records = {}
+    for number, line in lines:
+        try:
+            record = json.loads(line, object_pairs_hook=_reject_repeated_keys)
+            if not isinstance(record, dict):
+                raise ValueError("not an object")
+            if record and all(isinstance(value, dict) and "0" in value for value in record.values()):
+                raise ValueError("it holds columns, not one run")
+            records[number] = flat(record)
+        except (ValueError, RecursionError) as error:
+            raise DataError(
+                f"{path}, line {number}: expected one JSON object per line ({error}). "
+                "With pandas, use to_json(orient='records', lines=True)."
+            ) from None
+    keys = list(dict.fromkeys(chain.from_iterable(records.values())))
+    rows = [Row(number, [format_cell(record.get(key)) for key in keys]) for number, record in records.items()]
+    return Row(lines[0][0], [_clean(key) for key in keys]), rows
+
+
+def _reject_repeated_keys(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    record: dict[str, object] = {}
+    for key, value in pairs:
+        if key in record:
+            raise ValueError(f"key {key!r} appears twice")
+        record[key] = value
+    return record
+
+
+def format_cell(value: object) -> str:
+    """Format a JSON value as a table cell; null is an empty cell."""
+    if value is None:
+        return ""
+    return _clean(value) if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
+
+
+def _clean(cell: str) -> str:
+    cell = " ".join(unicodedata.normalize("NFC", _INVISIBLE.sub("", cell)).translate(_TO_ASCII).split())
+    # Spreadsheets, and `llama-c4 runs`, mark text with a leading apostrophe.
+    return re.sub(r"^'(?=[-+=@\d][^']*$)", "", cell)

@@ -1,0 +1,106 @@
+"""Read final losses from a table written by W&B, pandas, a spreadsheet or llama-c4. See docs/loss_tables.md."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+from llama_c4.config.errors import DataError
+from llama_c4.results.corpus import is_corpus_key
+from llama_c4.stats.seed_variance import pooled_deviations
+from llama_c4.studies.loss_table.columns import Columns, find_columns, is_known_column
+from llama_c4.studies.loss_table.options import TableOptions
+from llama_c4.studies.loss_table.parsing import Row, read_rows, size_error
+from llama_c4.studies.loss_table.recipes import identify_runs, normalize_number, read_column
+from llama_c4.studies.loss_table.rows import EMPTY, list_rows, parse_number, select_runs
+from llama_c4.studies.study import Draw, LossTable
+
+
+def read_table(path: Path, options: TableOptions | None = None, *, over: str | None = None) -> LossTable:
+    """Read a table with one row per run, or one mean per recipe with its number of `seeds` and optional `sd`.
+
+    Every non-empty row is either used or named in the result's warnings.
+
+    Args:
+        options: Column names and the size limit.
+        over: A hyperparameter. If it is a column, recipe names include it as `over=VALUE`.
+
+    Raises:
+        DataError: The table is malformed, ambiguous or too large, or has no completed run.
+    """
+    options = options or TableOptions()
+    limit = options.max_table_runs
+    above, header, rows = read_rows(path, is_column=partial(is_known_column, options=options), max_rows=limit)
+    columns, warnings = find_columns(header.cells, options, over, f"{path}, line {header.line}")
+    if above:
+        warnings.append(f"skipped above the header: {list_rows(above, columns)}")
+    rows, values, skipped = select_runs(path, rows, columns)
+    if not rows:
+        raise DataError(
+            f"{path}: no completed run has a value in column {header.cells[columns.loss]!r}"
+            f"{''.join(f'; {reason}' for reason in skipped)}. Add runs, or choose another column with --loss-column."
+        )
+    if columns.is_native:
+        _check_one_corpus(path, rows, columns)
+    recipes, seeds, inferred = identify_runs(path, rows, columns, over=over, is_explicit=bool(options.recipe_column))
+
+    losses: dict[str, dict[Draw, float]] = {}
+    deviations: dict[str, tuple[float, float, int]] = {}
+    first_lines: dict[tuple[str, str], int] = {}
+    num_runs = 0
+    for row, recipe, seed, loss in zip(rows, recipes, seeds, values, strict=True):
+        where = f"{path}, line {row.line}"
+        if (first := first_lines.setdefault((recipe, seed), row.line)) != row.line:
+            repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first}"
+            if not columns.is_native or options.recipe_column or "recipe" not in header.cells:
+                fix = "Remove one row" if seed or columns.count is not None else "Add a column `seed`"
+                raise DataError(
+                    f"{where}: {repeated}. {fix}, or name the columns that distinguish them with "
+                    "--recipe-column and --seed-column."
+                )
+            skipped.append(f"skipped line {row.line}: {repeated}")  # such as one run at two thread counts
+            continue
+        if seed and columns.count is None:
+            losses.setdefault(recipe, {})[Draw(seed)] = loss
+            continue
+        count, sd = _read_count_and_sd(row, columns, where)
+        num_runs += count
+        if num_runs > limit:
+            raise size_error(f"{where}: seeds={count:g}", limit)
+        # Unknown seeds get draws of their own, so that they are never paired across recipes.
+        losses.setdefault(recipe, {}).update({Draw(str(number), recipe): loss for number in range(1, count + 1)})
+        if sd is not None:
+            deviations[recipe] = (loss, sd, count)
+    return LossTable(
+        losses,
+        measured=path.name,
+        noise=pooled_deviations(deviations.values()),
+        deviations={recipe: sd for recipe, (_, sd, _) in deviations.items()},
+        is_mean=columns.count is not None,
+        warnings=[*warnings, *skipped, *inferred],
+    )
+
+
+def _read_count_and_sd(row: Row, columns: Columns, where: str) -> tuple[int, float | None]:
+    """Read the number of seeds that a row averages, and their standard deviation if given."""
+    text = "1" if columns.count is None else row.cells[columns.count]
+    count = parse_number(normalize_number(text, has_decimal_comma="," in row.cells[columns.loss]))
+    if count is None or count < 1 or not count.is_integer():
+        raise DataError(f"{where}: seeds={text[:100]!r}: expected the number of averaged runs, an integer >= 1.")
+    text = "" if columns.sd is None else row.cells[columns.sd]
+    if text.lower() in (*EMPTY, "nan", "#div/0!"):  # what pandas and spreadsheets give for a single run
+        return int(count), None
+    if (sd := parse_number(text)) is None or sd < 0:
+        raise DataError(f"{where}: sd={text[:100]!r}: expected a standard deviation >= 0, or an empty cell.")
+    return int(count), sd
+
+
+def _check_one_corpus(path: Path, rows: list[Row], columns: Columns) -> None:
+    for index, name in enumerate(columns.header):
+        if name == "corpus" or is_corpus_key(name):
+            first, *others = dict.fromkeys(read_column(rows, index, name, has_decimal_comma=False))
+            if others:
+                raise DataError(
+                    f"{path}: runs differ in {name} ({first!r}, {others[0]!r}), so their validation losses are not "
+                    "comparable. Keep the rows of one corpus."
+                )

@@ -1,0 +1,251 @@
+"""Derive the recipe and seed of each run in a loss table, comparing numbers by value."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
+from decimal import Decimal
+from pathlib import Path
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.fields import added_settings
+from llama_c4.results.labels import MAX_WORDS
+from llama_c4.studies.loss_table.columns import Columns, config_key, normalize
+from llama_c4.studies.loss_table.parsing import Row, format_cell
+from llama_c4.studies.loss_table.rows import EMPTY, NUMBER, parse_number
+from llama_c4.studies.run_table import GENERATED_SUFFIX
+
+_SEPARATE = "--recipe-column can separate them"
+_GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
+_SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
+_LENGTH = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
+_VERSION = re.compile(r"(?<![\d.])[1-9]\d?\.[1-9]0(?![\deE])")
+# Versions (v1.10, 2.1.10) and digits followed by letters (hashes, 20m) are text.
+_NUMBER_IN_NAME = re.compile(
+    rf"(?<![A-Za-z\d.])(?!v\d)([A-Za-z]*|[A-Za-z][\w.]{{0,80}}=-?)((?>{NUMBER}))(?![A-Za-z\d.])"
+)
+
+
+def identify_runs(
+    path: Path, rows: list[Row], columns: Columns, *, over: str | None, is_explicit: bool
+) -> tuple[list[str], list[str], list[str]]:
+    """Name the recipe and seed of each row.
+
+    Args:
+        over: A hyperparameter that recipe names must spell as `over=VALUE`.
+        is_explicit: Whether the user chose the recipe columns, so that no others may be added.
+
+    Returns:
+        Recipe names, seeds (empty if the table has none), and warnings about inferred groupings.
+
+    Raises:
+        DataError: A recipe or seed is empty, or a column could be a hyperparameter or a result.
+    """
+    header = columns.header
+    for index in (columns.seed, *(index for index in columns.recipe if normalize(header[index]) == "recipe")):
+        if index is not None and (blank := next((row for row in rows if not row.cells[index]), None)):
+            raise DataError(f"{path}, line {blank.line}: {header[index]} is empty. Fill it in for every run.")
+    has_decimal_comma = any("," in row.cells[columns.loss] for row in rows)
+    used = (*columns.recipe, *columns.settings, columns.over, columns.seed, columns.data_seed)
+    values = {index: read_column(rows, index, header[index], has_decimal_comma) for index in used if index is not None}
+    names, seeds = _read_names_and_seeds(rows, columns, values)
+    varying = [index for index in columns.settings if len(set(values[index])) > 1]
+    # Tables that `runs` prints have the names but only a few settings; runs.jsonl has every setting that differs.
+    is_printed = columns.is_native and columns.name is not None and "final loss" in header
+    has_all_settings = columns.is_native and not is_printed
+
+    def label(indices: Sequence[int], *, with_names: bool = False) -> list[str]:
+        labels = names if with_names else [""] * len(rows)
+        for index in dict.fromkeys([*indices, *([] if columns.over is None else [columns.over])]):
+            prefix = f"{over}=" if index == columns.over else _prefix(index, indices, header, values[index])
+            labels = [_append(text, prefix, value, over) for text, value in zip(labels, values[index], strict=True)]
+        return _unify([_spell_out(text, over) or path.stem for text in labels])
+
+    warnings = []
+    recipes = label(columns.recipe)
+    if is_printed:
+        recipes = label(varying, with_names=True)
+        warnings.append("recipes are inferred from run names; for exact ones, use `llama-c4 runs > runs.tsv`")
+    elif is_explicit or (columns.recipe and len(set(zip(recipes, seeds, strict=True))) == len(rows)):
+        mixed = [i for i in varying if _splits(values[i], recipes) and len(set(values[i])) < len(rows)]
+        if mixed:
+            listed = ", ".join(repr(header[index]) for index in mixed)
+            warnings.append(f"runs of one recipe differ in {listed}; {_SEPARATE}")
+    else:
+        added = [index for index in varying if _splits(values[index], recipes) or not columns.recipe]
+        for index in added:
+            is_known = index == columns.over or config_key(header[index])
+            if not is_known and 1 < len(set(seeds)) < len(rows) == len(set(values[index])):
+                raise DataError(
+                    f"{path}: column {header[index]!r} differs in every run, so it may be a result rather than a "
+                    "hyperparameter. Name the columns that define a recipe with --recipe-column NAME[,NAME...]."
+                )
+        if len(added) > MAX_WORDS:
+            added = _drop_implied(added, columns, values)
+        chosen = [*columns.recipe, *added]
+        recipes = label(chosen)
+        inferred = [index for index in added if index != columns.over]
+        are_ids = bool(added) and len(set(names)) == len(rows)
+        if columns.name is not None and not has_all_settings and not are_ids and _splits(names, recipes):
+            if added and len(set(zip(recipes, seeds, strict=True))) == len(rows):
+                warnings.append(f"runs of one recipe differ in {header[columns.name]!r}; {_SEPARATE}")
+            else:
+                recipes = label(chosen, with_names=True)
+                chosen = inferred = [columns.name, *chosen]
+        if inferred and not has_all_settings:
+            listed = ", ".join(repr(header[index]) for index in chosen)
+            warnings.append(f"runs are grouped into recipes by {listed}; --recipe-column selects other columns")
+
+    warnings += _check_ignored_columns(rows, columns, recipes)
+    if len(columns.recipe) == 1:
+        warnings += _separate_versions(recipes, [row.cells[columns.recipe[0]] for row in rows], seeds)
+    by_case = defaultdict(list)
+    for recipe in dict.fromkeys(recipes):
+        by_case[recipe.casefold()].append(repr(recipe))
+    if similar := [" and ".join(group) for group in by_case.values() if len(group) > 1]:
+        warnings.append(f"recipes that differ only in case are kept separate: {'; '.join(similar)}")
+    return recipes, seeds, warnings
+
+
+def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]) -> list[str]:
+    """Warn about unequal training lengths, and about metric-like names (grad_acc, z_loss) with few values."""
+    used = {*columns.recipe, *columns.settings, *columns.status, columns.over, columns.name}
+    used |= {columns.loss, columns.seed, columns.data_seed}
+    suspects, warnings = [], []
+    for index, name in enumerate(columns.header):
+        if columns.is_native or index in used or config_key(name):
+            continue
+        cells = [row.cells[index] for row in rows]
+        if _LENGTH.fullmatch(normalize(name)):
+            if len(lengths := {parse_number(cell) or 0.0 for cell in cells if cell}) > 1:
+                warnings.append(f"training lengths differ: {name!r} ranges from {min(lengths):g} to {max(lengths):g}")
+        elif 2 * len(set(cells)) <= len(rows) and _splits(cells, recipes):
+            suspects.append(repr(name))
+    if suspects:
+        warnings.append(f"runs of one recipe differ in the ignored {', '.join(suspects)}; {_SEPARATE}")
+    return warnings
+
+
+def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str]) -> list[str]:
+    """Warn where names such as 2.1 and 2.10 were merged, and separate them in place if they share a seed."""
+    positions = defaultdict(list)
+    for position, recipe in enumerate(recipes):
+        positions[recipe].append(position)
+    warnings = []
+    for group in positions.values():
+        if len({tuple(_VERSION.findall(spellings[position])) for position in group}) == 1:
+            continue
+        listed = " and ".join(dict.fromkeys(repr(spellings[position]) for position in group))
+        if len({seeds[position] for position in group}) == len(group):
+            warnings.append(f"{listed} are one recipe; if they are versions, write them like v2.10")
+            continue
+        warnings.append(f"{listed} share a seed, so they are read as different versions")
+        for position in group:
+            recipes[position] = spellings[position]
+    return warnings
+
+
+def normalize_number(text: str, has_decimal_comma: bool) -> str:
+    """Remove thousands separators and a fraction of zeros, and use a decimal point. Other text is unchanged."""
+    if re.fullmatch(rf"[1-9]\d{{0,2}}([ {'.' if has_decimal_comma else ','}]\d{{3}})+", text):
+        return re.sub(r"\D", "", text)
+    if parse_number(text) is None:
+        return text
+    return re.sub(r"(?<=\d)\.0*$", "", text.replace(",", ".").removeprefix("+"))
+
+
+def read_column(rows: list[Row], index: int, name: str, has_decimal_comma: bool) -> list[str]:
+    """Read the cells of a column, with one spelling per value."""
+    # Runs that predate a setting have an empty cell.
+    default = format_cell(added_settings().get(config_key(name) or ""))
+    cells = [row.cells[index] or default for row in rows]
+    integer_part = r"\d+" if has_decimal_comma else "0"
+    decimal_comma = re.compile(rf"(=-?{integer_part}),(?=\d+([eE][-+]?\d+)?($| |,\D))")
+    cleaned = {}
+    for cell in set(cells):
+        text = decimal_comma.sub(r"\1.", re.sub(r"(?<=\w) ?= ?(?=[-\w.])", "=", cell))
+        if normalize(name) != "recipe":
+            text = text.lower() if text.lower() in ("true", "false") else normalize_number(text, has_decimal_comma)
+        cleaned[cell] = text
+    return _unify([cleaned[cell] for cell in cells])
+
+
+def _read_names_and_seeds(
+    rows: list[Row], columns: Columns, values: dict[int, list[str]]
+) -> tuple[list[str], list[str]]:
+    """Return the run names without their seeds, and the seeds: `42`, or `42/7` with a separate data seed."""
+    names, seeds = [], []
+    for position, row in enumerate(rows):
+        name = "" if columns.name is None else row.cells[columns.name]
+        seed = "" if columns.seed is None else values[columns.seed][position]
+        data_seed = "" if columns.data_seed is None else values[columns.data_seed][position]
+        if generated := GENERATED_SUFFIX.search(name):
+            named_seed, _, named_data_seed = generated[1].partition("d")
+            name, seed, data_seed = name[: generated.start()], seed or named_seed, data_seed or named_data_seed
+            for short, key in _GENERATED_SETTINGS.items():
+                name = re.sub(rf"-{short}(?=\d)", f" {key}=", name)
+        elif match := next((m for m in _SEED_IN_NAME.finditer(name) if seed in ("", m[1], m[1].lstrip("0"))), None):
+            name, seed = name[: match.start()] + name[match.end() :], seed or match[1]
+        if "differs in" in columns.header:
+            name = f"{name} {row.cells[columns.header.index('differs in')]}"
+        names.append(name.strip())
+        seeds.append(seed if data_seed.lower() in (*EMPTY, seed) else f"{seed}/{data_seed}")
+    return _unify(names), _unify(seeds)
+
+
+def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> list[int]:
+    """Shorten recipe names by dropping columns that others determine, such as the defaults of each optimizer."""
+    kept = []
+    groups: list[tuple[str, ...]] = [()] * len(values[indices[0]])
+    for index in sorted(indices, key=lambda index: not columns.header[index].endswith("name")):
+        if index == columns.over:  # must not imply other columns: that would hide a confounder
+            kept.append(index)
+        elif _splits(values[index], groups):
+            kept.append(index)
+            groups = [(*group, value) for group, value in zip(groups, values[index], strict=True)]
+    return kept
+
+
+def _prefix(index: int, indices: Sequence[int], header: list[str], values: list[str]) -> str:
+    """Return what precedes a column's values in recipe names: `lr=` for optim.lr, nothing for names."""
+    short = header[index].rpartition(".")[2]
+    is_ambiguous = sum(header[other].rpartition(".")[2] == short for other in indices) > 1
+    is_text = all(value not in ("", "true", "false") and parse_number(value) is None for value in set(values))
+    if normalize(short) == "recipe" or (is_text and not is_ambiguous and (len(indices) == 1 or short == "name")):
+        return ""
+    return f"{(header[index] if is_ambiguous else short).replace(' ', '_')}="
+
+
+def _append(label: str, prefix: str, value: str, over: str | None) -> str:
+    """Add a setting to a recipe name, unless the name already has it with the same value."""
+    label, prefix = _spell_out(label, over), _spell_out(prefix, over)
+    present = prefix and re.search(rf"(?:^|[ ,]){re.escape(prefix)}({NUMBER})", label)
+    if present and (number := parse_number(value)) is not None and f"{float(present[1]):g}" == f"{number:g}":
+        return label
+    return f"{label} {prefix}{value or 'null'}".strip()
+
+
+def _spell_out(label: str, over: str | None) -> str:
+    """Replace `lr=` by `optim.lr=` if the latter is the requested config key."""
+    if over is None or not config_key(over) or f"{over}=" in label:
+        return label
+    return re.sub(rf"(?<![^ ,]){re.escape(over.rpartition('.')[2])}=", lambda _: f"{over}=", label)
+
+
+def _splits(values: Sequence[Hashable], groups: Sequence[Hashable]) -> bool:
+    """Check whether some group contains more than one value."""
+    return len(set(zip(groups, values, strict=True))) > len(set(groups))
+
+
+def _unify(texts: list[str]) -> list[str]:
+    """Give equal numbers, and names that differ only in the order of their KEY=VALUE parts, their first spelling."""
+    numbers: dict[tuple[str, Decimal], str] = {}
+    spellings: dict[tuple[str, ...], str] = {}
+    unified = {}
+    for text in dict.fromkeys(texts):
+        spelled = _NUMBER_IN_NAME.sub(lambda match: numbers.setdefault((match[1], Decimal(match[2])), match[0]), text)
+        parts = re.split(r",? |,(?=[\w.]+=)", spelled)
+        ordered = sorted(parts, key=lambda part: part.rpartition("=")[0])
+        unified[text] = spellings.setdefault(tuple(ordered), spelled)
+    return [unified[text] for text in texts]

@@ -1,0 +1,180 @@
+"""Separate the completed runs of a loss table from summary rows, comments, and failed or unfinished runs."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter, defaultdict
+from pathlib import Path
+from statistics import fmean, median
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.formatting import MISSING, counted
+from llama_c4.stats.t_tests import rounding_step
+from llama_c4.studies.loss_table.columns import Columns, normalize
+from llama_c4.studies.loss_table.parsing import Row
+
+NUMBER = r"(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][-+]?\d{1,3})?"
+EMPTY = {"", "-", "--", MISSING, "—", "na", "n/a", "#n/a", "<na>", "null", "none"}
+_NOT_FINITE = re.compile(r"[-+]?(nan|inf|infinity)|diverged")
+_STATUSES = {
+    "finished": "finished|completed?|done|ok|success(ful)?|succeeded|pass(ed)?|keep|kept|discard(ed)?|true|yes",
+    "diverged": "diverged",
+    "failed": r"crash\w*|fail\w*|error\w*|oom|out of memory|node fail|false|no(?! status)",
+    "unfinished": r"running|pending|queued|scheduled|waiting|start\w*|training|evaluating|interrupted|stopped|killed|"
+    r"cancel\w*|abort\w*|preempt\w*|pruned|time(d )?out|incomplete|unfinished|in progress|not",
+}
+_SUMMARY = re.compile(
+    r"(grand |sub)?totals?|sum|summary|overall|all|mean|average|avg|median|std|stdev|std dev|sd|sem|"
+    r"standard deviation|variance|min|max|minimum|maximum|count"
+)
+_MAX_LISTED = 10
+
+
+def parse_number(text: str) -> float | None:
+    """Parse a number with a decimal point or comma; return None for any other text."""
+    text = text.replace(",", ".")
+    return float(text) if re.fullmatch(f"[-+]?{NUMBER}", text) else None
+
+
+def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row], list[float], list[str]]:
+    """Select the rows that hold a final loss or a diverged run.
+
+    Returns:
+        These rows, their losses (NaN for a diverged run), and warnings that name all other rows.
+
+    Raises:
+        DataError: A row has the wrong number of cells, or its loss is not a number.
+    """
+    header = columns.header
+    width = max(index for index, name in enumerate(header) if name or index == columns.loss) + 1
+    skipped: dict[str, list[Row]] = defaultdict(list)
+    complete = []
+    for row in rows:
+        is_numbered = len(row.cells) == len(header) and 0 in (*columns.recipe, columns.name)  # a name such as #360
+        is_comment = re.match(r"#(?!\d)" if is_numbered else "#", row.cells[0])
+        if is_comment or row.cells == header or (len(row.cells) == 1 < width):
+            skipped["comment or repeated header"].append(row)
+        elif len(row.cells) < width or any(row.cells[len(header) :]):
+            raise DataError(
+                f"{path}, line {row.line}: {len(row.cells)} cells, but the header has {len(header)}. "
+                "Give each row one cell per column, and quote cells that contain the delimiter, such as decimal commas."
+            )
+        else:
+            complete.append(Row(row.line, row.cells + [""] * (len(header) - len(row.cells))))
+
+    summaries = _find_summary_lines(complete, columns)
+    runs, losses, unknown = [], [], []
+    for row in complete:
+        result = "summary, not a run" if row.line in summaries else _read_loss(path, row, columns)
+        if isinstance(result, str):
+            skipped[result].append(row)
+            continue
+        runs.append(row)
+        losses.append(result)
+        if any(row.cells[index] and not _classify_status(row.cells[index]) for index in columns.status):
+            unknown.append(row)
+    warnings = [
+        f"skipped {counted(len(group), 'row')} ({reason}): {list_rows(group, columns)}"
+        for reason, group in skipped.items()
+    ]
+    if failed := sum(len(group) for reason, group in skipped.items() if reason.endswith("failed run")):
+        warnings.append(
+            f"{failed} of {failed + len(runs)} runs failed; results cover finished runs only and favor unstable "
+            "recipes. Write nan as the loss of a run that diverged"
+        )
+    if unknown:
+        warnings.append(f"unknown status, treated as finished: {list_rows(unknown, columns)}")
+    return runs, losses, warnings
+
+
+def list_rows(rows: list[Row], columns: Columns) -> str:
+    """List rows by line number, the first few also by recipe, seed and status."""
+    names = columns.recipe or ([columns.name] if columns.name is not None else columns.settings[:3])
+    shown = [index for index in (*names, columns.seed, *columns.status) if index is not None]
+    parts = []
+    for line, cells in rows[:_MAX_LISTED]:
+        label = " ".join(cells[index] for index in shown if cells[index]) if len(cells) >= len(columns.header) else ""
+        parts.append(f"line {line} {(label or cells[0])[:100]!r}")
+    if rest := rows[_MAX_LISTED:]:
+        lines = {row.line for row in rest}
+        starts, ends = (sorted(line for line in lines if line + step not in lines) for step in (-1, 1))
+        parts.append("lines " + ", ".join(f"{a}-{b}" if a < b else str(a) for a, b in zip(starts, ends, strict=True)))
+    return ", ".join(parts)
+
+
+def _classify_status(text: str) -> str | None:
+    return next((kind for kind, pattern in _STATUSES.items() if re.match(rf"({pattern})\b", normalize(text))), None)
+
+
+def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
+    """Return the loss of a run, NaN if it diverged, or the reason to skip it."""
+    text = row.cells[columns.loss].lower()
+    statuses = {_classify_status(cell) for cell in (text, *(row.cells[index] for index in columns.status))}
+    if "unfinished" in statuses:
+        return "unfinished run"
+    # Checked before failure: dropping a run that crashed on a NaN would make an unstable recipe look good.
+    if "diverged" in statuses or _NOT_FINITE.fullmatch(text):
+        return math.nan
+    if "failed" in statuses:
+        return "failed run"
+    if not text and columns.header[columns.loss] == "final loss":
+        cells = dict(zip(columns.header, row.cells, strict=True))
+        if cells.get("evaluated update") == cells.get("update"):
+            text = cells.get("evaluated loss", "")
+    if text in EMPTY:
+        return "no loss; write nan if the run diverged"
+    if text.endswith("*") and columns.header[columns.loss] == "final loss":
+        return "loss of a checkpoint that may not be the last"
+    if (loss := parse_number(text)) is None:
+        raise DataError(
+            f"{path}, line {row.line}: {columns.header[columns.loss]}={row.cells[columns.loss][:100]!r}: "
+            "expected a number, nan for a diverged run, or an empty cell."
+        )
+    if math.isinf(loss):
+        return math.nan
+    return loss if loss > 0 else "loss <= 0, treated as a failed run"
+
+
+def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
+    """Find totals, means and the like. A recipe with several seeds may be called `mean` or `max`."""
+    if columns.is_native:
+        return set()
+    labels = {0, *columns.recipe, columns.name or 0} - {columns.loss, columns.seed}
+    lines = set()
+    for index in labels:
+        counts = Counter(row.cells[index] for row in rows)
+        keywords = {label for label in counts if _SUMMARY.fullmatch(normalize(label))}
+        if sum(count for label, count in counts.items() if label not in keywords) > 1:
+            lines |= {line for line, cells in rows if cells[index] in keywords and counts[cells[index]] == 1}
+    seed = columns.count if columns.seed is None else columns.seed
+    if seed is None:
+        return lines
+    if len({row.cells[seed] for row in rows}) == 1:  # with one seed, only its value identifies a summary
+        losses = [loss for line, cells in rows if line not in lines and (loss := parse_number(cells[columns.loss]))]
+        lines = {line for line, cells in rows if line in lines and _is_aggregate(cells[columns.loss], losses)}
+    are_numbered = any(parse_number(row.cells[seed]) is not None for row in rows)
+    for line, cells in rows:
+        if cells[seed].lower() in EMPTY:
+            label = " ".join(cell for index, cell in enumerate(cells) if index in labels)
+            is_summary = not label.strip() or _has_summary_keyword(label)
+        else:  # text among numbered seeds is a summary in any language
+            is_summary = _has_summary_keyword(cells[seed]) or (are_numbered and not re.search(r"\d", cells[seed]))
+            is_summary |= cells[seed].endswith("%")  # quantiles of pandas' describe()
+        if is_summary:
+            lines.add(line)
+    return lines
+
+
+def _is_aggregate(text: str, losses: list[float]) -> bool:
+    """Check whether a cell may be a summary statistic of the losses, rounded to its own precision."""
+    if (value := parse_number(text)) is None or len(losses) < 2:
+        return True
+    tolerance = max(0.51 * rounding_step([value]), 1e-6)
+    statistics = (fmean(losses), median(losses), min(losses), max(losses), sum(losses), len(losses))
+    is_spread = value <= max(losses) - min(losses)
+    return is_spread or any(abs(value - statistic) <= tolerance for statistic in statistics)
+
+
+def _has_summary_keyword(text: str) -> bool:
+    return any(map(_SUMMARY.fullmatch, normalize(text).split()))

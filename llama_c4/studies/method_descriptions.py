@@ -1,0 +1,90 @@
+"""Describe tests, their assumptions and sample sizes in the same terms for every command."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from llama_c4.config.formatting import counted
+from llama_c4.stats.multiple_comparisons import Contrast
+from llama_c4.stats.seed_variance import Noise
+from llama_c4.stats.t_tests import Difference
+from llama_c4.studies.table_formats import Cell, Number, Table, format_p
+
+TEST_COLUMNS = ("95% CI low", "95% CI high", "t", "df", "p", "test")
+
+
+def format_interval(interval: tuple[float, float]) -> str:
+    return "[{:+.4f}, {:+.4f}]".format(*interval)
+
+
+def format_test(contrast: Contrast) -> str:
+    """Format a test for a sentence: `paired t-test, t(2) = 25.71, p = 0.0015`."""
+    gap = contrast.difference
+    statistic = "z" if math.isinf(gap.freedom) else f"t({round(gap.freedom, 1):g})"
+    return f"{gap.test}, {statistic} = {gap.t:.2f}, {'adjusted ' if contrast.recipes > 2 else ''}{format_p(contrast.p)}"
+
+
+def contrast_cells(contrast: Contrast | None) -> list[Cell]:
+    """Fill `TEST_COLUMNS`."""
+    if contrast is None:
+        return [""] * len(TEST_COLUMNS)
+    gap = contrast.difference
+    ends = [Number(end, "+.4f") for end in contrast.interval]
+    return [*ends, Number(gap.t, ".2f"), Number(gap.freedom, ".1f"), Number(contrast.p, "p"), gap.test]
+
+
+def narrow_table(table: Table) -> Table:
+    """Drop the columns that a page can spare: t, empty ones, zero failures and a test that the methods name."""
+    kept = []
+    for column, name in enumerate(table.header):
+        values = {str(row[column]) for row in table.rows} - {""}
+        is_redundant = name == "t" or (name == "test" and len(values) == 1) or (name == "failed" and values == {"0"})
+        if not is_redundant and (values or not table.rows):
+            kept.append(column)
+    return Table([table.header[i] for i in kept], [[row[i] for i in kept] for row in table.rows], table.notes)
+
+
+def describe_methods(contrasts: Collection[Contrast]) -> str:
+    """Write the methods of a table with its assumptions; tests/evidence/test_error_rates.py measures the rates."""
+    if not contrasts:
+        return "No significance test was possible."
+    tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))
+    recipes = max(contrast.recipes for contrast in contrasts)
+    text = f"Final losses were compared by a two-sided {tests}, assuming independent seeds and normal errors."
+    if recipes > 2:
+        text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {recipes:,} recipes."
+    if "moderated" in tests and recipes > 2:
+        return (
+            f"{text} Small variances were shrunk towards that of the best recipes. If variances or correlations differ "
+            "widely, the family-wise error rate exceeds 5% (7% in simulations with 3 seeds)."
+        )
+    if "moderated" in tests:
+        return (
+            f"{text} A recipe with few runs borrows variance from other runs. If its true sd is larger, the "
+            "false-positive rate exceeds 5% (10% in simulations of 16 against 3 runs with twice the sd)."
+        )
+    if any(contrast.difference.is_borrowed for contrast in contrasts):
+        return f"{text} The 5% false-positive rate holds only if all recipes have the same sd."
+    return text
+
+
+def describe_noise(noise: Noise, source: str = "") -> str:
+    """Format the sd across seeds with its origin; `source` locates the recipes, such as `of stage 20m`."""
+    if math.isinf(noise.spread_freedom):
+        return f"{noise.spread:.4f} (as given)"
+    estimator = "median-based" if noise.is_moderated and noise.recipes > 2 else "pooled"
+    origin = f"{counted(noise.recipes, 'recipe')} {source}".rstrip()
+    text = f"{noise.spread:.4f} ({estimator}, from {origin}, df = {noise.spread_freedom:g})"
+    return f"{text}; the seed explains {noise.share:.0%} of the variance" if noise.has_seed_effect else text
+
+
+def advise_seeds(gap: Difference, seeds: int, tie: float) -> str:
+    """State the sample size that resolves an inconclusive gap, given the smaller recipe's number of seeds."""
+    effect = max(tie, abs(gap.mean))
+    needed = gap.seeds_for(effect)
+    if needed <= seeds and gap.could_show <= effect:
+        plan = f"compare only these two recipes, on {max(3, seeds)} new seeds"
+    else:
+        plan = f"detecting {effect:.2g} needs about {max(needed, seeds + 1):,} seeds per recipe in total"
+    return f"{plan} (run them all, then test once)"

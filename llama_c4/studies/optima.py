@@ -1,0 +1,305 @@
+"""Estimate the optimum of a hyperparameter for each combination of the other settings, and plan the next sweep."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import re
+import shlex
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import fmean
+from typing import Any, TypeGuard
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.formatting import counted
+from llama_c4.config.overrides.from_config import override, overrides_of
+from llama_c4.metrics import formatting
+from llama_c4.results.final_losses import RecipeRuns, recipes_of
+from llama_c4.results.labels import differing, labels
+from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
+from llama_c4.stats.optimum_fit import MEMORY, PLAIN, Cells, Response, Scale, response
+from llama_c4.stats.optimum_transfer import Transfer, transfer
+from llama_c4.stats.seed_variance import Noise, finished, moderated, pooled_deviations
+from llama_c4.stats.t_tests import TIE, Difference, difference
+from llama_c4.studies.diagnostics import check_losses
+from llama_c4.studies.study import LossTable
+
+_DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
+_LOGARITHM_KEY = re.compile(r"log_?(2|10)")
+_SIZE_WORD = re.compile(
+    r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*|[\d.]+[kmb]",
+    re.IGNORECASE,
+)
+"""The parts of a table's recipe name that give the model size, such as `model=20m`, `n_layer=6` or `90M`."""
+_DIGITS = 3
+_MORE_SEEDS = 2
+
+
+@dataclass(frozen=True)
+class Optimum:
+    """The response to a setting, all others being the same.
+
+    Attributes:
+        others: What tells them from those of the other responses; empty where there is one.
+        losses: Value → seed → loss, in the order of the values.
+        found: None where every value has runs that diverged.
+        noise: The variance across seeds at this model size; None if it is unknown.
+        off_axis: For values outside `scale`, such as 0 or a beta of 1: their loss minus the loss of the best value;
+            None if it has no CI.
+        runs: The runs of the best value; empty for a table.
+    """
+
+    key: str
+    others: str
+    losses: Cells
+    scale: Scale
+    noise: Noise | None
+    found: Response | None
+    off_axis: Mapping[float, Difference | None]
+    runs: Sequence[RunSummary]
+
+    @property
+    def num_runs(self) -> int:
+        return sum(map(len, self.losses.values()))
+
+    @property
+    def tested(self) -> list[float]:
+        """The values on the axis."""
+        return [value for value in self.losses if value in self.scale]
+
+    @property
+    def beyond(self) -> list[float]:
+        """New values outside the tested ones, where the optimum may lie there."""
+        return [] if self.found is None else self._typed(self.found.beyond)
+
+    @property
+    def between(self) -> list[float]:
+        """New values between the tested ones, which a curve needs."""
+        return [] if self.found is None else self._typed(self.found.between)
+
+    def decimals(self, value: float) -> int:
+        """Count the decimals for three significant digits of a value, of 1 - beta, or of a linear axis's step."""
+        magnitude = self.scale.step or (1 - value if self.scale is MEMORY else value)
+        return _DIGITS - 1 - math.floor(math.log10(magnitude))
+
+    def typed(self, value: float) -> float:
+        """Round a computed value for display and for overrides."""
+        if all(isinstance(tested, int) for tested in self.losses):
+            return round(value)
+        return round(value, self.decimals(value))
+
+    def _typed(self, values: Sequence[float]) -> list[float]:
+        rounded = dict.fromkeys(self.typed(value) for value in values if value in self.scale)
+        return [value for value in rounded if value in self.scale and value not in self.losses]
+
+
+@dataclass(frozen=True)
+class Optima:
+    """The responses to one hyperparameter in a study.
+
+    Attributes:
+        over_sizes: The scaling of the optimum, if the responses differ only in model size.
+        warnings: Messages that name skipped recipes and suspicious runs.
+    """
+
+    key: str
+    tie: float
+    responses: Sequence[Optimum]
+    over_sizes: Transfer | None = None
+    warnings: Sequence[str] = ()
+
+
+@dataclass
+class _Series:
+    """Recipes that differ only in the hyperparameter, by its value. Series of one `size` share a variance prior."""
+
+    name: str
+    size: Hashable
+    losses: dict[float, dict[Any, float]]
+    recipes: Mapping[float, RecipeRuns] = dataclasses.field(default_factory=dict)
+    summaries: list[tuple[float, float, int]] = dataclasses.field(default_factory=list)  # (mean, sd, seeds)
+
+
+def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
+    """Estimate the optima of a hyperparameter from the runs that have a final loss.
+
+    Args:
+        noise: Standard deviation across seeds, known from other runs; it replaces the estimates.
+    Raises:
+        CheckpointError: No two runs differ only in the hyperparameter, or it is not a number.
+    """
+    recipes = [recipe for recipe in recipes_of(runs) if recipe.losses]
+    groups: dict[str, dict[float, RecipeRuns]] = {}
+    for recipe in recipes:
+        run = recipe.runs[0]
+        if _is_number(value := run.settings.get(key)):
+            groups.setdefault(_without(run, key).recipe, {})[value] = recipe
+    swept = {identity: list(group.values()) for identity, group in groups.items() if len(group) > 1}
+    if not swept:
+        raise CheckpointError(_nothing_varies(runs, recipes, key))
+    settings = [_without(group[0].runs[0], key).settings for group in swept.values()]
+    names, series = dict(zip(swept, labels(settings), strict=True)), []
+    for identity, group in groups.items():
+        # A set, because the hyperparameter itself may change the size.
+        size = frozenset(run.num_parameters for recipe in group.values() for run in recipe.runs) - {None}
+        losses = {value: recipe.losses for value, recipe in group.items()}
+        series.append(_Series(names.get(identity, ""), size, losses, group))
+    responses = _estimate_all(key, series, noise, tie)
+    used = {recipe.label for group in swept.values() for recipe in group}
+    unused = [recipe.label for recipe in recipes if recipe.label not in used]
+    return Optima(key, tie, responses, _over_sizes(key, responses), _warn_unused(key, unused) + _check_runs(responses))
+
+
+def _over_sizes(key: str, responses: Sequence[Optimum]) -> Transfer | None:
+    """How the optimum moves; None unless each response is that of another size and nothing else differs."""
+    runs = [one.runs[0] for one in responses if one.runs]
+    others = [name for name in differing([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)]
+    if any(one.scale is not PLAIN for one in responses) or not all(name.startswith("model.") for name in others):
+        return None
+    valleys = {
+        size: valley
+        for one in responses
+        if one.runs and one.found and (valley := one.found.valley) and (size := one.runs[0].num_parameters)
+    }
+    return transfer(valleys) if len(valleys) == len(responses) else None
+
+
+def optima_of_table(study: LossTable, key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
+    """Estimate the optima from a table whose recipe names contain their settings, such as `lr=0.004 beta2=0.99`.
+
+    Raises:
+        DataError: No two recipes differ only in the hyperparameter, or a run is listed twice.
+    """
+    groups: dict[tuple[str, ...], _Series] = {}
+    series_of: dict[str, _Series] = {}
+    for recipe, losses in study.losses.items():
+        words = [word for word in re.split(r"\s|,(?!\d)", recipe) if word]
+        setting = next((word for word in words if word.startswith(f"{key}=")), "")
+        if (value := _parse_number(setting.partition("=")[2])) is None:
+            continue
+        others = [word for word in words if word != setting]
+        size = frozenset(filter(_SIZE_WORD.fullmatch, others))
+        series_of[recipe] = groups.setdefault(tuple(sorted(others)), _Series(" ".join(others), size, {}))
+        cell = series_of[recipe].losses.setdefault(value, {})
+        if repeated := cell.keys() & losses.keys():
+            raise DataError(
+                f"{study.measured}: seed {min(repeated).seed} of {formatting.printable(recipe)} "
+                "also appears under another "
+                "spelling of this recipe. Remove one of the rows."
+            )
+        cell |= losses
+        if recipe in study.deviations:
+            series_of[recipe].summaries.append((fmean(losses.values()), study.deviations[recipe], len(losses)))
+    responses = _estimate_all(key, list(groups.values()), noise, tie)
+    if not responses:
+        keys = dict.fromkeys(re.findall(r"([^\s,=]+)=", " ".join(study.losses)))
+        hint = f"Their settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
+        raise DataError(f"--over {key}: no two recipes of {study.measured} differ only in this number. {hint}")
+    unused = [recipe for recipe in study.losses if recipe not in series_of or len(series_of[recipe].losses) < 2]
+    warnings = [*study.warnings, *_warn_unused(key, unused), *_check_runs(responses, is_mean=study.is_mean)]
+    return Optima(key, tie, responses, warnings=warnings)
+
+
+def _parse_number(text: str) -> float | None:
+    try:
+        value = float(text)
+    except ValueError:
+        return None
+    return None if math.isnan(value) else value
+
+
+def _warn_unused(key: str, recipes: Sequence[str]) -> list[str]:
+    if not recipes:
+        return []
+    names = "; ".join(map(formatting.printable, recipes[:5])) + ("; …" if recipes[5:] else "")
+    return [f"skipped {counted(len(recipes), 'recipe')} outside any sweep over numeric values of {key}: {names}"]
+
+
+def _is_number(value: object) -> TypeGuard[float]:
+    return isinstance(value, (int, float)) and not isinstance(value, bool)
+
+
+def _without(run: RunSummary, key: str) -> RunSummary:
+    return dataclasses.replace(run, settings={name: value for name, value in run.settings.items() if name != key})
+
+
+def _nothing_varies(runs: Sequence[RunSummary], recipes: Sequence[RecipeRuns], key: str) -> str:
+    if not recipes:
+        return f"--over {key}: no run has a final loss yet; llama-c4 runs shows how far they are"
+    settings = [run.settings for run in runs]
+    varying = [name for name in differing(settings) if name != SEED and all(_is_number(s.get(name)) for s in settings)]
+    way = f"name a number that varies here: {', '.join(varying[:5])}" if varying else "run other values of it first"
+    return f"--over {key}: no two finished runs differ in this number alone; {way}"
+
+
+def _choose_scale(key: str, values: Iterable[float]) -> Scale:
+    """Choose a logarithmic axis, the time constant for a decay rate, or a linear axis for signed values and logs."""
+    finite = sorted(filter(math.isfinite, values)) or [0.0]
+    scale = MEMORY if _DECAY_KEY.search(key) and finite[-1] <= 1 else PLAIN
+    if finite[0] < 0 or _LOGARITHM_KEY.search(key) or not any(value in scale for value in finite):
+        return Scale.linear(finite)
+    return scale
+
+
+def _estimate_all(key: str, all_series: Sequence[_Series], sd: float | None, tie: float) -> list[Optimum]:
+    by_size: dict[Hashable, list[_Series]] = {}
+    for series in all_series:
+        by_size.setdefault(series.size, []).append(series)
+    noises = {size: Noise.known(sd) if sd else _estimate_noise(group) for size, group in by_size.items()}
+    return [_estimate(key, series, noises[series.size], tie) for series in all_series if len(series.losses) > 1]
+
+
+def _estimate_noise(group: Sequence[_Series]) -> Noise | None:
+    """Estimate the variance from the runs or, for a table of means, from their reported sds."""
+    cells = [runs for series in group for runs in series.losses.values()]
+    reported = pooled_deviations(summary for series in group for summary in series.summaries if summary[1] > 0)
+    return reported or moderated({str(index): runs for index, runs in enumerate(cells)})
+
+
+def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
+    warnings = []
+    for optimum in responses:
+        losses = {f"{optimum.others} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
+        warnings += check_losses(finished(losses), optimum.noise, is_mean=is_mean)
+    return list(dict.fromkeys(warnings))
+
+
+def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Optimum:
+    losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
+    found = response({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    off_axis = {
+        value: difference(losses[found.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
+        for value, runs in losses.items()
+        if found and value not in scale
+    }
+    best_runs = series.recipes[found.best].runs if found and series.recipes else ()
+    return Optimum(key, series.name, losses, scale, noise, found, off_axis, best_runs)
+
+
+def next_sweep(one: Optimum) -> str:
+    """The command that says more of an optimum; empty where nothing does, or where this version cannot run it."""
+    seeds = sorted({run.seed for run in one.runs if isinstance(run.seed, int)})
+    if one.found is None or not seeds:
+        return ""
+    values = one.beyond or one.between
+    is_flat = one.found.interval == (None, None) and one.found.valley is None
+    if not one.beyond and (one.noise is None or is_flat):
+        values, seeds = list(one.losses), [seeds[-1] + step for step in range(1, 1 + _MORE_SEEDS)]
+    if not values:
+        return ""
+    run = one.runs[0]
+    try:
+        config = load_config(run.path)
+        words = overrides_of(config)
+    except ConfigError:
+        return ""
+    kept = [word for word in words if word.partition("=")[0] not in (one.key, SEED)]
+    swept = [f"{key}={','.join(map(str, own))}" for key, own in ((one.key, values), (SEED, seeds))]
+    is_here = Path(config.run.output_dir).resolve() == run.path.parent
+    place = override("run.output_dir", config.run.output_dir if is_here else str(run.path.parent))
+    return shlex.join(
+        ["llama-c4", "train", "-m", *kept, *swept, *([] if place == "run.output_dir=outputs" else [place])]
+    )

@@ -1,0 +1,237 @@
+"""Rank recipes by mean loss and test each against the best."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from statistics import fmean
+from typing import Any
+
+from llama_c4.config.errors import DataError
+from llama_c4.config.formatting import counted
+from llama_c4.metrics import formatting
+from llama_c4.results.run_summary import SEED
+from llama_c4.stats.distributions import t_quantile
+from llama_c4.stats.multiple_comparisons import Contrast, contrast_with_best, luck_of_winner, order_by_mean
+from llama_c4.stats.seed_variance import NEAR, Losses, Noise, finished, moderated
+from llama_c4.stats.t_tests import TIE, Difference, bearable_noise, difference, independent_runs
+from llama_c4.studies.diagnostics import find_outliers
+from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, format_interval
+from llama_c4.studies.table_formats import format_p
+
+MOST_NAMED = 5
+"""Recipes that a sentence names; of more it says how many."""
+CAPTION = (
+    "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
+    "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
+    "the best unless it is significantly worse."
+)
+"""What the columns of a table of places mean."""
+
+
+@dataclass(frozen=True)
+class Place:
+    """A ranked recipe. The field names are JSON keys; losses are in nats per token, and None means unknown.
+
+    Attributes:
+        seeds: Number of runs.
+        loss: Mean loss.
+        reach: Half-width of the mean's 95% CI.
+        behind: Difference from the recipe with the lowest mean; over shared seeds if the test is paired.
+        behind_low, behind_high: Simultaneous 95% CI of the difference.
+        may_be_best: Whether the recipe is not significantly worse than the lowest mean.
+        test, df, p: Name, degrees of freedom (None if infinite) and adjusted p-value of that test.
+    """
+
+    recipe: str
+    seeds: int
+    loss: float
+    reach: float | None = None
+    behind: float = 0.0
+    behind_low: float | None = None
+    behind_high: float | None = None
+    may_be_best: bool | None = None
+    test: str | None = None
+    df: float | None = None
+    p: float | None = None
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """The recipes of a study without failed runs, lowest mean first.
+
+    Attributes:
+        noise: The variance estimate, if there is one.
+        lender: The other study that supplied `noise`, if any.
+        is_pair: Whether two recipes are tested on their own runs, without `noise`.
+        paired: Whether paired or unpaired tests were requested.
+        contrasts: Recipe → its test against the first.
+    """
+
+    places: Sequence[Place]
+    losses: Losses
+    noise: Noise | None
+    lender: str = ""
+    is_pair: bool = False
+    paired: bool | None = None
+    contrasts: Mapping[str, Contrast] = field(default_factory=dict)
+
+    @property
+    def rivals(self) -> list[str]:
+        """Recipes that are not significantly worse than the first."""
+        return [place.recipe for place in self.places[1:] if place.may_be_best]
+
+    def rows(self) -> list[dict[str, Any]]:
+        """The places as plain values."""
+        return [asdict(place) for place in self.places]
+
+    @property
+    def luck(self) -> float:
+        """The selection bias of the lowest mean if all recipes are equal."""
+        return luck_of_winner(len(self.places), self.places[0].seeds, self.noise.of_run) if self.noise else 0.0
+
+    @property
+    def nearest(self) -> Difference | None:
+        """The second recipe minus the first; None without a test."""
+        contrast = self.contrast(self.places[0].recipe, self.places[1].recipe) if len(self.places) > 1 else None
+        return contrast.difference if contrast else None
+
+    def contrast(self, a: str, b: str) -> Contrast | None:
+        """Test any recipe B minus A with the ranking's method and adjustment."""
+        gap = difference(self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired)
+        return Contrast(gap, len(self.places)) if gap else None
+
+
+def ranking_of(
+    losses: Losses, lent: tuple[Noise, str] | None = None, *, known: Noise | None = None, paired: bool | None = None
+) -> Ranking:
+    """Rank recipes by mean loss.
+
+    Args:
+        lent: Another study's variance estimate and name, used if no recipe is replicated.
+        known: A variance estimate that replaces the study's.
+        paired: Force paired or unpaired tests.
+
+    Raises:
+        DataError: Paired tests were requested without shared seeds.
+    """
+    complete, names = finished(losses), order_by_mean(losses)
+    if paired:
+        for name in names[1:]:
+            check_pairs(complete, names[0], name)
+    noise, lender = known or moderated(complete), ""
+    if noise is None and lent is not None:
+        noise, lender = lent
+    means = {name: fmean(complete[name].values()) for name in names}
+    places = [Place(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names]
+    if noise is None:
+        return Ranking(places, complete, None)
+    is_pair = len(names) == 2 and not known and not lender
+    contrasts = contrast_with_best(complete, None if is_pair else noise, paired=paired)
+    for index, place in enumerate(places):
+        runs, contrast = independent_runs(complete[place.recipe], noise), contrasts.get(place.recipe)
+        variance, df = noise.variance(runs.values())
+        tested = replace(place, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
+        if contrast is None:
+            places[index] = tested if index else replace(tested, behind_low=0.0, behind_high=0.0)
+            continue
+        gap, (low, high) = contrast.difference, contrast.interval
+        if len(runs) == 1 and place.behind > NEAR and low > 0 and not known:
+            # Far from the best, the prior is too poor a guide to the variance to quote an interval for a single run.
+            places[index] = replace(place, may_be_best=False)
+            del contrasts[place.recipe]
+            continue
+        places[index] = replace(
+            tested,
+            behind=gap.mean,
+            behind_low=low,
+            behind_high=high,
+            may_be_best=low <= 0,
+            test=gap.test,
+            df=gap.freedom if math.isfinite(gap.freedom) else None,
+            p=contrast.p,
+        )
+    return Ranking(places, complete, noise, lender, is_pair, paired, contrasts)
+
+
+def check_pairs(losses: Losses, a: str, b: str) -> None:
+    """Raise a DataError unless two recipes share enough seeds for a paired test."""
+    if (pairs := len(losses[a].keys() & losses[b].keys())) < 2:
+        raise DataError(
+            f"--paired: {a!r} and {b!r} have {counted(pairs, 'pair')} of finished runs with the same seed and data "
+            "order; expected at least 2. Run both on the same seeds, or remove --paired."
+        )
+
+
+# --- formatting -------------------------------------------------------------------------------------------------------
+
+
+def with_reach(place: Place | None, *, digits: int = 4) -> str:
+    """The loss with half of its interval: 3.5644 ± 0.0041."""
+    if place is None:
+        return formatting.MISSING
+    return f"{place.loss:.{digits}f}" + ("" if place.reach is None else f" ± {place.reach:.4f}")
+
+
+def behind_words(place: Place | None) -> str:
+    """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
+    if place is None or not place.behind:
+        return formatting.MISSING
+    if place.behind_low is None or place.behind_high is None or place.p is None:
+        return f"{place.behind:+.4f}"
+    return f"{place.behind:+.4f} {format_interval((place.behind_low, place.behind_high))}, {format_p(place.p)}"
+
+
+def listed(names: Sequence[str]) -> str:
+    """Some names, of many the first."""
+    more = [f"{len(names) - MOST_NAMED + 1} more"] if len(names) > MOST_NAMED else []
+    shown = [*names[: MOST_NAMED - len(more)], *more]
+    return " and ".join(filter(None, [", ".join(shown[:-1]), *shown[-1:]]))
+
+
+def verdicts(ranking: Ranking) -> list[str]:
+    """Summarize a ranking in sentences; a single recipe gives none."""
+    if len(ranking.places) < 2:
+        return []
+    (best, second), noise = ranking.places[:2], ranking.noise
+    if noise is None:
+        largest_sd = bearable_noise(second.behind, best.seeds, second.seeds)
+        return [
+            "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
+            f"with {SEED}={_new_seeds(ranking.losses)}.",
+            f"{best.recipe} is {second.behind:.4f} lower than the next, which would be significant if the sd across "
+            f"seeds were known to be less than {largest_sd:.4f}.",
+        ]
+    sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
+    if rivals := ranking.rivals:
+        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {listed(rivals)}."]
+        sentences.append(f"For {best.recipe} and {rivals[0]}, {advise_on_rival(ranking)}.")
+    sentences.append(
+        f"The lowest of {len(ranking.places)} means has a selection bias of about {ranking.luck:.4f} if all recipes "
+        "are equal: rerun it on new seeds before quoting it."
+    )
+    return [*sentences, noise_words(noise, ranking.lender)]
+
+
+def advise_on_rival(ranking: Ranking) -> str:
+    """Recommend how to decide between the best recipe and its first rival."""
+    best, rival = ranking.places[0].recipe, ranking.rivals[0]
+    contrast = ranking.contrasts.get(rival)
+    if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, rival}:
+        return "inspect the runs with outlying or identical losses before adding seeds"
+    if max(map(abs, contrast.interval)) <= TIE:
+        return f"choose either: they are equivalent within {TIE:g}"
+    return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[rival])), TIE)
+
+
+def noise_words(noise: Noise, lender: str = "") -> str:
+    """State the sd across seeds and its origin."""
+    return f"The sd across seeds is {describe_noise(noise, lender and f'of {lender}')}."
+
+
+def _new_seeds(losses: Losses) -> str:
+    """Two that no run has had."""
+    used: Iterable[Any] = (seed for runs in losses.values() for seed in runs)
+    last = max((seed for seed in used if isinstance(seed, int)), default=0)
+    return f"{last + 1},{last + 2}"

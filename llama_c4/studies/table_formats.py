@@ -1,0 +1,127 @@
+"""Render a result table as aligned text, Markdown, CSV or LaTeX."""
+
+from __future__ import annotations
+
+import csv
+import io
+import math
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from llama_c4.config.formatting import escape_markdown
+from llama_c4.metrics.formatting import aligned, printable
+
+_LATEX = str.maketrans(
+    {character: f"\\{character}" for character in "&%$#_{}"}
+    | {"\\": r"\textbackslash{}", "~": r"\textasciitilde{}", "^": r"\textasciicircum{}"}
+    | {"<": r"\textless{}", ">": r"\textgreater{}", "|": r"\textbar{}", "`": r"\textasciigrave{}"}
+    # At the start of a row, [ and * would be read as arguments of the preceding \\.
+    | {"[": "{[}", "]": "{]}", "*": "{*}"}
+    # pdfLaTeX has no text-mode definitions for most of these.
+    | {"±": r"$\pm$", "×": r"$\times$", "≤": r"$\leq$", "≥": r"$\geq$", "−": "$-$", "√": r"$\surd$", "Δ": r"$\Delta$"}
+    | {"α": r"$\alpha$", "β": r"$\beta$", "γ": r"$\gamma$", "ε": r"$\epsilon$", "η": r"$\eta$", "λ": r"$\lambda$"}
+    | {"μ": r"$\mu$", "ρ": r"$\rho$", "σ": r"$\sigma$", "τ": r"$\tau$", "χ": r"$\chi$"}
+)
+
+
+@dataclass(frozen=True)
+class Number:
+    """A numeric cell. CSV gets the full precision; the other formats apply `spec`.
+
+    Attributes:
+        value: None or NaN leaves the cell empty.
+        spec: A format specification such as `+.4f`, or `p` for a p-value.
+    """
+
+    value: float | None
+    spec: str = "g"
+
+    @property
+    def is_missing(self) -> bool:
+        return self.value is None or math.isnan(self.value)
+
+    def __str__(self) -> str:
+        if self.value is None or self.is_missing:
+            return ""
+        if self.spec == "p":
+            return "<0.0001" if self.value < 1e-4 else f"{self.value:#.2g}"
+        return format(self.value, self.spec)
+
+
+Cell = str | Number
+
+
+@dataclass(frozen=True)
+class Table:
+    """A table of unescaped cells, with notes such as a methods sentence and warnings."""
+
+    header: Sequence[str]
+    rows: Sequence[Sequence[Cell]]
+    notes: Sequence[str] = ()
+
+    @property
+    def numeric_columns(self) -> list[bool]:
+        return [any(isinstance(row[column], Number) for row in self.rows) for column in range(len(self.header))]
+
+
+def format_p(p: float) -> str:
+    """Format a p-value for a sentence: `p = 0.0036` or `p < 0.0001`."""
+    return f"p = {Number(p, 'p')}".replace("= <", "< ")
+
+
+def render_table(table: Table, table_format: str) -> str:
+    """Render a table as `text`, `markdown`, `csv` (without the notes) or `latex` (booktabs), with no final newline."""
+    renderers: dict[str, Callable[[Table], str]] = {"text": _text, "markdown": _markdown, "csv": _csv, "latex": _latex}
+    return renderers[table_format](table)
+
+
+def print_table(table: Table, table_format: str) -> None:
+    """Print a table. The notes of a CSV table go to stderr, so that stdout stays machine-readable."""
+    print(render_table(table, table_format))
+    if table_format == "csv":
+        for note in table.notes:
+            print(printable(note), file=sys.stderr)
+
+
+def _text(table: Table) -> str:
+    rows = [[printable(str(cell)) for cell in row] for row in (table.header, *table.rows)]
+    return "\n".join([aligned(rows), *map(printable, table.notes)])
+
+
+def _markdown(table: Table) -> str:
+    def escape(cell: Cell) -> str:
+        return str(cell) if isinstance(cell, Number) else escape_markdown(printable(cell))
+
+    header, *rows = ([escape(cell) for cell in row] for row in (table.header, *table.rows))
+    rule = ["---:" if is_numeric else "---" for is_numeric in table.numeric_columns]
+    lines = [f"| {' | '.join(row)} |" for row in (header, rule, *rows)]
+    return "\n\n".join(["\n".join(lines), *map(escape, table.notes)])
+
+
+def _csv(table: Table) -> str:
+    def value(cell: Cell) -> str:
+        if isinstance(cell, Number):
+            return "" if cell.is_missing else str(cell.value)
+        # The apostrophe stops a spreadsheet from evaluating a name as a formula, as in `llama-c4 runs`.
+        return ("'" if cell.startswith(("=", "+", "-", "@")) else "") + printable(cell)
+
+    output = io.StringIO()
+    csv.writer(output, lineterminator="\n").writerows(map(value, row) for row in (table.header, *table.rows))
+    return output.getvalue().removesuffix("\n")
+
+
+def _latex(table: Table) -> str:
+    def escape(cell: Cell) -> str:
+        if not isinstance(cell, Number):
+            return printable(cell).translate(_LATEX).replace("--", "-{}-")
+        text = str(cell).replace("inf", r"\infty").replace("%", r"\%").replace(",", "{,}")
+        mantissa, _, exponent = text.partition("e")
+        return rf"${mantissa} \times 10^{{{int(exponent)}}}$" if exponent else text and f"${text}$"
+
+    header, *rows = (" & ".join(map(escape, row)) + r" \\" for row in (table.header, *table.rows))
+    columns = "".join("r" if is_numeric else "l" for is_numeric in table.numeric_columns)
+    lines = [rf"\begin{{tabular}}{{{columns}}}", r"\toprule", header, r"\midrule", *rows, r"\bottomrule"]
+    shrink_to_fit = r"\noindent\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"
+    tabular = "\n".join([r"% Requires \usepackage{booktabs,graphicx}", shrink_to_fit, *lines, r"\end{tabular}}"])
+    return "\n\n".join([tabular, *map(escape, table.notes)])

@@ -1,0 +1,1 @@
+"""Sequential tests of changes against a baseline (`llama-c4 trial`)."""

@@ -1,0 +1,82 @@
+"""Human-readable output of `llama-c4 trial`: test results and the assumptions of the error rate."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+from llama_c4.config.formatting import counted
+from llama_c4.stats.legacy_sequential_test import CHANGES, RISK, Rule
+from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule
+from llama_c4.studies.table_formats import Cell, Number, Table
+from llama_c4.studies.trials.history import Against
+
+GOOD_BASELINE = 16
+"""More baseline runs add little power."""
+GOOD_CONFIRM = 6
+
+
+def format_gain(name: str, test: GainTest) -> str:
+    """Format the estimated gain of a change and the gain that the test required."""
+    gain = f"{'gains' if test.gain > 0 else 'loses'} {abs(test.gain):.4f} nats per token"
+    return f"{name} {gain} over {counted(test.runs, 'run')} (required gain: {test.needed:.4f})"
+
+
+def format_verdict(name: str, decision: Decision, against: Against) -> str:
+    """Format a final verdict with its tests, and the error rate (keep) or the sensitivity (drop)."""
+    test, confirmation, rule = decision.test, decision.confirmation, against.rule
+    if test is None:
+        return f"drop: {name} diverged"
+    unconfirmed = ", but the new seeds do not confirm it" if test.passed and decision.verdict == "drop" else ""
+    lines = [f"{decision.verdict}: {format_gain(name, test)}{unconfirmed if confirmation else ''}", _format_test(test)]
+    if confirmation:
+        lines.append(f"confirmation on {counted(confirmation.runs, 'new seed')}: {_format_test(confirmation)}")
+    if decision.verdict == "keep":
+        lines.append(describe_guarantee(rule))
+    else:
+        now, with_more = against.limits
+        lines.append(
+            f"Without the help of paired seeds, true gains below {now:.4f} are mostly missed "
+            f"({with_more:.4f} with {max(GOOD_BASELINE, rule.runs)} baseline runs and --runs {3 * rule.most_runs})."
+        )
+    return "\n  ".join(lines)
+
+
+def describe_guarantee(rule: Rule | SequentialRule) -> str:
+    """State the error rate of a rule and its assumptions."""
+    rate = (
+        f"The probability of any false positive in {CHANGES} changes is at most {RISK:.0%} if losses are normally "
+        "distributed across seeds"
+    )
+    if rule.confirm:
+        return f"{rate}; variances may differ."
+    return (
+        f"{rate} and no change has a larger variance than the baseline; --confirm {GOOD_CONFIRM} allows any variance."
+    )
+
+
+def tabulate_trial(name: str, result: Mapping[str, Any]) -> Table:
+    """Build a table with one row per test from the return value of `trial`."""
+    header = ["change", "verdict", "test", "runs", "gain", "95% CI low", "95% CI high", "t", "df", "p", "level"]
+    rows: list[list[Cell]] = []
+    for test, suffix in ((result["test"], ""), (result["confirmation"], " (new seeds)")):
+        if test:
+            numbers = [Number(test["runs"]), *(Number(value, "+.4f") for value in (test["gain"], *test["interval"]))]
+            numbers += [Number(test["t"], ".2f"), Number(test["df"] or math.inf, ".3g")]
+            numbers += [Number(test["p"], ".2g"), Number(test["alpha"], ".2g")]
+            rows.append([name, result["verdict"], test["name"] + suffix, *numbers])
+    methods = (
+        "The gain is the baseline's loss minus the change's, in nats per token. One-sided p-values and two-sided CIs "
+        f"are unadjusted; the level accounts for multiple testing. {result['guarantee']}"
+    )
+    notes = [methods if rows else result["said"], *([f"Next run: {result['command']}"] if result["command"] else [])]
+    return Table(header, rows or [[name, result["verdict"], *[""] * (len(header) - 2)]], notes)
+
+
+def _format_test(test: GainTest) -> str:
+    low, high = test.interval
+    return (
+        f"{test.name}, t({round(test.df, 1):g}) = {test.t:.2f}, one-sided p = {test.p:.2g} (level {test.alpha:.2g}), "
+        f"gain {test.gain:+.4f}, unadjusted 95% CI [{low:+.4f}, {high:+.4f}]"
+    )

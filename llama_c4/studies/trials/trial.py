@@ -1,0 +1,368 @@
+"""One change against a baseline: keep it, run it again with another seed, or drop it."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+from llama_c4.config.compose import load_config
+from llama_c4.config.errors import CheckpointError, ConfigError, DataError
+from llama_c4.config.formatting import counted, path_word
+from llama_c4.config.overrides.from_config import override, overrides_of
+from llama_c4.metrics.formatting import printable
+from llama_c4.results.corpus import by_corpus
+from llama_c4.results.final_losses import final_loss, recipes_near, recipes_of
+from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, read_run, scan
+from llama_c4.stats.legacy_sequential_test import CHANGES, MOST_RUNS, RISK, Rule
+from llama_c4.stats.seed_variance import Noise, pooled
+from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
+from llama_c4.studies.trials.history import FILE, Against, Stream, Tried, opened
+from llama_c4.studies.trials.output import GOOD_BASELINE, GOOD_CONFIRM, describe_guarantee, format_gain, format_verdict
+
+MIN_CONFIRM = 3
+
+
+def trial(
+    baseline: Path | str,
+    change: Path | str,
+    *,
+    noise: float | None = None,
+    freedom: float = math.inf,
+    runs: int = MOST_RUNS,
+    confirm: int = 0,
+) -> dict[str, Any]:
+    """Test whether to keep a change, like `llama-c4 trial --json`. The result is stored next to the two folders.
+
+    Args:
+        baseline: A run folder, or a folder with runs of one recipe and several seeds.
+        change: A folder of the same kind, with the same parent.
+        noise: Standard deviation of the baseline across seeds, in nats per token, if known from other runs.
+        freedom: Degrees of freedom of `noise`.
+        runs: Runs of a change before confirmation, a multiple of 4.
+        confirm: Number of new seeds that must confirm a gain. With 0, the error rate holds only for changes whose
+            variance does not exceed the baseline's.
+
+    Returns:
+        `verdict`: "keep", "again" or "drop". `said`: the human-readable result.
+        `words`, `command`: with "again", the next run as overrides for `compose` and as a command, if one can start.
+        `gain`, `needed`: baseline loss minus the loss of the change in the deciding test, and its threshold; None
+        before the first analysis and after a divergence. `runs`: the number of runs analyzed.
+        `test`, `confirmation`: the deciding test and the test on the new seeds, or None. Each has `name`, `runs`,
+        `gain`, `interval` (95%), `t`, `df`, `p` (one-sided) and `alpha`; the interval and p-value are unadjusted.
+        `guarantee`: the error rate and its assumptions. `warnings`: a list of messages.
+        `mostly_missed`: the unpaired test drops smaller true gains more often than it keeps them.
+        `baseline`, `noise`: the reference of the comparison. None stands for infinite degrees of freedom.
+        `changes`, `changes_left`: changes tested so far, and further changes that the error rate covers.
+    Raises:
+        UserError: The runs cannot be compared, or the history is full.
+    """
+    if runs < MOST_RUNS or runs % MOST_RUNS:
+        raise ConfigError(f"runs={runs}: expected a multiple of {MOST_RUNS}. Use {-(-max(runs, 1) // 4) * 4}.")
+    if not isinstance(confirm, int) or (confirm and confirm < MIN_CONFIRM):
+        raise ConfigError(f"confirm={confirm}: expected 0 or at least {MIN_CONFIRM} new seeds. Use {GOOD_CONFIRM}.")
+    if not freedom > 0 or (noise is not None and not 0 < noise < math.inf):
+        raise ConfigError(f"noise={noise}, freedom={freedom}: expected positive numbers, such as 0.0035 and 18.")
+    options = _Options(noise, _finite(freedom), runs, confirm)
+    base, new = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
+    _check_comparable(base, new)
+    with opened(base.place.resolve().parent) as stream:
+        tried = stream.find(set(base.losses), set(new.losses)) if new.losses else None
+        if tried is None:
+            tried = Tried(str(change), _against(stream, base, new, options), {}, "again")
+            if new.losses:
+                stream.changes.append(tried)
+        against = stream.against[tried.against]
+        if tried.verdict == "again":
+            _add_runs(tried, new, against.rule)
+        decision = _decide(against.rule, tried, new)
+        tried.verdict = decision.verdict
+        return _record(new, stream, against, decision) | {"warnings": _warnings(against, options, base, new)}
+
+
+@dataclass(frozen=True)
+class _Options:
+    """The arguments of `trial` that determine its rule."""
+
+    noise: float | None
+    freedom: float | None
+    runs: int
+    confirm: int
+
+    @classmethod
+    def stored_in(cls, against: Against) -> _Options:
+        return cls(against.asked[0], against.asked[1], against.rule.most_runs, against.rule.confirm)
+
+
+@dataclass(frozen=True)
+class _Recipe:
+    """Runs that differ in their seeds alone.
+
+    Attributes:
+        losses: Id of a run → its final loss, one for each seed; None where it diverged.
+        open: Runs without a final loss.
+    """
+
+    place: Path
+    runs: list[RunSummary]
+    losses: dict[str, float | None]
+    open: list[RunSummary]
+
+    @property
+    def finite(self) -> list[float]:
+        return [loss for loss in self.losses.values() if loss is not None]
+
+    @property
+    def seeds(self) -> dict[str, str]:
+        """Run id → the seeds by which runs are paired."""
+        return {_id(run): str(run.draw) for run in self.runs}
+
+    def by_seed(self, losses: Mapping[str, float | None]) -> dict[str, float]:
+        """Key the finite losses by seed instead of run id."""
+        seeds = self.seeds
+        return {seeds[run]: loss for run, loss in losses.items() if loss is not None}
+
+    @classmethod
+    def read(cls, place: Path) -> _Recipe:
+        runs = [read_run(place)] if (place / "config.yaml").is_file() else scan(place)
+        if not runs:
+            raise CheckpointError(f"{place} holds no run folder; train with run.output_dir={path_word(place)}")
+        recipes = recipes_of(runs)
+        if len(recipes) > 1:
+            told = " and ".join(printable(recipe.label) for recipe in recipes[:2])
+            raise CheckpointError(
+                f"{place} holds {len(recipes)} recipes, such as {told}; give the runs of each a folder of their own"
+            )
+        first = {run.draw: run for run in reversed(runs) if final_loss(run) is not None}
+        done = [run for run in runs if first.get(run.draw) is run]
+        losses = {_id(run): None if run.is_diverged else final_loss(run) for run in done}
+        return cls(place, runs, losses, [run for run in runs if run.draw not in first])
+
+
+def _id(run: RunSummary) -> str:
+    return str(run.status.get("run_id") or run.result.get("run_id") or run.name)
+
+
+def _check_comparable(base: _Recipe, new: _Recipe) -> None:
+    if base.place.resolve().parent != new.place.resolve().parent:
+        raise CheckpointError(
+            f"{new.place}: does not lie beside {base.place}; move it there, since {FILE} there remembers what was tried"
+        )
+    if common := {_id(run) for run in base.runs} & {_id(run) for run in new.runs}:
+        raise CheckpointError(f"{base.place} and {new.place} hold the same run ({min(common)}); name two recipes")
+    corpora = by_corpus([*base.runs, *new.runs])
+    if len(corpora) > 1:
+        raise CheckpointError(
+            f"{base.place} and {new.place} have other validation splits ({' and '.join(corpora)}), so their losses are "
+            "no comparison; train both on one corpus"
+        )
+    for run in (*base.open, *new.open):
+        if run.status.get("state") == "finished":
+            raise CheckpointError(
+                f"{run.path}: has no loss over the whole validation split; "
+                f"`llama-c4 evaluate {path_word(run.path)}` adds it"
+            )
+    if None in base.losses.values():
+        raise CheckpointError(f"{base.place}: a run of the baseline diverged, so it has no mean; name another baseline")
+    if not base.losses:
+        raise CheckpointError(f"{base.place}: no run of the baseline is finished; {_how_to_go_on(base)}")
+
+
+def _how_to_go_on(recipe: _Recipe) -> str:
+    words = _next_words(recipe)
+    return f"go on with\n  {_command(words)}" if words else "finish one first"
+
+
+# --- the rule ---------------------------------------------------------------------------------------------------------
+
+
+def _against(stream: Stream, base: _Recipe, new: _Recipe, options: _Options) -> int:
+    """The place of what the next change is compared with: the latest, if the question is still the same."""
+    folder, ids = base.place.resolve().parent, list(base.losses)
+    if len(stream.changes) >= CHANGES:
+        file = folder / FILE
+        raise DataError(
+            f"{file}: {CHANGES} changes were tried, and the promise ends with them. Compare what was kept with the "
+            f"first baseline, both with new seeds; then move the file away, and the next {CHANGES} begin"
+        )
+    latest = stream.against[-1] if stream.against else None
+    if latest and set(latest.runs) == set(ids) and _Options.stored_in(latest) == options:
+        return len(stream.against) - 1
+    if options.noise:
+        noise: Noise | None = Noise.known(options.noise, options.freedom or math.inf)
+    else:  # Confirmation allows unequal variances, so it must not pool.
+        noise = _own_noise(base) if options.confirm else _noise_beside(stream, base, new)
+    if noise is None or noise.spread == 0:
+        raise DataError(
+            f"{base.place}: cannot estimate the standard deviation across seeds from {counted(len(ids), 'run')}"
+            f"{' with identical losses' if len(ids) > 1 else ''}. Add seeds (10 are good, {GOOD_BASELINE} better), "
+            "or pass it with --noise."
+        )
+    is_unpaired_history = latest is not None and isinstance(latest.rule, Rule) and not options.confirm
+
+    def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> Rule | SequentialRule:
+        if is_unpaired_history:
+            known = Noise.known(noise.spread, df)
+            return Rule.plan(fmean(losses.values()), len(losses), known, most_runs=runs, changes=changes, risk=risk)
+        return SequentialRule.plan(
+            losses, noise.spread, df, most_runs=runs, confirm=options.confirm, changes=changes, risk=risk
+        )
+
+    rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *stream.remaining())
+    larger = {str(seed): rule.mean for seed in range(max(rule.runs, GOOD_BASELINE))}
+    larger_df = rule.freedom + (0 if options.noise else len(larger) - rule.runs)
+    limits = [rule.mostly_missed, plan(larger, larger_df, 3 * options.runs, CHANGES, RISK).mostly_missed]
+    stream.against.append(Against(str(base.place), ids, [options.noise, options.freedom], rule, limits))
+    return len(stream.against) - 1
+
+
+def _own_noise(base: _Recipe) -> Noise | None:
+    return Noise.known(stdev(base.finite), len(base.finite) - 1) if len(base.finite) > 1 else None
+
+
+def _noise_beside(stream: Stream, base: _Recipe, new: _Recipe) -> Noise | None:
+    """Pooled over the baseline and the recipes beside it that end near it. Changes that were not kept are left out:
+    they got more runs because their first was lucky."""
+    chosen = {run for tried in stream.changes if tried.verdict != "keep" for run in tried.losses}
+    chosen |= {_id(run) for run in new.runs}
+    recipes = recipes_near(fmean(base.finite), [*base.runs, *scan(base.place.resolve().parent)])
+    near = {recipe.label: recipe.losses for recipe in recipes if chosen.isdisjoint(map(_id, recipe.runs))}
+    own, noise = _own_noise(base), pooled(near, near=math.inf) if near else None
+    return own if noise is None or (own and noise.is_uneven) else noise
+
+
+def _add_runs(tried: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
+    """Append the runs that have finished since the last analysis."""
+    finished = [run for run in new.losses if run not in tried.losses]
+    if isinstance(rule, Rule):
+        finished = finished[: rule.most_runs - len(tried.losses)]
+    else:  # in numerical order, so that the highest seeds are the confirmation seeds
+        seeds = new.seeds
+        finished.sort(key=lambda run: (len(seeds[run]), seeds[run]))
+    tried.losses |= {run: new.losses[run] for run in finished}
+
+
+def _decide(rule: Rule | SequentialRule, tried: Tried, new: _Recipe) -> Decision:
+    losses = new.by_seed(tried.losses)
+    if None in tried.losses.values():
+        return Decision("drop", len(losses))
+    return decide_unpaired(rule, list(losses.values())) if isinstance(rule, Rule) else rule.decide(losses)
+
+
+# --- the answer -------------------------------------------------------------------------------------------------------
+
+
+def _record(new: _Recipe, stream: Stream, against: Against, decision: Decision) -> dict[str, Any]:
+    rule, test = against.rule, decision.test
+    if decision.verdict == "again":
+        words = _next_words(new, rule.baseline if isinstance(rule, SequentialRule) else ())
+        text = _format_pending(new, decision)
+    else:
+        words, text = None, format_verdict(printable(str(new.place)), decision, against)
+    return {
+        "verdict": decision.verdict,
+        "said": text,
+        "words": words,
+        "command": None if words is None else _command(words),
+        "gain": test and test.gain,
+        "needed": test and test.needed,
+        "runs": decision.runs,
+        "test": test and _test_record(test),
+        "confirmation": decision.confirmation and _test_record(decision.confirmation),
+        "guarantee": describe_guarantee(rule),
+        "baseline": {"mean": rule.mean, "runs": rule.runs},
+        "noise": {"deviation": rule.noise, "freedom": _finite(rule.freedom)},
+        "mostly_missed": against.limits[0],
+        "changes": len(stream.changes),
+        "changes_left": CHANGES - len(stream.changes),
+    }
+
+
+def _test_record(test: GainTest) -> dict[str, Any]:
+    estimate = {"name": test.name, "runs": test.runs, "gain": test.gain, "interval": list(test.interval)}
+    return estimate | {"t": test.t, "df": _finite(test.df), "p": test.p, "alpha": test.alpha}
+
+
+def _finite(value: float) -> float | None:
+    return None if math.isinf(value) else value
+
+
+def _warnings(against: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
+    rule, stored = against.rule, asdict(_Options.stored_in(against))
+    warnings = [
+        f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
+        for key, value in asdict(options).items()
+        if value != stored[key]
+    ]
+    before, after = (recipe.runs[0].settings for recipe in (base, new))
+    version = before.get("optim.decay_version", 1)
+    if before.get("optim.name") == after.get("optim.name") == "normuon" and version != after.get(
+        "optim.decay_version", 1
+    ):
+        warnings.append(
+            "The baseline and the change use different weight decay rules, so the gain includes that difference. "
+            f"Train the change with optim.decay_version={version}, or retrain the baseline."
+        )
+    if options.freedom and not options.noise:
+        warnings.append(f"freedom={options.freedom:g} has no effect without --noise.")
+    if len(new.finite) > 1 and len(set(new.finite)) == 1:
+        warnings.append("All runs of the change have the same loss. Check that the seed is applied.")
+    if isinstance(rule, Rule):
+        warnings.append(
+            f"{FILE} keeps the rule it was started with, which does not pair seeds. To pair them for new changes, "
+            f"add --confirm {GOOD_CONFIRM} or move the file away."
+        )
+    elif rule.runs < rule.total_runs:
+        warnings.append(
+            f"The baseline has {counted(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some runs have no "
+            "partner. Add baseline seeds before the next change to detect smaller gains."
+        )
+    return warnings
+
+
+def _format_pending(new: _Recipe, decision: Decision) -> str:
+    name = printable(str(new.place))
+    states = "".join(f" ({printable(run.name)}: {run.state})" for run in new.open[:1])
+    why = format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
+    if training := [run.name for run in new.open if run.has_process]:
+        return f"run again: {why}; ask again when {printable(training[0])} has ended"
+    if _is_single(new) and not new.open:
+        more = counted(decision.missing, "more seed")
+        return f"run again: {why}; move it into a folder of its own, and train {more} there"
+    return f"run again: {why}; judged after {counted(decision.missing, 'more run')}"
+
+
+def _is_single(recipe: _Recipe) -> bool:
+    return (recipe.place / "config.yaml").is_file()
+
+
+def _next_words(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
+    """Build the overrides of the next run: a stopped run, else an unused seed of the baseline, else a new seed.
+
+    Returns:
+        None while a run is training, or if the configuration cannot be expressed as overrides.
+    """
+    if any(run.has_process for run in recipe.open):
+        return None
+    seeds = [run.seed for run in recipe.runs if isinstance(run.seed, int)]
+    try:
+        if recipe.open:
+            run = recipe.open[0]
+            place = [override("run.output_dir", str(run.path.parent)), override("run.name", run.name)]
+            return [*overrides_of(load_config(run.path)), *place]
+        if _is_single(recipe) or not seeds:
+            return None
+        unused = {int(seed) for seed in baseline_seeds if seed.isdecimal()} - set(seeds)
+        seed = min(unused, default=max(seeds) + 1)
+        config = load_config(recipe.runs[0].path, [f"{SEED}={seed}", f"{DATA_SEED}=null"])
+        return [*overrides_of(config), override("run.output_dir", str(recipe.place))]
+    except ConfigError:
+        return None
+
+
+def _command(words: Sequence[str]) -> str:
+    return f"llama-c4 train {shlex.join(words)}"
