@@ -7,7 +7,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from llama_c4.api import compose, prepare, train
+    from llama_c4.api.config import compose
+    from llama_c4.api.preparation import prepare
+    from llama_c4.api.training import train
     from llama_c4.config.errors import TrainingError, UserError
     from llama_c4.run.inference import load
     from llama_c4.studies.recipes import recipes
@@ -19,11 +21,11 @@ __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes"
 _PLACES = {
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
-    "compose": "llama_c4.api",
+    "compose": "llama_c4.api.config",
     "load": "llama_c4.run.inference",
-    "prepare": "llama_c4.api",
+    "prepare": "llama_c4.api.preparation",
     "recipes": "llama_c4.studies.recipes",
-    "train": "llama_c4.api",
+    "train": "llama_c4.api.training",
     "trial": "llama_c4.studies.trials.trial",
 }
 

@@ -72,7 +72,7 @@ def warm() -> Iterator[WarmStart]:
 @pytest.fixture(scope="session")
 def micro_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The prepared token cache of the micro run; made once."""
-    from llama_c4.commands.prepare import run_preparation
+    from llama_c4.api.preparation import run_preparation
     from llama_c4.config.compose import compose_config
     from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 

@@ -6,16 +6,14 @@ import re
 import shlex
 import sys
 from argparse import SUPPRESS, Action, ArgumentParser, Namespace
-from collections.abc import Callable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 
 from llama_c4 import __version__
 from llama_c4.commands.command import Command, add_config_dir, add_overrides, as_word, folder_words, run_path
 from llama_c4.commands.completion import offer_words
 from llama_c4.commands.error_handling import guarded
-from llama_c4.config.errors import CheckpointError, ConfigError, UserError
+from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
-from llama_c4.runtime.torch_import import importing_torch
 from llama_c4.runtime.torchrun_env import own_place, told_once
 
 _USE_EXPERIMENT = "select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER"
@@ -60,6 +58,8 @@ def run(args: Namespace) -> int:
     if args.cfg or args.info or args.package or args.resolve:
         _show(args)
         return 0
+    from llama_c4.api.training import train_on, train_one, train_sweep
+
     if args.resume is not None:
         if args.multirun:
             raise ConfigError("--resume continues one run and -m starts a sweep; remove one of them")
@@ -151,79 +151,6 @@ def _train_py(argv: Sequence[str]) -> int:
         print_help(args.rest, parser, about_hydra=not args.help, resolve=args.resolve)
         return 0
     return run(args)
-
-
-def train_one(overrides: Sequence[str]) -> int:
-    """Train the run that the overrides describe. Returns its exit code."""
-    from llama_c4.config.compose import check_single_run, compose_config
-    from llama_c4.config.legacy_presets import as_begun
-    from llama_c4.config.schema import RunConfig
-
-    with told_once():
-        check_single_run(overrides)
-        config = as_begun(compose_config(overrides), overrides)
-        # Imported after validation, so that a config error does not wait for NumPy and tokenizers.
-        from llama_c4.run.data_checks import prepared
-        from llama_c4.run.hydra.job import describe_job, run_hydra_job
-        from llama_c4.run.wandb_agent import is_sweep_point, run_agent_command
-
-        def train(config: RunConfig) -> int:
-            work = prepared(config, overrides)  # missing tokens are reported before torch is imported
-            job = describe_job(config, overrides)
-            return run_hydra_job(job, lambda: import_training()(config, work=work, standalone=True))
-
-        return run_agent_command(config, train) if is_sweep_point(config) else train(config)
-
-
-def train_sweep(overrides: Sequence[str]) -> int:
-    """Train every run of a sweep. Returns 0, or the exit code of what went wrong."""
-    from llama_c4.config.sweep import check_first_job
-
-    check_first_job(overrides)  # so that a config error does not wait for NumPy and the launchers
-    from llama_c4.launch.sweeps.sweep import run_sweep
-
-    return run_sweep(list(overrides), train=lambda config, work: import_training()(config, work=work))
-
-
-def train_on(folder: Path, overrides: Sequence[str]) -> int:
-    """Go on with the run in a folder, or with a published one, from its furthest state. Returns its exit code.
-
-    A finished one stays as it is, whatever it was begun with: only a `run.on_finished` among the overrides counts.
-
-    Raises:
-        CheckpointError: It is a state or an export, and no run folder; or the overrides make it another recipe.
-    """
-    from llama_c4.checkpoint.paths import run_folder_of
-    from llama_c4.checkpoint.run_folder import tell_finished
-    from llama_c4.config.compose import load_config
-    from llama_c4.run.data_checks import is_finished
-    from llama_c4.run.hydra.job import describe_resumed_job, run_hydra_job
-    from llama_c4.run.published.import_run import continued
-
-    folder = continued(folder)
-    run = None if (folder / "status.json").is_file() else run_folder_of(folder)
-    if run is not None:
-        raise CheckpointError(
-            f"--resume={folder} lies in a run, which goes on from its furthest state; type --resume {run}"
-        )
-    with told_once():
-        config = load_config(folder, ["run.on_finished=skip", *overrides])
-        if config.run.on_finished != "restart" and is_finished(config, folder):  # its tokens may be gone
-            tell_finished(folder)
-            return 0
-        return run_hydra_job(
-            describe_resumed_job(config, folder), lambda: import_training()(config, resume=folder, standalone=True)
-        )
-
-
-def import_training() -> Callable[..., int]:
-    """`run.train.run_training`; with it comes torch, which takes seconds."""
-    with importing_torch():
-        import torch._dynamo  # noqa: F401  torch's optimizers import it
-
-        from llama_c4.run.train import run_training
-
-    return run_training
 
 
 COMMANDS = [

@@ -82,7 +82,7 @@ def test_a_library_is_imported_by_its_adapter_alone(library: str) -> None:
 
 def test_training_code_does_not_import_hydra() -> None:
     users = {str(f.relative_to(PACKAGE)) for f in FILES if {"hydra", "omegaconf"} & imports_of(f)}
-    allowed = ("config/", "launch/", "commands/", "run/hydra/", "api.py")
+    allowed = ("config/", "launch/", "commands/", "run/hydra/", "api/")
     assert [user for user in users if not user.startswith(allowed)] == []
 
 
@@ -120,7 +120,7 @@ def test_parts_get_their_branch_and_never_the_root_of_the_configuration() -> Non
         "parity",
         "analysis",
         "commands",
-        "api.py",
+        "api",
         "benchmark",
         "tuning",
         "launch",

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from llama_c4.api.preparation import run_preparation
 from llama_c4.campaign import driver
 from llama_c4.campaign.candidates import all_candidates
 from llama_c4.campaign.definition import CampaignDefinition, find_definition, load_definition, parse_definition
 from llama_c4.campaign.driver import Campaign, stages_of, submit
-from llama_c4.commands.prepare import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.data.sources.sample_corpus import _speech_files, pack_paragraphs
 from llama_c4.launch.clusters import cluster_named

@@ -179,7 +179,8 @@ def test_a_config_error_imports_no_numerical_library() -> None:
 
 
 def test_nothing_heavy_is_imported_before_the_configuration_is_known() -> None:
-    modules = ["commands.main", *(f"config.{p.stem}" for p in (ROOT / "llama_c4" / "config").glob("[!_]*.py"))]
+    files = [path.relative_to(ROOT / "llama_c4") for path in (ROOT / "llama_c4" / "config").rglob("[!_]*.py")]
+    modules = ["commands.main", *(".".join(path.with_suffix("").parts) for path in files)]
     code = f"import importlib, sys; [importlib.import_module('llama_c4.' + m) for m in {modules}]; "
     code += "from llama_c4.config.compose import compose_config; compose_config([]); "
     code += "print({'torch', 'datasets', 'wandb', 'numpy', 'tokenizers', 'matplotlib', 'rich'} & set(sys.modules))"

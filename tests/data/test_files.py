@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.commands.prepare import run_preparation
+from llama_c4.api.preparation import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache

@@ -16,7 +16,7 @@ import pyarrow
 import pytest
 from pyarrow import ipc
 
-from llama_c4.commands.prepare import run_preparation
+from llama_c4.api.preparation import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data import split_overlap

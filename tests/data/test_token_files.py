@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.commands.prepare import run_preparation
+from llama_c4.api.preparation import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from llama_c4.api.preparation import run_preparation
 from llama_c4.commands.main import main
-from llama_c4.commands.prepare import run_preparation
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
