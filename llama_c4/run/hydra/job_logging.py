@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import logging
-import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,9 +14,9 @@ from hydra.core.utils import configure_log
 from omegaconf import OmegaConf
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.log import PACKAGE_LOGGER, PROGRESS_LOGGER, get_logger, is_console_handler
 from llama_c4.run.hydra.output_dir import is_reserved
 
-PROGRESS_LOGGER = "llama_c4.progress"
 _MAX_HELD_RECORDS = 10_000
 """Bounds memory on ranks other than 0, which never open the log files."""
 
@@ -59,6 +58,10 @@ def configure_logging(
             configure_log(node.settings, node.verbose)
     except Exception as error:  # handlers and formatters can be user code
         failure = error
+    for logger in _list_loggers():
+        # `hydra/job_logging=disabled` is chosen to avoid log files, and must not hide our warnings and errors.
+        if logger.name.partition(".")[0] == PACKAGE_LOGGER:
+            logger.disabled = before.get(logger, initial)[-1]
     changed = [logger for logger in _list_loggers() if _read_state(logger) != before.get(logger, initial)]
     handlers = _list_handlers() - old_handlers
     try:
@@ -126,9 +129,8 @@ class JobLog:
                 self._held[handler] = deque(maxlen=_MAX_HELD_RECORDS)
                 handler.addFilter(cast("Any", self._held[handler].append))  # returns None, which drops the record
                 has_progress = Path(handler.baseFilename) == folder / "run.log"
-            else:  # rich's handler has a console instead of a stream
-                stream = getattr(handler, "stream", None)
-                has_progress = stream in (sys.stdout, sys.stderr) or hasattr(handler, "console")
+            else:
+                has_progress = is_console_handler(handler)
             if has_progress:
                 handler.addFilter(lambda record: record.name != PROGRESS_LOGGER)
 
@@ -154,5 +156,5 @@ class ProgressStream(io.StringIO):
 
     def write(self, text: str) -> int:
         for line in text.splitlines():
-            logging.getLogger(PROGRESS_LOGGER).info(line)
+            get_logger(PROGRESS_LOGGER).info(line)
         return len(text)

@@ -1,0 +1,48 @@
+"""Loggers for status messages, warnings and errors.
+
+All loggers descend from `logging.getLogger("llama_c4")`, so one `setLevel` call silences the package. Records propagate
+to the application's handlers. If none of those writes to the console, the package prints the record itself: INFO to
+stdout, and warnings and errors to stderr. The results of a command, such as tables and JSON, are printed, not logged.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+
+PACKAGE_LOGGER = "llama_c4"
+PROGRESS_LOGGER = "llama_c4.progress"
+"""Receives a copy of the training progress for log files. The console displays progress separately."""
+
+
+def get_logger(name: str) -> logging.Logger:
+    """Return the logger of a module, after giving the package logger its default level and console handler."""
+    package = logging.getLogger(PACKAGE_LOGGER)
+    if not any(isinstance(handler, _FallbackHandler) for handler in package.handlers):
+        package.addHandler(_FallbackHandler())
+        if package.level == logging.NOTSET:
+            package.setLevel(logging.INFO)
+    # A module that runs with `python -m` is named __main__.
+    return logging.getLogger(name) if name.startswith(f"{PACKAGE_LOGGER}.") else package
+
+
+def is_console_handler(handler: logging.Handler) -> bool:
+    """Check whether a handler writes to stdout or stderr. rich's handler has a console instead of a stream."""
+    stream = getattr(handler, "stream", None)
+    is_standard = stream is not None and stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return is_standard or hasattr(handler, "console")
+
+
+class _FallbackHandler(logging.Handler):
+    """Print the records that no console handler of the application receives."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        package = logging.getLogger(PACKAGE_LOGGER)
+        handlers = [*package.handlers, *(logging.root.handlers if package.propagate else ())]
+        if record.name == PROGRESS_LOGGER or any(map(is_console_handler, handlers)):
+            return
+        prefix = "warning: " if record.levelno == logging.WARNING else ""
+        # Write errors propagate, so that a closed pipe or a full disk ends a command with the right exit code.
+        print(
+            prefix + self.format(record), file=sys.stderr if record.levelno > logging.INFO else sys.stdout, flush=True
+        )
