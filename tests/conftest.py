@@ -14,16 +14,17 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.fake_runs import outputs
 from tests.launch.slurm.fixtures import (
     slurm,
     slurm_daemons,
     slurm_daemons_without_accounts,
     slurm_without_accounts,
 )
-from tests.metrics.wandb_server import WandbServer
+from tests.metrics.wandb.server import WandbServer
 from tests.warm_start import WarmStart
 
-__all__ = ["slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts"]  # fixtures
+__all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts", "slurm_without_accounts"]  # fixtures
 
 ROOT = Path(__file__).resolve().parents[1]
 

@@ -46,7 +46,7 @@ def narrow_table(table: Table) -> Table:
 
 
 def describe_methods(contrasts: Collection[Contrast]) -> str:
-    """Write the methods of a table with its assumptions; tests/evidence/test_error_rates.py measures the rates."""
+    """Write the methods of a table with its assumptions; tests/stats/test_error_rates.py measures the rates."""
     if not contrasts:
         return "No significance test was possible."
     tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))

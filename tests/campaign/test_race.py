@@ -24,8 +24,8 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from tests.campaign.conftest import run_through, states
 from tests.campaign.slots import pretend
-from tests.evidence.published import COSINE, WSD
-from tests.launch.test_fake_slurm import fake
+from tests.launch.slurm.test_fake_slurm import fake
+from tests.stats.published import COSINE, WSD
 
 __all__ = ["fake"]
 

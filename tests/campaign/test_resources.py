@@ -12,7 +12,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.launch.settings.command_launcher import select_work_launcher, split_launcher_overrides
 from llama_c4.launch.stored_jobs import load_job
 from tests.launch.lab_files import EXTENDS, HEADER, OVERRIDES, lab, write_config
-from tests.launch.test_fake_slurm import fake
+from tests.launch.slurm.test_fake_slurm import fake
 
 __all__ = ["fake", "lab"]
 CAMPAIGN = """\

@@ -22,7 +22,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.launch.debug import DebugCluster
 from tests.campaign.conftest import run_through, set_up, states
 from tests.campaign.slots import pretend
-from tests.config.test_faults import copy_of_the_config_part
+from tests.config.validation.test_errors import copy_of_the_config_part
 from tests.mounts import read_only_view
 
 

@@ -16,8 +16,8 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import capacity_fault, check_cache, tokenizer_differences
 from llama_c4.data.loading.loader import build_stream
 from llama_c4.data.preparation.prepare import prepare
+from tests.data.preparation.test_prepare import markov
 from tests.data.small_corpus import EOS, VOCAB_SIZE, run, write_corpus
-from tests.data.test_prepare import markov
 
 T = 8
 

@@ -14,7 +14,7 @@ import pytest
 from llama_c4.report.html import write_report
 from llama_c4.report.plotting.catalog import PLOTS
 from llama_c4.report.plotting.dynamics_catalog import DYNAMICS_PLOTS
-from tests.report.conftest import healthy, write_dynamics, write_run
+from tests.fake_runs import healthy, write_dynamics, write_run
 
 webdriver = pytest.importorskip("selenium.webdriver", reason="needs selenium (a development dependency)")
 

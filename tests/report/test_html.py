@@ -19,7 +19,7 @@ from llama_c4.report.plotting.catalog import PLOTS
 from llama_c4.report.plotting.spec import LAYOUTS, Plot
 from llama_c4.report.run_details import differing_settings
 from llama_c4.results.run_summary import RunSummary, read_run, scan
-from tests.report.conftest import healthy, write_run
+from tests.fake_runs import healthy, write_run
 
 HOSTILE = "<script>alert(1)</script>&\"'"
 

@@ -1,0 +1,155 @@
+"""Hugging Face folders: equal logits at every position, equal bits, refusals."""
+
+from __future__ import annotations
+
+import json
+from codecs import BOM_UTF8
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from llama_c4.checkpoint.huggingface import export_hugging_face, their_names
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.data.tokenization.tokenizer import Tokenizer
+from llama_c4.model.llama import Llama, build_model
+from tests.data.tokenization.tokenizer_forms import FORMS
+from tests.tiny_llama import llama_config
+
+transformers = pytest.importorskip("transformers")
+transformers.utils.logging.disable_progress_bar()
+
+ODD = {
+    "vocab_size": 61, "context_length": 256, "num_layers": 3, "hidden_size": 48, "num_heads": 6,
+    "intermediate_size": 80, "rope_theta": 5123.0, "norm_eps": 3e-3, "init_std": 0.25,
+}  # fmt: skip
+
+
+def odd_model(**changes: Any) -> Llama:
+    """Nothing at its default, and norm scales that are not 1."""
+    config = llama_config(**(ODD | changes))
+    model = build_model(config, seed=7, device="cpu", dtype=torch.float32, attention="auto", loss="plain")
+    random = torch.Generator().manual_seed(0)
+    with torch.no_grad():
+        for parameter in model.parameters():
+            if parameter.dim() == 1:
+                parameter.normal_(1.0, 0.3, generator=random)
+    return model
+
+
+@pytest.fixture
+def exported(tmp_path: Path) -> tuple[Llama, Path]:
+    model = odd_model()
+    export_hugging_face(model.state_dict(), model.config, tmp_path / "out", eos_id=2)
+    return model, tmp_path / "out"
+
+
+def test_transformers_computes_the_same_logits_at_every_position(exported: tuple[Llama, Path]) -> None:
+    model, folder = exported
+    theirs = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    tokens = torch.randint(0, 61, (2, 256), generator=torch.Generator().manual_seed(1))
+    with torch.no_grad():
+        difference = (theirs(tokens).logits - model(tokens)).abs().amax(dim=(0, 2))
+    assert difference.shape == (256,)
+    assert difference.max() < 1e-4
+
+
+def test_transformers_computes_the_same_loss(exported: tuple[Llama, Path]) -> None:
+    model, folder = exported
+    theirs = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    for seed in range(10):
+        tokens = torch.randint(0, 61, (1, 257), generator=torch.Generator().manual_seed(seed))
+        inputs, targets = tokens[:, :-1], tokens[:, 1:].contiguous()
+        with torch.no_grad():
+            loss = theirs(inputs, labels=targets, shift_labels=targets).loss
+            torch.testing.assert_close(model.loss_sum(inputs, targets) / 256, loss, rtol=1e-5, atol=0)
+
+
+def test_every_setting_that_changes_a_logit_stands_in_the_exported_configuration(exported: tuple[Llama, Path]) -> None:
+    _, folder = exported
+    config = json.loads((folder / "config.json").read_text())
+    expected = {
+        "architectures": ["LlamaForCausalLM"], "model_type": "llama", "vocab_size": 61, "hidden_size": 48,
+        "num_hidden_layers": 3, "num_attention_heads": 6, "num_key_value_heads": 6, "head_dim": 8,
+        "intermediate_size": 80, "rms_norm_eps": 3e-3, "rope_theta": 5123.0, "tie_word_embeddings": True,
+        "max_position_embeddings": 256, "hidden_act": "silu", "bos_token_id": 2, "eos_token_id": 2,
+        "dtype": "float32", "rope_parameters": {"rope_type": "default", "rope_theta": 5123.0},
+        "attention_bias": False, "mlp_bias": False, "rope_scaling": None,
+    }  # fmt: skip
+    assert {key: config[key] for key in expected} == expected
+
+
+def test_every_tensor_is_written_once_and_bit_for_bit(exported: tuple[Llama, Path]) -> None:
+    model, folder = exported
+    tensors, names = load_file(folder / "model.safetensors"), their_names(model.config)
+    assert "lm_head.weight" not in tensors and tensors.keys() == set(names.values())
+    assert all(torch.equal(tensors[names[name]], tensor) for name, tensor in model.state_dict().items())
+
+
+def test_the_tokenizer_travels_with_the_weights(shared: Path, tmp_path: Path) -> None:
+    model = odd_model(vocab_size=32_000, hidden_size=8, num_heads=2, intermediate_size=8)
+    source = shared / "data" / "tokenizer" / "tokenizer.json"
+    out = tmp_path / "out"
+    export_hugging_face(
+        model.state_dict(), model.config, out, tokenizer_json=source.read_bytes(), eos_token="</s>", eos_id=2
+    )
+    tokenizer = transformers.AutoTokenizer.from_pretrained(out)
+    assert tokenizer.eos_token_id == 2
+    assert tokenizer.model_max_length == 256
+    assert tokenizer.decode(tokenizer("a small model").input_ids, skip_special_tokens=True).strip() == "a small model"
+    assert transformers.GenerationConfig.from_pretrained(out).eos_token_id == 2
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_an_exported_tokenizer_begins_texts_as_training_did_and_gives_its_ids(form: str, tmp_path: Path) -> None:
+    content = FORMS[form]()
+    ours = Tokenizer(content, eos_token="</s>", name=form)
+    model = odd_model(vocab_size=ours.vocab_size, hidden_size=8, num_heads=2, intermediate_size=8)
+    place = {"tokenizer_json": BOM_UTF8 + content, "eos_token": "</s>", "eos_id": ours.eos_id}
+    export_hugging_face(model.state_dict(), model.config, tmp_path / "out", **place)
+    theirs = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
+    text = "The  end of\n\n  it (was). " * 10
+    *ids, end = ours.encoder.encode([text.encode()])[0].tolist()
+    assert theirs(text).input_ids == [end, *ids]
+    assert theirs(text, add_special_tokens=False).input_ids == ids
+
+
+def test_an_existing_folder_is_not_overwritten(exported: tuple[Llama, Path]) -> None:
+    model, folder = exported
+    before = (folder / "model.safetensors").read_bytes()
+    with pytest.raises(CheckpointError, match="exists already and is not overwritten"):
+        export_hugging_face(odd_model(rope_theta=1.0).state_dict(), model.config, folder)
+    assert (folder / "model.safetensors").read_bytes() == before
+
+
+def test_a_failed_export_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(path: Path) -> None:
+        raise OSError(28, "No space left on device")
+
+    model = odd_model()
+    monkeypatch.setattr("llama_c4.checkpoint.huggingface.sync_file", fail)
+    with pytest.raises(TrainingError, match="cannot be written"):
+        export_hugging_face(model.state_dict(), model.config, tmp_path / "out")
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_state_of_another_configuration_is_not_exported(tmp_path: Path) -> None:
+    state = dict(odd_model().state_dict())
+    wider = llama_config(**(ODD | {"intermediate_size": 96}))
+    with pytest.raises(
+        CheckpointError, match=r"w_gate\.weight has shape \[80, 48\], the configuration says \[96, 48\]"
+    ):
+        export_hugging_face(state, wider, tmp_path / "out")
+    del state["norm.weight"]
+    with pytest.raises(CheckpointError, match=r"1 tensors missing, 0 unknown: lacks norm\.weight"):
+        export_hugging_face(state, odd_model().config, tmp_path / "out")
+
+
+def test_the_package_does_not_import_transformers() -> None:
+    import subprocess
+    import sys
+
+    code = "import sys, llama_c4.checkpoint.huggingface; sys.exit('transformers' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -1,0 +1,91 @@
+"""Configs that plain Hydra composes from `pkg://llama_c4.conf` give the same runs as our own commands."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import hydra
+import pytest
+from omegaconf import OmegaConf
+
+import llama_c4
+from llama_c4.config.compose import to_yaml
+from llama_c4.config.composition.dict_config import convert_dict_config
+from llama_c4.config.composition.hydra_files import behaviour
+from llama_c4.config.conf_files import group_choices
+from llama_c4.config.errors import ConfigError
+
+TOY = (
+    "model=tiny data=markov model.num_layers=1 model.context_length=16 model.vocab_size=64 data.train_tokens=4096 "
+    "data.validation_tokens=256 training.batch_tokens=64 training.micro_batch_size=4 training.total_updates=4 "
+    "training.epoch_updates=4 lr_schedule.warmup_steps=1 data.cache_dir=cache"
+)
+
+
+def compose_plain(overrides):
+    with hydra.initialize_config_module("llama_c4.conf", **behaviour()):
+        return hydra.compose("train", overrides.split())
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        *(f"experiment={name}" for name in group_choices()["experiment"]),
+        "model=50m optim=muon training.total_tokens=1e9 lr_schedule.warmup_fraction=0.125",
+        "model=90m topology=packed4_awc training.batch_tokens=65536",
+        "experiment=demo training.total_updates=77",
+        "experiment=full_batch control=fresh_3x",
+        "experiment=speedrun_full_batch control=compute_matched",
+        "data.tokenizer=./mine.json runtime=cpu",
+    ],
+)
+def test_a_dict_config_equals_the_command(overrides):
+    config = compose_plain(overrides)
+    before, expected = OmegaConf.to_yaml(config), llama_c4.compose(*overrides.split())
+    assert convert_dict_config(config) == expected
+    assert OmegaConf.to_yaml(config) == before
+    assert convert_dict_config(OmegaConf.create(to_yaml(expected))) == expected
+
+
+@pytest.mark.parametrize(
+    ("overrides", "key"),
+    [
+        ("optim.lr=-1", "optim.lr=-1"),
+        ("optim.lr=${nothing}", "optim.lr"),
+        ("+optim.beta3=1", "optim.beta3"),
+        ("+trainig.total_tokens=1", "trainig"),
+        ("training.total_tokens=77 training.total_updates=77", "total_updates"),
+        ("~optim", "optim"),
+        ("experiment=demo training.tokens_per_parameter=20", "total_tokens"),  # both values are built in
+    ],
+)
+def test_errors_name_the_key(overrides, key):
+    with pytest.raises(ConfigError, match=key) as caught:
+        llama_c4.train(compose_plain(overrides))
+    assert len(caught.value.faults) == 1
+
+
+def test_a_replaced_default_is_reported(capsys):
+    convert_dict_config(compose_plain("lr_schedule.warmup_steps=7 lr_schedule.warmup_fraction=0.05"))
+    assert "warmup_steps=7 replaces lr_schedule.warmup_fraction=0.05" in capsys.readouterr().err
+
+
+def test_a_token_cache_provides_its_defaults(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    llama_c4.prepare(compose_plain(TOY))
+    overrides = "model=tiny loader=v1 data.cache_dir=cache"
+    config = convert_dict_config(compose_plain(overrides))
+    assert config == llama_c4.compose(*overrides.split()) and config.data.name == "markov"
+
+
+@pytest.mark.slow
+def test_the_documented_application_trains_a_multirun(tmp_path):
+    page = (Path(__file__).parents[3] / "docs/hydra.md").read_text()
+    for name in ("app.py", "config.yaml"):
+        (tmp_path / name).write_text(re.search(rf"# {name}\n(.*?)```", page, re.S)[1])
+    command = [sys.executable, "app.py", "-m", *TOY.split(), "optim.lr=0.001,0.002", "hydra.sweep.dir=sweep"]
+    subprocess.run(command, cwd=tmp_path, check=True)
+    rates = [OmegaConf.load(path.parent / "config.yaml").optim.lr for path in tmp_path.glob("outputs/*/result.json")]
+    assert sorted(rates) == [0.001, 0.002]
+    assert (tmp_path / "sweep/1/app.log").is_file()  # the application keeps Hydra's own defaults

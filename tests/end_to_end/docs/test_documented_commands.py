@@ -1,0 +1,313 @@
+"""Commands in the documents that are too long to run, need a network, a GPU or a cluster, or stand in the prose.
+
+Each is given to the program that it starts, as far as that goes without doing the work: overrides are composed and
+checked, options are parsed by the real parser, targets of make are looked up. A command that no rule knows fails.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import importlib
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+import yaml
+
+from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
+from llama_c4.campaign.candidates import all_candidates
+from llama_c4.campaign.definition import load_definition
+from llama_c4.campaign.driver import stages_of
+from llama_c4.campaign.resources import configure_campaign
+from llama_c4.commands.command import read_job_settings, split_states
+from llama_c4.commands.evaluate import EVALUATION_KEYS
+from llama_c4.commands.generate import GENERATION_KEYS
+from llama_c4.commands.main import build_parser, main
+from llama_c4.commands.train import train_main
+from llama_c4.config.compose import compose_config, load_config
+from llama_c4.launch.sweeps.sweep import read_sweep
+from tests.end_to_end.conftest import ROOT, micro_overrides, text_overrides
+from tests.end_to_end.docs.test_documentation import DOCUMENTS, commands
+
+MODES = ("no-run", "console")
+NOT_RUN = [(document.name, line) for document in DOCUMENTS for mode in MODES for line in commands(document, mode)]
+PLACES = {"C4": "/data/c4/en", "TOKENIZER": "/data/tokenizer.json"}
+
+
+@pytest.fixture(scope="module")
+def run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Any run folder, for commands that name one."""
+    runs = tmp_path_factory.mktemp("runs")
+    assert train_main([*micro_overrides(micro_cache, runs), "logging.progress=off"]) == 0
+    return runs / "micro"
+
+
+@pytest.fixture(scope="module")
+def full_batch(run: Path, micro_cache: Path) -> Path:
+    """A full-batch run of eleven updates beside it, with the files that the documents read."""
+    length = ["training.total_tokens=null", "training.total_updates=11", "training.epoch_tokens=null"]
+    words = ["trainer=full_batch", "data.fixed_tokens=560", "training.batch_tokens=560", "dynamics.token_losses=10"]
+    own = [*length, "training.epoch_updates=11", "run.name=exact", "logging.progress=off"]
+    assert train_main([*micro_overrides(micro_cache, run.parent), *words, *own]) == 0
+    return run.parent / "exact"
+
+
+@pytest.fixture(scope="module")
+def on_text(run: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A run on text beside it, under the name of the demo."""
+    place = tmp_path_factory.mktemp("texts")
+    words = [*text_overrides(place / "corpus", place / "cache", run.parent), "run.name=demo"]
+    assert main(["prepare", *words]) == 0 and train_main(words) == 0
+    return run.parent / "demo"
+
+
+# --- what the programs make of their arguments ------------------------------------------------------------------------
+
+
+def check_train_py(words: list[str], run: Path) -> None:
+    words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # made by `llama-c4 benchmark`
+    if "--config-dir" in words:
+        place = words.index("--config-dir")
+        experiment = run.parent / words[place + 1] / "experiment"
+        experiment.mkdir(parents=True, exist_ok=True)
+        (experiment / "short.yaml").write_text(PRESETS[0][1])
+        words[place : place + 2] = [f"--config-dir={experiment.parent}"]
+    if "-m" not in words:
+        compose_config(words)
+        return
+    assert len(read_sweep([word for word in words if word != "-m"]).jobs) > 1
+
+
+def check_llama_c4(words: list[str], run: Path) -> None:
+    args, extra = build_parser().parse_known_args(words)
+    assert not [word for word in extra if word.startswith("-") or not hasattr(args, "rest")], extra
+    rest = [*getattr(args, "rest", []), *extra]
+    if args.command == "train" and args.resume is not None:
+        load_config(run, rest)
+    elif args.command in ("prepare", "preflight", "train") and all("=" in word for word in rest):
+        check_train_py([*(["-m"] if getattr(args, "multirun", False) else []), *rest], run)
+    elif args.command == "campaign" and args.path.parts[0] != "my":
+        configure_campaign(args.path, rest, outputs=run, on=args.on)
+    if args.command in ("analyse", "evaluate"):
+        args.rest = rest
+        _, rest = read_job_settings(args, split_states(args)[1])
+    if args.command == "analyse":
+        words, others = GROUP.split(rest)
+        assert all(word.startswith(ANALYSIS_KEYS) for word in others)
+        analysis_of_words(words)
+        parse_at(args.at)
+        load_config(run, others)
+    elif args.command == "evaluate":
+        assert all(word.startswith(EVALUATION_KEYS) for word in rest)
+        load_config(run, rest)
+    elif args.command == "generate":
+        assert all(word.startswith(GENERATION_KEYS) for word in rest)
+        load_config(run, rest)
+
+
+def check_module(words: list[str], run: Path) -> None:
+    """`python -m MODULE …`, up to where its parser has read the options."""
+    module, *options = words
+
+    class Parsed(Exception):
+        pass
+
+    def stop(parser: argparse.ArgumentParser, *_: object) -> None:
+        true_parse(parser, options)
+        raise Parsed
+
+    true_parse = argparse.ArgumentParser.parse_args
+    with pytest.MonkeyPatch.context() as patch, pytest.raises(Parsed):
+        patch.setattr(argparse.ArgumentParser, "parse_args", stop)
+        patch.setattr(argparse.ArgumentParser, "parse_intermixed_args", stop)
+        importlib.import_module(module).main()
+
+
+def check_make(words: list[str], run: Path) -> None:
+    done = subprocess.run(["make", "-n", *words], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+def check_pip(words: list[str], run: Path) -> None:
+    """By pip's own parser, nothing looked up; in a process of its own, as pip replaces distutils."""
+    parse = "import sys, pip._internal.commands as c; c.create_command('install').parse_args(sys.argv[1:])"
+    subprocess.run([sys.executable, "-c", parse, *words], check=True)
+
+
+def check_wandb(words: list[str], run: Path) -> None:
+    """Parse the arguments with W&B's own parser, without running the command."""
+    pytest.importorskip("wandb.cli.cli").cli.commands[words[0]].make_context(words[0], words[1:])
+    assert words[0] != "sweep" or (ROOT / words[1]).is_file()
+
+
+CHECKS: dict[str, Callable[[list[str], Path], None]] = {
+    "python train.py": check_train_py,
+    "python -m": check_module,
+    "llama-c4": check_llama_c4,
+    "wandb": check_wandb,
+    "make": check_make,
+    "pip install": check_pip,
+}
+
+
+def check(command: str, run: Path) -> None:
+    words = shlex.split(re.sub(r"\$\{?(C4|TOKENIZER)\b\}?", lambda m: PLACES[m[1]], command), comments=True)
+    while re.match(r"[A-Z_]+=", words[0]):  # a variable for this command alone
+        words.pop(0)
+    if words[0] == "torchrun":  # starts the program several times
+        words = ["python", *words[words.index("train.py") :]]
+    starts = [start for start in CHECKS if words[: len(start.split())] == start.split()]
+    assert starts, f"{command}: starts nothing that a test knows; known are {', '.join(CHECKS)}"
+    try:
+        CHECKS[starts[0]](words[len(starts[0].split()) :], run)
+    except SystemExit as stop:
+        pytest.fail(f"{command}: its options are refused ({stop.code})")
+
+
+@pytest.mark.parametrize(("document", "command"), NOT_RUN)
+def test_a_command_that_is_not_run_is_understood_by_the_program_that_it_starts(
+    document: str, command: str, run: Path
+) -> None:
+    check(command, run)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "python train.py model=20m optim.typo=1",
+        "python train.py -m model=20m optim.lr=1e-3",
+        "python train.py -m hydra/launcher=none optim.lr=1e-3,2e-3",
+        "llama-c4 evaluate outputs/RUN optim.lr=1",
+        "llama-c4 evaluate outputs/RUN --batch 4",
+        "llama-c4 train --resume outputs/demo optim.typo=1",
+        "python -m llama_c4.benchmark.peers --size 20m",
+        "make no-such-target",
+        "pip install torch --indexes https://download.pytorch.org/whl/cpu",
+        "rm outputs",
+    ],
+)
+def test_a_wrong_command_would_be_found(command: str, run: Path) -> None:
+    with pytest.raises((Exception, pytest.fail.Exception)):
+        check(command, run)
+
+
+FENCED = re.compile(r"^```(?P<kind>[^\n]*)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda d: d.name)
+def test_every_block_is_of_a_kind_that_is_tested_and_a_plain_one_holds_no_command(document: Path) -> None:
+    blocks = [(match["kind"].strip(), match["text"]) for match in FENCED.finditer(document.read_text())]
+    assert {kind for kind, _ in blocks} <= {"bash", "bash no-run", "console", "python", "yaml", ""}
+    plain = "\n".join(text for kind, text in blocks if not kind)
+    assert not re.search(r"^(\$ )?(llama-c4|python|make|source|eval) ", plain, re.MULTILINE)
+
+
+# --- in the prose -----------------------------------------------------------------------------------------------------
+
+SPAN = re.compile(r"(?<!`)`((?:llama-c4|python|make) [^`]+)`")
+INLINE = sorted({(document.name, span) for document in DOCUMENTS for span in SPAN.findall(document.read_text())})
+
+
+def subcommands() -> dict[str, argparse.ArgumentParser]:
+    actions = build_parser()._actions
+    return next(action.choices for action in actions if isinstance(action, argparse._SubParsersAction))
+
+
+@pytest.mark.parametrize(("document", "span"), INLINE)
+def test_a_command_in_the_prose_has_a_name_and_options_that_there_are(document: str, span: str, run: Path) -> None:
+    program, *words = shlex.split(span.replace("\n", " "))
+    if program == "llama-c4":
+        name, *rest = words
+        known = subcommands()[name]._option_string_actions
+        assert [word for word in rest if word.startswith("-") and word not in known] == []
+        overrides = [word for word in rest if re.match(r"[a-z_./]+=", word)]
+        assert not overrides or compose_config(overrides)
+    else:
+        check(span.replace("\n", " "), run)
+
+
+# --- other blocks -----------------------------------------------------------------------------------------------------
+
+
+def blocks(language: str) -> list[tuple[str, str]]:
+    pattern = re.compile(rf"^```{language}\n(.*?)^```", re.MULTILINE | re.DOTALL)
+    return [(document.name, text) for document in DOCUMENTS for text in pattern.findall(document.read_text())]
+
+
+@pytest.mark.parametrize(("document", "text"), blocks("python"))
+def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
+    document: str,
+    text: str,
+    run: Path,
+    tmp_path: Path,
+    request: pytest.FixtureRequest,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    tree = ast.parse(text)
+    if not isinstance(tree.body[0], ast.Import | ast.ImportFrom):
+        return  # a part of a file
+    if "@hydra.main" in text:
+        return  # needs its own process and config file; config/test_dict_config.py runs it
+    if "outputs/exact" in text:
+        request.getfixturevalue("full_batch")
+    if "outputs/demo" in text:
+        request.getfixturevalue("on_text")
+    (tmp_path / "outputs").symlink_to(run.parent)
+    monkeypatch.chdir(tmp_path)
+    capsys.readouterr()
+    exec(compile(text, document, "exec"), {"__name__": "__main__"})
+    said = capsys.readouterr().out
+    names_the_run = "micro" in said or "outputs/exact" in text or "outputs/demo" in text
+    assert said
+    assert names_the_run or "outputs" not in text, "it reads runs and does not name the one there is"
+
+
+CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:" in text]
+SWEEPS = [(document, text) for document, text in blocks("yaml") if "\nhydra:" in text and "pkg://" not in text]
+LAUNCHER_FILES = [(document, text) for document, text in blocks("yaml") if text.startswith("defaults: [submitit_")]
+WANDB_SWEEPS = [(document, text) for document, text in blocks("yaml") if text.startswith("program:")]
+APPLICATIONS = [block for block in blocks("yaml") if "pkg://" in block[1]]  # run by config/test_dict_config.py
+PRESETS = [
+    block for block in blocks("yaml") if block not in CAMPAIGNS + SWEEPS + WANDB_SWEEPS + LAUNCHER_FILES + APPLICATIONS
+]
+
+
+def test_wandb_sweeps_have_valid_parameters() -> None:
+    for text in [(ROOT / "sweeps/wandb/lr.yaml").read_text(), *(text for _, text in WANDB_SWEEPS)]:
+        for key, axis in yaml.safe_load(text)["parameters"].items():
+            for value in axis.get("values") or [axis[name] for name in ("value", "min", "max") if name in axis]:
+                assert train_main([f"--{key}={value}", "--cfg", "job"]) == 0
+
+
+@pytest.mark.parametrize(("document", "text"), LAUNCHER_FILES)
+def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path: Path) -> None:
+    (tmp_path / "hydra/launcher").mkdir(parents=True)
+    (tmp_path / "hydra/launcher/ours.yaml").write_text(text)
+    assert read_sweep([f"--config-dir={tmp_path}", "hydra/launcher=ours"]).launch is not None
+
+
+@pytest.mark.parametrize(("document", "text"), CAMPAIGNS)
+def test_a_campaign_of_the_documents_is_one(document: str, text: str, tmp_path: Path) -> None:
+    (tmp_path / "campaign.yaml").write_text(text)
+    definition = load_definition(tmp_path / "campaign.yaml")
+    assert all_candidates(definition, tmp_path) and stages_of(definition, on="slurm")
+
+
+@pytest.mark.parametrize(("document", "text"), SWEEPS)
+def test_a_sweep_of_the_documents_is_one(document: str, text: str, tmp_path: Path) -> None:
+    (tmp_path / "sweep").mkdir()
+    (tmp_path / "sweep" / "mine.yaml").write_text(text)
+    assert len(read_sweep([f"--config-dir={tmp_path}", "sweep=mine"]).jobs) > 1
+
+
+@pytest.mark.parametrize(("document", "text"), PRESETS)
+def test_a_preset_of_the_documents_composes_under_its_name(document: str, text: str, tmp_path: Path) -> None:
+    (tmp_path / "experiment").mkdir()
+    (tmp_path / "experiment" / "short.yaml").write_text(text)
+    assert compose_config([f"--config-dir={tmp_path}", "experiment=short"]).run.name == "short-50m"

@@ -1,0 +1,48 @@
+"""A folder of runs as tables that pandas reads."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from pathlib import Path
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import load_config
+from tests.fake_runs import UPDATES, healthy, write_run
+
+pandas = pytest.importorskip("pandas", reason="comes with datasets")
+
+
+def test_a_study_becomes_an_index_and_its_records(tmp_path: Path) -> None:
+    write_run(tmp_path / "study", "a", lr=0.001)
+    write_run(tmp_path / "study" / "later", "=b", lr=0.004, updates=50, state="interrupted")
+    write_run(tmp_path / "study", "c", lr=0.5, loss=lambda update: math.nan if update > 7 else healthy(update))
+    out = tmp_path / "out"
+    assert main(["export", str(tmp_path / "study"), "--as", "dataset", "--to", str(out)]) == 0
+    runs = pandas.read_json(out / "runs.jsonl", lines=True).set_index("run")
+    assert list(runs.index) == ["a", "c", "later/=b"]
+    assert runs["optim.lr"].to_dict() == {"a": 0.001, "c": 0.5, "later/=b": 0.004}
+    assert [key for key in runs.columns if "." in key] == ["optim.lr"]
+    assert runs["state"].to_dict() == {"a": "finished", "c": "diverged", "later/=b": "interrupted"}
+    assert runs.loc["a", "final_loss"] == pytest.approx(healthy(UPDATES) + 0.06)
+    assert math.isnan(runs.loc["c", "final_loss"])
+    records = pandas.read_json(out / "records.jsonl", lines=True)
+    train = records[records.kind == "train"].groupby("run").loss.last()
+    assert train["later/=b"] == pytest.approx(healthy(50))
+    assert load_config(out / "configs" / "later" / "=b.yaml").optim.lr == 0.004
+    recipes = pandas.read_json(out / "recipes.jsonl", lines=True)
+    assert recipes.runs.tolist() == [["a"], ["c"], ["later/=b"]] and recipes["optim.lr"].tolist() == [0.001, 0.5, 0.004]
+    sums = dict(reversed(line.split("  ", 1)) for line in (out / "SHA256SUMS").read_text().splitlines())
+    assert sums["runs.jsonl"] == hashlib.sha256((out / "runs.jsonl").read_bytes()).hexdigest()
+
+
+def test_an_empty_folder_and_damaged_runs_are_no_study(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["export", str(tmp_path), "--as", "dataset", "--to", str(tmp_path / "out")]
+    assert main(words) == 2
+    assert "holds no run folder" in capsys.readouterr().err
+    (write_run(tmp_path, "run") / "result.json").write_text("{")
+    assert main(words) == 2
+    assert "result.json: is not JSON" in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()

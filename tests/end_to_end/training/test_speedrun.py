@@ -1,0 +1,116 @@
+"""The speedrun model on made-up token files: prepared, trained over its whole set, published, analysed from there."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config
+from llama_c4.data.token_files import write_token_file
+from llama_c4.run.train import run_training
+from llama_c4.runtime.stop_signals import StopRequest
+from tests.end_to_end.conftest import ROOT, quiet_environment
+from tests.end_to_end.runs import assert_same, final_parts, records
+from tests.end_to_end.training.test_dynamics import measured, without_times
+
+BEGIN, LENGTH, ROWS, KILLS = 63, 64, 12, 20
+SHAPE = [
+    *("experiment=speedrun_full_batch", "model=speedrun_tiny", "model.vocab_size=64", f"model.document_begin={BEGIN}"),
+    *(f"model.context_length={LENGTH}", "model.hidden_size=48", "model.intermediate_size=40", "model.gate_size=8"),
+    *("model.segment_cap=24", "model.short_window.positions=8", "model.long_window.positions=16"),
+]
+SET = [
+    *(
+        f"data.document_begin={BEGIN}",
+        "data.longest_document=30",
+        "data.validation_tokens=512",
+        "data.shard_tokens=650",
+    ),
+    *("data.shuffle_group_size=1", f"data.fixed_tokens={ROWS * LENGTH}", "evaluation.context_length=128"),
+    *("evaluation.sample_blocks=4", "training.micro_batch_size=5"),
+]
+SHORT = [
+    *("training.total_updates=10", "training.epoch_updates=5", "training.checkpoint_every_epochs=1"),
+    *("dynamics.probe_sequences=2", "dynamics.sharpness=null", "dynamics.curvature=5", "dynamics.token_losses=5"),
+    *("training.rescue.every_minutes=0", "runtime.device=cpu", "runtime.threads=1", "logging.progress=off"),
+]
+
+
+@pytest.fixture(scope="module")
+def words(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """Overrides of a run whose folder is `runs/killed`, on files with documents of 2 to 40 tokens."""
+    place = tmp_path_factory.mktemp("speedrun")
+    (place / "files").mkdir()
+    random = np.random.default_rng(7)
+    for name in ("train_000001", "train_000002", "val_000000"):
+        documents = [[BEGIN, *random.integers(0, BEGIN, size=random.integers(1, 40))] for _ in range(60)]
+        write_token_file(place / "files" / f"fineweb_{name}.bin", np.concatenate(documents))
+    places = [f"data.files={place}/files", f"data.cache_dir={place}/cache", f"run.output_dir={place}/runs"]
+    words = [*SHAPE, *SET, *SHORT, *places, "run.name=killed"]
+    assert main(["prepare", *words]) == 0
+    return words
+
+
+def runs_of(words: list[str]) -> Path:
+    return next(Path(word.partition("=")[2]) for word in words if word.startswith("run.output_dir="))
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
+
+
+def test_a_published_run_is_read_from_its_folder_alone(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["train", *words, "run.name=source"]) == 0
+    run, published = runs_of(words) / "source", runs_of(words).parent / "published"
+    rows = records(run)
+    assert [row["update"] for row in rows if row["kind"] == "train"] == list(range(1, 11))
+    assert main(["export", str(run), "--as", "dataset", "--to", str(published)]) == 0
+    place = published / "full_batch"
+    assert sorted(path.name for path in (place / "checkpoints").iterdir()) == ["step_000005", "step_000010"]
+    before = contents(published)
+    capsys.readouterr()
+    assert main(["runs", str(published)]) == 0
+    assert "full_batch" in capsys.readouterr().out
+    assert main(["evaluate", str(place)]) == 0
+    last = [row["loss"] for row in rows if row["kind"] == "validation"][-1]
+    assert f"loss {last:.6f}" in capsys.readouterr().out
+    few = ["probe_sequences=2", "eigenvalues=1", "max_products=4", "density_samples=1", "density_steps=4"]
+    assert main(["analyse", str(place), "--at", "5", *(f"analysis.{word}" for word in few)]) == 0
+    assert main(["report", str(place), "--out", str(run.parent / "report.html")]) == 0
+    assert contents(published) == before  # what commands find out is kept elsewhere
+
+
+@pytest.mark.slow
+def test_a_run_killed_20_times_ends_in_the_same_bits(words: list[str]) -> None:
+    command = [sys.executable, "-m", "tests.end_to_end.killed_runs", str(KILLS), *words]
+    subprocess.run(command, cwd=ROOT, env=quiet_environment(), check=True)
+    killed, whole = (runs_of(words) / name for name in ("killed", "whole"))
+    assert_same(final_parts(killed), final_parts(whole))
+    assert without_times(killed) == without_times(whole)
+    assert measured(killed) == measured(whole)
+
+
+@pytest.mark.slow
+def test_a_control_that_started_with_the_archive_resumes_and_keeps_its_files(words: list[str]) -> None:
+    kept = [override for override in words if not override.startswith(("dynamics.", "training.checkpoint"))]
+    control = [*kept, "control=step_matched", "training.batch_tokens=128", "training.epoch_updates=1"]
+    archive = ["dynamics=archive", "dynamics.sharpness=null", "dynamics.probe_sequences=2"]
+    released = compose_config([*control, *archive, "training.checkpoint_every_epochs=1", "run.name=old"])
+    old, new = runs_of(words) / "old", runs_of(words) / "new"
+
+    class StopAfterCheckpoint(StopRequest):
+        @property
+        def requested(self) -> bool:
+            return any(old.glob("checkpoints/epoch-0002"))
+
+    assert run_training(released, stop=StopAfterCheckpoint(deadline_seconds=3600)) == 75
+    files = set(old.rglob("*.safetensors"))
+    assert main(["train", *control, "run.name=old"]) == main(["train", *control, "run.name=new"]) == 0
+    assert files and files <= set(old.rglob("*.safetensors")) and not any(new.rglob("*.safetensors"))
+    resumed, direct = ([row["loss"] for row in records(run) if row["kind"] == "train"] for run in (old, new))
+    assert resumed == direct and len(direct) == 10

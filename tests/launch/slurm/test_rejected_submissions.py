@@ -1,0 +1,121 @@
+"""What a real SLURM refuses, keeps waiting or ends for good, and what we say of it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from pathlib import Path
+
+import pytest
+
+from llama_c4.config.errors import TrainingError
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.slurm.cluster import SlurmCluster
+from tests.launch.slots import HALF, STEPS, rows
+from tests.launch.slurm.cluster import TestCluster
+from tests.launch.slurm.configuration import CPUS
+from tests.launch.slurm.test_cluster import partition
+from tests.launch.stages import run, stage_of, states, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
+
+
+def test_where_preemption_cancels_a_job_that_saved_goes_on_and_another_is_submitted_by_the_same_command(
+    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
+) -> None:
+    node = {"partition": "cancelhard", "cpus": CPUS}
+    stages = [stage_of("saves", 1, "steps", **node), stage_of("deaf", 1, "dies_of_signals", **node)]
+    cluster.submit(tmp_path, stages)
+    wait_until(lambda: len(rows(tmp_path, "saves", 0)) == HALF and rows(tmp_path, "deaf", 0))
+    slurm.preempt()
+    cluster.wait(tmp_path, stages)
+    saves, deaf = cluster.statuses(tmp_path, stages)
+    assert (saves.state, saves.starts, len(rows(tmp_path, "saves", 0))) == ("succeeded", 2, STEPS)
+    assert (deaf.state, deaf.starts) == ("cancelled", 1) and deaf.reason.startswith("preempted, and SLURM")
+    cluster.submit(tmp_path, stages)
+    assert [s.stage for s in read_manifest(tmp_path)] == ["saves", "deaf", "deaf"]
+
+
+@pytest.mark.parametrize("away", [TestCluster.drained, TestCluster.maintained])
+def test_jobs_wait_for_nodes_that_come_back_and_what_no_node_has_is_refused(
+    away: Callable[[TestCluster], AbstractContextManager[None]],
+    slurm: TestCluster,
+    cluster: SlurmCluster,
+    tmp_path: Path,
+) -> None:
+    stages = [stage_of("fits", 1, "note", cpus=CPUS)]
+    wrong = {"cores": {"cpus": CPUS + 1}, "memory": {"mem": "9T"}, "feature": {"constraint": "nope"}}
+    with away(slurm):
+        found = cluster.refusals([*stages, *(stage_of(name, 1, "note", **wish) for name, wish in wrong.items())])
+        assert [line.partition(": ")[0] for line in found] == list(wrong)
+        cluster.submit(tmp_path, stages)
+        assert states(cluster, tmp_path, stages) == {"fits": ["pending"]}
+    cluster.wait(tmp_path, stages)
+    assert states(cluster, tmp_path, stages) == {"fits": ["succeeded"]}
+
+
+def test_a_time_above_that_of_the_partition_needs_a_quality_of_service_that_allows_it(
+    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
+) -> None:
+    slurm.change("create", "partition=short", f"nodes={','.join(slurm.nodes)}", "maxtime=5")
+    slurm.run("sacctmgr", "--immediate", "add", "qos", "patient", "flags=PartitionTimeLimit")
+    stages = [
+        stage_of("endless", 1, "note", partition="short", time="0"),
+        stage_of("long", 1, "note", partition="short", time="10"),
+        stage_of("allowed", 1, "note", partition="short", time="10", qos="patient"),
+        stage_of("free", 1, "note", time="0"),
+    ]
+    found = cluster.refusals(stages)
+    assert [line.partition(" is more than")[0] for line in found] == ["endless: time=0", "long: time=10"]
+    assert run(cluster, tmp_path, stages[2:]) == {"allowed": ["succeeded"], "free": ["succeeded"]}
+    wait_until(lambda: slurm.run("scontrol", "delete", "partition=short").returncode == 0)  # its last job is leaving it
+
+
+def test_arrays_have_no_more_tasks_than_the_scheduler_takes(
+    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
+) -> None:
+    conf = Path(slurm.environment["SLURM_CONF"])
+    text = conf.read_text()
+    conf.write_text(text.replace("SchedulerParameters=", "SchedulerParameters=max_array_tasks=3,"))
+    try:
+        slurm.change("reconfigure")
+        stages = [stage_of("a", 4, "note")]
+        assert run(cluster, tmp_path, stages) == {"a": ["succeeded"] * 4}
+        assert [s.slots for s in read_manifest(tmp_path)] == [(0, 1, 2), (3,)]
+    finally:
+        conf.write_text(text)
+        slurm.change("reconfigure")
+
+
+REFUSING = """#!/bin/bash
+case " $* " in *" --test-only "*) ;; *)
+    echo >> {folder}/calls
+    [ $(wc -l < {folder}/calls) != 2 ] || {{ echo "Job violates accounting/QOS policy" >&2; exit 1; }} ;;
+esac
+exec {sbatch} "$@"
+"""
+
+
+def test_what_is_missing_after_a_refusal_is_named_and_submitted_by_the_same_command(
+    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "bin").mkdir()
+    sbatch = tmp_path / "bin" / "sbatch"
+    sbatch.write_text(REFUSING.format(folder=tmp_path / "bin", sbatch=shutil.which("sbatch")))
+    sbatch.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
+    stages = [stage_of("a", 5, "note", max_array_size=2), stage_of("b", 1, "note", after=("a",))]
+    with pytest.raises(TrainingError, match=r"QOS policy.* not submitted: a 2-4, b 0\. The others go on"):
+        cluster.submit(tmp_path, stages)
+    assert run(cluster, tmp_path, stages) == {"a": ["succeeded"] * 5, "b": ["succeeded"]}
+    assert [rows(tmp_path, "a", slot) for slot in range(5)] == [["done"]] * 5
+
+
+def test_defaults_for_sbatch_hold_for_a_job_that_submits_jobs(
+    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SBATCH_PARTITION", "low")
+    assert run(cluster, tmp_path, [stage_of("outer", 1, "submits")]) == {"outer": ["succeeded"]}
+    assert partition(slurm, tmp_path / "inner", 0) == "low"

@@ -1,0 +1,137 @@
+"""Sweeps that share run folders, on the mock scheduler."""
+
+import json
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config, load_config
+from llama_c4.config.errors import ConfigError
+from llama_c4.launch.local import LocalCluster
+from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.paths import jobs_folder
+from llama_c4.launch.sweeps.sweep import run_sweep
+from llama_c4.runtime.folder_lock import FolderLock
+from tests.campaign.slots import write_run
+from tests.launch.slurm.test_fake_slurm import fake, record
+from tests.launch.stages import stage_of
+
+__all__ = ["fake"]
+LAYOUTS = ["hydra.sweep.dir=o", "hydra.sweep.dir=o/${hydra.job.override_dirname}"]
+NUMBERED = ["hydra.sweep.dir=o", "hydra.sweep.subdir=${hydra.job.num}"]
+
+
+def list_slots():
+    folders = [path.parent for path in Path().rglob("manifest.jsonl")]
+    return {s.job_of(slot): (folder, slot, s) for folder in folders for s in read_manifest(folder) for slot in s.slots}
+
+
+def read_config(job):
+    folder, slot, _ = list_slots()[job]
+    return load_config(folder / f"stages/sweep/configs/{slot:03d}.yaml")
+
+
+def end(job, state):
+    folder, slot, _ = list_slots()[job]
+    write_run(read_config(job), 3.0 if state == "succeeded" else state)
+    record(folder, "sweep", slot, state)
+
+
+@pytest.fixture
+def submit(fake, tmp_path, monkeypatch):
+    """Run a detached sweep while earlier jobs are queued, and return the learning rates that it submits."""
+    monkeypatch.chdir(tmp_path)
+    for module in ("cluster_sweep", "search"):
+        monkeypatch.setattr(f"llama_c4.launch.{module}.data_faults", lambda jobs: [])
+
+    def run(lrs, *overrides, gone=(), code=0):
+        before = list_slots()
+        fake.says("squeue", "".join(f"{job}|PENDING|None|{before[job][2].name}\n" for job in before if job not in gone))
+        command = ["hydra/launcher=submitit_slurm", "hydra.launcher.detach=true", f"optim.lr={lrs}", *overrides]
+        try:
+            assert run_sweep(command, train=None) == code
+        except SystemExit as stop:
+            assert stop.code == code
+        return [read_config(job).optim.lr for job in list_slots() if job not in before]
+
+    return run
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.slow
+def test_only_missing_runs_are_submitted(submit, layout):
+    assert submit("1,2", layout) == [1, 2]
+    assert submit("2,3", layout) == [3]
+    assert submit("1,2,3", layout) == []
+    end("1_0", "succeeded")
+    end("1_1", "failed")
+    assert submit("1,2,3", layout, gone=["1_0", "1_1"]) == [2]
+    assert submit("1,2", layout, gone=["1_0", "1_1"]) == []
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_reordered_values_keep_their_folder_and_slots(submit, layout):
+    submit("1,2", layout)
+    end("1_0", "succeeded")
+    assert submit("2,1", layout, gone=["1_0", "1_1"]) == [2]
+    assert list_slots()["2"][:2] == list_slots()["1_1"][:2]
+
+
+def test_plans_without_recipe_identities_are_matched(submit):
+    submit("1,2")
+    (plan,) = Path().rglob("plan.json")
+    runs = [{key: run[key] for key in ("config", "label", "run")} for run in json.loads(plan.read_text())["runs"]]
+    plan.write_text(json.dumps({"runs": runs}))
+    assert submit("1,2,3") == [3]
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"runs": [1]}'])
+def test_a_corrupt_plan_of_another_sweep_causes_a_warning(submit, text, capsys):
+    submit("1")
+    (plan,) = Path().rglob("plan.json")
+    plan.write_text(text)
+    assert submit("2") == [2] and str(plan) in capsys.readouterr().err
+
+
+def test_a_sweep_waits_for_and_reports_only_its_runs_in_another_sweep(submit, monkeypatch, capsys):
+    submit("1,2")
+    clock = SimpleNamespace(monotonic=lambda: 0, sleep=lambda seconds: end("1_1", "diverged"))
+    monkeypatch.setattr("llama_c4.launch.sweeps.submitted_runs.time", clock)
+    assert submit("2", "hydra.launcher.detach=false", code=1) == []
+    assert "(optim.lr=2): diverged" in capsys.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_larger_batch_of_a_search_submits_only_new_trials(submit):
+    pytest.importorskip("optuna")
+    batches = [submit("interval(0.1,1)", "hydra/sweeper=optuna", f"hydra.sweeper.n_jobs={size}") for size in (2, 3)]
+    assert list(map(len, batches)) == [2, 1]
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+def test_the_run_folder_of_another_recipe_is_rejected(submit, fake, is_queued):
+    if is_queued:
+        submit("1", *NUMBERED)
+    else:
+        write_run(compose_config(["optim.lr=1", *NUMBERED], job_num=0), 3.0)
+    with pytest.raises(ConfigError, match=r"optim\.lr: 1\S* → 3"):
+        submit("3,4", *NUMBERED)
+    assert len(fake.scripts()) == is_queued
+
+
+def test_pending_local_jobs_are_active_only_with_a_driver(tmp_path):
+    cluster, stage = LocalCluster(), stage_of("a", 2, "note")
+    cluster.submit(tmp_path, [stage])
+    assert cluster.find_active(tmp_path, stage) == set()
+    with FolderLock(jobs_folder(tmp_path)):
+        assert cluster.find_active(tmp_path, stage) == {0, 1}
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_jobs_lists_each_folder_below_an_output_directory_once(submit, layout, capsys):
+    submit("1,2", layout)
+    capsys.readouterr()
+    assert main(["jobs", "o"]) == 0
+    assert [line.split("\t")[0] for line in capsys.readouterr().out.splitlines()] == [str(list_slots()["1_0"][0])]

@@ -1,0 +1,396 @@
+"""Weights & Biases sees every record of a run as one run, and can do nothing to the run itself."""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+import math
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.compose import compose_config, to_yaml
+from llama_c4.config.errors import CheckpointError, TrainingError
+from llama_c4.metrics.sinks import JsonlSink
+from llama_c4.metrics.wandb import process as wandb_process
+from llama_c4.metrics.wandb.run_identity import WandbRun, build_init_arguments
+from llama_c4.metrics.wandb.sink import Feed, WandbSink, log_item, rebuild_wandb
+from llama_c4.metrics.wandb.workspace import CURVES
+from tests.metrics.wandb.files import pieces, whole_piece
+from tests.metrics.wandb.server import WandbServer
+
+wandb = pytest.importorskip("wandb")
+
+ROOT = Path(__file__).resolve().parents[3]
+OFFLINE = WandbRun(id="abc123", mode="offline", project="tests", entity=None, group="g", tags=("a", "b"))
+ONLINE = WandbRun(id="abc123", mode="online", project="tests", entity=None, group=None, tags=())
+
+
+def train(update: int, loss: float = 3.0) -> dict[str, Any]:
+    return {"kind": "train", "update": update, "loss": loss, "peak_memory_bytes": None}
+
+
+class Sink:
+    """A sink in a run folder, and what it told."""
+
+    def __init__(self, run_dir: Path, *, settings: WandbRun = OFFLINE, run_id: str = "abc123", **more: Any) -> None:
+        run_dir.mkdir(exist_ok=True)
+        self.messages: list[str] = []
+        self.sink = WandbSink(
+            run_dir,
+            dataclasses.replace(settings, id=run_id),
+            config={"optim": {"lr": 0.1}},
+            written=itertools.count(1).__next__,
+            message=self.messages.append,
+            **({"close_seconds": 600.0} | more),
+        )
+
+    def until_told(self) -> str:
+        """Write records until something is told."""
+        update = 1000
+        while not self.messages:
+            update += 1
+            self.sink.write(train(update))
+            time.sleep(0.05)
+        return self.messages[0]
+
+
+@pytest.mark.slow
+def test_every_record_has_a_row_under_the_name_of_its_kind(tmp_path: Path) -> None:
+    run = Sink(tmp_path / "run")
+    run.sink.write(train(20, loss=math.nan))
+    run.sink.write({"kind": "validation", "scope": "subset", "update": 20, "loss": 3.5})
+    run.sink.write({"kind": "own", "norm": 1.0})
+    run.sink.close(1)
+    piece = whole_piece(tmp_path / "run")
+    (first, second, third), record = piece["rows"].values(), piece["run"]
+    assert (first["global_step"], second["global_step"], third["own/norm"]) == (20, 20, 1.0)
+    assert math.isnan(float(first["train/loss"])) and second["validation/loss"] == 3.5
+    assert not {"validation/scope", "train/peak_memory_bytes", "train/update"} & {*first, *second}
+    assert (record["project"], record["run_group"], record["tags"]) == ("tests", "g", ["a", "b"])
+    assert record["display_name"] == "run" and record["config"]["optim"] == {"lr": 0.1} and piece["exit"] == 1
+
+
+def test_a_run_that_an_earlier_version_began_goes_on(tmp_path: Path, wandb_server: WandbServer) -> None:
+    wandb_server.rows["abc123"].append({"train/loss": 3.0, "global_step": 40, "_step": 40})  # the update alone
+    run = Sink(tmp_path / "run", settings=ONLINE)
+    run.sink.write({"kind": "final_validation", "update": 40, "loss": 2.5})
+    run.sink.close(0)
+    assert run.messages == [] and wandb_server.rows["abc123"][1]["final_validation/loss"] == 2.5
+
+
+def test_of_the_dynamics_w_and_b_has_the_whole_model_and_the_gradient_of_each_layer() -> None:
+    row = {"norm/grad": 1.0, "norm/grad/layers.0": 0.5, "norm/update/layers.0": 0.1, "spec/sv/grad/largest/x": 2.0}
+    values = log_item({"kind": "dynamics", "update": 3, "events": "", **row}, 7)["values"]
+    assert values == {"dynamics/norm/grad": 1.0, "dynamics/norm/grad/layers.0": 0.5, "global_step": 3}
+    parts = [name for name in (*values, "consensus/consensus_distance/a.b") if wandb_process.OF_PARTS.match(name)]
+    assert parts == ["dynamics/norm/grad/layers.0", "consensus/consensus_distance/a.b"]
+
+
+@pytest.mark.slow
+def test_two_runs_in_one_process_are_two_runs(tmp_path: Path) -> None:
+    runs = [Sink(tmp_path / name, run_id=name) for name in ("first", "second")]
+    for number, run in enumerate(runs):
+        run.sink.write(train(1, loss=float(number)))
+    for run in runs:
+        run.sink.close(0)
+    found = [pieces(tmp_path / name)[0] for name in ("first", "second")]
+    assert [piece["run"]["run_id"] for piece in found] == ["first", "second"]
+    assert [row["train/loss"] for piece in found for row in piece["rows"].values()] == [0.0, 1.0]
+
+
+KILLED = """
+import os, signal, sys
+from pathlib import Path
+from llama_c4.metrics.wandb.run_identity import WandbRun
+from llama_c4.metrics.wandb.sink import WandbSink
+sink = WandbSink(Path(sys.argv[1]), WandbRun(id="a", mode="offline"), config={}, written=lambda: update, message=print)
+for update in range(1, 51):
+    sink.write({"kind": "train", "update": update, "loss": 3.0})
+assert "wandb" not in sys.modules
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_private_settings_that_this_wandb_lacks_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    told: dict[str, Any] = {}
+
+    def init(**arguments: Any) -> SimpleNamespace:
+        told.update(arguments)
+        return SimpleNamespace(define_metric=lambda *_, **__: None)
+
+    monkeypatch.setattr(wandb, "init", init)
+    monkeypatch.setitem(wandb_process.PRIVATE_SETTINGS, "x_gone", True)
+    names = ("id", "mode", "dir", "project", "entity", "group", "tags", "name", "config")
+    wandb_process.start_run(dict.fromkeys(names))
+    assert told["settings"].x_disable_stats is True and not hasattr(told["settings"], "x_gone")
+
+
+@pytest.mark.slow
+def test_the_records_of_a_killed_run_are_all_there(tmp_path: Path) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
+    done = subprocess.run([sys.executable, "-c", KILLED, str(tmp_path)], env=environment)
+    assert done.returncode == -9
+    while not list((tmp_path / "wandb").glob("offline-run-*/run-*.wandb")):
+        time.sleep(0.1)
+    while (found_pieces := pieces(tmp_path))[0]["exit"] is None:
+        time.sleep(0.2)
+    assert found_pieces[0]["exit"] == 1 and list(found_pieces[0]["rows"]) == list(range(2, 102, 2))
+
+
+# --- nothing of it reaches the run ------------------------------------------------------------------------------------
+
+
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str) -> None:
+    """Put another program in the place of the W&B process."""
+    (tmp_path / "process.py").write_text(code)
+    monkeypatch.setattr(wandb_process, "__file__", str(tmp_path / "process.py"))
+
+
+def descendants(name: str) -> list[int]:
+    """Processes of that name below this one."""
+    found, parents = [], {os.getpid()}
+    for _ in range(5):
+        for status in Path("/proc").glob("[0-9]*/stat"):
+            try:
+                head, _, tail = status.read_text().rpartition(")")
+            except OSError:
+                continue
+            if int(tail.split()[1]) in parents:
+                parents.add(int(status.parent.name))
+                found += [int(status.parent.name)] if name in head else []
+    return sorted(set(found))
+
+
+@pytest.mark.parametrize("name", ["wandb-core", "python"])
+def test_a_killed_process_of_wandb_is_told_once_and_nothing_else_happens(tmp_path: Path, name: str) -> None:
+    run, before = Sink(tmp_path / "run"), set(descendants(name))
+    run.sink.write(train(1))
+    while not list((tmp_path / "run").glob("wandb/offline-run-*/*.wandb")):
+        time.sleep(0.05)
+    victims = set(descendants(name)) - before if name == "wandb-core" else {run.sink._feed._process.pid}  # type: ignore[union-attr]
+    assert len(victims) == 1
+    os.kill(victims.pop(), 9)
+    assert "W&B is left out from here on" in run.until_told()
+    run.sink.write(train(9999))
+    run.sink.close(0)
+    assert len(run.messages) == 1 and "llama-c4 wandb-sync" in run.messages[0]
+
+
+def test_without_wandb_a_run_goes_on_and_says_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "wandb.py").write_text("raise ImportError('no module named wandb')")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    run = Sink(tmp_path / "run")
+    assert "wandb is not installed (pip install 'llama-c4[wandb]')" in run.until_told()
+
+
+def test_a_network_that_does_not_answer_holds_a_run_for_a_moment_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with socket.create_server(("127.0.0.1", 0)) as silent_server:
+        monkeypatch.setenv("WANDB_BASE_URL", f"http://127.0.0.1:{silent_server.getsockname()[1]}")
+        run = Sink(tmp_path / "run", settings=ONLINE, close_seconds=0.5)
+        run.sink.write(train(1))
+        run.sink.close(0)
+    assert len(run.messages) == 1 and "it was not done 0.5 seconds after the run" in run.messages[0]
+
+
+@pytest.mark.usefixtures("wandb_server")
+def test_online_without_a_key_is_told_with_the_reason_of_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("WANDB_API_KEY")
+    run = Sink(tmp_path / "run", settings=ONLINE)
+    assert "No API key configured" in run.until_told()
+
+
+@pytest.mark.parametrize(
+    ("code", "reason"),
+    [
+        ("import time; time.sleep(600)", "it was not done 0.3 seconds after the run"),
+        ("raise SystemExit(7)", "its process"),
+        ("import os, time; os.close(0); time.sleep(600)", "its process is gone|was not done"),
+    ],
+)
+def test_a_process_that_hangs_or_dies_never_makes_a_run_wait(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, reason: str
+) -> None:
+    script(tmp_path, monkeypatch, code)
+    run = Sink(tmp_path / "run", close_seconds=0.3)
+    process = run.sink._feed._process  # type: ignore[union-attr]
+    for update in range(5000):  # far more than a pipe holds
+        run.sink.write(train(update))
+    run.sink.close(0)
+    run.sink.close(0)
+    assert process.poll() is None or "sleep" not in code  # it was not waited for
+    process.kill()
+    process.wait()
+    assert len(run.messages) == 1
+    assert any(part in run.messages[0] for part in reason.split("|"))
+
+
+def test_an_interpreter_that_cannot_be_started_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "no-python"))
+    run = Sink(tmp_path / "run")
+    run.sink.write(train(1))
+    run.sink.close(0)
+    assert len(run.messages) == 1 and "its process cannot be started (No such file or directory)" in run.messages[0]
+
+
+# --- the rebuild ------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def finished(tmp_path: Path) -> Path:
+    """A run folder with records and nothing of W&B."""
+    folder = tmp_path / "demo"
+    folder.mkdir()
+    journal = JsonlSink(folder / "metrics.jsonl")
+    for update in (20, 40, 60):
+        journal.write(train(update, loss=math.inf if update == 40 else 3.0))
+    journal.close(0)
+    (folder / "dynamics").mkdir()
+    (folder / "dynamics" / "scalars.jsonl").write_text('{"kind": "dynamics", "update": 60, "norm/grad": 1.5}\n')
+    (folder / "config.yaml").write_text(to_yaml(compose_config(["experiment=demo", "logging.wandb.project=mine"])))
+    (folder / "status.json").write_text('{"state": "finished", "run_id": "abc123"}')
+    return folder
+
+
+@pytest.mark.slow
+def test_a_whole_run_is_made_of_the_records_alone(finished: Path) -> None:
+    study = {"kind": "study", "loss": 3.1, "reach": None, "may_be_best": True}
+    assert rebuild_wandb(finished, mode="offline", study=study) == "abc123-rebuilt"
+    piece = whole_piece(finished)
+    assert (piece["run"]["run_id"], piece["run"]["project"], piece["exit"]) == ("abc123-rebuilt", "mine", 0)
+    assert list(piece["rows"]) == [21, 42, 63, 64, 65] and float(piece["rows"][42]["train/loss"]) == math.inf
+    assert piece["rows"][64]["dynamics/norm/grad"] == 1.5
+    assert {k: v for k, v in piece["rows"][65].items() if k[0] == "s"} == {"study/loss": 3.1, "study/may_be_best": True}
+    assert piece["run"]["config"]["model"]["name"] == "llama"
+
+
+DAMAGES: dict[str, tuple[Callable[[Path], object], str]] = {
+    "no records": (lambda run: (run / "metrics.jsonl").unlink(), r"metrics\.jsonl: cannot be read"),
+    "a damaged line": (lambda run: (run / "metrics.jsonl").write_text("{}\nx\n"), r"metrics\.jsonl, line 2"),
+    "no status": (lambda run: (run / "status.json").unlink(), r"status\.json: has no run_id"),
+}
+
+
+@pytest.mark.parametrize("name", DAMAGES)
+def test_a_folder_that_cannot_be_rebuilt_is_refused_by_name(finished: Path, name: str) -> None:
+    DAMAGES[name][0](finished)
+    with pytest.raises(CheckpointError, match=DAMAGES[name][1]):
+        rebuild_wandb(finished, mode="offline")
+
+
+def test_a_rebuild_that_fails_is_an_error_and_not_a_message(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    script(finished, monkeypatch, "import json; print(json.dumps({'failed': 'UsageError: no key'}))")
+    with pytest.raises(TrainingError, match="no whole W&B run was made of it: UsageError: no key"):
+        rebuild_wandb(finished, mode="online")
+
+
+# --- the workspace ----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_a_workspace_is_saved_whose_charts_are_of_fields_that_records_have(
+    wandb_server: WandbServer, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pytest.importorskip("wandb_workspaces")
+    assert main(["wandb-workspace", "lab/mine"]) == 0
+    assert f"saved {wandb_server.url}/lab/mine" in capsys.readouterr().out
+    (view,) = wandb_server.views
+    assert (view["entityName"], view["projectName"], view["displayName"]) == ("lab", "mine", "llama_c4")
+    sections = json.loads(view["spec"])["section"]["panelBankConfig"]["sections"]
+    charts = [panel["config"] for section in sections for panel in section["panels"]]
+    assert [section["name"] for section in sections] == ["Sweep", *CURVES]
+    assert charts[0]["xAxis"] == "config:optim.value.lr" and charts[0]["yAxis"] == "summary:final_validation/loss"
+    documented = {name: (ROOT / "docs" / f"{name}.md").read_text() for name in ("runs", "dynamics")}
+    lines = [chart for chart in charts if "metrics" in chart]
+    assert sum(len(chart["metrics"]) for chart in lines) > 15
+    for chart in lines:
+        for metric in (chart["xAxis"], *chart["metrics"], *filter(None, [chart.get("metricRegex")])):
+            kind, _, field = metric.removesuffix("/.*").partition("/")
+            assert f"`{field}`" in documented["dynamics" if "/" in field else "runs"]
+            assert kind == chart["xAxis"].split("/")[0]
+
+
+@pytest.mark.filterwarnings("ignore:Pydantic V1 style")
+def test_a_workspace_of_some_runs_compares_them_by_what_was_swept(tmp_path: Path, wandb_server: WandbServer) -> None:
+    pytest.importorskip("wandb_workspaces")
+    for name, decay in (("a", "0.1"), ("b", "0.2")):
+        (tmp_path / "sweep" / name).mkdir(parents=True)
+        config = compose_config(["experiment=demo", f"optim.weight_decay={decay}", f"run.name={name}"])
+        (tmp_path / "sweep" / name / "config.yaml").write_text(to_yaml(config))
+    assert main(["wandb-workspace", "lab/mine", str(tmp_path / "sweep")]) == 0
+    (view,) = wandb_server.views
+    section = json.loads(view["spec"])["section"]
+    assert view["displayName"] == "llama_c4 sweep"
+    charts = section["panelBankConfig"]["sections"][0]["panels"]
+    assert charts[0]["config"]["xAxis"] == "config:optim.value.weight_decay"
+    assert len(charts[1]["config"]["columns"]) == 2
+    (runs,) = section["runSets"]
+    assert list(runs["runFeed"]["columnPinned"]) == [
+        "run:displayName",
+        "summary:final_validation/loss",
+        "config:optim.value.weight_decay",
+    ]
+    assert '["a", "b"]' in json.dumps(runs["filters"])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("wandb_server")
+def test_a_workspace_needs_a_project_and_an_api_key(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pytest.importorskip("wandb_workspaces")
+    assert main(["wandb-workspace", "mine"]) == 2
+    assert "mine: is not ENTITY/PROJECT" in capsys.readouterr().err
+    monkeypatch.delenv("WANDB_API_KEY")
+    # In a new process, because wandb caches the credentials of earlier tests.
+    command = [sys.executable, "-m", "llama_c4", "wandb-workspace", "lab/mine"]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+    assert result.returncode == 1
+    assert "lab/mine: W&B saved no workspace" in result.stderr and "API key" in result.stderr
+
+
+# --- the command ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_wandb_sync_takes_folders_of_runs_and_names_those_that_it_cannot(
+    finished: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copytree(finished, finished.parent / "empty")
+    (finished.parent / "empty" / "metrics.jsonl").unlink()
+    assert main(["wandb-sync", "--offline", str(finished.parent)]) == 1
+    told = capsys.readouterr()
+    assert f"{finished}: W&B run abc123-rebuilt" in told.out and "metrics.jsonl: cannot be read" in told.err
+    assert [list(piece["rows"]) for piece in pieces(finished)] == [[21, 42, 63, 64]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ending", ["finished", "abandoned", "failed"])
+def test_wandb_leaves_no_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
+    (temporary := tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    feed = Feed(build_init_arguments(tmp_path, OFFLINE, {}))
+    feed.put({} if ending == "failed" else log_item(train(1), 1))
+    if ending == "abandoned":  # as when the training process is killed
+        feed.abandon()
+        feed._process.wait()
+    else:
+        feed.finish(600)
+        assert (feed.fault() is None) == (ending == "finished")
+    assert list(temporary.iterdir()) == []

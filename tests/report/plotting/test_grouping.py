@@ -1,0 +1,121 @@
+"""Which runs a figure shows as one, and what a legend calls them."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from llama_c4.report.plotting.catalog import PLOTS
+from llama_c4.report.plotting.grouping import MAX_LINES, lines_of, shown_runs
+from llama_c4.results.corpus import by_corpus
+from llama_c4.results.labels import labels
+from llama_c4.results.run_summary import RunSummary, read_run, scan
+from llama_c4.studies.run_table import ranked
+from tests.fake_runs import BATCH_TOKENS, healthy, write_run
+
+
+def test_seeds_of_a_recipe_are_one_line_of_their_mean_with_their_range(tmp_path: Path) -> None:
+    for seed in (0, 1, 5):
+        write_run(tmp_path, f"seed-{seed}", seed=seed, loss=lambda update, s=seed: healthy(update) + s)
+    (line,) = lines_of(scan(tmp_path))
+    train = PLOTS[0].drawn([line])[0]
+    assert train.spread is not None
+    x = np.arange(1, 121)
+    expected = np.array([healthy(int(update)) for update in x])
+    np.testing.assert_array_equal(train.curve.x, x * BATCH_TOKENS)
+    np.testing.assert_allclose(train.curve.y, expected + 2)
+    np.testing.assert_allclose(train.spread.low, expected)
+    np.testing.assert_allclose(train.spread.high, expected + 5)
+
+
+def test_where_enough_seeds_say_the_noise_a_band_is_the_interval_of_the_mean(tmp_path: Path) -> None:
+    gaps = {0.001: 0.0, 0.002: 0.01, 0.5: 1.0}
+    for lr, gap in gaps.items():
+        for seed in (0, 1, 5):
+            width = 0.1 if lr == 0.5 else 0.001
+            write_run(
+                tmp_path,
+                f"{lr}-{seed}",
+                lr=lr,
+                seed=seed,
+                loss=lambda u, m=gap, w=width, s=seed: healthy(u) + m + w * s,
+            )
+    lines = lines_of(scan(tmp_path))
+    assert PLOTS[0].spread(lines) == "95% CI, assuming similar sds"
+    near, _, far = [one for one in PLOTS[0].drawn(lines) if one.layer.kind == "final_validation"]
+    assert near.spread is not None and far.spread is not None
+    deviation = np.std([0, 1, 5], ddof=1) / 3**0.5
+    assert (near.spread.high - near.curve.y)[0] == pytest.approx(
+        2.77645 * 0.001 * deviation, rel=1e-4
+    )  # 4 degrees of freedom
+    assert (far.spread.high - far.curve.y)[0] == pytest.approx(4.30265 * 0.1 * deviation, rel=1e-4)  # its own 2
+    (rate,) = [plot for plot in PLOTS if plot.name == "rate"]
+    assert rate.spread(lines) == "range over the seeds"
+
+
+def test_a_diverged_an_unfinished_and_a_repeated_run_are_no_part_of_a_mean(tmp_path: Path) -> None:
+    write_run(tmp_path, "a", seed=0)
+    write_run(tmp_path, "b", seed=1)
+    write_run(tmp_path, "b-again", seed=1)
+    write_run(tmp_path, "diverged", seed=2, loss=lambda update: math.nan)
+    write_run(tmp_path, "unfinished", seed=3, updates=60, state="interrupted")
+    lines = {tuple(run.name for run in line.runs): line.label for line in lines_of(scan(tmp_path))}
+    assert list(lines) == [("a", "b"), ("b-again",), ("diverged",), ("unfinished",)]
+    assert len(set(lines.values())) == 4
+
+
+def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
+    (line,) = lines_of([read_run(write_run(tmp_path, "run"))])
+    assert all(one.spread is None for one in PLOTS[0].drawn([line]))
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ([{"optim.lr": 0.1}, {"optim.lr": 0.2}], ["lr=0.1", "lr=0.2"]),
+        ([{"optim.name": "adamw"}, {"optim.name": "muon", "optim.momentum": 0.9}], ["adamw", "muon momentum=0.9"]),
+        ([{"a.x": 1, "b.x": 2}, {"a.x": 2, "b.x": 1}], ["a.x=1 b.x=2", "a.x=2 b.x=1"]),
+        ([{"optim.lr": 1, "runtime.threads": 1}, {"optim.lr": 2, "runtime.threads": 2}], ["lr=1", "lr=2"]),
+        ([{"runtime.threads": 1}, {"runtime.threads": 2}], ["threads=1", "threads=2"]),
+        ([{"optim.lr": 1, "runtime.seed": 1}, {"optim.lr": 1, "runtime.seed": 2}], ["seed=1", "seed=2"]),
+        ([{"run.name": "a"}, {"run.name": "b"}], ["", ""]),
+        ([{"data.passes": 1}, {}], ["", ""]),  # from before there was this setting
+    ],
+)  # fmt: skip
+def test_a_label_has_the_settings_that_tell_runs_apart(settings: list[dict[str, object]], expected: list[str]) -> None:
+    assert labels(settings) == expected
+
+
+def test_a_published_size_has_its_name(tmp_path: Path) -> None:
+    sizes = [write_run(tmp_path, size, words=(f"model={size}",)) for size in ("20m", "50m")]
+    assert [label.split()[0] for label in labels([read_run(folder).settings for folder in sizes])] == ["20m", "50m"]
+
+
+def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -> None:
+    write_run(tmp_path, "text-a")
+    write_run(tmp_path, "text-b", words=("data.cache_dir=elsewhere", "data.shard_tokens=4096"))
+    write_run(tmp_path, "small", words=("model.vocab_size=1024",))
+    write_run(tmp_path, "chain", words=("data=markov",))
+    write_run(tmp_path, "other-chain", words=("data=markov", "data.successors=2"))
+    found = {name: [run.name for run in runs] for name, runs in by_corpus(scan(tmp_path)).items()}
+    assert found == {
+        "markov, vocabulary of 4,096 successors=8": ["chain"],
+        "markov, vocabulary of 4,096 successors=2": ["other-chain"],
+        "sample, vocabulary of 1,024": ["small"],
+        "sample, vocabulary of 4,096": ["text-a", "text-b"],
+    }
+
+
+def test_of_too_many_recipes_the_best_are_drawn_with_all_their_seeds(tmp_path: Path) -> None:
+    begun = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
+
+    def run(rate: int, seed: int) -> RunSummary:
+        settings = {**begun.settings, "optim.lr": rate, "runtime.seed": seed}
+        return replace(begun, path=Path(f"{rate}-{seed}"), settings=settings, result={"loss": rate + seed / 100})
+
+    shown = shown_runs(ranked([run(rate, seed) for rate in range(25) for seed in (0, 1)]))
+    assert [run.name for run in shown] == [f"{rate}-{seed}" for rate in range(MAX_LINES) for seed in (0, 1)]

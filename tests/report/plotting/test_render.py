@@ -1,0 +1,208 @@
+from __future__ import annotations
+
+import json
+import re
+import struct
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+
+import matplotlib
+import pytest
+
+from llama_c4.report.plotting.catalog import PLOTS, wanted_plots
+from llama_c4.report.plotting.fonts import families_for
+from llama_c4.report.plotting.grouping import lines_of
+from llama_c4.report.plotting.render import figure_file, svg
+from llama_c4.report.plotting.spec import LAYOUTS, NARROW, WIDE, Plot
+from llama_c4.results.labels import short_names
+from llama_c4.results.run_summary import RunSummary, read_run, scan
+from tests.fake_runs import always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
+
+BY_NAME = {plot.name: plot for plot in PLOTS}
+CROSS = "M -4 4 \nL 4 -4 \nM -4 -4 \nL 4 4"
+"""Outline of the mark at a value that is not finite."""
+
+
+@pytest.fixture(autouse=True)
+def _no_warnings() -> object:
+    """An axis that cannot take its data warns; that must not happen."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        yield
+
+
+def read(place: Path, loss: Callable[[int], float], **changes: object) -> RunSummary:
+    return read_run(write_run(place, "run", loss=loss, **changes))  # type: ignore[arg-type]
+
+
+def test_figures_of_runs_of_every_fate_are_whole_png_files_of_1200_pixels(outputs: Path) -> None:
+    runs = scan(outputs)
+    assert [plot.name for plot in wanted_plots(runs)] == ["loss", "loss_last_half", "lr", "grad_norm", "rate"]
+    for plot in wanted_plots(runs):
+        data = figure_file(plot, runs, "png")
+        assert data[:8] == b"\x89PNG\r\n\x1a\n"
+        assert data[-8:-4] == b"IEND"
+        assert struct.unpack(">I", data[16:20]) == (1200,)
+
+
+@pytest.mark.parametrize("plot", [BY_NAME["loss"], BY_NAME["grad_norm"]], ids=lambda plot: plot.name)
+@pytest.mark.parametrize("loss", [nan_at_5_to_9, always_nan, inf_at_60])
+def test_values_that_are_not_finite_are_marked_on_log_axes(
+    tmp_path: Path, plot: Plot, loss: Callable[[int], float]
+) -> None:
+    run = read(tmp_path, loss)
+    assert CROSS in svg(plot, [run], WIDE)
+    assert ("x", "not a finite number") in plot.marks(lines_of([run]))
+
+
+@pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
+def test_a_healthy_run_has_no_such_mark(tmp_path: Path, plot: Plot) -> None:
+    run = read(tmp_path, healthy)
+    assert CROSS not in svg(plot, [run], WIDE)
+    assert plot.marks(lines_of([run])) == []
+
+
+def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) -> None:
+    folder = write_run(tmp_path, "run", updates=2, state="interrupted")
+    record = json.loads((folder / "metrics.jsonl").read_text().splitlines()[0]) | {"grad_norm": 0.0}
+    (folder / "metrics.jsonl").write_text(json.dumps(record) + "\n")
+    assert BY_NAME["grad_norm"].marks(lines_of([read_run(folder)])) == [("v", "not above zero")]
+    assert svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE)
+
+
+@pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
+@pytest.mark.parametrize("updates", [0, 1, 2])
+def test_a_run_that_has_hardly_begun_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
+    run = read(tmp_path, healthy, updates=updates, state="training")
+    assert "prediction targets consumed" in svg(plot, [run], NARROW)
+
+
+@pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
+def test_every_axis_has_its_quantity_and_texts_stay_texts(tmp_path: Path, plot: Plot) -> None:
+    drawing = svg(plot, [read(tmp_path, healthy)], WIDE)
+    assert f">{plot.y_label}</text>" in drawing
+
+
+def test_the_clip_of_the_gradient_norm_is_drawn_and_named(tmp_path: Path) -> None:
+    assert ">optim.grad_clip 1.0</text>" in svg(BY_NAME["grad_norm"], [read(tmp_path, healthy)], WIDE)
+
+
+def write_floor(folder: Path, floor: float) -> Path:
+    result = json.loads((folder / "result.json").read_text()) | {"entropy_floor": floor}
+    (folder / "result.json").write_text(json.dumps(result))
+    return folder
+
+
+@pytest.mark.parametrize(("floor", "is_drawn"), [(3.0, True), (1.2, False)])
+def test_the_entropy_floor_is_drawn_where_it_is_near_the_curve(tmp_path: Path, floor: float, is_drawn: bool) -> None:
+    run = read_run(write_floor(write_run(tmp_path, "run"), floor))
+    assert (f">entropy floor {floor:.4f}</text>" in svg(BY_NAME["loss"], [run], WIDE)) == is_drawn
+
+
+def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path) -> None:
+    folders = [write_run(tmp_path, "chain", words=("data=markov",)), write_run(tmp_path, "text")]
+    runs = [read_run(write_floor(folders[0], 3.0)), read_run(folders[1])]
+    assert "entropy floor" in svg(BY_NAME["loss"], runs[:1], WIDE)
+    assert "entropy floor" not in svg(BY_NAME["loss"], runs, WIDE)
+
+
+@pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
+def test_colours_of_a_page_figure_are_the_page_s_own(outputs: Path, layout) -> None:  # type: ignore[no-untyped-def]
+    drawing = svg(BY_NAME["loss"], scan(outputs), layout)
+    assert all(f"var(--{name})" in drawing for name in ("ink", "muted", "grid", "s0", "s5"))
+    assert not any(f"{kind}: #" in drawing for kind in ("fill", "stroke"))
+
+
+def test_the_same_runs_give_the_same_drawing(tmp_path: Path) -> None:
+    run = read(tmp_path, nan_at_5_to_9)
+    assert svg(BY_NAME["loss"], [run], WIDE) == svg(BY_NAME["loss"], [run], WIDE)
+
+
+def test_identifiers_of_two_figures_of_a_page_never_meet(tmp_path: Path) -> None:
+    run = read(tmp_path, healthy)
+    pieces = [svg(plot, [run], layout).split('id="')[1:] for plot in PLOTS for layout in LAYOUTS]
+    identifiers = [{piece.split('"')[0] for piece in drawing} for drawing in pieces]
+    assert len(set.union(*identifiers)) == sum(map(len, identifiers))
+
+
+def test_drawing_leaves_the_global_state_of_matplotlib_alone(tmp_path: Path) -> None:
+    before = dict(matplotlib.rcParams)
+    figure_file(BY_NAME["loss"], [read(tmp_path, healthy)], "png")
+    assert dict(matplotlib.rcParams) == before
+
+
+def test_settings_of_the_user_s_matplotlib_change_nothing(tmp_path: Path) -> None:
+    run = read(tmp_path, healthy)
+    with matplotlib.rc_context({"axes.facecolor": "red", "font.size": 40, "text.usetex": True}):
+        drawing = svg(BY_NAME["loss"], [run], WIDE)
+    assert drawing == svg(BY_NAME["loss"], [run], WIDE)
+
+
+def test_a_name_with_dollars_or_an_underscore_is_a_plain_label(tmp_path: Path) -> None:
+    runs = [read_run(write_run(tmp_path, name)) for name in (r"$\frac$ cheap", "_hidden")]
+    assert all(len(figure_file(plot, runs, "png")) > 10_000 for plot in wanted_plots(runs))
+
+
+def test_a_long_run_makes_a_small_drawing(tmp_path: Path) -> None:
+    folder = write_run(tmp_path, "run", updates=1, state="training")
+    line = json.loads((folder / "metrics.jsonl").read_text())
+    records = (line | {"targets": i * 1000, "loss": healthy(i % 100)} for i in range(1, 20_001))
+    (folder / "metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+    assert len(svg(BY_NAME["loss"], [read_run(folder)], WIDE)) < 100_000
+
+
+@pytest.mark.parametrize(
+    ("names", "shown"),
+    [
+        (["20m-adamw-lr0.001-s42-0123abcd", "20m-adamw-lr0.003-s42-89abcdef"], ["lr0.001", "lr0.003"]),
+        (["20m-s42-0123abcd", "20m-packed4-awc-s42-89abcdef"], ["20m-s42", "20m-packed4-awc-s42"]),
+        (["same-0123abcd", "same-89abcdef"], ["same-0123abcd", "same-89abcdef"]),
+        (["alone-lr1-0123abcd"], ["alone-lr1-0123abcd"]),
+        (["x" * 200, "y"], ["x" * 37 + "…" + "x" * 37, "y"]),
+    ],
+)  # fmt: skip
+def test_a_legend_says_what_tells_the_runs_apart_and_fits(names: list[str], shown: list[str]) -> None:
+    assert short_names(names) == shown
+
+
+def test_a_legend_tells_what_the_markers_of_the_losses_are(tmp_path: Path) -> None:
+    named = [layer.marked for layer in BY_NAME["loss"].markers(lines_of([read(tmp_path, healthy)]))]
+    assert named == ["a subset of the validation split", "the whole validation split"]
+    assert BY_NAME["lr"].markers(lines_of([read_run(tmp_path / "run")])) == []
+
+
+# --- files for papers -------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def sweep(tmp_path: Path) -> list[RunSummary]:
+    """Two learning rates with two seeds each."""
+    pairs = [(lr, seed) for lr in (0.001, 0.004) for seed in (42, 43)]
+    return [
+        read_run(write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda u, s=seed: healthy(u) + s / 100))
+        for lr, seed in pairs
+    ]
+
+
+def test_an_svg_file_has_a_column_s_width_and_the_settings_that_differ_as_text(sweep: list[RunSummary]) -> None:
+    text = figure_file(BY_NAME["loss"], sweep, "svg").decode()
+    assert 'width="252pt"' in text
+    assert re.findall(r">(lr=[^<]*)</text>", text) == ["lr=0.001", "lr=0.004"]
+    assert ">range over the seeds</text>" in text
+
+
+def test_a_pdf_file_embeds_its_fonts_as_truetype(sweep: list[RunSummary]) -> None:
+    data = figure_file(BY_NAME["loss"], sweep, "pdf")
+    assert data.startswith(b"%PDF") and b"/FontFile2" in data and b"/Type3" not in data
+    assert float(re.search(rb"/MediaBox \[ 0 0 ([\d.]+)", data)[1]) == 252  # type: ignore[index]
+    assert data == figure_file(BY_NAME["loss"], sweep, "pdf")
+
+
+def test_a_name_in_any_script_is_drawn_or_spelled_and_never_a_box(tmp_path: Path) -> None:
+    """Mathematical letters are in a font that matplotlib brings, the private ones in none."""
+    runs = [read_run(write_run(tmp_path, name)) for name in ("𝓐𝓑", "\U000f0000")]
+    assert families_for(["𝓐𝓑"])[1] == set() and len(families_for(["𝓐𝓑"])[0]) > 1
+    assert families_for(["a\U000f0000"]) == (["DejaVu Sans"], {"\U000f0000"})
+    for form in ("png", "svg", "pdf"):
+        assert figure_file(BY_NAME["lr"], runs, form)

@@ -1,0 +1,111 @@
+"""A driver that torch cannot work with is told, and nobody who chose the CPU is kept from it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from llama_c4.config.errors import ConfigError
+from llama_c4.runtime.device_and_precision import build_runtime
+from llama_c4.runtime.hardware import nvidia_driver
+from llama_c4.runtime.hardware.nvidia_driver import has_kernels_for
+from tests.runtime.test_device_and_precision import config
+
+TOO_OLD = "The NVIDIA driver on your system is too old (found version 12040). Please update your GPU driver by …"
+UNEXPECTED = "Unexpected error from cudaGetDeviceCount(). Did you run some cuda functions before …? Error "
+MISMATCH = UNEXPECTED + "803: system has unsupported display driver / cuda driver combination"
+
+
+@pytest.fixture(autouse=True)
+def _old_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A machine with a GPU, driver 550 and torch for CUDA 13, which says that the driver is too old."""
+    for name in ("CUDA_VISIBLE_DEVICES", "SLURM_JOB_ID"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(nvidia_driver, "NVIDIA_DRIVER", tmp_path / "version")
+    monkeypatch.setattr(nvidia_driver, "DEVICES", tmp_path)
+    (tmp_path / "version").write_text(
+        "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.15  Tue Mar  5 22:23:56 UTC 2024\n"
+        "GCC version:  gcc version 12.2.0 (Debian 12.2.0-14)\n"
+    )
+    (tmp_path / "nvidia0").touch()
+    torch_says(monkeypatch, TOO_OLD)
+
+
+def torch_says(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+    def init() -> None:
+        raise RuntimeError(reason)
+
+    monkeypatch.setattr(torch.cuda, "init", init)
+
+
+def device_for(choice: str) -> str:
+    return build_runtime(config(device=choice)).device.type
+
+
+@pytest.mark.parametrize("choice", ["auto", "cuda"])
+def test_a_driver_that_is_too_old_is_refused_with_its_version_and_the_ways_out(choice: str) -> None:
+    with pytest.raises(ConfigError) as refused:
+        device_for(choice)
+    said = str(refused.value)
+    assert said.startswith(f"runtime.device={choice}: torch {torch.__version__}, built for CUDA 13.0, ")
+    assert "cannot use the NVIDIA driver 550.54.15 (too old); update it, or install a torch build" in said
+    assert said.endswith("or set runtime.device=cpu") and "\n" not in said
+    assert device_for("cpu") == "cpu"
+
+
+def test_a_driver_whose_parts_do_not_fit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    torch_says(monkeypatch, MISMATCH)
+    with pytest.raises(ConfigError, match=r"cannot use the NVIDIA driver 550.54.15 \(system has .* combination\)"):
+        device_for("auto")
+
+
+@pytest.mark.parametrize(
+    "variables",
+    [{"CUDA_VISIBLE_DEVICES": ""}, {"CUDA_VISIBLE_DEVICES": "-1"}, {"CUDA_VISIBLE_DEVICES": "NoDevFiles"},
+     {"SLURM_JOB_ID": "7"}],
+)  # fmt: skip
+def test_who_hides_the_gpus_has_chosen_the_cpu(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert device_for("auto") == "cpu"
+
+
+def test_a_job_that_was_given_a_gpu_is_refused_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    for chosen in ("2,3", "GPU-8a"):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", chosen)
+        with pytest.raises(ConfigError, match="NVIDIA driver 550"):
+            device_for("auto")
+
+
+def test_where_no_gpu_may_be_opened_auto_is_the_cpu(tmp_path: Path) -> None:
+    (tmp_path / "nvidia0").unlink()
+    (tmp_path / "nvidiactl").touch()
+    (tmp_path / "nvidia1").mkdir()  # cannot be opened for writing, by root neither
+    assert device_for("auto") == "cpu"
+
+
+@pytest.mark.parametrize(
+    "reason",
+    ["No CUDA GPUs are available", "Found no NVIDIA driver on your system.", "CUDA unknown error - this may be …",
+     UNEXPECTED + "802: system not yet initialized"],
+)  # fmt: skip
+def test_a_gpu_that_cannot_be_had_for_other_reasons_leaves_the_cpu(
+    reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    torch_says(monkeypatch, reason)
+    assert device_for("auto") == "cpu"
+    with pytest.raises(ConfigError, match=r"sees no CUDA device; set runtime.device=cpu .* a GPU that"):
+        device_for("cuda")
+
+
+def test_binaries_cover_their_major_version_and_ptx_covers_all_later_gpus() -> None:
+    built = ["sm_75", "sm_80", "sm_90a", "sm_100"]
+    gpus = [(6, 1), (7, 0), (7, 5), (8, 9), (9, 0), (10, 3), (12, 0)]
+    assert [gpu for gpu in gpus if not has_kernels_for(gpu, built)] == [(6, 1), (7, 0), (12, 0)]
+    assert [gpu for gpu in gpus if not has_kernels_for(gpu, [*built, "compute_100"])] == [(6, 1), (7, 0)]
+    assert has_kernels_for((7, 0), [])

@@ -1,0 +1,183 @@
+"""Differences between two recipes against worked values and, in made-up studies, against the truth."""
+
+import math
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from llama_c4.stats.distributions import detectable, t_quantile
+from llama_c4.stats.multiple_comparisons import (
+    contrast_with_best,
+    gupta_critical,
+    luck_of_winner,
+    may_be_best,
+    order_by_mean,
+)
+from llama_c4.stats.seed_variance import Noise, moderated, pooled
+from llama_c4.stats.t_tests import Difference, difference, pairing_gain
+from tests.stats.published import COSINE, WSD
+
+
+def test_a_difference_that_pairs_show():
+    a, b = WSD["sync 160"], WSD["8 workers 160"]
+    found = difference(a, b)
+    assert found.mean == pytest.approx(0.015171, abs=1e-6)
+    assert found.deviation == pytest.approx(0.00102202, abs=1e-8)
+    assert found.interval() == (pytest.approx(0.0126322, abs=1e-7), pytest.approx(0.0177098, abs=1e-7))
+    assert found.p == pytest.approx(0.00150933, abs=1e-8)
+    assert found.verdict() == "shown"
+    assert (round(found.could_show, 4), found.seeds_for(0.001)) == (0.0033, 11)
+    assert pairing_gain(a, b) == (pytest.approx(0.96, abs=0.005), pytest.approx(26, abs=0.5))
+    assert difference(a, b, are_pairs=False).p == pytest.approx(0.00736, abs=1e-5)
+    assert all(map(math.isnan, pairing_gain(dict(list(a.items())[:2]), b)))
+
+
+def test_how_many_seeds_a_difference_needs():
+    own, known = (difference({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, Noise.known(0.0035)))
+    assert known.seeds_for(0.005) == math.ceil((2.8016 * 0.0035 * 2**0.5 / 0.005) ** 2) == 8
+    assert own.seeds_for(1) == 2 and own.seeds_for(1e-9) > 1e12
+    rough = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 2))  # more seeds tell the noise better, too
+    assert known.seeds_for(0.001) < rough.seeds_for(0.001) < known.seeds_for(0.001) + 3
+
+
+def test_a_difference_that_is_not_shown_is_not_equal():
+    found = difference(COSINE["sync 80"], COSINE["4 workers 80"])
+    assert found.interval() == (pytest.approx(-0.0148, abs=5e-5), pytest.approx(0.0222, abs=5e-5))
+    assert (found.p, found.verdict()) == (pytest.approx(0.476, abs=5e-4), "undecided")
+
+
+def test_what_the_published_sweeps_show():
+    noise = pooled(COSINE, near=1)
+
+    def p(a, b):
+        return difference(COSINE[a], COSINE[b], noise, are_pairs=False).p
+
+    real = [("sync 20", "8 workers 20"), ("sync 40", "8 workers 40"), ("sync 20", "4 workers 20")]
+    assert all(p(*pair) < 0.001 for pair in real) and p("sync 40", "4 workers 40") < 0.002
+    found = p("sync 80", "8 workers 80"), p("sync 80", "4 workers 80"), p("4 workers 80", "8 workers 80")
+    assert found == (pytest.approx(0.013, abs=5e-4), pytest.approx(0.21, abs=5e-3), pytest.approx(0.16, abs=5e-3))
+
+
+def test_a_recipe_against_a_fixed_loss():
+    """80 published runs with the mean 3.2791425 against 3.28."""
+    deviation = 0.00191025
+    found = Difference(3.2791425 - 3.28, deviation / 80**0.5, 79, 80, deviation)
+    assert (found.mean / found.error, found.p / 2) == (pytest.approx(-4.015, abs=5e-4), pytest.approx(6.7e-5, abs=5e-7))
+
+
+def test_the_same_run_twice_differs_by_nothing():
+    found = difference(COSINE["sync 80"], COSINE["sync 80"])
+    assert (found.mean, found.interval(), found.p, found.verdict()) == (0, (0, 0), 1, "equal")
+
+
+def test_one_run_of_each_is_as_sure_as_the_noise_of_others():
+    assert difference({1: 3.0}, {1: 3.1}) is None
+    assert difference({1: 3.0}, {2: 3.1}) is None
+    found = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 18))
+    assert found.is_borrowed and found.interval()[0] == pytest.approx(0.1 - t_quantile(0.975, 18) * 0.0035 * 2**0.5)
+
+
+OWN = {2: 11.55, 3: 3.26, 4: 2.13, 5: 1.68, 6: 1.43, 8: 1.16, 10: 1.00, 16: 0.75, 30: 0.53}
+POOLED = {1: 2.85, 2: 2.01, 3: 1.64, 4: 1.42, 5: 1.27, 6: 1.16, 8: 1.01, 10: 0.90}
+
+
+def test_the_smallest_effect_that_is_seen():
+    assert {n: round(detectable(n - 1) / n**0.5, 2) for n in OWN} == OWN
+    assert {n: round(detectable(60) / n**0.5, 2) for n in POOLED} == POOLED
+
+
+def test_intervals_hold_what_they_promise():
+    random, studies, held = np.random.default_rng(5), 10_000, 0
+    for _ in range(studies):
+        luck = random.normal(0, 0.003, 3)
+        a, b = (dict(enumerate((3 + gap + luck + random.normal(0, 0.002, 3)).tolist())) for gap in (0, 0.004))
+        low, high = difference(a, b).interval()
+        held += low <= 0.004 <= high
+    assert held / studies == pytest.approx(0.95, abs=0.01)
+
+
+@pytest.mark.parametrize(
+    ("recipes", "freedom", "expected"), [(2, 4, 2.15), (6, 12, 2.50), (12, 24, 2.64), (36, 72, 2.86), (72, 144, 3.00)]
+)
+def test_how_far_the_best_of_many_may_lie_behind(recipes, freedom, expected):
+    assert gupta_critical(recipes, freedom) == pytest.approx(expected, abs=0.03)
+
+
+def test_the_luck_of_a_winner():
+    assert [round(luck_of_winner(k, 3, 0.00354), 4) for k in (6, 12, 36)] == [0.0026, 0.0033, 0.0043]
+
+
+def test_which_recipes_may_be_the_best():
+    at_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
+    assert may_be_best(at_80, pooled(COSINE, near=1)) == ["sync 80", "4 workers 80"]
+
+
+@pytest.mark.slow
+def test_simultaneous_intervals_cover_the_true_differences():
+    random, kept, covered, detected = np.random.default_rng(11), [], [], []
+    truth = np.array([0, 0.001, 0.002, 0.004, 0.004, 0.015])
+    for _ in range(400):
+        drawn = truth[:, None] + random.normal(0, 0.004, 3) + random.normal(0, 0.002, (6, 3))
+        losses = {str(i): dict(enumerate(row.tolist())) for i, row in enumerate(drawn)}
+        noise, gaps = moderated(losses), truth - truth[int(order_by_mean(losses)[0])]
+        intervals = {int(name): contrast.interval for name, contrast in contrast_with_best(losses, noise).items()}
+        kept.append("0" in may_be_best(losses, noise))
+        covered.append(all(low <= gaps[index] <= high for index, (low, high) in intervals.items()))
+        detected.append(intervals[5][0] > 0)
+    assert min(np.mean(kept), np.mean(covered)) >= 0.95 and np.mean(detected) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("recipes", [2, 3, 6])
+def test_intervals_of_few_runs_hold_too_whether_seeds_share_luck_or_not(recipes):
+    random, studies = np.random.default_rng(2), 400
+    for share in (0, 0.5):
+        held = 0
+        for _ in range(studies):
+            luck = random.normal(0, share**0.5, 2)
+            drawn = luck + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
+            losses = {str(i): dict(enumerate((0.003 * row).tolist())) for i, row in enumerate(drawn)}
+            low, high = difference(losses["0"], losses["1"], moderated(losses)).interval()
+            held += low <= 0 <= high
+        assert held / studies >= 0.93  # two standard errors below 95%
+
+
+@pytest.mark.parametrize(
+    ("seeds", "are_pairs", "reference"),
+    [
+        (range(30), None, stats.ttest_rel),
+        (range(30), False, lambda b, a: stats.ttest_ind(b, a, equal_var=False)),
+        (range(28, 48), None, lambda b, a: stats.ttest_ind(b, a, equal_var=False)),
+        (range(4), True, lambda b, a: stats.ttest_rel(b, a[:4])),
+        (range(1), None, stats.ttest_ind),
+    ],
+)
+def test_named_tests_match_scipy(seeds, are_pairs, reference):
+    random = np.random.default_rng(0)
+    a, b = ({seed: random.normal(3, 0.003) for seed in own} for own in (range(30), seeds))
+    gap, expected = difference(a, b, are_pairs=are_pairs), reference(list(b.values()), list(a.values()))
+    assert (gap.t, gap.freedom, gap.p) == pytest.approx((expected.statistic, expected.df, expected.pvalue))
+    assert gap.interval() == pytest.approx(tuple(expected.confidence_interval()))
+
+
+def test_a_clear_seed_effect_keeps_the_pairing_of_unequal_seed_sets():
+    random = np.random.default_rng(0)
+    a = {seed: random.normal(3, 0.02) for seed in range(8)}
+    gap = difference(a, {seed: a[seed] + random.normal(-0.012, 0.0002) for seed in range(4)})
+    assert gap.pairs == 4 and gap.p < 1e-4
+
+
+def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
+    pairs = [difference(runs["sync 80"], runs["8 workers 80"], moderated(runs)).pairs for runs in (WSD, COSINE)]
+    assert pairs == [3, 0]
+
+
+def test_rounding_bounds_the_error_of_constant_differences():
+    gap = difference({1: 3.31, 2: 3.33}, {1: 3.32, 2: 3.34})
+    assert gap.deviation == pytest.approx(0.01 / 6**0.5) and gap.verdict() == "undecided"
+
+
+def test_copies_of_a_loss_count_as_one_run():
+    a = COSINE["sync 80"]
+    assert difference(a, dict.fromkeys(a, 3.36)) == difference(a, {42: 3.36})

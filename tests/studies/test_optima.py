@@ -1,0 +1,225 @@
+"""What `llama-c4 response` says of run folders."""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from llama_c4.commands.main import main
+from llama_c4.config.errors import CheckpointError
+from llama_c4.results.run_summary import read_run, scan
+from llama_c4.studies.optima import optima
+from tests.fake_runs import write_run
+
+GRID = (0.002, 0.0028, 0.004, 0.0056, 0.008)
+
+
+def write_grid(
+    folder: Path, loss: Callable[[float], float], *, key: str = "optim.lr", values=GRID, seeds=(42, 43, 44), words=()
+) -> Path:
+    """Runs whose final losses scatter by 0.003 around a function of the setting."""
+    random = np.random.default_rng(1)
+    for value in values:
+        for seed in seeds:
+            end = loss(value) + random.normal(0, 0.003) - 0.06
+            name = f"{key}-{value}-{seed}-{'-'.join(words)}"
+            write_run(folder, name, loss=lambda _, end=end: end, seed=seed, words=(*words, f"{key}={value}"))
+    return folder
+
+
+def valley(best: float, least: float = 3.0) -> Callable[[float], float]:
+    return lambda value: least + 0.04 * math.log(value / best) ** 2
+
+
+def rows(text: str) -> dict[str, str]:
+    return {word: rest.strip() for word, _, rest in (line.strip().partition("  ") for line in text.splitlines())}
+
+
+def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys):
+    write_grid(tmp_path, valley(0.004), words=("optim.beta2=0.95",))
+    write_grid(tmp_path, valley(0.02), words=("optim.beta2=0.999",))
+    assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
+    head, inside, outside, methods = capsys.readouterr().out.split("\n\n")
+    assert head == "optim.lr: 30 runs" and "assuming" in methods
+    assert inside.startswith("beta2=0.95\n") and outside.startswith("beta2=0.999\n")
+    assert set(rows(inside)) <= {"beta2=0.95", "optimum", "plateau", "lack of fit", "seed sd"}
+    assert rows(outside)["optimum"].startswith("above 0.0056: still falling at 0.008")
+    words = shlex.split(rows(outside)["next"])
+    assert words[:3] == ["llama-c4", "train", "-m"]
+    assert {"optim.lr=0.0114,0.0163", "runtime.seed=42,43,44", "optim.beta2=0.999"} <= {*words}
+    assert f"run.output_dir={tmp_path}" in words
+
+
+def test_how_the_optimum_moves_with_the_size(tmp_path, capsys):
+    for layers, best in ((2, 0.0045), (4, 0.004)):
+        write_grid(tmp_path, valley(best), words=(f"model.num_layers={layers}",))
+    for file in tmp_path.glob("*/result.json"):
+        size = 10_000_000 * read_run(file.parent).settings["model.num_layers"]
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": size}))
+    assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
+    told = rows(capsys.readouterr().out)
+    assert told["over sizes"].startswith("optimum ~ parameters^-0.")
+    assert told["over sizes"].endswith("a line through two points") and told["transfer"].startswith(
+        "the optimum of 20M at 40M: Δ loss 0.00"
+    )
+    write_grid(tmp_path, valley(0.004), words=("model.num_layers=2", "optim.beta2=0.9"))
+    assert optima(scan(tmp_path), "optim.lr").over_sizes is None
+
+
+def test_programs_get_the_same_numbers(tmp_path, capsys):
+    write_grid(tmp_path, valley(0.004))
+    assert main(["response", str(tmp_path), "--over", "optim.lr", "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    (one,) = found["responses"]
+    assert one["interval"][0] < 0.004 < one["interval"][1]
+    assert one["plateau"][0] < one["optimum"] < one["plateau"][1]
+    assert (one["next"], one["beyond"], one["walls"]) == (None, [], {})
+    assert len(one["losses"]["0.004"]) == 3
+
+
+def test_one_seed_each_asks_for_more(tmp_path, capsys):
+    write_grid(tmp_path, valley(0.004), seeds=(7,))
+    assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
+    told = capsys.readouterr().out
+    assert "--noise" in told and rows(told)["optimum"] == "unknown; 0.0056 is the best tested"
+    assert "runtime.seed=8,9" in rows(told)["next"]
+    assert main(["response", str(tmp_path), "--over", "optim.lr", "--noise", "0.003"]) == 0
+    assert "95%" in capsys.readouterr().out
+
+
+def test_no_decay_is_compared_and_a_beta_is_spread_by_its_memory(tmp_path):
+    write_grid(tmp_path / "a", valley(0.1), key="optim.weight_decay", values=(0.05, 0.1, 0.2))
+    write_grid(tmp_path / "a", lambda _: 3.02, key="optim.weight_decay", values=(0.0,))
+    (decay,) = optima(scan(tmp_path / "a"), "optim.weight_decay").responses
+    assert decay.off_axis[0].mean == pytest.approx(0.02, abs=0.006)
+    write_grid(tmp_path / "b", lambda beta: 3 - beta, key="optim.beta2", values=(0.98, 0.99, 0.995))
+    (beta,) = optima(scan(tmp_path / "b"), "optim.beta2", noise=0.0001).responses
+    assert beta.beyond == [0.9975, 0.99875]
+
+
+def test_what_does_not_vary_is_told(tmp_path):
+    write_grid(tmp_path, valley(0.004))
+    runs = scan(tmp_path)
+    with pytest.raises(CheckpointError, match="name a number that varies here: optim\\.lr"):
+        optima(runs, "optim.beta2")
+    with pytest.raises(CheckpointError, match="no run has a final loss yet"):
+        optima([], "optim.lr")
+
+
+def test_a_table_of_published_means(tmp_path, capsys):
+    table = tmp_path / "losses.csv"
+    means = {0.002: 3.5698, 0.003: 3.5608, 0.004: 3.5567, 0.006: 3.5632, 0.008: 3.5685}
+    lines = [f"lr={lr} beta2=0.98,3,{loss}" for lr, loss in means.items()]
+    table.write_text("\n".join(["recipe,seeds,loss", *lines]).replace(",", ";"))
+    assert main(["response", str(table), "--over", "lr", "--noise", "0.00354"]) == 0
+    assert rows(capsys.readouterr().out)["optimum"] == "0.00399, 95% CI [0.00318, 0.0049]"
+    assert main(["response", str(table), "--over", "beta2"]) == 2
+    assert "lr, beta2" in capsys.readouterr().err
+
+
+def table_lines(template, values, sd=0.001, floor=3.3):
+    """Build three runs per value, with the optimum at the third value."""
+    rng = np.random.default_rng(0)
+    return [
+        f"{template.format(value)},{seed},{floor + 0.006 * (index - 2) ** 2 + rng.normal(0, sd)}"
+        for index, value in enumerate(values)
+        for seed in (1, 2, 3)
+    ]
+
+
+@pytest.fixture
+def respond(tmp_path, capsys):
+    """Run `response` on the lines of a table in every output format, and return the JSON."""
+
+    def run(lines, key="lr", header="recipe,seed,loss"):
+        (tmp_path / "losses.csv").write_text("\n".join([header, *lines]))
+        outputs = []
+        for flags in (["--json"], ["--format=csv"], ["--format=latex"], ["--format=markdown"], []):
+            assert main(["response", str(tmp_path / "losses.csv"), "--over", key, *flags]) == 0
+            outputs.append(capsys.readouterr().out)
+        result = json.loads(outputs[0])
+        in_csv = [float(row["optimum"]) if row["optimum"] else None for row in csv.DictReader(outputs[1].splitlines())]
+        assert in_csv == [response.get("optimum") for response in result["responses"]]
+        return result
+
+    return run
+
+
+@pytest.mark.parametrize("size", ["model=90m", "90M", "n_layer=12"])
+def test_single_seeds_of_a_larger_model_leave_the_other_intervals_unchanged(respond, size):
+    lines = table_lines("lr={}", GRID)
+    small, large = respond([*lines, f"{size} lr=0.001,1,3.049", f"{size} lr=0.003,1,3.123"])["responses"]
+    assert [small] == respond(lines)["responses"] and small["optimum"]
+    assert large["noise"] is None and large["interval"] is None
+
+
+def test_each_model_size_has_its_own_variance(respond):
+    lines = table_lines("size=20M lr={}", GRID, sd=0.003) + table_lines("size=90M lr={}", GRID, floor=3.0)
+    small, large = respond(lines)["responses"]
+    assert small["noise"]["spread"] == pytest.approx(3 * large["noise"]["spread"])
+
+
+def test_reported_sds_are_pooled_within_each_size(respond):
+    sizes = [("20M", 3.5, 0.004), ("90M", 3.0, 0.001)]
+    lines = [f"{size} lr={lr},3,{valley(0.004, floor)(lr)},{sd}" for size, floor, sd in sizes for lr in GRID]
+    responses = respond(lines, header="recipe,seeds,loss,sd")["responses"]
+    assert [response["noise"]["spread"] for response in responses] == pytest.approx([0.004, 0.001])
+
+
+def test_an_outlying_run_is_named(respond):
+    assert "lr=0.008" in " ".join(respond([*table_lines("lr={}", GRID), "lr=0.008,4,3.81234"])["warnings"])
+
+
+def test_a_sweep_in_which_every_run_diverged_has_no_optimum(respond):
+    assert respond(["lr=1,1,nan", "lr=2,1,nan"])["responses"][0]["best"] is None
+
+
+def test_run_folders_of_another_size_do_not_share_the_variance(tmp_path):
+    write_grid(tmp_path / "a", valley(0.004), values=GRID[::2])
+    write_grid(tmp_path / "b", valley(0.004, 2.5), values=GRID[:2], seeds=(1,), words=("model.num_layers=9",))
+    for file in tmp_path.glob("b/*/result.json"):
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": 90_000_000}))
+    small, large = optima(scan(tmp_path), "optim.lr").responses
+    assert small.found.valley and small.noise.spread_freedom == 6 and large.noise is None
+
+
+def test_spellings_of_one_recipe_are_merged(respond):
+    plain, other = table_lines("lr={} wd=1", GRID), table_lines("wd=1 lr={:.1e}", GRID)
+    mixed = [other[index] if index % 3 == 2 else line for index, line in enumerate(plain)]
+    assert respond(mixed)["responses"] == respond(plain)["responses"]
+
+
+@pytest.mark.parametrize(("key", "first"), [("log2lr", -10), ("shift", -2), ("log2_batch", 0)])
+def test_signed_values_and_logarithms_use_a_linear_axis(respond, key, first):
+    exponents = range(first, first + 5)
+    (linear,) = respond(table_lines(key + "={}", exponents), key)["responses"]
+    (log,) = respond(table_lines("lr={}", [2.0**exponent for exponent in exponents]))["responses"]
+    assert [linear["optimum"], *linear["interval"]] == pytest.approx(np.log2([log["optimum"], *log["interval"]]))
+
+
+@pytest.mark.parametrize(("key", "limit"), [("beta2", 1.0), ("clip", math.inf)])
+def test_a_value_off_the_axis_is_compared_with_the_best(respond, key, limit):
+    (response,) = respond(table_lines(key + "={}", [0.9, 0.94, 0.96, 0.975, limit]), key)["responses"]
+    assert response["best"] == 0.96
+    assert response["off_axis"][str(limit)]["difference"] == pytest.approx(0.024, abs=0.003)
+
+
+def test_unused_recipes_are_named(respond):
+    unused = ["lr=auto", "lr=nan", "baseline", "lr=0.1 wd=3"]
+    warnings = respond(table_lines("lr={}", GRID) + table_lines("{}", unused))["warnings"]
+    assert all(name in " ".join(warnings) for name in unused)
+
+
+def test_any_mix_of_values_gives_an_answer_that_uses_every_run(respond):
+    rng, pool = np.random.default_rng(0), [-math.inf, -3, -1e-9, 0, 1e-30, 0.5, 0.9, 0.999999, 1, 2, 1e30, math.inf]
+    for key in ("lr", "beta2", "log10_eps") * 7:
+        lines = table_lines(key + "={}", rng.choice(pool, rng.integers(2, 6), replace=False))
+        (response,) = respond(lines, key)["responses"]
+        assert sum(map(len, response["losses"].values())) == len(lines)

@@ -1,0 +1,223 @@
+from __future__ import annotations
+
+import json
+import math
+import os
+import pty
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from llama_c4.config.compose import compose_config
+from llama_c4.results.run_summary import read_run, scan
+from llama_c4.studies.run_table import COLUMNS, notes, print_runs, ranked, table_lines
+from tests.campaign import slots
+from tests.fake_runs import always_nan, healthy, write_run
+from tests.processes import shown_on
+
+WIDTHS = (40, 70, 100, 140)
+
+
+def shown(folder: Path, width: int) -> list[str]:
+    """The lines of the table on a terminal of a width."""
+    return [line.plain.rstrip() for line in table_lines(ranked(scan(folder)), width=width)]
+
+
+def test_runs_are_ranked_by_loss_unfinished_ones_after_finished_ones_and_diverged_ones_last(outputs: Path) -> None:
+    order = [run.name for run in ranked(scan(outputs))]
+    assert order == ["lr-0.004", "resumed", "lr-0.008", "torn", "unfinished", "nan-5-9", "all-nan", "inf"]
+
+
+def test_a_diverged_run_is_last_even_with_the_smallest_final_loss(tmp_path: Path) -> None:
+    write_run(tmp_path, "lucky", loss=lambda update: math.nan if update == 7 else healthy(update) - 1)
+    write_run(tmp_path, "begun", updates=3, state="interrupted")
+    assert [run.name for run in ranked(scan(tmp_path))] == ["begun", "lucky"]
+
+
+def test_every_fate_of_a_run_can_be_read_off_the_table(outputs: Path) -> None:
+    rows = {line.split()[0]: line for line in shown(outputs, 140)[1:]}
+    assert "finished" in rows["lr-0.004"]
+    assert all("diverged" in rows[name] for name in ("nan-5-9", "all-nan", "inf"))
+    assert "interrupted (no process)" in rows["unfinished"]
+    assert "41%" in rows["unfinished"]
+    assert "nan" in rows["all-nan"].split()
+    assert f"{healthy(120) + 0.06:.4f}" in rows["lr-0.004"]
+
+
+@pytest.mark.parametrize("width", WIDTHS)
+def test_no_line_is_wider_than_the_terminal(outputs: Path, width: int) -> None:
+    assert max(map(len, shown(outputs, width))) <= width
+
+
+@pytest.mark.parametrize("width", WIDTHS)
+def test_a_column_is_either_shown_or_named_as_left_out(outputs: Path, width: int) -> None:
+    lines = shown(outputs, width)
+    headings = re.split(r"\s{2,}", "  ".join(lines[: 2 if lines[0] == "run" else 1]).strip())
+    left_out = next((n.split(": ")[1].split(", ") for n in notes(scan(outputs), width=width) if "left out" in n), [])
+    assert sorted(headings + left_out) == sorted(column.heading for column in COLUMNS if column.shown)
+
+
+LABEL = "20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-"
+
+
+@pytest.mark.parametrize("name", [LABEL + "0123abcd", "very-" * 20 + "long", "モデル" * 12])
+def test_a_name_is_never_broken(tmp_path: Path, name: str) -> None:
+    write_run(tmp_path, name)
+    assert [line.split()[0] for line in shown(tmp_path, 80)].count(name) == 1
+    assert f"{healthy(120) + 0.06:.4f}" in " ".join(shown(tmp_path, 80))
+
+
+def test_runs_whose_names_differ_in_digits_alone_are_told_apart_by_their_settings(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_run(tmp_path, LABEL + "0123abcd", words=("lr_schedule.warmup_steps=5",))
+    write_run(tmp_path, LABEL + "89abcdef", words=("lr_schedule.warmup_steps=20",))
+    write_run(tmp_path, "other", lr=0.1)
+    (head, *rows) = (re.split(r"\s{2,}", line.strip()) for line in shown(tmp_path, 140))
+    assert head[-1] == "differs in"
+    assert {row[0]: row[-1] for row in rows[:2]} == {
+        LABEL + "0123abcd": "warmup_steps=5",
+        LABEL + "89abcdef": "warmup_steps=20",
+    }
+    print_runs(tmp_path)
+    assert [line.split("\t")[len(COLUMNS)] for line in capsys.readouterr().out.splitlines()[1:]] == [
+        "warmup_steps=5",
+        "warmup_steps=20",
+        "",
+    ]
+
+
+def test_an_empty_column_is_left_out_first(tmp_path: Path) -> None:
+    folder = write_run(tmp_path, "a-run-of-a-name-that-is-long")
+    (folder / "result.json").write_text("{}")
+    kept = [line for line in (folder / "metrics.jsonl").read_text().splitlines() if "final_validation" not in line]
+    (folder / "metrics.jsonl").write_text("\n".join(kept) + "\n")
+    heading = shown(tmp_path, 80)[0]
+    assert "subset loss" in heading and "final loss" not in heading
+
+
+def test_a_stopped_run_has_the_loss_of_its_last_evaluation_marked(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = write_run(tmp_path, "stopped", updates=50, state="interrupted")
+    lines = [
+        {"scope": "full", "update": 50, "loss": 4.25},
+        {"scope": "subset", "update": 50, "loss": 4.1},
+        {"scope": "full", "update": 50, "loss": 4.5, "worker": 1},
+        {"scope": "full", "update": 30, "loss": 5.0},
+    ]
+    (folder / "evaluations.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
+    assert "4.2500*" in shown(tmp_path, 80)[1].split()
+    assert "`llama-c4 evaluate`" in notes(scan(tmp_path), width=80)[-1]
+    print_runs(tmp_path)
+    head, row = (line.split("\t") for line in capsys.readouterr().out.splitlines())
+    cells = dict(zip(head, row, strict=True))
+    assert (cells["final loss"], cells["evaluated loss"], cells["evaluated update"]) == ("", "4.25", "50")
+
+
+def test_a_deleted_state_shows(tmp_path: Path) -> None:
+    (write_run(tmp_path, "run") / "final.pt").unlink()
+    write_run(tmp_path, "keeps-none", words=("training.checkpoint_policy=none",))
+    (tmp_path / "keeps-none" / "final.pt").unlink()
+    assert {run.name: run.state for run in scan(tmp_path)} == {"run": "finished (no state)", "keeps-none": "finished"}
+
+
+@pytest.mark.parametrize("name", ["=1+1", "+x", "-x", "@x"])
+def test_a_spreadsheet_takes_no_name_for_a_formula(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    write_run(tmp_path, name)
+    print_runs(tmp_path)
+    assert capsys.readouterr().out.splitlines()[1].startswith(f"'{name}\t")
+
+
+def test_a_name_can_neither_style_nor_steer_the_terminal(tmp_path: Path) -> None:
+    write_run(tmp_path, "[red]x\x1b[2J")
+    assert "[red]x\\x1b[2J" in shown(tmp_path, 140)[1]
+
+
+def test_a_note_says_how_many_recipes_may_be_the_best(tmp_path: Path) -> None:
+    losses = {
+        (0.001, 1): 0.0,
+        (0.001, 2): 0.004,
+        (0.002, 1): 0.005,
+        (0.002, 2): 0.001,
+        (0.004, 1): 0.5,
+        (0.004, 2): 0.5,
+    }
+    for (lr, seed), more in losses.items():
+        write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, more=more: healthy(update) + more)
+    told = notes(ranked(scan(tmp_path)), width=140)
+    assert told == ["order: 1 other recipe may be as good as the best; llama-c4 card says more"]
+    assert notes([run for run in scan(tmp_path) if run.seed == 1], width=140) == []
+
+
+def test_damaged_files_are_named_below_the_table(tmp_path: Path) -> None:
+    (write_run(tmp_path, "run") / "status.json").write_text("{")
+    assert "status.json" in notes(scan(tmp_path), width=140)[-1]
+
+
+def test_elsewhere_than_on_a_terminal_the_runs_are_tab_separated_in_full_precision(
+    outputs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    print_runs(outputs)
+    head, *rows = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
+    assert head == [*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"]
+    assert {len(row) for row in rows} == {len(head)}
+    best = dict(zip(head, rows[0], strict=True))
+    assert float(best["final loss"]) == healthy(120) + 0.06
+    assert (best["lr"], best["update"]) == ("0.004", "120")
+    assert [row[1] for row in rows[-3:]] == ["diverged"] * 3
+
+
+def test_a_name_with_a_tab_stays_one_cell(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    write_run(tmp_path, "run").rename(tmp_path / "a\tb\nc")
+    print_runs(tmp_path)
+    assert capsys.readouterr().out.splitlines()[1].startswith("a\\tb\\nc\t")
+
+
+@pytest.mark.parametrize("columns", [40, 70])
+def test_on_a_terminal_the_command_draws_a_table_that_fits(outputs: Path, columns: int) -> None:
+    code = (
+        f"import pathlib; from llama_c4.studies.run_table import print_runs; print_runs(pathlib.Path({str(outputs)!r}))"
+    )
+    ours, theirs = pty.openpty()
+    environment = {**os.environ, "COLUMNS": str(columns), "NO_COLOR": "1", "TERM": "xterm"}
+    done = subprocess.run([sys.executable, "-c", code], stdout=theirs, env=environment)
+    os.close(theirs)
+    text = re.sub(r"\x1b\[\d*m", "", shown_on(ours))
+    assert done.returncode == 0
+    assert "lr-0.004" in text
+    assert max(map(len, text.splitlines())) <= columns
+
+
+def test_where_no_run_is_yet_people_are_told_so_and_programs_get_the_headings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for folder in (tmp_path, Path("outputs")):  # the usual one need not be there
+        print_runs(folder)
+        assert capsys.readouterr().out.removesuffix("\n").split("\t")[:-4] == [c.heading for c in COLUMNS]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    print_runs(Path("outputs"))
+    assert capsys.readouterr().out == "no runs in outputs yet; `llama-c4 train` makes the first\n"
+
+
+def test_a_run_without_a_single_number_still_has_a_row(tmp_path: Path) -> None:
+    write_run(tmp_path, "empty", updates=0, state="starting")
+    run = read_run(tmp_path / "empty")
+    assert all(column.shown(run) for column in COLUMNS if column.shown)
+    write_run(tmp_path, "nothing but nan", loss=always_nan, updates=1, state="diverged")
+    assert [r.name for r in ranked(scan(tmp_path))] == ["empty", "nothing but nan"]
+
+
+def test_runs_with_equal_names_are_listed_by_path(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    for parent, name in [("a", "seed1"), ("b", "seed1"), ("b", "seed2")]:
+        slots.write_run(compose_config([f"run.output_dir=m/{parent}", f"run.name={name}"]), 3.0)
+    print_runs(Path("m"))
+    names = [line.split("\t")[0] for line in capsys.readouterr().out.splitlines()]
+    assert names == ["run", "a/seed1", "b/seed1", "seed2"]

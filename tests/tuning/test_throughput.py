@@ -1,0 +1,131 @@
+"""Rates by size, context and batch: each recipe ends where its memory does."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import pytest
+import torch
+
+from llama_c4.config.compose import compose_config
+from llama_c4.config.errors import ConfigError
+from llama_c4.run.estimate import memory_bytes
+from llama_c4.runtime.hardware.memory import total_memory_bytes
+from llama_c4.tuning import throughput
+from llama_c4.tuning.interleave import Result
+from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.throughput import run_throughput_benchmark, with_micro_batch
+from tests.tuning.test_tuner import SMALLEST
+
+PROTOCOL = Protocol(warmup=1, windows=1, updates=1, is_real=False, limit_seconds=600)
+
+
+def answering(
+    answer: Callable[[int, int], Result],
+) -> Callable[[Mapping[str, MeasuredRun], Protocol], dict[str, Result]]:
+    """In place of measuring: what `answer` says of (context length, sequences)."""
+
+    def measure(runs: Mapping[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
+        config = runs["it"].config
+        rows = config.training.micro_batch_size
+        assert config.training.batch_tokens == rows * config.model.context_length
+        return {"it": answer(config.model.context_length, rows)}
+
+    return measure
+
+
+def measured(rate: float) -> Result:
+    return {
+        "status": "measured",
+        "targets_per_second": rate,
+        "peak_memory_bytes": 2**30,
+        "memory_share": 0.1,
+        "allocation_retries": 0,
+        "utilization": 0.5,
+        "start_seconds": 1.0,
+        "compile_seconds": 0.0,
+        "recompilations": 0,
+    }
+
+
+def full(reason: str = "no memory left") -> Result:
+    return {"status": "device_memory", "reason": reason}
+
+
+def test_batches_double_until_the_memory_is_full_and_the_fastest_and_the_largest_are_told(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    rates = {(512, 4): 10.0, (512, 8): 30.0, (512, 16): 20.0, (1024, 4): 12.0}
+    monkeypatch.setattr(
+        throughput,
+        "measure_runs",
+        answering(lambda t, rows: measured(rates[t, rows]) if (t, rows) in rates else full()),
+    )
+    records = tmp_path / "benchmarks.jsonl"
+    assert run_throughput_benchmark(["model.context_length=512,1024"], PROTOCOL, records=records) == 0
+    rows = [line.split() for line in capsys.readouterr().out.splitlines() if line.endswith("1.00")]
+    assert rows == [
+        ["model.context_length=512", "8", "30", "50%", "1.00", "16", "1.00"],
+        ["model.context_length=1024", "4", "12", "50%", "1.00", "4", "1.00"],
+    ]
+    assert len(records.read_text().splitlines()) == 6
+    assert (tmp_path / "benchmark-throughput.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_an_end_that_is_not_the_memorys_is_no_largest_batch(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    late, broken = {"status": "time_out", "reason": "longer"}, {"status": "compiler", "reason": "g++ is missing"}
+    for end, code in ((late, 0), (broken, 1)):
+        monkeypatch.setattr(
+            throughput, "measure_runs", answering(lambda _, rows, end=end: measured(10.0) if rows == 4 else end)
+        )
+        assert run_throughput_benchmark(["model=20m"], PROTOCOL, records=tmp_path / "records") == code
+        assert "≥ 4" in capsys.readouterr().out
+
+
+def test_a_recipe_that_never_fits_has_its_reason_and_the_others_go_on(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(
+        throughput, "measure_runs", answering(lambda t, rows: full() if t == 1024 or rows > 4 else measured(10.0))
+    )
+    words = ["model.context_length=1024,512"]
+    assert run_throughput_benchmark(words, PROTOCOL, records=tmp_path / "records") == 1
+    out = capsys.readouterr().out
+    assert "model.context_length=1024  device_memory: no memory left" in out
+    assert "model.context_length=512           4" in out
+
+
+@pytest.mark.parametrize(
+    "word, message",
+    [
+        ("training.batch_tokens=4096", "training.batch_tokens is what this benchmark doubles; leave it out"),
+        ("experiment=full_batch", "trainer=full_batch has one batch"),
+        ("runtime.processes=2", "runtime.processes=2: one process is measured at a time"),
+    ],
+)
+def test_what_has_no_batch_to_double_is_refused_before_anything_is_measured(
+    word: str, message: str, tmp_path: Path
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        run_throughput_benchmark([word], PROTOCOL, records=tmp_path / "records")
+    assert not (tmp_path / "records").exists()
+
+
+def test_every_packed_worker_has_the_sequences() -> None:
+    training = with_micro_batch(compose_config(["topology=packed4_awc"]), 8).training
+    assert (training.micro_batch_size, training.batch_tokens) == (8, 4 * 8 * 1024)
+
+
+@pytest.mark.slow
+def test_real_runs_end_where_their_memory_is_estimated_to(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    words = [word for word in SMALLEST if "batch_tokens" not in word]
+    needed = memory_bytes(with_micro_batch(compose_config(words), 8), "cpu")
+    monkeypatch.setattr(throughput, "LARGEST_MEMORY_SHARE", needed / (total_memory_bytes(torch.device("cpu")) or 1))
+    assert run_throughput_benchmark(words, PROTOCOL, records=tmp_path / "records") == 0
+    out = capsys.readouterr().out
+    assert "16 sequences: host_memory" in out and "8 sequences: " in out
