@@ -10,8 +10,7 @@ import torch
 from llama_c4.published import layout
 from llama_c4.published.layout import copy_run
 from llama_c4.runtime.folder_lock import FolderLock
-
-from .parts import MiniRun
+from tests.checkpoint.parts import MiniRun
 
 
 def test_the_probe_sets_that_rows_name_are_published_with_them(tmp_path: Path) -> None:

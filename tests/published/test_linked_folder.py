@@ -14,8 +14,7 @@ from llama_c4.report.html import write_report
 from llama_c4.results.dynamics_records import with_dynamics
 from llama_c4.results.run_summary import read_run, scan
 from llama_c4.studies.run_table import print_runs
-
-from .conftest import write_run
+from tests.fake_runs import write_run
 
 STEPS, BATCH = 20, 50_000_000
 LADDER = "batch_ladder/batch_50M/fresh_data"

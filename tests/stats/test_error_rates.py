@@ -1,4 +1,4 @@
-"""Error rates and power on resampled residuals of real runs. `pytest -s` prints the figures in docs/evidence.md."""
+"""Error rates and power on resampled residuals of real runs. `pytest -s` prints the figures in docs/statistics.md."""
 
 import csv
 import math

@@ -108,7 +108,7 @@ def power(shared, repeats, baseline_runs, correlation, confirm, gain):
 
 @pytest.mark.slow
 def test_the_documented_power(shared):
-    text = (Path(__file__).parents[2] / "docs" / "evidence.md").read_text()
+    text = (Path(__file__).parents[2] / "docs" / "statistics.md").read_text()
     rows = re.findall(r"^\| (\d+) \| ([\d.]+) \| ([06]) \| (\d+)% \| (\d+)% \| (\d+)% \|$", text, re.MULTILINE)
     assert len(rows) == 6
     for runs, correlation, confirm, *percents in rows:

@@ -119,8 +119,8 @@ def test_no_process_outlives_a_killed_parent() -> None:
 
 def test_the_pool_works_after_the_library_has_used_its_threads_here() -> None:
     code = (
-        "import tokenizers; from tests.data.small_corpus import *; from tests.data.tokenization.test_encode_pool import batch\n"
-        ""
+        "import tokenizers; from tests.data.small_corpus import *\n"
+        "from tests.data.tokenization.test_encode_pool import batch\n"
         "tokenizers.Tokenizer.from_str(byte_level_json().decode()).encode_batch(['a b'] * 100)\n"
         "from llama_c4.data.tokenization.encode_pool import EncoderPool\n"
         "with EncoderPool(tokenizer(), processes=2) as pool:\n"

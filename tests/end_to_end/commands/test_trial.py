@@ -1,4 +1,4 @@
-"""The loops of docs/evidence.md that keep what helps, with real runs: a change without effect and one that helps."""
+"""The loops of docs/statistics.md that keep what helps, with real runs: a change without effect and one that helps."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from llama_c4.studies.trials.trial import trial
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
 LOOP = re.search(
-    r"^```python\n(recipe, best.*?)^```", (ROOT / "docs/evidence.md").read_text(), re.MULTILINE | re.DOTALL
+    r"^```python\n(recipe, best.*?)^```", (ROOT / "docs/statistics.md").read_text(), re.MULTILINE | re.DOTALL
 )
 
 
@@ -24,7 +24,7 @@ def loop(words: list[str], changes: list[str]) -> dict[str, object]:
     text = text.replace('["optim.lr=8e-3", "optim.beta2=0.99"]', repr(changes))
     assert repr(words) in text and repr(changes) in text
     names: dict[str, object] = {"llama_c4": llama_c4}
-    exec(compile(text, "docs/evidence.md", "exec"), names)
+    exec(compile(text, "docs/statistics.md", "exec"), names)
     return names
 
 
