@@ -1,11 +1,11 @@
 """Train a model: `python train.py model=50m optim=adamw_b2_099`.
 
-Every argument is a choice of a group (`model=50m`) or the value of a key (`optim.lr=1e-3`); docs/configuration.md has
-them all. With `-m`, commas sweep and each job is a run of its own. `--help`, `--cfg job` and `--info` are those of
-`@hydra.main`, by whose name Hydra's completion of fish knows its programs.
+Each argument is a Hydra override: a config group choice (`model=50m`) or a value (`optim.lr=1e-3`). See
+docs/configuration.md. With `-m`, comma-separated values define a sweep with one run per combination. `--help`,
+`--cfg job` and `--info` work as with `@hydra.main`. (Hydra's fish completion looks for that name in this file.)
 
-Exit codes: 0 finished, 1 the run failed, 2 a mistake in the command or its data, 75 stopped by SIGTERM, SIGUSR2 or a
-deadline with a state to go on from, 130 the same for SIGINT.
+Exit codes: 0 finished, 1 the run failed, 2 invalid arguments or data, 75 stopped by SIGTERM, SIGUSR2 or a time limit,
+130 stopped by SIGINT. A stopped run saves a checkpoint; run the same command to resume.
 """
 
 import sys
@@ -16,7 +16,10 @@ from llama_c4.runtime.platform_check import exit_on_windows
 if __name__ == "__main__":
     exit_on_windows()
     if find_spec("hydra") is None:
-        print(f"{sys.executable} has no hydra; `source .venv/bin/activate` first, or `make setup`", file=sys.stderr)
+        print(
+            f"{sys.executable}: hydra is not installed. Run `source .venv/bin/activate` or `make setup`.",
+            file=sys.stderr,
+        )
         sys.exit(2)
     try:
         from llama_c4.commands.train import train_main

@@ -1,6 +1,6 @@
-"""llama_c4: a laboratory for the science of training small language models.
+"""A PyTorch and Hydra framework for optimization research on small Llama-style language models.
 
-The names below are for scripts and notebooks, and stay (docs/python.md). Each is imported when it is first used.
+The names in `__all__` are the stable Python API (docs/python.md). Each is imported lazily, on first use.
 """
 
 from importlib import import_module
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 __version__ = "0.3.0"
 __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
 
-_PLACES = {
+_MODULES = {
     "TrainingError": "llama_c4.config.errors",
     "UserError": "llama_c4.config.errors",
     "compose": "llama_c4.api.config",
@@ -31,7 +31,7 @@ _PLACES = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _PLACES:
+    if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from llama_c4.runtime.platform_check import exit_on_windows
 
@@ -40,7 +40,7 @@ def __getattr__(name: str) -> Any:
     from llama_c4.runtime.torch_import import uninterrupted
 
     with library_call(), uninterrupted():
-        globals()[name] = value = getattr(import_module(_PLACES[name]), name)
+        globals()[name] = value = getattr(import_module(_MODULES[name]), name)
     return value
 
 

@@ -1,4 +1,4 @@
-"""Where `llama-c4` and `python -m llama_c4` start: Ctrl-C while modules are imported is as quiet as later."""
+"""Entry point of `llama-c4` and `python -m llama_c4`. Ctrl-C during the imports exits without a traceback."""
 # PYTHON_ARGCOMPLETE_OK
 
 import codecs

@@ -1,12 +1,11 @@
-"""Configure, prepare and train from a script or notebook, by the same functions as the commands.
+"""Compose a configuration from a script or notebook.
 
-Mistakes are exceptions, and the process goes on; what the commands print is printed here too.
+The Python API runs the same code as the commands and logs the same messages, but raises exceptions instead of exiting.
 """
 
 from __future__ import annotations
 
 import reprlib
-import sys
 
 from omegaconf import DictConfig
 
@@ -19,34 +18,43 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.legacy_presets import as_begun
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 def compose(*words: str) -> RunConfig:
-    """The configuration of a run.
+    """Compose and validate the configuration of a run.
 
     Args:
-        words: What one types behind `llama-c4 train`, such as `"model=50m", "optim.lr=1e-3"`.
+        words: Hydra overrides, as given to `llama-c4 train`: `"model=50m", "optim.lr=1e-3"`.
+
     Returns:
-        A frozen tree: `config.optim.lr`.
+        Nested frozen dataclasses, accessed as in `config.optim.lr`.
+
     Raises:
-        UserError: It tells every fault that was found.
+        UserError: The configuration is invalid. The message lists every error.
     """
-    if not all(isinstance(word, str) for word in words):
-        raise ConfigError("compose takes each word by itself: compose('model=50m', 'optim.lr=1e-3'), or compose(*LIST)")
+    if not all(isinstance(arg, str) for arg in words):
+        raise ConfigError(
+            "compose() takes each override as a separate string: compose('model=50m', 'optim.lr=1e-3'), or "
+            "compose(*LIST)"
+        )
     overrides = joined(words)
     reject_hydra_overrides(overrides, "compose()", allowed=RUN_DIRS)
     config = as_begun(compose_config(overrides), overrides)
     files = merge_defaults(read_overrides(overrides))[0].files
     keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
     if unused := sorted(key for key in keys - {*RUN_DIRS} if key.startswith("hydra.")):
-        print(f"note: {', '.join(unused)}: applied by `llama-c4 train`, not by compose()", file=sys.stderr)
+        logger.warning(f"{', '.join(unused)}: applied by `llama-c4 train`, not by compose()")
     return config
 
 
-def to_run_config(call: str, config: object) -> RunConfig:
+def to_run_config(caller: str, config: object) -> RunConfig:
+    """Convert the argument of the API function named `caller` to a `RunConfig`."""
     if isinstance(config, DictConfig):
         return convert_dict_config(config)
     if not isinstance(config, RunConfig):
-        example = f"{call}(compose('experiment=demo'))"
-        raise ConfigError(f"{call}({reprlib.repr(config)}): expected a DictConfig or a RunConfig, as in {example}")
+        example = f"{caller}(compose('experiment=demo'))"
+        raise ConfigError(f"{caller}({reprlib.repr(config)}): expected a DictConfig or a RunConfig, as in {example}")
     return config

@@ -1,1 +1,1 @@
-"""What `llama-c4` and `train.py` do."""
+"""The command-line interface: `llama-c4` and `train.py`."""

@@ -1,4 +1,4 @@
-"""`llama-c4 analyse`."""
+"""`llama-c4 analyse`: measure curvature and gradient noise at checkpoints."""
 
 from __future__ import annotations
 
@@ -25,37 +25,39 @@ if TYPE_CHECKING:
     from llama_c4.analysis.settings import AnalysisConfig, At
     from llama_c4.launch.settings.schema import LaunchConfig
 
-SHARES = "llama_c4.analysis.shares"
+SHARES_MODULE = "llama_c4.analysis.shares"
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_state(parser)
     add_overrides(
         parser,
-        "more runs or checkpoints, and KEY=VALUE of analysis.* (what is measured), runtime.*, data.cache_dir or "
-        "dynamics.hessian; the rest is fixed by the run",
+        "more runs or checkpoints, and overrides of analysis.* (what to measure), runtime.*, data.cache_dir or "
+        "dynamics.hessian; all other settings come from the run",
         complete=complete,
     )
     parser.add_argument(
-        "--at", metavar="UPDATES", help="the states at these updates, as 120, 40,80 or all; default: the furthest"
+        "--at",
+        metavar="UPDATES",
+        help="analyse the checkpoints at these updates: 120, 40,80 or all; default: the latest",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
     add_cluster(parser)
 
 
 def complete(prefix: str, **_: object) -> list[str]:
-    """The words of an analysis, and those of the run that it may change."""
+    """Complete an override of `analysis.*`, or of a run setting that an analysis may change."""
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP
     from llama_c4.config.overrides.completion import complete_override
 
     key, equals, _value = prefix.partition("=")
-    own = {f"{GROUP.head}.{name}": leaf for name, leaf in GROUP.leaves.items()}
-    if key in own:
-        words = [f"{key}={choice}" for choice in own[key].choices] if equals else [f"{key}="]
+    analysis_keys = {f"{GROUP.head}.{name}": leaf for name, leaf in GROUP.leaves.items()}
+    if key in analysis_keys:
+        candidates = [f"{key}={choice}" for choice in analysis_keys[key].choices] if equals else [f"{key}="]
     else:
-        words = [f"{name}=" for name in own] if "." in key else [f"{GROUP.head}."]
-    others = [word for word in complete_override(prefix) if word.startswith(ANALYSIS_KEYS)]
-    return [word for word in words if word.startswith(prefix)] + others
+        candidates = [f"{name}=" for name in analysis_keys] if "." in key else [f"{GROUP.head}."]
+    run_candidates = [candidate for candidate in complete_override(prefix) if candidate.startswith(ANALYSIS_KEYS)]
+    return [candidate for candidate in candidates if candidate.startswith(prefix)] + run_candidates
 
 
 def run(args: Namespace) -> int:
@@ -64,12 +66,12 @@ def run(args: Namespace) -> int:
 
     paths, rest = split_states(args)
     launch, rest = read_job_settings(args, rest)
-    words, overrides = GROUP.split(rest)
+    analysis_overrides, overrides = GROUP.split(rest)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
-    settings, at = analysis_of_words(words), parse_at(args.at)
+    settings, at = analysis_of_words(analysis_overrides), parse_at(args.at)
     paths = [checked_state(opened_weights(path, at=at), args.worker) for path in paths]
     if launch is not None:
-        return _run_on_cluster(paths, settings, overrides, args, at=at, launch=launch)
+        return _run_as_jobs(paths, settings, overrides, args, at=at, launch=launch)
     with importing_torch():
         from llama_c4.analysis.runner import run_analysis
 
@@ -78,7 +80,7 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def _run_on_cluster(
+def _run_as_jobs(
     paths: Sequence[Path],
     settings: AnalysisConfig,
     overrides: list[str],
@@ -87,29 +89,33 @@ def _run_on_cluster(
     at: At,
     launch: LaunchConfig,
 ) -> int:
-    """Jobs measure the parts, and one behind them puts the parts of each state together."""
+    """Submit jobs that measure the parts of each analysis, and dependent jobs that merge them per checkpoint."""
     with importing_torch():
         from llama_c4.analysis.shares import shares
         from llama_c4.launch.clusters import cluster_named
         from llama_c4.launch.work import Unit, run_work
         from llama_c4.run.inference import ON_ANOTHER
 
-    here = () if cluster_named(args.on).is_here else ON_ANOTHER
+    local_overrides = () if cluster_named(args.on).is_here else ON_ANOTHER
     parts: list[Unit] = []
     results: list[Unit] = []
     for path in paths:
-        for state, of_state, own in shares(path, settings, overrides, at=at, worker=args.worker, here=here):
-            if any(unit.reads == state for unit in results):  # typed as a run and as its state
+        for checkpoint, arguments, checkpoint_parts in shares(
+            path, settings, overrides, at=at, worker=args.worker, here=local_overrides
+        ):
+            if any(unit.reads == checkpoint for unit in results):  # given both as a run and as a checkpoint
                 continue
-            results.append(Unit(label=str(state), call=f"{SHARES}:state_result", arguments=of_state, reads=state))
+            results.append(
+                Unit(label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments, reads=checkpoint)
+            )
             parts += [
                 Unit(
-                    label=f"{state}, {part['study']}, {part['part']}",
-                    call=f"{SHARES}:measure_part",
-                    arguments=of_state | part,
-                    reads=state,
+                    label=f"{checkpoint}, {part['study']}, {part['part']}",
+                    call=f"{SHARES_MODULE}:measure_part",
+                    arguments=arguments | part,
+                    reads=checkpoint,
                 )
-                for part in own
+                for part in checkpoint_parts
             ]
     work = {"analyse": parts, "results": results}
     return run_work(work, num_jobs=args.jobs or len(results), on=args.on, launch=launch, outputs=RUNS)
@@ -118,7 +124,7 @@ def _run_on_cluster(
 COMMANDS = [
     Command(
         "analyse",
-        "curvature and gradient noise at states of a run",
+        "measure curvature and gradient noise at a run's checkpoints",
         [
             "llama-c4 analyse outputs/demo",
             "llama-c4 analyse outputs/demo --at all analysis.epochs=[seen,unseen]",

@@ -17,13 +17,15 @@ if TYPE_CHECKING:
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser)
     add_config_dir(parser)
-    parser.add_argument("--tune", action="store_true", help="vary attention, loss, CUDA graphs, threads and more too")
-    parser.add_argument("--budget-minutes", type=float, default=20.0, metavar="M", help="for all together")
-    _add_protocol(parser, profiled="the best")
+    text = "also tune the attention backend, loss implementation, CUDA graphs, thread count and other settings"
+    parser.add_argument("--tune", action="store_true", help=text)
+    text = "time limit for the whole search, in minutes; default: 20"
+    parser.add_argument("--budget-minutes", type=float, default=20.0, metavar="M", help=text)
+    _add_timing_options(parser, profiled="the fastest candidate")
 
 
 def run(args: Namespace) -> int:
-    protocol = _protocol(args, {"--budget-minutes": args.budget_minutes})
+    protocol = _build_protocol(args, {"--budget-minutes": args.budget_minutes})
     from llama_c4.tuning.records import RECORDS
     from llama_c4.tuning.tuner import run_benchmark
 
@@ -45,22 +47,22 @@ def add_packed_arguments(parser: ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="N",
-        help="workers of each comparison; default: those of the topology, or 4 and 8 where none is chosen",
+        help="worker counts to compare; default: the selected topology's count, or 4 and 8",
     )
-    _add_protocol(parser, profiled="each candidate")
+    _add_timing_options(parser, profiled="each candidate")
 
 
 def run_packed(args: Namespace) -> int:
     from llama_c4.tuning.packed_workers import run_packed_benchmark
     from llama_c4.tuning.records import RECORDS
 
-    numbers = [word for word in args.num_workers if "=" not in word]  # overrides may stand behind them
-    if odd := [word for word in numbers if not word.isdecimal() or int(word) == 0]:
-        raise ConfigError(f"--num-workers {' '.join(odd)}: must be whole numbers above 0")
+    numbers = [arg for arg in args.num_workers if "=" not in arg]  # overrides may follow the numbers
+    if invalid := [arg for arg in numbers if not arg.isdecimal() or int(arg) == 0]:
+        raise ConfigError(f"--num-workers {' '.join(invalid)}: expected integers > 0.")
     return run_packed_benchmark(
-        [*args.rest, *(word for word in args.num_workers if "=" in word)],
-        _protocol(args),
-        num_workers=[int(word) for word in numbers],
+        [*args.rest, *(arg for arg in args.num_workers if "=" in arg)],
+        _build_protocol(args),
+        num_workers=[int(arg) for arg in numbers],
         records=RECORDS,
         profile=args.profile,
     )
@@ -69,35 +71,36 @@ def run_packed(args: Namespace) -> int:
 def add_throughput_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser)
     add_config_dir(parser)
-    _add_protocol(parser)
+    _add_timing_options(parser)
 
 
 def run_throughput(args: Namespace) -> int:
     from llama_c4.tuning.records import RECORDS
     from llama_c4.tuning.throughput import run_throughput_benchmark
 
-    return run_throughput_benchmark(args.rest, _protocol(args), records=RECORDS)
+    return run_throughput_benchmark(args.rest, _build_protocol(args), records=RECORDS)
 
 
-def _add_protocol(parser: ArgumentParser, *, profiled: str = "") -> None:
-    """How candidates are measured."""
-    parser.add_argument("--real", action="store_true", help="tokens from the prepared cache, not random ones")
-    parser.add_argument("--limit-minutes", type=float, default=10.0, metavar="M", help="for one candidate")
-    parser.add_argument("--warmup", type=int, default=20, metavar="N", help="updates before the first window")
-    parser.add_argument("--windows", type=int, default=3, metavar="N", help="the median counts")
-    parser.add_argument("--updates", type=int, default=100, metavar="N", help="updates of a window")
+def _add_timing_options(parser: ArgumentParser, *, profiled: str = "") -> None:
+    """Add the options that control how each candidate is timed."""
+    parser.add_argument("--real", action="store_true", help="use the prepared token cache instead of random tokens")
+    text = "time limit per candidate, in minutes; default: 10"
+    parser.add_argument("--limit-minutes", type=float, default=10.0, metavar="M", help=text)
+    parser.add_argument("--warmup", type=int, default=20, metavar="N", help="untimed warm-up updates; default: 20")
+    text = "number of timed windows, of which the median is reported; default: 3"
+    parser.add_argument("--windows", type=int, default=3, metavar="N", help=text)
+    parser.add_argument("--updates", type=int, default=100, metavar="N", help="updates per timed window; default: 100")
     if profiled:
-        parser.add_argument(
-            "--profile", type=Path, metavar="FOLDER", help=f"a trace and a table of operators of {profiled}"
-        )
+        text = f"write a profiler trace and an operator table for {profiled} to this folder"
+        parser.add_argument("--profile", type=Path, metavar="FOLDER", help=text)
 
 
-def _protocol(args: Namespace, more: Mapping[str, float] | None = None) -> Protocol:
-    """What `_add_protocol` asked for; `more` are other numbers that must be above 0."""
+def _build_protocol(args: Namespace, extra_options: Mapping[str, float] | None = None) -> Protocol:
+    """Validate the timing options and build the protocol. The values of `extra_options` must be positive too."""
     names = ("warmup", "windows", "updates", "limit_minutes")
-    numbers = {f"--{name.replace('_', '-')}": getattr(args, name) for name in names} | dict(more or {})
-    if faults := [f"{name}={value}: must be above 0" for name, value in numbers.items() if not value > 0]:
-        raise ConfigError(*faults)
+    numbers = {f"--{name.replace('_', '-')}": getattr(args, name) for name in names} | dict(extra_options or {})
+    if errors := [f"{name}={value}: expected a number > 0." for name, value in numbers.items() if not value > 0]:
+        raise ConfigError(*errors)
     from llama_c4.config.composition.hydra_node import reject_hydra_overrides
     from llama_c4.tuning.protocol import Protocol
 
@@ -125,7 +128,7 @@ COMMANDS = [
     ),
     Command(
         "benchmark-packed",
-        "compare packed workers with sequential ones and with one model",
+        "time packed workers against sequential workers and a single model",
         [
             "llama-c4 benchmark-packed model=20m",
             "llama-c4 benchmark-packed model=20m runtime=gpu --profile trace",
@@ -136,7 +139,7 @@ COMMANDS = [
     ),
     Command(
         "benchmark-throughput",
-        "measure sizes and contexts with ever larger batches, until the memory is full",
+        "measure throughput by model size, context length and batch size",
         [
             "llama-c4 benchmark-throughput model=20m,50m,90m model.context_length=512,1024,2048",
             "llama-c4 benchmark-throughput model=tiny topology=sync,packed4_awc --warmup 1 --updates 2",

@@ -1,4 +1,4 @@
-"""`llama-c4 campaign`, and `status`, `collect`, `cancel` and `resume` of one."""
+"""`llama-c4 campaign`, and the commands that manage a campaign: `status`, `collect`, `cancel` and `resume`."""
 
 from __future__ import annotations
 
@@ -14,19 +14,23 @@ def add_arguments(parser: ArgumentParser) -> None:
         "path",
         type=Path,
         metavar="FILE",
-        help="a campaign file, or the name of one in sweeps/ or DIR",
+        help="path of a campaign file, or its name in sweeps/ or in a --config-dir",
     )
     parser.add_argument(
         "rest",
         nargs="*",
         metavar="OVERRIDE",
-        help="select the launcher with hydra/launcher=NAME; hydra.launcher.KEY=VALUE wins over the file's resources",
+        help="hydra/launcher=NAME selects the launcher; hydra.launcher.KEY=VALUE overrides the file's resources",
     )
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
-    parser.add_argument("--folder", type=Path, help="the folder of the campaign; default: outputs/campaigns/NAME")
+    parser.add_argument("--folder", type=Path, help="output folder of the campaign; default: outputs/campaigns/NAME")
     parser.add_argument("--rate", action="append", default=[], metavar="[STAGE=]NUMBER", help=RATE_HELP)
-    parser.add_argument("--dry-run", action="store_true", help="print jobs, configurations, commands; write nothing")
+    parser.add_argument(
+        "--dry-run",
+        action="store_true",
+        help="print the jobs, configurations and commands without submitting or writing anything",
+    )
 
 
 def run(args: Namespace) -> int:
@@ -43,7 +47,7 @@ def run(args: Namespace) -> int:
 
 
 def add_folder(parser: ArgumentParser) -> None:
-    parser.add_argument("path", type=Path, metavar="CAMPAIGN_FOLDER")
+    parser.add_argument("path", type=Path, metavar="CAMPAIGN_FOLDER", help="output folder of the campaign")
 
 
 def run_in_folder(args: Namespace) -> int:
@@ -55,7 +59,7 @@ def run_in_folder(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "campaign",
-        "submit a campaign of stages, or continue it",
+        "submit or continue a campaign (a multi-stage sweep with promotion)",
         [
             "llama-c4 campaign sweeps/campaign_demo.yaml hydra/launcher=submitit_local --dry-run",
             "llama-c4 campaign campaign_20m_50m_90m hydra/launcher=submitit_slurm hydra.launcher.gres=gpu:1",
@@ -64,12 +68,12 @@ COMMANDS = [
         run,
     ),
     *(
-        Command(name, does, [f"llama-c4 {name} outputs/campaigns/demo"], add_folder, run_in_folder)
-        for name, does in {
-            "status": "how the jobs and runs of a campaign stand",
-            "collect": "rankings of a campaign; writes comparison.json and presets",
-            "cancel": "end the jobs of a campaign",
-            "resume": "submit again what of a campaign did not end well",
+        Command(name, summary, [f"llama-c4 {name} outputs/campaigns/demo"], add_folder, run_in_folder)
+        for name, summary in {
+            "status": "show the status of a campaign's jobs and runs",
+            "collect": "rank a campaign's results, and write comparison.json and presets",
+            "cancel": "cancel a campaign's jobs",
+            "resume": "resubmit a campaign's failed or cancelled jobs (for one run: train --resume)",
         }.items()
     ),
 ]

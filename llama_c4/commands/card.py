@@ -1,4 +1,4 @@
-"""`llama-c4 card`."""
+"""`llama-c4 card`: summarize a study on one page."""
 
 from __future__ import annotations
 
@@ -9,14 +9,19 @@ from llama_c4.commands.command import Command, positive_nats
 from llama_c4.commands.comparison_options import add_format, add_pairing, add_table_options, check_format, load_table
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import path_word
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("folder", type=Path, metavar="STUDY", help="a folder of runs, a campaign or a loss table")
-    parser.add_argument("--ask", metavar="QUESTION", help="preregister a question, before the first run has finished")
+    parser.add_argument(
+        "--ask", metavar="QUESTION", help="preregister a research question before the first run has finished"
+    )
     text = "use this known standard deviation across seeds instead of estimating it"
     parser.add_argument("--noise", type=positive_nats, metavar="NATS", help=text)
-    parser.add_argument("--json", action="store_true", help="print everything as JSON")
+    parser.add_argument("--json", action="store_true", help="print the summary as JSON")
     add_format(parser)
     add_pairing(parser)
     add_table_options(parser)
@@ -38,7 +43,7 @@ def run(args: Namespace) -> int:
         if args.format or args.noise or args.paired is not None:
             raise ConfigError("--ask: only records the question. Remove --format, --noise, --paired and --unpaired.")
         ask(args.folder, args.ask)
-        print(f"Question recorded. When the runs have finished: llama-c4 card {path_word(args.folder)}")
+        logger.info(f"Question recorded. When the runs have finished: llama-c4 card {path_word(args.folder)}")
         return 0
     if table is None:
         studies = read_studies(args.folder, noise=args.noise, paired=args.paired)

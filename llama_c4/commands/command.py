@@ -1,7 +1,7 @@
-"""What a file of this package says about its commands, and the arguments that several of them take.
+"""The `Command` type, and the arguments that several commands share.
 
-These files are all read for every answer of `llama-c4`, help and completion too: what takes long to import waits until
-a command runs.
+Every invocation of `llama-c4`, including `--help` and shell completion, imports all command modules. They therefore
+defer slow imports until a command runs.
 """
 
 from __future__ import annotations
@@ -19,25 +19,32 @@ from llama_c4.launch.clusters import CLUSTERS
 if TYPE_CHECKING:
     from llama_c4.launch.settings.schema import LaunchConfig
 
-OVERRIDES_HELP = "GROUP=CHOICE or KEY=VALUE, such as model=50m optim.lr=1e-3"
-STATE_HELP = "a run folder (its furthest state), an export such as checkpoints/epoch-0004 in it, or a state file (.pt)"
-WORKER_HELP = "packed runs: worker K instead of the workers' mean"
-RATE_HELP = "targets per second, for the predicted hours; default: the median of finished runs of the same size"
-REPORT_HELP = "a run folder, a folder that holds some, or that of a campaign"
-ON_HELP = "select a built-in launcher; older spelling of hydra/launcher=NAME"
+OVERRIDES_HELP = "Hydra overrides, GROUP=CHOICE or KEY=VALUE, such as model=50m optim.lr=1e-3"
+CHECKPOINT_HELP = (
+    "a run folder (uses its latest checkpoint), an epoch checkpoint such as RUN/checkpoints/epoch-0004, or a "
+    "checkpoint file (.pt)"
+)
+WORKER_HELP = "for packed runs, use worker K (counted from 0) instead of the workers' mean"
+RATE_HELP = (
+    "throughput in targets per second, used to estimate the run time; default: the median of finished runs of the same "
+    "model size"
+)
+REPORT_HELP = "a run folder, a folder that contains runs, or a campaign folder"
+ON_HELP = "select a built-in launcher (older spelling of hydra/launcher=NAME)"
 RUNS = Path("outputs")
-"""Where runs lie unless `run.output_dir` says otherwise."""
+"""The default of `run.output_dir`."""
 
 
 class Command(NamedTuple):
-    """A command of `llama-c4`.
+    """A subcommand of `llama-c4`.
 
     Attributes:
-        name: As typed.
-        does: In a few words, for the list of commands.
-        examples: Whole command lines.
-        add_arguments: Tells the parser what the command takes. An argument `rest` gets words behind options as well.
-        run: Does it and returns the exit code; a user's mistake is a `UserError`.
+        name: Its name on the command line.
+        does: One-line summary for `--help`, starting with a verb.
+        examples: Complete command lines.
+        add_arguments: Adds its arguments to a parser. A positional named `rest` also collects the positional arguments
+            that follow an option.
+        run: Runs the command and returns the exit code. Raises `UserError` for invalid input.
     """
 
     name: str
@@ -50,19 +57,19 @@ class Command(NamedTuple):
 def add_overrides(
     parser: ArgumentParser, help_text: str = OVERRIDES_HELP, *, complete: Callable[..., list[str]] | None = None
 ) -> None:
-    """Words for the configuration, as `rest`; `complete(prefix=…)` offers the shell others than those of a run."""
+    """Add the Hydra overrides as the positional `rest`. `complete(prefix=…)` replaces the default shell completion."""
     action = parser.add_argument("rest", nargs="*", metavar="OVERRIDE", help=help_text, default=[])
     action.completer = complete or _complete  # type: ignore[attr-defined]
 
 
 def add_config_dir(parser: ArgumentParser) -> None:
-    """`--config-dir`, whose folders stand before the other words when the command runs."""
-    text = "a folder of your own YAML files in the form of conf/: DIR/experiment/mine.yaml is experiment=mine"
+    """Add `--config-dir`. Its folders are prepended to the overrides before the command runs."""
+    text = "add a config directory laid out like conf/; experiment=mine then selects DIR/experiment/mine.yaml"
     parser.add_argument("--config-dir", "-cd", action="append", default=[], metavar="DIR", help=text)
 
 
 def folder_words(args: Namespace) -> list[str]:
-    """The folders of `--config-dir` as words of a configuration."""
+    """Format each `--config-dir` as a single argument for the override list."""
     return [f"{CONFIG_DIR}={folder}" for folder in getattr(args, "config_dir", ())]
 
 
@@ -73,13 +80,13 @@ def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) ->
 
 
 def add_state(parser: ArgumentParser, *, or_weights: bool = False) -> None:
-    """The run or state that a command reads, as `path`."""
-    more = "; a .safetensors file too, with the config.yaml of its run beside it" if or_weights else ""
-    parser.add_argument("path", type=run_path, metavar="RUN_OR_CHECKPOINT", help=STATE_HELP + more)
+    """Add the run or checkpoint that a command reads as the positional `path`."""
+    weights_help = "; or a .safetensors file next to its run's config.yaml" if or_weights else ""
+    parser.add_argument("path", type=run_path, metavar="RUN_OR_CHECKPOINT", help=CHECKPOINT_HELP + weights_help)
 
 
 def add_cluster(parser: ArgumentParser) -> None:
-    """Add the options for work on several checkpoints that jobs can share."""
+    """Add the options that distribute work on several checkpoints across jobs."""
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
     text = "split the work into N jobs of the launcher (hydra/launcher=NAME); default: one per checkpoint"
@@ -87,29 +94,29 @@ def add_cluster(parser: ArgumentParser) -> None:
 
 
 def add_judgement(parser: ArgumentParser) -> None:
-    """`--tie`, `--noise` and `--json`, for judgements of losses."""
-    text = "nats per target below which a difference is not worth a run; default: 0.005"
+    """Add `--tie`, `--noise` and `--json`, for commands that compare losses statistically."""
+    text = "equivalence margin: smaller loss differences count as ties, in nats per target; default: 0.005"
     parser.add_argument("--tie", type=positive_nats, default=0.005, metavar="NATS", help=text)
-    text = "standard deviation over the seeds of one recipe, known from other runs"
+    text = "known standard deviation of a recipe's loss across seeds, in nats; default: estimated from the runs"
     parser.add_argument("--noise", type=positive_nats, metavar="NATS", help=text)
-    parser.add_argument("--json", action="store_true", help="the same numbers for programs")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
 def positive_nats(text: str) -> float:
-    """The type of an argument that is a loss, a difference or a noise."""
+    """Parse a positive, finite number of nats, as an argparse type."""
     try:
         value = float(text)
     except ValueError:
         value = math.nan
     if not 0 < value < math.inf:
-        raise ArgumentTypeError(f"{text} is no positive number of nats, such as 0.005")
+        raise ArgumentTypeError(f"{text}: expected a positive number of nats, such as 0.005")
     return value
 
 
 def split_states(args: Namespace) -> tuple[list[Path], list[str]]:
-    """All runs and states that were typed, and the KEY=VALUE words."""
-    more = [word for word in args.rest if ("=" not in word and not word.startswith("~hydra.")) or Path(word).exists()]
-    return [args.path, *map(run_path, more)], [word for word in args.rest if word not in more]
+    """Split the positional arguments into paths of runs or checkpoints, and KEY=VALUE overrides."""
+    paths = [arg for arg in args.rest if ("=" not in arg and not arg.startswith("~hydra.")) or Path(arg).exists()]
+    return [args.path, *map(run_path, paths)], [arg for arg in args.rest if arg not in paths]
 
 
 def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[LaunchConfig | None, list[str]]:
@@ -131,28 +138,29 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     return resources, others
 
 
-def run_path(word: str) -> Path:
-    """The path that was typed or, where nothing is there, what has this name in `outputs`, as `llama-c4 runs` shows it.
+def run_path(name: str) -> Path:
+    """Return the path as given if it exists, or else the run of that name under `outputs`, as `llama-c4 runs` lists it.
 
     Raises:
-        CheckpointError: Several runs have the name.
+        CheckpointError: Several runs have that name.
     """
-    path = next((place for place in (Path(word), RUNS / word) if place.exists()), None)
+    path = next((candidate for candidate in (Path(name), RUNS / name) if candidate.exists()), None)
     if path is not None or not RUNS.is_dir():
-        return path or Path(word)
+        return path or Path(name)
     from llama_c4.results.run_summary import run_folders
 
-    found = [str(place) for place in run_folders(RUNS) if place.name == word]
-    if len(found) > 1:
-        raise CheckpointError(f"{word}: is the name of several runs; type one of {', '.join(found)}")
-    return Path(*found or [word])
+    matches = [str(candidate) for candidate in run_folders(RUNS) if candidate.name == name]
+    if len(matches) > 1:
+        raise CheckpointError(f"{name}: several runs have this name. Use one of: {', '.join(matches)}")
+    return Path(*matches or [name])
 
 
-def as_word(flag: str, words: Sequence[str]) -> str:
-    """What to type for a setting that is typed as a flag, such as `--lr 1e-3`; empty where it is none.
+def as_word(flag: str, argv: Sequence[str]) -> str:
+    """Suggest the override for a setting given as a flag, such as `--lr 1e-3`. Return "" if no setting matches.
 
     Args:
-        words: All that was typed, it among them.
+        flag: The unknown flag.
+        argv: All command-line arguments, including the flag.
     """
     from llama_c4.config.fields import leaves
     from llama_c4.config.overrides.hints import suggest_keys
@@ -160,39 +168,40 @@ def as_word(flag: str, words: Sequence[str]) -> str:
     name, _, value = flag.lstrip("-").partition("=")
     name = name.replace("-", "_")
     key = name if name in leaves() else suggest_keys(name)
-    behind = next((word for word in words[words.index(flag) + 1 :][:1] if "=" not in word), "VALUE")
-    return f"type {key}={value or behind}" if key else ""
+    next_arg = next((arg for arg in argv[argv.index(flag) + 1 :][:1] if "=" not in arg), "VALUE")
+    return f"use {key}={value or next_arg}" if key else ""
 
 
-def check_keys(command: str, overrides: Sequence[str], keys: tuple[str, ...], *more: str) -> None:
-    """Refuse overrides of what the run has fixed; `more` are allowed words that were taken out before."""
-    others = [o for o in overrides if not o.lstrip("+").startswith(keys)]
-    if others:
-        allowed = ", ".join([*more, *(f"{key}*" if key.endswith(".") else key for key in keys)])
+def check_keys(command: str, overrides: Sequence[str], keys: tuple[str, ...], *other_allowed: str) -> None:
+    """Reject overrides that do not start with one of `keys`. The message also lists `other_allowed` as valid."""
+    rejected = [o for o in overrides if not o.lstrip("+").startswith(keys)]
+    if rejected:
+        allowed = ", ".join([*other_allowed, *(f"{key}*" if key.endswith(".") else key for key in keys)])
         raise ConfigError(
-            *(f"{o}: {command} takes {allowed}; the rest is fixed by the run, leave it out" for o in others)
+            *(f"{o}: {command} takes only {allowed}; other settings come from the run. Remove it." for o in rejected)
         )
 
 
 def checked_state(path: Path, worker: int | None) -> Path:
-    """The state or run to read; of a published run its run folder of links.
+    """Validate a run or checkpoint path and return the path to read. A published run resolves to its linked run folder.
 
     Raises:
-        CheckpointError: There is no such state or worker, told at once by the configuration beside the state.
+        CheckpointError: The checkpoint does not exist.
+        ConfigError: The run's config.yaml has no such worker. This is checked here, before torch is imported.
     """
     from llama_c4.checkpoint.paths import check_there
     from llama_c4.run.published.import_run import opened_weights
 
     check_there(path)
     path = opened_weights(path)
-    place = next((p for p in (path, *path.absolute().parents[:2]) if (p / "config.yaml").is_file()), None)
-    if worker is None or place is None:
+    run_dir = next((p for p in (path, *path.absolute().parents[:2]) if (p / "config.yaml").is_file()), None)
+    if worker is None or run_dir is None:
         return path
     from llama_c4.config import workers
     from llama_c4.config.compose import load_config
     from llama_c4.config.yaml_io import read_tree
 
-    if "topology" not in read_tree(place / "config.yaml"):
+    if "topology" not in read_tree(run_dir / "config.yaml"):
         return path  # another program's settings; the worker is checked when the weights are loaded
-    workers.check_worker(load_config(place).topology, worker, place=path)
+    workers.check_worker(load_config(run_dir).topology, worker, place=path)
     return path

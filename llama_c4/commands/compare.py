@@ -1,4 +1,4 @@
-"""`llama-c4 compare`."""
+"""`llama-c4 compare`: test loss differences between recipes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,8 @@ def run(args: Namespace) -> int:
     """Print the comparison.
 
     Raises:
-        CheckpointError, DataError: There is nothing that can be compared.
+        CheckpointError: A path does not exist or contains no comparable runs.
+        DataError: The loss table is invalid, or the losses cannot be compared.
     """
     from llama_c4.studies.comparison import compare, record
     from llama_c4.studies.comparison_output import build_table, format_text
@@ -38,10 +39,10 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
-    places = [run_path(word) for word in args.rest]
-    if missing := [place for place in places if not place.exists()]:
-        raise CheckpointError(f"{missing[0]}: no such run, folder or table; `llama-c4 runs` lists the runs")
-    study = load_table(args, places) or study_of(places)
+    paths = [run_path(arg) for arg in args.rest]
+    if missing := [path for path in paths if not path.exists()]:
+        raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
+    study = load_table(args, paths) or study_of(paths)
     comparison = compare(study, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:
         results = build_table(comparison)

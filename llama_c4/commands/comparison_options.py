@@ -1,4 +1,4 @@
-"""Command-line options for reading a loss table, shared by the commands that accept one."""
+"""Options shared by the statistics commands: loss tables, output format and pairing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def add_table_options(parser: ArgumentParser) -> None:
     group.add_argument("--loss-column", metavar="NAME", help="read final losses from this column")
     group.add_argument("--status-column", metavar="NAME", help="skip runs that this column marks failed or unfinished")
     text = f"reject tables with more than N runs; default: {MAX_RUNS}"
-    group.add_argument("--max-table-runs", type=_positive_int, metavar="N", help=text)
+    group.add_argument("--max-table-runs", type=_parse_positive_int, metavar="N", help=text)
 
 
 def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = None) -> LossTable | None:
@@ -56,7 +56,7 @@ def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = Non
     return None
 
 
-def _positive_int(text: str) -> int:
+def _parse_positive_int(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise ArgumentTypeError(f"{text}: expected an integer >= 1, such as {10 * MAX_RUNS}")
     return int(text)
@@ -75,9 +75,9 @@ def check_format(args: Namespace) -> None:
 
 
 def add_pairing(parser: ArgumentParser) -> None:
-    """Add both options as `paired`, which is None without either."""
+    """Add `--paired` and `--unpaired`. Both set `paired`, which defaults to None."""
     group = parser.add_mutually_exclusive_group()
-    text = "test per-seed differences, using only the seeds that both recipes have; default: chosen from the runs"
+    text = "use a paired t-test on the seeds that both recipes have; default: chosen automatically from the runs"
     group.add_argument("--paired", action="store_const", const=True, help=text)
-    text = "test the means of all runs, ignoring their seeds"
+    text = "use an unpaired test on all runs, ignoring their seeds"
     group.add_argument("--unpaired", action="store_const", const=False, dest="paired", help=text)

@@ -1,4 +1,4 @@
-"""`llama-c4 completion`, and the words that a shell is offered behind `python train.py`."""
+"""Shell completion for `llama-c4` and `python train.py`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from llama_c4.config.overrides.completion import complete_override
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("shell", choices=["bash", "zsh", "fish"])
+    parser.add_argument("shell", choices=["bash", "zsh", "fish"], help="the shell to print the script for")
 
 
 def run(args: Namespace) -> int:
@@ -22,7 +22,7 @@ def run(args: Namespace) -> int:
 
 
 def offer_words(shell: str) -> None:
-    """Print how the line may go on that a script of Hydra's completion asks about."""
+    """Print the completions of the command line in `COMP_LINE`, for Hydra's completion script."""
     line = os.environ.get("COMP_LINE", "")
     *before, last = [*line.split(), *([] if line and not line[-1].isspace() else [""])]
     print(*complete_override(last, joined(before)), sep="\n" if shell == "fish" else " ")
@@ -31,7 +31,7 @@ def offer_words(shell: str) -> None:
 COMMANDS = [
     Command(
         "completion",
-        "print the completion script of a shell",
+        "print a shell completion script",
         ['eval "$(llama-c4 completion bash)"', "llama-c4 completion fish | source"],
         add_arguments,
         run,

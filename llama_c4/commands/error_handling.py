@@ -1,4 +1,4 @@
-"""From a mistake or a signal to a message and an exit code."""
+"""Turn expected errors and interrupts into a message and an exit code."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
 
 def guarded(command: Callable[..., int], *arguments: Any) -> int:
-    """Run a command; a user's mistake becomes its message and exit code, only a fault of ours shows a traceback."""
+    """Run a command and return its exit code. Expected errors print a message; only bugs show a traceback."""
     try:
         code = command(*arguments)
         sys.stdout.flush()
@@ -24,7 +24,7 @@ def guarded(command: Callable[..., int], *arguments: Any) -> int:
     except KeyboardInterrupt:
         return EXIT_INTERRUPTED
     except BrokenPipeError:
-        # The reader went away: what is still buffered has nowhere to go, and the interpreter must not try at its end.
+        # The pipe was closed. Redirect stdout so that the interpreter's flush at exit does not fail again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except OSError as error:

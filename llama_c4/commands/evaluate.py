@@ -1,9 +1,8 @@
-"""`llama-c4 evaluate`: the validation loss of any state."""
+"""`llama-c4 evaluate`: compute the validation loss of a checkpoint."""
 
 from __future__ import annotations
 
 import os
-import sys
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from itertools import count
@@ -21,6 +20,7 @@ from llama_c4.commands.command import (
     read_job_settings,
     split_states,
 )
+from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import importing_torch
 
 if TYPE_CHECKING:
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from llama_c4.launch.settings.schema import LaunchConfig
     from llama_c4.run.inference import LoadedRun
 
+logger = get_logger(__name__)
+
 EVALUATION_KEYS = ("evaluation.", "runtime.", "data.cache_dir")
 EVALUATIONS_FILE = "evaluations.jsonl"
 
@@ -38,47 +40,45 @@ def add_arguments(parser: ArgumentParser) -> None:
     add_state(parser, or_weights=True)
     add_overrides(
         parser,
-        "more runs or checkpoints, and KEY=VALUE of evaluation.*, runtime.* or data.cache_dir; the rest is fixed by "
-        "the run",
+        "more runs or checkpoints, and overrides of evaluation.*, runtime.* or data.cache_dir; all other settings come "
+        "from the run",
     )
-    parser.add_argument(
-        "--subset", action="store_true", help="the fixed subset that epochs end with, not the whole split"
-    )
-    parser.add_argument(
-        "--worker", type=int, metavar="K", help="packed runs: worker K alone, from 0 on, not what the run reports"
-    )
+    text = "evaluate only the validation subset that is used after each epoch, instead of the whole split"
+    parser.add_argument("--subset", action="store_true", help=text)
+    text = "for packed runs, evaluate only worker K (counted from 0); default: the weights that the run evaluates"
+    parser.add_argument("--worker", type=int, metavar="K", help=text)
     add_cluster(parser)
 
 
 def run(args: Namespace) -> int:
-    """Print the losses, and note each beside its run where that may be written.
+    """Print each checkpoint's loss, and record it in the run folder if that is writable.
 
     Raises:
-        CheckpointError: No such state, or it was trained on another cache than the one in place.
-        DataError: The cache is missing or damaged.
-        ConfigError: A faulty override.
+        CheckpointError: The checkpoint does not exist, or was trained on a different token cache.
+        DataError: The cache is missing or corrupt.
+        ConfigError: An override is invalid.
     """
     paths, rest = split_states(args)
     launch, overrides = read_job_settings(args, rest)
     check_keys(args.command, overrides, EVALUATION_KEYS)
     paths = [checked_state(path, args.worker) for path in paths]
     if launch is not None:
-        return _run_on_cluster(paths, overrides, args, launch)
+        return _run_as_jobs(paths, overrides, args, launch)
     for path in paths:
         evaluate(str(path), overrides, is_subset=args.subset, worker=args.worker)
     return 0
 
 
-def _run_on_cluster(paths: Sequence[Path], overrides: list[str], args: Namespace, launch: LaunchConfig) -> int:
+def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, launch: LaunchConfig) -> int:
     with importing_torch():
         from llama_c4.launch.clusters import cluster_named
         from llama_c4.launch.work import Unit, run_work
         from llama_c4.run.inference import ON_ANOTHER, open_run
 
-    here = None if cluster_named(args.on).is_here else [*overrides, *ON_ANOTHER]
+    local_overrides = None if cluster_named(args.on).is_here else [*overrides, *ON_ANOTHER]
     units = []
     for path in paths:
-        run = open_run(path, overrides, here=here)
+        run = open_run(path, overrides, here=local_overrides)
         run.take(args.worker)
         _validator(run)
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
@@ -99,7 +99,7 @@ def _validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda: Fals
 
 
 def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | None) -> str:
-    """Print the loss of one state and note it beside its run. Returns what it has printed; errors as `run`."""
+    """Evaluate one checkpoint, print and record the loss, and return the printed line. See `run` for the errors."""
     with importing_torch():
         from llama_c4.checkpoint.validation_sums import write_validation_sums
         from llama_c4.data.preparation.progress import PreparationDisplay
@@ -110,17 +110,17 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         from llama_c4.runtime.atomic_io import append_json_line
 
     run = open_run(Path(path), overrides)
-    config, cache, state = run.config, run.cache, run.state
-    journal = None if state is None else _journal_of(state.path)
-    which = Which() if state is None else which_of(config.topology, config.evaluation)
-    each = [(i, i) for i in run.weights.workers] if which.workers and worker is None else []
+    config, cache, checkpoint = run.config, run.cache, run.state
+    evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
+    selection = Which() if checkpoint is None else which_of(config.topology, config.evaluation)
+    workers = [(i, i) for i in run.weights.workers] if selection.workers and worker is None else []
     batches = count()
 
     def begin_batch() -> bool:
-        """Asked before every batch whether to stop."""
+        """Update the progress display before each batch. As the validator's stop callback, always return False."""
         length = validator.context_length
         total = len(validator.subset_indices) * length if is_subset else cache.validation.num_tokens - 1
-        total *= len(each) + (which.mean or worker is not None)
+        total *= len(workers) + (selection.mean or worker is not None)
         tokens = min(total, next(batches) * config.evaluation.batch_size * length)
         display.update(tokens=tokens, fraction=tokens / total)
         return False
@@ -128,58 +128,58 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     validator = _validator(run, begin_batch)
     measure = validator.subset if is_subset else validator.full
 
-    def loss_of(which: int | None) -> ValidationResult:
-        return measure(run.take(which), update=None if state is None else state.position.update)
+    def compute_loss(worker_index: int | None) -> ValidationResult:
+        return measure(run.take(worker_index), update=None if checkpoint is None else checkpoint.position.update)
 
     with PreparationDisplay(enabled=True) as display:
         display.start("evaluation")
-        mean = loss_of(worker) if worker is not None or which.mean else None
-        found = summary(mean, validate_workers(loss_of, each, are_independent=not which.mean))
+        mean = compute_loss(worker) if worker is not None or selection.mean else None
+        result = summary(mean, validate_workers(compute_loss, workers, are_independent=not selection.mean))
     if worker is not None:
-        found["worker"] = worker
+        result["worker"] = worker
     scope = "subset" if is_subset else "full"
-    line = _line(found, run.path, "weights alone" if state is None else str(state.position), scope)
+    line = _format_result(result, run.path, "weights only" if checkpoint is None else str(checkpoint.position), scope)
     print(line, flush=True)
-    if journal is not None and state is not None:
-        record = _record(found, state, config.evaluation.batch_size, scope, cache.identity)
-        append_json_line(journal, to_strict(record))
+    if evaluations_file is not None and checkpoint is not None:
+        record = _record(result, checkpoint, config.evaluation.batch_size, scope, cache.identity)
+        append_json_line(evaluations_file, to_strict(record))
         if mean is not None and worker is None and not is_subset:
-            write_validation_sums(journal.parent, state.position.update, mean.sums)
+            write_validation_sums(evaluations_file.parent, checkpoint.position.update, mean.sums)
     return line
 
 
-def _journal_of(state: Path) -> Path | None:
-    """Where the result is noted; None where the state lies in no run folder, or in one that we may only read."""
+def _find_evaluations_file(checkpoint: Path) -> Path | None:
+    """Return the run's evaluations file, or None if the checkpoint is not in a writable run folder."""
     from llama_c4.checkpoint.paths import run_folder_of
 
-    run_dir = run_folder_of(state)
+    run_dir = run_folder_of(checkpoint)
     if run_dir is None:
         return None
-    journal = run_dir / EVALUATIONS_FILE
-    if os.access(journal if journal.exists() else run_dir, os.W_OK):
-        return journal
-    print(f"{journal}: may not be written, so the result is printed alone", file=sys.stderr)
+    path = run_dir / EVALUATIONS_FILE
+    if os.access(path if path.exists() else run_dir, os.W_OK):
+        return path
+    logger.warning(f"{path}: not writable, so the result is only printed")
     return None
 
 
-def _line(found: dict[str, Any], path: Path, position: str, scope: str) -> str:
-    bits = "" if found["bits_per_byte"] is None else f", {found['bits_per_byte']:.4f} bits per byte"
-    whose = f", worker {found['worker']}" if "worker" in found else ""
+def _format_result(result: dict[str, Any], path: Path, position: str, scope: str) -> str:
+    bits = "" if result["bits_per_byte"] is None else f", {result['bits_per_byte']:.4f} bits per byte"
+    worker = f", worker {result['worker']}" if "worker" in result else ""
     return (
-        f"{path} ({position}{whose}): {scope} validation loss {found['loss']:.6f} nats per target, "
-        f"perplexity {found['perplexity']:.3f}{bits}, {found['num_targets']} targets"
+        f"{path} ({position}{worker}): {scope} validation loss {result['loss']:.6f} nats per target, "
+        f"perplexity {result['perplexity']:.3f}{bits}, {result['num_targets']} targets"
     )
 
 
 def _record(
-    found: dict[str, Any], stored: StoredWeights, batch_size: int, scope: str, cache_identity: str
+    result: dict[str, Any], stored: StoredWeights, batch_size: int, scope: str, cache_identity: str
 ) -> dict[str, Any]:
     return {
         "kind": "evaluation",
         "scope": scope,
         "state": stored.path.name,
         "update": stored.position.update,
-        **found,
+        **result,
         "batch_size": batch_size,
         "cache_identity": cache_identity,
     }
@@ -188,7 +188,7 @@ def _record(
 COMMANDS = [
     Command(
         "evaluate",
-        "loss of a run or checkpoint on the validation split",
+        "compute the validation loss of a run or checkpoint",
         [
             "llama-c4 evaluate outputs/demo",
             "llama-c4 evaluate outputs/demo/final.pt --subset",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
@@ -10,7 +9,10 @@ from pathlib import Path
 from llama_c4.commands.command import WORKER_HELP, Command, add_state, checked_state
 from llama_c4.config.architecture import document_token, llama_only
 from llama_c4.config.errors import ConfigError, DataError
+from llama_c4.log import get_logger
 from llama_c4.runtime.torch_import import importing_torch
+
+logger = get_logger(__name__)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -20,32 +22,36 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=Path,
         required=True,
         metavar="FOLDER",
-        help="write to this new folder, or add a run to this dataset export",
+        help="new folder to write to, or an existing dataset export to add a run to",
     )
-    parser.add_argument("--tokenizer", action="store_true", help="the tokenizer too")
+    parser.add_argument("--tokenizer", action="store_true", help="also export the tokenizer")
     parser.add_argument(
         "--update",
         type=int,
         metavar="N",
-        help="the weights after update N, rebuilt from the nearest state and the updates that the run has stored",
+        help="export the weights after update N, reconstructed from the nearest checkpoint and the run's saved updates",
     )
     parser.add_argument(
         "--as",
         dest="form",
         choices=["transformers", "safetensors", "dataset"],
-        help="write weights for transformers (default for a Llama), plain safetensors (default for other models), or a "
-        "dataset to publish: a whole run with its fixed set, or tables of all runs in a folder",
+        help="output format: Hugging Face transformers (default for a Llama), plain safetensors (default for other "
+        "models), or a dataset to publish (a whole run with its fixed set, or tables of all runs in a folder)",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
 
 
 def run(args: Namespace) -> int:
     if args.form != "dataset":
-        return _export(args.path, args.to, args.form, tokenizer=args.tokenizer, worker=args.worker, update=args.update)
-    if odd := [f"--{name}" for name in ("update", "worker") if getattr(args, name) is not None]:
-        raise ConfigError(f"{', '.join(odd)}: means nothing with --as dataset, which takes the whole run; leave it out")
+        return _export_weights(
+            args.path, args.to, args.form, tokenizer=args.tokenizer, worker=args.worker, update=args.update
+        )
+    if unused := [f"--{name}" for name in ("update", "worker") if getattr(args, name) is not None]:
+        raise ConfigError(
+            f"{', '.join(unused)}: has no effect with --as dataset, which exports the whole run. Remove it."
+        )
     if args.tokenizer:
-        raise ConfigError("--tokenizer: --as dataset includes a run's tokenizer automatically; remove the option")
+        raise ConfigError("--tokenizer: --as dataset includes a run's tokenizer automatically. Remove the option.")
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
         from llama_c4.run.published.export_study import publish_study
 
@@ -56,17 +62,20 @@ def run(args: Namespace) -> int:
     return run_publication(opened(args.path, at="all"), args.to)
 
 
-def _export(path: Path, to: Path, form: str | None, *, tokenizer: bool, worker: int | None, update: int | None) -> int:
-    """Write model.safetensors, the configuration and, on request, the tokenizer.
+def _export_weights(
+    path: Path, destination: Path, file_format: str | None, *, tokenizer: bool, worker: int | None, update: int | None
+) -> int:
+    """Write model.safetensors, the configuration and optionally the tokenizer.
 
     Raises:
-        CheckpointError: No such state or worker, no worker where they are independent, or the folder exists; the
-            tokenizer is wanted and the cache in place is another one.
-        DataError: The tokenizer is wanted and the cache is gone or has none.
+        CheckpointError: The checkpoint does not exist, the workers are independent and none is selected, the
+            destination exists, or the tokenizer is requested from a different cache than the run's.
+        ConfigError: The update is negative, or the worker does not exist.
+        DataError: The tokenizer is requested, but the cache is missing or has no tokenizer.
     """
     if update is not None and update < 0:
-        way = "0 is the initial weights; without --update it is the furthest state"
-        raise ConfigError(f"--update {update}: updates are counted from the beginning, {way}")
+        hint = "0 exports the initial weights; omit --update to export the latest checkpoint."
+        raise ConfigError(f"--update {update}: expected an integer >= 0. {hint}")
     from llama_c4.run.published.import_run import opened_weights
 
     path = checked_state(opened_weights(path, rebuild=update), worker)
@@ -85,44 +94,47 @@ def _export(path: Path, to: Path, form: str | None, *, tokenizer: bool, worker: 
     else:
         rebuilt = weights_after(path, update)
         stored = replace(rebuilt.base, weights=rebuilt.weights)
-    for fault in stored.passed_over:
-        print(f"{fault}; passed over", file=sys.stderr)
+    for error in stored.passed_over:
+        logger.warning(f"skipped a checkpoint: {error}")
     config = parse_config(stored.header.config, source=stored.path)
     check_is_one_model(config.topology, worker, place=stored.path)
     if tokenizer and isinstance(config.data, MarkovConfig):
-        raise DataError(f"data={config.data.name}: has no tokenizer; leave --tokenizer out")
-    kept = find_tokenizer(config, stored) if tokenizer else None
-    form = form or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
-    if form == "safetensors":
-        files = {CONFIG_FILE: stored.header.config.encode()} | (tokenizer_files(kept) if kept else {})
-        export_safetensors(stored.of(worker), to, files=files)
+        raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
+    saved_tokenizer = find_tokenizer(config, stored) if tokenizer else None
+    file_format = file_format or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
+    if file_format == "safetensors":
+        files = {CONFIG_FILE: stored.header.config.encode()} | (
+            tokenizer_files(saved_tokenizer) if saved_tokenizer else {}
+        )
+        export_safetensors(stored.of(worker), destination, files=files)
     else:
-        if kept and kept.is_whole is False:
-            print(
-                f"{config.data.cache_dir}: was made without the added tokens of its tokenizer, so the model never saw "
-                "them; transformers uses them, for runs of spaces for example"
+        if saved_tokenizer and saved_tokenizer.is_whole is False:
+            logger.info(
+                f"{config.data.cache_dir}: prepared without the tokenizer's added tokens, so the model has never seen "
+                "them. transformers does use them, for example for runs of spaces."
             )
         export_hugging_face(
             dict(stored.of(worker)),
-            llama_only(config.model, "the format of transformers", way="use --as safetensors"),
-            to,
-            tokenizer_json=kept.data if kept else None,
-            eos_token=kept.eos_token if kept else None,
-            eos_id=kept.eos_id if kept else None,
+            llama_only(config.model, "the transformers format", way="Use --as safetensors"),
+            destination,
+            tokenizer_json=saved_tokenizer.data if saved_tokenizer else None,
+            eos_token=saved_tokenizer.eos_token if saved_tokenizer else None,
+            eos_id=saved_tokenizer.eos_id if saved_tokenizer else None,
             run_config=stored.header.config,
         )
-    whose = f", worker {worker}" if worker is not None else ", mean of the workers" if stored.workers else ""
-    print(f"wrote {to}: the weights of {stored.path} ({stored.position}{whose})")
+    worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if stored.workers else ""
+    logger.info(f"wrote {destination}: the weights of {stored.path} ({stored.position}{worker_label})")
     if update is not None and rebuilt.num_added:
-        print(
-            f"rebuilt after update {update}, {rebuilt.num_added} stored updates away from that state, to within "
-            f"{rebuilt.relative_error:.1e} of the norm of all weights"
+        logger.info(
+            f"reconstructed the weights after update {update} from that checkpoint and {rebuilt.num_added} stored "
+            f"updates; relative error at most {rebuilt.relative_error:.1e} of the weight norm"
         )
         if rebuilt.left_out:
-            print(f"updates of {', '.join(rebuilt.left_out)} are not stored: as in that state")
-    if form == "transformers" and document_token(config.model) is not None:
-        print(
-            "it was trained on documents that do not see each other, and transformers does not part them: give it one"
+            logger.info(f"no stored updates for {', '.join(rebuilt.left_out)}: these keep the checkpoint's values")
+    if file_format == "transformers" and document_token(config.model) is not None:
+        logger.info(
+            "The model was trained with document masking, which transformers does not apply. "
+            "Pass it one document at a time."
         )
     return 0
 
@@ -130,7 +142,7 @@ def _export(path: Path, to: Path, form: str | None, *, tokenizer: bool, worker: 
 COMMANDS = [
     Command(
         "export",
-        "write weights for transformers or as safetensors, or runs as a dataset",
+        "export weights (transformers or safetensors), or runs as a dataset",
         [
             "llama-c4 export outputs/demo --to outputs/demo-hf --tokenizer",
             "llama-c4 export outputs/RUN --update 40 --to outputs/after-40",

@@ -1,4 +1,4 @@
-"""`llama-c4 generate`: text from any state, as it is written."""
+"""`llama-c4 generate`: stream text from a checkpoint."""
 
 from __future__ import annotations
 
@@ -14,45 +14,57 @@ from llama_c4.runtime.torch_import import importing_torch
 
 GENERATION_KEYS = ("runtime.", "data.cache_dir")
 _OVERRIDE = re.compile(r"[a-z_]+\.[a-z_.]+=")
-_CONTROL, _NOTHING = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]"), re.compile(r"(?!)")
-"""Characters with which a text would steer a terminal; a young model writes any byte."""
+# An undertrained model can generate any byte, including control characters that a terminal would interpret.
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+_NO_MATCH = re.compile(r"(?!)")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_state(parser, or_weights=True)
     parser.add_argument(
-        "text", nargs="?", default="", metavar="TEXT", help="the beginning; without it the model begins"
+        "text", nargs="?", default="", metavar="TEXT", help="the prompt; default: generate without a prompt"
     )
-    add_overrides(parser, "KEY=VALUE of runtime.* or data.cache_dir")
-    usual = Sampling()
+    add_overrides(parser, "overrides of runtime.* or data.cache_dir")
+    defaults = Sampling()
     parser.add_argument(
-        "--tokens", type=int, default=usual.tokens, metavar="N", help=f"write at most N tokens ({usual.tokens})"
+        "--tokens",
+        type=int,
+        default=defaults.tokens,
+        metavar="N",
+        help=f"generate at most N tokens; default: {defaults.tokens}",
     )
     parser.add_argument(
         "--temperature",
         type=float,
-        default=usual.temperature,
+        default=defaults.temperature,
         metavar="X",
-        help=f"below 1 likely tokens become more likely, 0 always takes the likeliest ({usual.temperature})",
+        help=f"sampling temperature; 0 is greedy decoding; default: {defaults.temperature}",
     )
     parser.add_argument(
-        "--top-k", type=int, default=usual.top_k, metavar="K", help=f"choose among the K likeliest ({usual.top_k})"
+        "--top-k",
+        type=int,
+        default=defaults.top_k,
+        metavar="K",
+        help=f"sample from the K most likely tokens; default: {defaults.top_k}",
     )
-    parser.add_argument("--seed", type=int, default=usual.seed, metavar="S", help="another seed writes another text")
+    parser.add_argument(
+        "--seed", type=int, default=defaults.seed, metavar="S", help=f"sampling seed; default: {defaults.seed}"
+    )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
 
 
 def run(args: Namespace) -> int:
-    """Print the text and what the model puts behind it, piece by piece.
+    """Print the prompt, then stream the model's continuation.
 
     Raises:
-        UserError: No such state or worker, one that was trained on no text, a missing cache, a faulty override.
+        UserError: The checkpoint, worker or cache does not exist, the model was not trained on text, or an override is
+            invalid.
     """
     text, overrides = args.text, args.rest
     if _OVERRIDE.match(text):
         text, overrides = "", [text, *overrides]
-    if more := [word for word in overrides if not _OVERRIDE.match(word)]:
-        raise ConfigError(f"{' '.join([text, *more])}: is more than one text; put it in quotes")
+    if extra_text := [arg for arg in overrides if not _OVERRIDE.match(arg)]:
+        raise ConfigError(f"{' '.join([text, *extra_text])}: expected a single prompt. Put it in quotes.")
     check_keys(args.command, overrides, GENERATION_KEYS)
     sampling = Sampling(tokens=args.tokens, temperature=args.temperature, top_k=args.top_k, seed=args.seed)
     path = checked_state(args.path, args.worker)
@@ -60,11 +72,11 @@ def run(args: Namespace) -> int:
         from llama_c4.run.inference import load_here
 
     pieces = load_here(path, args.worker, overrides).stream(text, **asdict(sampling))
-    steers = _CONTROL if sys.stdout.isatty() else _NOTHING
+    unsafe_characters = _CONTROL_CHARACTERS if sys.stdout.isatty() else _NO_MATCH
     print(text, end="", flush=True)
     try:
         for piece in pieces:
-            print(steers.sub("\N{REPLACEMENT CHARACTER}", piece), end="", flush=True)
+            print(unsafe_characters.sub("\N{REPLACEMENT CHARACTER}", piece), end="", flush=True)
     finally:
         print(flush=True)
     return 0
@@ -73,7 +85,7 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "generate",
-        "let a run or checkpoint write text",
+        "generate text from a run or checkpoint",
         [
             'llama-c4 generate outputs/demo "My fellow citizens"',
             "llama-c4 generate outputs/demo --tokens 300 --temperature 1 --seed 7",

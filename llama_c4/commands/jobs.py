@@ -1,4 +1,4 @@
-"""`llama-c4 jobs`."""
+"""`llama-c4 jobs`: list or cancel submitted jobs."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=Path,
         nargs="?",
         metavar="FOLDER",
-        help=f"a job folder, or a directory whose job folders to list; default: {RUNS}",
+        help=f"a job folder, or a directory to search for job folders; default: {RUNS}",
     )
-    parser.add_argument("--cancel", action="store_true", help="end all that have not ended; the runs can go on later")
+    parser.add_argument(
+        "--cancel", action="store_true", help="cancel the folder's unfinished jobs; their runs can be resumed later"
+    )
 
 
 def run(args: Namespace) -> int:
@@ -25,7 +27,7 @@ def run(args: Namespace) -> int:
 
     if args.folder is None:
         if args.cancel:
-            raise ConfigError("--cancel: ends the jobs of one folder; name it, `llama-c4 jobs` lists them")
+            raise ConfigError("--cancel: needs a job folder. List the job folders with `llama-c4 jobs`.")
         return show_all(RUNS)
     return (cancel_jobs if args.cancel else show_jobs)(args.folder)
 
@@ -33,7 +35,7 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "jobs",
-        "how jobs stand, or end those of a folder",
+        "show the status of submitted jobs, or cancel them",
         [
             "llama-c4 jobs",
             "llama-c4 jobs outputs/sweeps/slurm-1a2b3c4d",

@@ -1,53 +1,58 @@
-"""The command `llama-c4`: finds the command that was typed and runs it."""
+"""The `llama-c4` entry point: parse the arguments and dispatch to a command."""
 
 from __future__ import annotations
 
 import sys
-from argparse import ArgumentParser, RawDescriptionHelpFormatter
+from argparse import SUPPRESS, ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from difflib import get_close_matches
-from importlib import import_module
 
 import argcomplete
 
 from llama_c4 import __version__
+from llama_c4.commands import (
+    analyse,
+    benchmark,
+    campaign,
+    card,
+    compare,
+    completion,
+    evaluate,
+    export,
+    generate,
+    jobs,
+    parity,
+    preflight,
+    prepare,
+    report,
+    response,
+    runs,
+    train,
+    trial,
+    wandb,
+)
 from llama_c4.commands.command import Command, as_word, folder_words
 from llama_c4.commands.error_handling import guarded
 from llama_c4.config.overrides.aliases import translate_flags
 
-FILES = (
-    "prepare",
-    "train",
-    "preflight",
-    "evaluate",
-    "generate",
-    "analyse",
-    "export",
-    "campaign",
-    "report",
-    "compare",
-    "trial",
-    "card",
-    "wandb",
-    "benchmark",
-    "parity",
-    "response",
-    "runs",
-    "jobs",
-    "completion",
-)
-"""Of this package, those that have `COMMANDS`, in the order of the help."""
-COMMANDS: dict[str, Command] = {
-    command.name: command for file in FILES for command in import_module(f"llama_c4.commands.{file}").COMMANDS
+COMMAND_GROUPS: dict[str, list[Command]] = {
+    "Training": [*prepare.COMMANDS, *train.COMMANDS, *preflight.COMMANDS, *runs.COMMANDS],
+    "Using a trained model": [*evaluate.COMMANDS, *generate.COMMANDS, *analyse.COMMANDS, *export.COMMANDS],
+    "Sweeps and campaigns": [*jobs.COMMANDS, *campaign.COMMANDS],
+    "Comparing results": [*report.COMMANDS, *compare.COMMANDS, *response.COMMANDS, *trial.COMMANDS, *card.COMMANDS],
+    "Performance and numerics": [*benchmark.COMMANDS, *parity.COMMANDS],
+    "Integrations": [*wandb.COMMANDS, *completion.COMMANDS],
 }
+"""The commands under their section titles, in the order of `llama-c4 --help`."""
+COMMANDS: dict[str, Command] = {command.name: command for group in COMMAND_GROUPS.values() for command in group}
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the command.
+    """Run the command line.
 
     Returns:
-        0 done, 1 the run failed, 2 a mistake in the command or its data, 75 or 130 stopped by a signal; `trial` has
-        10 to 12 for its verdicts.
+        The exit code: 0 on success, 1 if the run failed, 2 for invalid arguments or data, and 75 or 130 if a signal
+        stopped it. `trial` returns 10 to 12 for its verdicts.
     """
     parser = build_parser()
     argcomplete.autocomplete(parser)
@@ -55,10 +60,17 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def build_parser() -> ArgumentParser:
-    """A parser of `COMMANDS`; which one was typed is `command`, and what overrides it has are `rest`."""
-    parser = ArgumentParser(prog="llama-c4", description="Train small Llama-style language models on English C4.")
+    """Build the parser of all commands. It stores the command's name in `command` and its overrides in `rest`."""
+    parser = ArgumentParser(
+        prog="llama-c4",
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description=f"Pre-train and study small Llama-style language models.\n\n{_format_command_groups()}",
+        epilog="Run `llama-c4 COMMAND --help` for a command's options and examples.",
+        formatter_class=RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--version", action="version", version=f"llama-c4 {__version__}")
-    subparsers = parser.add_subparsers(dest="command", metavar="COMMAND")
+    # argparse cannot group subcommands, so the description lists them instead.
+    subparsers = parser.add_subparsers(prog=parser.prog, dest="command", metavar="COMMAND", help=SUPPRESS)
     for name, command in COMMANDS.items():
         subparser = subparsers.add_parser(
             name,
@@ -71,22 +83,30 @@ def build_parser() -> ArgumentParser:
     return parser
 
 
+def _format_command_groups() -> str:
+    width = max(map(len, COMMANDS))
+    return "\n\n".join(
+        "\n".join([f"{title}:", *(f"  {command.name:{width}}  {command.does}" for command in commands)])
+        for title, commands in COMMAND_GROUPS.items()
+    )
+
+
 def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
-    # argparse ends a list of positionals at the first option; the words behind it belong to the same list here.
-    words = sys.argv[1:] if argv is None else argv
-    if words and words[0] not in COMMANDS and (near := get_close_matches(words[0], COMMANDS, n=2)):
-        parser.error(f"there is no command {words[0]}; did you mean {' or '.join(near)}?")
-    if words and words[0] in ("train", "prepare", "preflight"):
-        words = translate_flags(words)
-    args, extra = parser.parse_known_args(words)
+    # argparse ends a list of positionals at the first option. The later positionals are appended to `rest` below.
+    arguments = sys.argv[1:] if argv is None else argv
+    if arguments and arguments[0] not in COMMANDS and (similar := get_close_matches(arguments[0], COMMANDS, n=2)):
+        parser.error(f"unknown command {arguments[0]}; did you mean {' or '.join(similar)}?")
+    if arguments and arguments[0] in ("train", "prepare", "preflight"):
+        arguments = translate_flags(arguments)
+    args, extra = parser.parse_known_args(arguments)
     if args.command is None:
         parser.print_help(sys.stderr)
         return 2
-    unknown = [word for word in extra if word.startswith("-") or not hasattr(args, "rest")]
+    unknown = [arg for arg in extra if arg.startswith("-") or not hasattr(args, "rest")]
     if unknown:
-        ways = [as_word(word, words) for word in unknown if word.startswith("--") and hasattr(args, "rest")]
-        way = " ".join(filter(None, ways)) or f"see llama-c4 {args.command} --help"
-        parser.error(f"{args.command} does not know {' '.join(unknown)}; {way}")
+        suggestions = [as_word(arg, arguments) for arg in unknown if arg.startswith("--") and hasattr(args, "rest")]
+        hint = " ".join(filter(None, suggestions)) or f"see llama-c4 {args.command} --help"
+        parser.error(f"{args.command}: unrecognized arguments: {' '.join(unknown)}; {hint}")
     if hasattr(args, "rest"):
         args.rest = [*folder_words(args), *args.rest, *extra]
     return COMMANDS[args.command].run(args)

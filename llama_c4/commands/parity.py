@@ -1,4 +1,4 @@
-"""`llama-c4 parity`."""
+"""`llama-c4 parity`: check that the implementations agree numerically."""
 
 from __future__ import annotations
 
@@ -9,9 +9,13 @@ from llama_c4.parity.cases import GROUPS
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_overrides(parser, "model=, optim=, runtime.device=, runtime.precision=, …; default: model=tiny in float32")
+    add_overrides(
+        parser, "overrides of model, optim, runtime.device, runtime.precision, …; default: model=tiny in float32"
+    )
     add_config_dir(parser)
-    parser.add_argument("--skip", action="append", default=[], choices=GROUPS, help="leave rows out")
+    parser.add_argument(
+        "--skip", action="append", default=[], choices=GROUPS, help="skip a group of checks; repeatable"
+    )
 
 
 def run(args: Namespace) -> int:
@@ -25,7 +29,7 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "parity",
-        "whether all ways to compute a run agree on this machine",
+        "check that all backends agree numerically on this machine",
         ["llama-c4 parity", "llama-c4 parity model=20m --skip compiled --skip transformers"],
         add_arguments,
         run,

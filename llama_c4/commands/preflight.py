@@ -1,4 +1,4 @@
-"""`llama-c4 preflight`."""
+"""`llama-c4 preflight`: validate a run, sweep or campaign and estimate its cost."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ from llama_c4.launch.clusters import CLUSTERS
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser, f"{OVERRIDES_HELP}; or a campaign file and its launcher (default: local)")
     add_config_dir(parser)
-    parser.add_argument("-m", "--multirun", action="store_true", help="a sweep, as for train")
+    parser.add_argument("-m", "--multirun", action="store_true", help="check a sweep, as `train -m` would run it")
     parser.add_argument("--on", choices=CLUSTERS, help=f"{ON_HELP}; campaigns only")
     parser.add_argument("--rate", action="append", default=[], metavar="[STAGE=]NUMBER", help=RATE_HELP)
-    parser.add_argument("--measure", action="store_true", help="one run: time three of its updates first")
+    parser.add_argument(
+        "--measure", action="store_true", help="time three updates to measure the throughput; single runs only"
+    )
 
 
 def run(args: Namespace) -> int:
@@ -26,7 +28,7 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "preflight",
-        "what a run, sweep or campaign takes, and why not to start",
+        "validate a run, sweep or campaign; estimate time, memory and disk",
         [
             "llama-c4 preflight experiment=demo",
             "llama-c4 preflight --measure model=20m",

@@ -1,4 +1,4 @@
-"""`llama-c4 report`."""
+"""`llama-c4 report`: write an HTML report."""
 
 from __future__ import annotations
 
@@ -6,29 +6,32 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from llama_c4.commands.command import REPORT_HELP, Command, run_path
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUN", help=REPORT_HELP)
     parser.add_argument(
         "--out",
-        type=_page,
+        type=_parse_output_path,
         required=True,
         metavar="FILE.html",
-        help="the page; its figures lie in FILE_figures beside it",
+        help="HTML file to write; the figures are saved next to it in FILE_figures",
     )
     parser.add_argument(
         "--format",
         action="append",
         choices=["png", "svg", "pdf"],
         default=[],
-        help="the figures as SVG or PDF too, as wide as a column of a paper; may be given twice (PNG is always there)",
+        help="also save the figures as SVG or PDF, sized for a paper column; repeatable (PNG is always saved)",
     )
 
 
-def _page(word: str) -> Path:
-    """The file that --out names; in a folder where it ends in a slash."""
-    return Path(word, "report.html") if word.endswith("/") else Path(word)
+def _parse_output_path(text: str) -> Path:
+    """Parse `--out`. A trailing slash means `report.html` in that folder."""
+    return Path(text, "report.html") if text.endswith("/") else Path(text)
 
 
 def run(args: Namespace) -> int:
@@ -41,14 +44,14 @@ def run(args: Namespace) -> int:
         from llama_c4.report.html import write_report
 
         write_report(runs, args.out, formats=args.format)
-    print(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
+    logger.info(f"wrote {args.out}, and its figures in {args.out.with_suffix('')}_figures")
     return 0
 
 
 COMMANDS = [
     Command(
         "report",
-        "curves and tables of runs as one HTML file",
+        "write an HTML report with the curves and tables of runs",
         [
             "llama-c4 report outputs/demo --out outputs/demo/report.html",
             "llama-c4 report outputs/a outputs/b --out paper.html --format pdf",

@@ -1,9 +1,8 @@
-"""`llama-c4 response`."""
+"""`llama-c4 response`: estimate a hyperparameter's optimum from a sweep."""
 
 from __future__ import annotations
 
 import json
-import sys
 from argparse import ArgumentParser, Namespace
 
 from llama_c4.commands.command import Command, add_judgement, run_path
@@ -14,6 +13,9 @@ from llama_c4.commands.comparison_options import (
     check_format,
     load_table,
 )
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -26,10 +28,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    """Print where the optimum lies.
+    """Print the estimated optimum.
 
     Raises:
-        CheckpointError, DataError: There are no losses that say something about it.
+        CheckpointError: A path contains no readable runs.
+        DataError: The losses carry no information about the hyperparameter.
     """
     from llama_c4.results.run_summary import scan
     from llama_c4.studies.optima import optima, optima_of_table
@@ -37,25 +40,25 @@ def run(args: Namespace) -> int:
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
-    places = [run_path(word) for word in args.rest]
-    if table := load_table(args, places, over=args.over):
-        found = optima_of_table(table, args.over, tie=args.tie, noise=args.noise)
+    paths = [run_path(arg) for arg in args.rest]
+    if table := load_table(args, paths, over=args.over):
+        result = optima_of_table(table, args.over, tie=args.tie, noise=args.noise)
     else:
-        runs = {run.path: run for place in places for run in scan(place)}
-        found = optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)
-    for warning in found.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
+        runs = {run.path: run for path in paths for run in scan(path)}
+        result = optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)
+    for warning in result.warnings:
+        logger.warning(warning)
     if args.format:
-        print_table(tabulate_optima(found), args.format)
+        print_table(tabulate_optima(result), args.format)
     else:
-        print(json.dumps(record(found), indent=2, allow_nan=False) if args.json else format_optima(found))
+        print(json.dumps(record(result), indent=2, allow_nan=False) if args.json else format_optima(result))
     return 0
 
 
 COMMANDS = [
     Command(
         "response",
-        "estimate a hyperparameter's optimum with a 95% CI",
+        "estimate a hyperparameter's optimum with a 95% confidence interval",
         [
             "llama-c4 response outputs --over optim.lr",
             "llama-c4 response outputs/campaigns/demo --over optim.weight_decay --json",

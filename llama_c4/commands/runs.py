@@ -1,4 +1,4 @@
-"""`llama-c4 runs`."""
+"""`llama-c4 runs`: list runs with their status and loss."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from llama_c4.commands.command import RUNS, Command
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("folder", type=Path, nargs="?", default=RUNS, metavar="FOLDER", help=f"default: {RUNS}")
+    parser.add_argument(
+        "folder",
+        type=Path,
+        nargs="?",
+        default=RUNS,
+        metavar="FOLDER",
+        help=f"folder to search for runs; default: {RUNS}",
+    )
 
 
 def run(args: Namespace) -> int:

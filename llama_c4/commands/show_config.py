@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-import sys
 from argparse import ArgumentParser
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -29,15 +28,18 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.legacy_presets import as_begun
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.validate import FREE_FORM
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "plugins", "searchpath")
 
 
 def print_config(overrides: Sequence[str], kind: str, *, package: str | None, resolve: bool) -> None:
-    """Print the `job` config, Hydra's own, or `all`. A single run's settings are those that would train."""
+    """Print the `job`, `hydra` or `all` config. For a single run, print the resolved settings that training uses."""
     config, run = compose_hydra(overrides), {}
     if _is_sweep(overrides):
-        print("note: swept keys show their defaults; `llama-c4 preflight -m` checks each job", file=sys.stderr)
+        logger.warning("swept keys show their defaults. Check each job with `llama-c4 preflight -m`.")
     else:
         run_config = as_begun(compose_config(overrides), overrides)
         config.hydra.runtime.output_dir = str(run_folder(run_config).absolute())
@@ -56,7 +58,7 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
         return
     parent, _, name = package.rpartition(".")
     if not isinstance(section := at(tree, parent), dict) or name not in section:
-        raise ConfigError(f"--package {package}: --cfg {kind} has no such key; --cfg all lists them")
+        raise ConfigError(f"--package {package}: --cfg {kind} has no such key. List the keys with --cfg all.")
     if isinstance(value := section[name], dict | list | tuple):
         print(f"# @package {package}\n{OmegaConf.to_yaml(value)}", end="")
     else:
@@ -91,9 +93,11 @@ def print_info(overrides: Sequence[str], topic: str) -> None:
 def print_help(overrides: Sequence[str], parser: ArgumentParser, *, about_hydra: bool, resolve: bool) -> None:
     """Fill in and print the template of `hydra.help` or `hydra.hydra_help`."""
     config = compose_hydra(overrides)
-    shown = OmegaConf.masked_copy(config, [str(name) for name in config if name != "hydra"])
+    job_config = OmegaConf.masked_copy(config, [str(name) for name in config if name != "hydra"])
     with _open_hydra(overrides) as (hydra, _), current_config(config):
-        print(hydra.get_help(config.hydra["hydra_help" if about_hydra else "help"], shown, parser, resolve=resolve))
+        print(
+            hydra.get_help(config.hydra["hydra_help" if about_hydra else "help"], job_config, parser, resolve=resolve)
+        )
 
 
 def print_completion_script(action: str) -> None:

@@ -1,4 +1,4 @@
-"""`llama-c4 train …` and `python train.py …`: train one run, a sweep of them, or on from where one was stopped."""
+"""`llama-c4 train` and `python train.py`: train one run, run a sweep, or resume a run."""
 
 from __future__ import annotations
 
@@ -14,41 +14,61 @@ from llama_c4.commands.completion import offer_words
 from llama_c4.commands.error_handling import guarded
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
+from llama_c4.log import get_logger
 from llama_c4.runtime.torchrun_env import own_place, told_once
 
-_USE_EXPERIMENT = "select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER"
+logger = get_logger(__name__)
+
+_USE_EXPERIMENT = "Select your file with --config-dir DIR experiment=NAME, or a saved run with --resume RUN_FOLDER."
 UNSUPPORTED_FLAGS = {
     ("--config-name", "-cn"): _USE_EXPERIMENT,
     ("--config-path", "-cp"): _USE_EXPERIMENT,
-    ("--experimental-rerun",): "use --resume RUN_FOLDER",
+    ("--experimental-rerun",): "Use --resume RUN_FOLDER.",
 }
-"""Flags of Hydra → the alternative."""
+"""Hydra flags that are not supported, with the hint to show for each."""
 
 
 class _RejectFlag(Action):
     def __call__(self, parser: ArgumentParser, namespace: Namespace, values: object, flag: str | None = None) -> None:
-        raise ConfigError(f"{flag}: is not supported; {self.const}")
+        raise ConfigError(f"{flag}: not supported. {self.const}")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser)
     add_config_dir(parser)
-    parser.add_argument("-m", "--multirun", action="store_true", help="a sweep: commas in a value make one job each")
+    parser.add_argument(
+        "-m",
+        "--multirun",
+        action="store_true",
+        help="run a sweep, with one job per combination of comma-separated values",
+    )
     parser.add_argument(
         "--resume",
         type=run_path,
         metavar="RUN_FOLDER",
-        help="go on with the run in this folder, as its config.yaml says; KEY=VALUE may change how it is computed and "
-        "observed, not its recipe (with training.extend=true a larger budget)",
+        help="resume the run in this folder with its config.yaml; overrides may change machine and observation "
+        "settings but not its recipe, except for a larger budget with training.extend=true",
     )
     for flags, alternative in UNSUPPORTED_FLAGS.items():
         parser.add_argument(*flags, action=_RejectFlag, nargs="?", const=alternative, help=SUPPRESS)
-    shown = parser.add_argument_group("instead of training")
-    shown.add_argument("--cfg", "-c", choices=["job", "hydra", "all"], help="print the configuration")
-    shown.add_argument("--package", "-p", metavar="GROUP", help="with --cfg: this part of it, such as optim")
-    shown.add_argument("--resolve", action="store_true", help="with --cfg: resolve ${…} in Hydra's own settings too")
-    shown.add_argument(
-        "--info", "-i", nargs="?", const="all", metavar="WHAT", help="how Hydra composes it: defaults, searchpath, …"
+    inspection = parser.add_argument_group("inspect the configuration without training")
+    inspection.add_argument(
+        "--cfg",
+        "-c",
+        choices=["job", "hydra", "all"],
+        help="print the run's configuration (job), Hydra's (hydra) or both (all)",
+    )
+    inspection.add_argument(
+        "--package", "-p", metavar="GROUP", help="with --cfg, print only this section, such as optim"
+    )
+    inspection.add_argument("--resolve", action="store_true", help="with --cfg, also resolve ${…} in Hydra's settings")
+    inspection.add_argument(
+        "--info",
+        "-i",
+        nargs="?",
+        const="all",
+        metavar="WHAT",
+        help="print Hydra's composition details: defaults, searchpath, …",
     )
 
 
@@ -58,26 +78,27 @@ def run(args: Namespace) -> int:
     if args.cfg or args.info or args.package or args.resolve:
         _show(args)
         return 0
-    from llama_c4.api.training import train_on, train_one, train_sweep
+    from llama_c4.api.training import resume_run, train_single_run, train_sweep
 
     if args.resume is not None:
         if args.multirun:
-            raise ConfigError("--resume continues one run and -m starts a sweep; remove one of them")
-        return train_on(args.resume, args.rest)
+            raise ConfigError("--resume resumes one run, but -m starts a sweep. Remove one of them.")
+        return resume_run(args.resume, args.rest)
     with constant_timestamps():
-        is_sweep, note = _read_mode(args)
-        print(note, end="", file=sys.stderr)
+        is_sweep, warning = _read_mode(args)
+        if warning:
+            logger.warning(warning)
         code = None
         try:
-            code = (train_sweep if is_sweep else train_one)(args.rest)
+            code = (train_sweep if is_sweep else train_single_run)(args.rest)
             return code
-        finally:  # qualifies the advice to repeat a stopped or detached command
-            if (is_sweep or code != 0) and not isinstance(sys.exception(), UserError):
-                print(note, end="", file=sys.stderr)
+        finally:  # warn again, because a stopped or detached command advises running the same command to resume
+            if warning and (is_sweep or code != 0) and not isinstance(sys.exception(), UserError):
+                logger.warning(warning)
 
 
 def _read_mode(args: Namespace) -> tuple[bool, str]:
-    """Return whether the command is a sweep, and a note if repeating it would not resume it."""
+    """Return whether the command is a sweep, and a warning if repeating the command would not resume it."""
     from llama_c4.config.composition.hydra_compose import compose_command, current_config
     from llama_c4.config.composition.hydra_node import pin_timestamps
 
@@ -86,8 +107,8 @@ def _read_mode(args: Namespace) -> tuple[bool, str]:
     is_sweep = args.multirun or composition.is_multirun
     with current_config(config := composition.config):
         pinned = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
-    note = f"note: the output directory contains the time. To resume instead of starting again, add {pinned}\n"
-    return is_sweep, note if pinned and own_place().rank == 0 else ""
+    warning = f"the output directory contains a timestamp. To resume instead of starting again, add {pinned}"
+    return is_sweep, warning if pinned and own_place().rank == 0 else ""
 
 
 def _show(args: Namespace) -> None:
@@ -97,13 +118,13 @@ def _show(args: Namespace) -> None:
         args.info, args.rest = "all", [args.info, *args.rest]
     if args.cfg is None and (args.package or args.resolve):
         flag = f"--package {args.package}" if args.package else "--resolve"
-        raise ConfigError(f"{flag}: applies only to --cfg; type --cfg job {flag}")
+        raise ConfigError(f"{flag}: applies only to --cfg. Use --cfg job {flag}")
     if args.cfg and args.info:
-        raise ConfigError("--cfg and --info cannot be combined; remove one of them")
+        raise ConfigError("--cfg and --info cannot be combined. Remove one of them.")
     if args.resume:
-        raise ConfigError(f"--resume takes its configuration from the run; read {args.resume}/config.yaml")
-    if older := [override for override in args.rest if override.startswith("launch.")]:
-        raise ConfigError(f"{older[0]}: --cfg and --info show only hydra.launcher.* settings; use that form")
+        raise ConfigError(f"--resume uses the run's saved configuration. See {args.resume}/config.yaml")
+    if legacy := [override for override in args.rest if override.startswith("launch.")]:
+        raise ConfigError(f"{legacy[0]}: --cfg and --info show only hydra.launcher.* settings. Use that form.")
     if args.info:
         print_info(args.rest, args.info)
     else:
@@ -111,10 +132,11 @@ def _show(args: Namespace) -> None:
 
 
 def train_main(argv: Sequence[str]) -> int:
-    """What `train.py` does: `llama-c4 train`, with the help and the completion of Hydra's programs.
+    """Run `train.py`: `llama-c4 train` with the help and shell completion of a Hydra application.
 
     Returns:
-        0 done, 1 the run failed, 2 a mistake in the command or its data, 75 or 130 stopped by a signal.
+        The exit code: 0 on success, 1 if the run failed, 2 for invalid arguments or data, and 75 or 130 if a signal
+        stopped it.
     """
     return guarded(_train_py, argv)
 
@@ -125,22 +147,26 @@ def _train_py(argv: Sequence[str]) -> int:
     parser.add_argument("--version", action="version", version=f"llama-c4 {__version__}")
     parser.add_argument("--help", "-h", action="store_true", help="list the config groups and settings")
     parser.add_argument("--hydra-help", action="store_true", help="list these flags and Hydra's config groups")
-    parser.add_argument("--shell-completion", "-sc", action="store_true", help="with install=bash: print a script")
+    parser.add_argument(
+        "--shell-completion", "-sc", action="store_true", help="with install=SHELL, print a completion script"
+    )
     args, extra = parser.parse_known_args(translate_flags(argv))
-    parser._actions[:] = [action for action in parser._actions if action.help != SUPPRESS]  # Hydra's help lists all
+    parser._actions[:] = [
+        action for action in parser._actions if action.help != SUPPRESS
+    ]  # Hydra would list hidden flags
     if unknown := [argument for argument in extra if argument.startswith("-")]:
-        known = "train.py has " + ", ".join(action.option_strings[0] for action in parser._actions[1:])
+        options = "train.py accepts " + ", ".join(action.option_strings[0] for action in parser._actions[1:])
         raise ConfigError(
-            *(f"{flag}: unknown option; {(flag in argv and as_word(flag, argv)) or known}" for flag in unknown)
+            *(f"{flag}: unknown option; {(flag in argv and as_word(flag, argv)) or options}" for flag in unknown)
         )
     args.rest = [*folder_words(args), *args.rest, *extra]
     if args.shell_completion:
-        if queries := [word for word in args.rest if word.startswith("query=")]:
+        if queries := [arg for arg in args.rest if arg.startswith("query=")]:
             offer_words(queries[-1].removeprefix("query="))
             return 0
-        scripts = [word for word in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", word)]
+        scripts = [arg for arg in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", arg)]
         if len(scripts) != 1:
-            raise ConfigError("--shell-completion: prints a script for one shell; type -sc install=bash, zsh or fish")
+            raise ConfigError("--shell-completion: expected exactly one shell. Use -sc install=bash, zsh or fish.")
         from llama_c4.commands.show_config import print_completion_script
 
         print_completion_script(scripts[0])

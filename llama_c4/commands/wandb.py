@@ -8,9 +8,12 @@ from typing import TYPE_CHECKING, Literal
 
 from llama_c4.commands.command import REPORT_HELP, Command, run_path
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
+from llama_c4.log import get_logger
 
 if TYPE_CHECKING:
     from llama_c4.results.run_summary import RunSummary
+
+logger = get_logger(__name__)
 
 
 def add_sync_arguments(parser: ArgumentParser) -> None:
@@ -26,12 +29,12 @@ def sync(args: Namespace) -> int:
     from llama_c4.studies.recipes import study_records
 
     failed: list[str] = []
-    runs = _runs(args.rest)
+    runs = _find_runs(args.rest)
     inherited_mode = None if args.online or args.offline else read_mode()
     if inherited_mode == "off":
         raise ConfigError("WANDB_MODE=disabled: nothing would be logged. Unset it, or add --online or --offline.")
     if inherited_mode == "offline":
-        print("WANDB_MODE=offline: only writing files. Add --online to upload.")
+        logger.info("WANDB_MODE=offline: only writing files. Add --online to upload.")
     mode: Literal["online", "offline"] = "offline" if args.offline or inherited_mode == "offline" else "online"
     studies = study_records(runs)
     for run in (run.path for run in runs):
@@ -44,19 +47,21 @@ def sync(args: Namespace) -> int:
     return 0
 
 
-def _runs(places: Sequence[str]) -> list[RunSummary]:
+def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
     from llama_c4.results.run_summary import scan
 
-    runs = [run for place in places for run in scan(run_path(place))]
+    runs = [run for path in paths for run in scan(run_path(path))]
     if not runs:
-        raise CheckpointError(f"{', '.join(places)}: no run there; name run folders, or a folder that holds some")
+        raise CheckpointError(f"{', '.join(paths)}: no runs found. Pass run folders, or a folder that contains runs.")
     return runs
 
 
 def add_workspace_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("project", nargs="?", metavar="ENTITY/PROJECT", help="default: WANDB_ENTITY and WANDB_PROJECT")
     parser.add_argument(
-        "rest", nargs="*", metavar="RUN", help="show these runs alone, with the settings in which they differ"
+        "project", nargs="?", metavar="ENTITY/PROJECT", help="the W&B project; default: WANDB_ENTITY and WANDB_PROJECT"
+    )
+    parser.add_argument(
+        "rest", nargs="*", metavar="RUN", help="show only these runs, with the settings that differ between them"
     )
 
 
@@ -67,33 +72,33 @@ def make_workspace(args: Namespace) -> int:
     path = args.project or read_variable("project") or DEFAULT_PROJECT
     entity, project = path.split("/", 1) if "/" in path else (read_variable("entity"), path)
     if not entity or not project or "/" in project:
-        raise ConfigError(f"{path}: is not ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
+        raise ConfigError(f"{path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
     from llama_c4.metrics.wandb.workspace import NAME, save_workspace
     from llama_c4.results.labels import differing
 
-    runs = _runs(args.rest) if args.rest else []
-    address = save_workspace(
+    runs = _find_runs(args.rest) if args.rest else []
+    url = save_workspace(
         entity,
         project,
-        name=" ".join([NAME, *(run_path(place).resolve().name for place in args.rest)]),
+        name=" ".join([NAME, *(run_path(arg).resolve().name for arg in args.rest)]),
         runs=[stored.name if (stored := read_run(run.path)) and stored.name else run.name for run in runs],
         settings=differing([run.settings for run in runs]),
     )
-    print(f"saved {address}")
+    print(f"saved {url}")
     return 0
 
 
 COMMANDS = [
     Command(
         "wandb-sync",
-        "make a whole W&B run of a run's records, whatever W&B missed",
+        "upload a run's complete records to W&B, including any that were missed",
         ["llama-c4 wandb-sync outputs/demo", "llama-c4 wandb-sync outputs/campaigns/demo --offline"],
         add_sync_arguments,
         sync,
     ),
     Command(
         "wandb-workspace",
-        "save a workspace of charts of our records in a W&B project",
+        "create a W&B workspace with charts of the logged metrics",
         ["llama-c4 wandb-workspace my-lab/llama-c4", "llama-c4 wandb-workspace my-lab/llama-c4 outputs/campaigns/demo"],
         add_workspace_arguments,
         make_workspace,
