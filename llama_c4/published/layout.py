@@ -1,16 +1,16 @@
-"""The files of a run in the layout in which full-batch runs are published as data sets.
+"""Copy a run into the layout in which full-batch runs are published as datasets.
 
     config.json, config.yaml, metrics.jsonl, result.json, tokenizer.json, tokenizer_info.json
     dynamics/scalars.jsonl, dynamics/arrays/step_000122.npz, dynamics/probe_set_DIGEST.safetensors
     micro_batches/step_000122.npz            loss and targets of every micro-batch
     gradients/step_000122.safetensors        gradient at the weights before the step
-    updates/step_000122.safetensors          weights after the step less those before
+    updates/step_000122.safetensors          weights after the step minus weights before it
     token_losses/step_000122.npy             losses at the weights before the step
-    checkpoints/step_000123/                 weights after so many steps, and the state to resume from
-    posthoc_curvature/step_000123/           analyses of such a state
+    checkpoints/step_000123/                 weights after 123 steps, and a resumable checkpoint
+    posthoc_curvature/step_000123/           analyses of that checkpoint
 
-Steps count from 0 there and updates from 1 here: update 123 is step 122, and the state behind it is checkpoint 123, the
-weights at which the gradient of step 123 was taken.
+Published steps count from 0, whereas our updates count from 1. Update 123 is step 122. It produces checkpoint 123, at
+which the gradient of step 123 is taken.
 """
 
 from __future__ import annotations
@@ -41,62 +41,63 @@ RECORDS = (Path("metrics.jsonl"), SCALARS_FILE)
 PLAIN_FILES = (Path("config.yaml"), Path("result.json"), UNITS_FILE)
 
 _STEP_FILE = re.compile(r"update_(\d+)(\.\w+)")
-_ANALYSED = re.compile(r"update_(\d+)")
+_ANALYSIS_FOLDER_NAME = re.compile(r"update_(\d+)")
 
 
 def copy_run(run_dir: Path, folder: Path) -> None:
-    """Copy what a run has into a new folder of the layout; nothing is changed but names.
+    """Copy a run's files into a new folder in the published layout, changing only their names.
 
     Raises:
-        OSError: As the system reports it.
+        OSError: A file cannot be read or written.
     """
     folder.mkdir(parents=True)
-    _copy_states(run_dir, folder / "checkpoints")  # before the records, which have to reach as far if the run goes on
+    # Copy checkpoints first: if the run is still training, the copied records then cover every copied checkpoint.
+    _copy_checkpoints(run_dir, folder / "checkpoints")
     probe_sets = (path.relative_to(run_dir) for path in sorted((run_dir / SCALARS_FILE.parent).glob(PROBE_SETS)))
     for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, *probe_sets)):
         (folder / file).parent.mkdir(exist_ok=True)
         shutil.copyfile(run_dir / file, folder / file)
     for file in filter(lambda name: (run_dir / name).is_file(), RECORDS):
         (folder / file).parent.mkdir(exist_ok=True)
-        whole, _, _ = (run_dir / file).read_bytes().rpartition(b"\n")  # a torn last line is no record
-        (folder / file).write_bytes(whole + b"\n" if whole else b"")
-    for place in STEP_FOLDERS:
-        for path in sorted((run_dir / place).glob("update_*")):
+        complete_lines, _, _ = (run_dir / file).read_bytes().rpartition(b"\n")  # drop a truncated last line
+        (folder / file).write_bytes(complete_lines + b"\n" if complete_lines else b"")
+    for subfolder in STEP_FOLDERS:
+        for path in sorted((run_dir / subfolder).glob("update_*")):
             if name := _STEP_FILE.fullmatch(path.name):
-                (folder / place).mkdir(parents=True, exist_ok=True)
-                shutil.copyfile(path, folder / place / f"step_{int(name[1]) - 1:06d}{name[2]}")
+                (folder / subfolder).mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(path, folder / subfolder / f"step_{int(name[1]) - 1:06d}{name[2]}")
     for path in sorted((run_dir / ANALYSIS_FOLDER).glob("update_*")):
-        if (name := _ANALYSED.fullmatch(path.name)) and any(path.glob("*.json")):
-            # Results alone: the folders of their parts name machines and may be at work.
-            place = folder / PUBLISHED_ANALYSES / f"step_{int(name[1]):06d}"
-            shutil.copytree(path, place, ignore=shutil.ignore_patterns("*.parts"))
+        if (name := _ANALYSIS_FOLDER_NAME.fullmatch(path.name)) and any(path.glob("*.json")):
+            # Skip partial results: they contain host names and may still be in use.
+            subfolder = folder / PUBLISHED_ANALYSES / f"step_{int(name[1]):06d}"
+            shutil.copytree(path, subfolder, ignore=shutil.ignore_patterns("*.parts"))
 
 
-def _copy_states(run_dir: Path, folder: Path) -> None:
-    """Weights as safetensors and the whole state, of every update that has one."""
+def _copy_checkpoints(run_dir: Path, folder: Path) -> None:
+    """Copy each checkpoint, and write its weights as safetensors."""
     for file in state_files(run_dir):
         try:
             with file.open("rb") as source:
-                _copy_state(load_weights(file), source, folder)
+                _copy_checkpoint(load_weights(file), source, folder)
         except (FileNotFoundError, CheckpointError):
             if file.exists():
                 raise
-            # The run goes on, and has replaced this rolling state by a further one.
+            # The run is still training and has replaced this recovery checkpoint.
 
 
-def _copy_state(stored: StoredWeights, source: BinaryIO, folder: Path) -> None:
-    place = folder / f"step_{stored.position.update:06d}"
-    if place.exists():
+def _copy_checkpoint(stored: StoredWeights, source: BinaryIO, folder: Path) -> None:
+    step_dir = folder / f"step_{stored.position.update:06d}"
+    if step_dir.exists():
         return
-    (place / "resume_state").mkdir(parents=True)
+    (step_dir / "resume_state").mkdir(parents=True)
     weights = {name: tensor.contiguous() for name, tensor in stored.weights.items()}
-    (place / WEIGHTS_FILE).write_bytes(save(weights, metadata={"format": "pt"}))
-    with (place / "resume_state" / "state.pt").open("wb") as copy:
+    (step_dir / WEIGHTS_FILE).write_bytes(save(weights, metadata={"format": "pt"}))
+    with (step_dir / "resume_state" / "state.pt").open("wb") as copy:
         shutil.copyfileobj(source, copy)
 
 
 def write_sums(folder: Path) -> int:
-    """Write SHA256SUMS over every file of a folder, as `sha256sum -c` reads it; returns their number."""
+    """Write SHA256SUMS for all files of a folder, in the format of `sha256sum`, and return the number of files."""
     files = sorted(path for path in folder.rglob("*") if path.is_file() and path.name != SUMS_FILE)
     (folder / SUMS_FILE).write_text("".join(checksum_line(path, folder) for path in files), encoding="utf-8")
     return len(files)

@@ -1,7 +1,7 @@
-"""A run in the published layout (`published/layout.py`), opened as a run folder of links.
+"""Open a published run (see `published/layout.py`) as a run folder of symbolic links.
 
-Commands read this folder and store their results in it; the published folder is never written. Runs of other programs
-are translated by the readers in `foreign/`. Does not import torch.
+Commands read this folder and store their results in it; the published folder is never modified. Runs of other programs
+are translated by `published/readers/`. Does not import torch.
 """
 
 from __future__ import annotations
@@ -57,20 +57,20 @@ def is_published(folder: Path) -> bool:
 
 
 def is_foreign(folder: Path) -> bool:
-    """Whether another program has published the run of a folder."""
+    """Check whether a published run was written by another program."""
     return not (folder / CONFIG_FILE).is_file()
 
 
 def as_run_folder(published: Path) -> Path:
-    """The run folder of links to a published run, made or brought up to date.
+    """Create or update the run folder of links to a published run, and return its path.
 
     Raises:
-        TrainingError: It cannot be written.
+        TrainingError: The folder cannot be written.
     """
-    published, first = published.resolve(), b""
+    published, first_record = published.resolve(), b""
     with suppress(FileNotFoundError), (published / RECORDS_FILE).open("rb") as records:
-        first = records.readline()  # tells it from another run that lay here before
-    digest = hashlib.sha256(os.fsencode(published) + first).hexdigest()[:12]
+        first_record = records.readline()  # distinguishes it from an earlier run at the same path
+    digest = hashlib.sha256(os.fsencode(published) + first_record).hexdigest()[:12]
     view = VIEWS / f"{published.name}-{digest}"
     try:
         link_run(published, view)
@@ -80,57 +80,58 @@ def as_run_folder(published: Path) -> Path:
 
 
 def link_run(published: Path, folder: Path) -> None:
-    """Fill a run folder with links to what a published run has.
+    """Fill a run folder with links to the files of a published run.
 
     Args:
-        published: As an absolute path.
+        published: Absolute path of the published run.
+
     Raises:
-        OSError: As the system reports it.
+        OSError: A link or file cannot be written.
     """
-    links = _of_steps(published, UPDATES_FOLDER) if is_foreign(published) else _places(published)
+    links = _list_step_links(published, UPDATES_FOLDER) if is_foreign(published) else _list_links(published)
     tokenizer = [Path(name) for name in (TOKENIZER_FILE, TOKENIZER_INFO_FILE) if (published / name).is_file()]
-    for place, file in (*links, *((name, published / name) for name in tokenizer)):
-        (folder / place).parent.mkdir(parents=True, exist_ok=True)
+    for link, file in (*links, *((name, published / name) for name in tokenizer)):
+        (folder / link).parent.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):
-            (folder / place).symlink_to(file)
+            (folder / link).symlink_to(file)
     if is_foreign(published):
         _translate(published, folder)
         return
     result = read_json(published / RESULT_FILE, [])
     status = {"state": result.get("status", "published"), "run_id": result.get("run_id", folder.name), "message": ""}
-    _put(folder / STATUS_FILE, json_text(status).encode(), like=published)
+    _write_atomically(folder / STATUS_FILE, json_text(status).encode(), published=published)
 
 
-def _places(published: Path) -> Iterator[tuple[Path, Path]]:
-    """Places in a run folder → the published files that belong there."""
+def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
+    """Yield (path within the run folder, published file) pairs."""
     for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, SCALARS_FILE, UNITS_FILE):
         if (published / name).is_file():
             yield Path(name), published / name
     for file in (published / SCALARS_FILE).parent.glob(PROBE_SETS):
         yield file.relative_to(published), file
-    yield from _of_steps(published, *STEP_FOLDERS)
+    yield from _list_step_links(published, *STEP_FOLDERS)
     for folder, step in steps_in(published / EXPORT_FOLDER):
-        if (state := folder / "resume_state" / STATE_FILE).is_file():
-            yield final_path(step), state
+        if (checkpoint := folder / "resume_state" / STATE_FILE).is_file():
+            yield final_path(step), checkpoint
     for folder, step in steps_in(published / PUBLISHED_ANALYSES):
         for file in folder.iterdir():
             yield ANALYSIS_FOLDER / f"update_{step:08d}" / file.name, file
 
 
-def _of_steps(published: Path, *folders: Path) -> Iterator[tuple[Path, Path]]:
+def _list_step_links(published: Path, *folders: Path) -> Iterator[tuple[Path, Path]]:
     for folder in folders:
         for file, step in steps_in(published / folder):
             yield folder / f"update_{step + 1:08d}{file.suffix}", file
 
 
-def _put(file: Path, content: bytes, *, like: Path) -> None:
-    """Write a small file, whole for other readers, as old as the records of the published run."""
+def _write_atomically(file: Path, content: bytes, *, published: Path) -> None:
+    """Write a small file atomically, with the modification time of the published run's metrics file."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    side = file.with_name(f".{file.name}.{os.getpid()}")
-    side.write_bytes(content)
+    temporary = file.with_name(f".{file.name}.{os.getpid()}")
+    temporary.write_bytes(content)
     with suppress(FileNotFoundError):
-        shutil.copystat(like / RECORDS_FILE, side)
-    side.replace(file)
+        shutil.copystat(published / RECORDS_FILE, temporary)
+    temporary.replace(file)
 
 
 def _translate(published: Path, folder: Path) -> None:
@@ -139,7 +140,7 @@ def _translate(published: Path, folder: Path) -> None:
     run = read_foreign_run(files)
     settings = dict(run.settings)
     if "runtime.seed" not in settings or all(key.startswith(("run.", "runtime.")) for key in settings):
-        # Grouping runs needs both a seed and a recipe. Without them, each folder is its own recipe.
+        # Grouping runs needs both a seed and a recipe. Without them, each folder is a separate recipe.
         settings["folder"] = "/".join(published.parts[-2:])
     errors = list(dict.fromkeys(files.errors))
     if len(errors) > _MAX_ERRORS:
@@ -156,7 +157,7 @@ def _translate(published: Path, folder: Path) -> None:
     }
     final = next((record for record in run.records if record["kind"] == "final_validation"), None)
     result = {} if final is None else {**final, **run.totals, "status": run.state}
-    _put(folder / CONFIG_FILE, write_tree(settings).encode(), like=published)
+    _write_atomically(folder / CONFIG_FILE, write_tree(settings).encode(), published=published)
     for name, records in (
         (RECORDS_FILE, run.records),
         (SCALARS_FILE, run.dynamics),
@@ -164,4 +165,4 @@ def _translate(published: Path, folder: Path) -> None:
         (RESULT_FILE, [result]),
         (STATUS_FILE, [status]),
     ):
-        _put(folder / name, b"".join(map(to_line, records)), like=published)
+        _write_atomically(folder / name, b"".join(map(to_line, records)), published=published)

@@ -1,1 +1,1 @@
-"""From run folders to tables, figures and one HTML page."""
+"""Render run folders as an HTML report, figures and a Markdown study card."""

@@ -1,4 +1,4 @@
-"""One HTML file about one or more runs: it asks for nothing from anywhere, so it can be mailed, archived and opened."""
+"""Write a self-contained HTML report of one or more runs. It loads no external resources, so it works offline."""
 
 from __future__ import annotations
 
@@ -25,24 +25,25 @@ from llama_c4.runtime.atomic_io import replace_files, write_failure
 from llama_c4.studies.question import read_question
 from llama_c4.studies.run_table import ranked
 
-# Nothing may be loaded, run or sent, whatever a run's name or message says.
-POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
+# Block all scripts and network requests, even if a run's name or message contains markup.
+CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
 
-PICTURES = {".pdf", ".svg", ".png", ".eps", ".jpg", ".jpeg"}
+IMAGE_SUFFIXES = {".pdf", ".svg", ".png", ".eps", ".jpg", ".jpeg"}
 MAX_ALERTS = 10
 
 Drawings = Mapping[tuple[Plot, Layout], Markup]
 
 
 def write_report(run_dirs: Sequence[Path], out: Path, *, formats: Collection[str] = ()) -> None:
-    """Write a page about runs, and its figures beside it; see `write_page`.
+    """Write an HTML report and its figure files; see `write_page`.
 
     Args:
-        run_dirs: Run folders, or folders that hold run folders.
-        out: The HTML file; its folder is made if missing.
-        formats: Of the figures, besides PNG for slides: `svg` and `pdf`, for papers.
+        run_dirs: Run folders, or folders that contain run folders.
+        out: The HTML file. Its parent folder is created if needed.
+        formats: Figure formats to write in addition to PNG: `svg` and `pdf`.
+
     Raises:
-        TrainingError: They cannot be written.
+        TrainingError: The files cannot be written.
     """
     _check_out(out)
     runs = ranked(_read_runs(run_dirs))
@@ -59,67 +60,68 @@ def write_page(
     is_ranked: bool = False,
     formats: Collection[str] = (),
 ) -> None:
-    """Write a page about runs, and its figures.
+    """Write the report to `out` and the figures to the sibling folder `<out.stem>_figures`.
 
-    The page is OUT; the figures lie in the folder OUT's name without ending + `_figures`. All is drawn before anything
-    is written, and all is written or nothing: an earlier report stays as it was. Runs may still be going on.
+    All figures are rendered first and the files are replaced together, so a failure leaves an earlier report intact.
+    The runs may still be training.
 
     Args:
-        runs: One or more, in the order of their rank.
-        title: Of the page; empty takes one that says which runs it is about.
-        front: What stands before the runs.
-        is_ranked: Whether that has the recipes in their order.
+        runs: One or more runs, best first.
+        title: Page title; defaults to the run's name or the number of runs.
+        front: Markup to insert before the runs.
+        is_ranked: Whether `front` already contains a ranking of the recipes.
+
     Raises:
-        TrainingError: They cannot be written.
+        TrainingError: The files cannot be written.
     """
-    from llama_c4.report.plotting.render import (  # matplotlib takes a second, which only a report should pay
+    from llama_c4.report.plotting.render import (  # imports matplotlib, which takes a second
         figure_file,
         svg,
     )
 
     _check_out(out)
-    measured = {run.path: with_dynamics(run) for run in shown_runs(runs)}
-    runs = [measured.get(run.path, run) for run in runs]
-    shown = list(measured.values())
-    plots = wanted_plots(shown)
+    runs_with_dynamics = {run.path: with_dynamics(run) for run in shown_runs(runs)}
+    runs = [runs_with_dynamics.get(run.path, run) for run in runs]
+    plotted_runs = list(runs_with_dynamics.values())
+    plots = wanted_plots(plotted_runs)
     folder = out.with_name(f"{out.stem}_figures")
     contents = {
-        folder / f"{plot.name}.{form}": figure_file(plot, shown, form)
+        folder / f"{plot.name}.{file_format}": figure_file(plot, plotted_runs, file_format)
         for plot in plots
-        for form in dict.fromkeys(("png", *formats))
+        for file_format in dict.fromkeys(("png", *formats))
     }
-    drawings = {(plot, layout): svg(plot, shown, layout) for plot in plots for layout in LAYOUTS}
+    drawings = {(plot, layout): svg(plot, plotted_runs, layout) for plot in plots for layout in LAYOUTS}
     contents[out] = page(runs, drawings, title=title, front=front, is_ranked=is_ranked).encode()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
         replace_files(contents)
     except OSError as error:
-        needed = sum(map(len, contents.values()))
+        needed_bytes = sum(map(len, contents.values()))
         raise TrainingError(
-            f"{write_failure(out, error, needed_bytes=needed)}; nothing of it was written: free some space, or choose "
-            "another --out"
+            f"{write_failure(out, error, needed_bytes=needed_bytes)}. No report was written. Free some space, or "
+            "choose another --out."
         ) from error
 
 
 def _check_out(out: Path) -> None:
     if out.is_dir():
-        raise ConfigError(f"{out} is a folder; name the HTML file to write, such as {out / 'report.html'}")
-    if out.suffix.lower() in PICTURES:
+        raise ConfigError(f"--out {out}: is a folder; expected an HTML file, such as {out / 'report.html'}")
+    if out.suffix.lower() in IMAGE_SUFFIXES:
         raise ConfigError(
-            f"{out}: --out names a page, such as {out.with_suffix('.html')}; add --format pdf for figures beside it"
+            f"--out {out}: expected an HTML file, such as {out.with_suffix('.html')}. Add --format pdf for PDF figures."
         )
 
 
 def _read_runs(run_dirs: Sequence[Path]) -> list[RunSummary]:
-    """The runs of all folders, each once."""
+    """Read the runs in all folders, without duplicates."""
     runs: dict[Path, RunSummary] = {}
-    for place in run_dirs:
-        found = [read_run(place)] if (place / "config.yaml").is_file() else scan(place)
-        if not found:
-            raise CheckpointError(f"{place} holds no run folder (one with a config.yaml); name one that a run has made")
-        runs |= {run.path: run for run in found}
+    for folder in run_dirs:
+        folder_runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
+        if not folder_runs:
+            raise CheckpointError(f"{folder}: no run folder found. Pass a folder with a config.yaml, or its parent.")
+        runs |= {run.path: run for run in folder_runs}
     if not runs:
-        raise CheckpointError("a report needs at least one run folder; name it, such as outputs/demo")
+        raise CheckpointError("a report needs at least one run folder, such as outputs/demo")
     return list(runs.values())
 
 
@@ -131,107 +133,117 @@ def page(
     front: Markup = NOTHING,
     is_ranked: bool = False,
 ) -> Markup:
-    """The whole document about runs that are in the order of their rank, with the drawing of each plot and layout."""
+    """Render the HTML document from the runs (best first) and the SVG of each plot and layout."""
     title = title or (runs[0].name if len(runs) == 1 else f"{len(runs)} runs")
-    shown = shown_runs(runs)
-    lines = lines_of(shown)
-    figures = _figures(shown, lines, drawings, len(runs))
+    plotted_runs = shown_runs(runs)
+    lines = lines_of(plotted_runs)
+    figures = _figures(plotted_runs, lines, drawings, len(runs))
     parts = (
-        _alerts(runs),
-        _overview(runs, lines, is_ranked=is_ranked),
+        _render_alerts(runs),
+        _render_overview(runs, lines, is_ranked=is_ranked),
         figures,
         samples_of_best(runs),
         run_details(runs),
     )
-    body = element("main", _head(title, runs), front, *parts)
+    body = element("main", _render_header(title, runs), front, *parts)
     head = element(
         "head",
         element("meta", attributes={"charset": "utf-8"}),
-        element("meta", attributes={"http-equiv": "Content-Security-Policy", "content": POLICY}),
+        element("meta", attributes={"http-equiv": "Content-Security-Policy", "content": CONTENT_SECURITY_POLICY}),
         element("meta", attributes={"name": "viewport", "content": "width=device-width, initial-scale=1"}),
         element("link", attributes={"rel": "icon", "href": "data:,"}),
         element("title", formatting.printable(title)),
-        element("style", _style()),
+        element("style", _render_css()),
     )
     document = element("html", head, element("body", body), attributes={"lang": "en"})
     return together(Markup("<!doctype html>\n"), document)
 
 
-def _style() -> Markup:
+def _render_css() -> Markup:
     light, dark = (" ".join(f"--{name}: {value};" for name, value in colours.items()) for colours in (LIGHT, DARK))
     sheet = (resources.files("llama_c4.report") / "report.css").read_text(encoding="utf-8")
     return Markup(f":root {{ {light} }}\n@media (prefers-color-scheme: dark) {{ :root {{ {dark} }} }}\n{sheet}")
 
 
-def _head(title: str, runs: Sequence[RunSummary]) -> Markup:
-    drawn = f"Drawn {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a position whose label counts in the loss."
+def _render_header(title: str, runs: Sequence[RunSummary]) -> Markup:
+    subtitle = f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a token that counts in the loss."
     badge = [" ", state_badge(runs[0])] if len(runs) == 1 else []
-    return element("header", element("h1", formatting.printable(title), badge), element("p.muted", drawn))
+    return element("header", element("h1", formatting.printable(title), badge), element("p.muted", subtitle))
 
 
-def _alerts(runs: Sequence[RunSummary]) -> Markup:
-    said = [_mishap(run) for run in runs if run.is_diverged or run.state == "failed"]
-    said += [_lost_workers(run) for run in runs if run.diverged_workers]
-    said += [f"Damaged: {formatting.printable(fault)}" for run in runs for fault in run.faults]
-    if len(said) > MAX_ALERTS:
-        said[MAX_ALERTS - 1 :] = [f"{len(said) - MAX_ALERTS + 1:,} more; the table of runs has the state of each"]
-    return element("div.alert", element("ul", [element("li", text) for text in said])) if said else NOTHING
+def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
+    alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
+    alerts += [_describe_diverged_workers(run) for run in runs if run.diverged_workers]
+    alerts += [f"Corrupt: {formatting.printable(error)}" for run in runs for error in run.faults]
+    if len(alerts) > MAX_ALERTS:
+        alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
+    return element("div.alert", element("ul", [element("li", text) for text in alerts])) if alerts else NOTHING
 
 
-def _mishap(run: RunSummary) -> str:
-    what = "diverged, ranked last" if run.is_diverged else "failed"
-    reason = run.status.get("message") or "a loss or gradient norm is not a finite number"
-    return f"{formatting.printable(run.name)} {what}: {formatting.printable(str(reason))}"
+def _describe_failure(run: RunSummary) -> str:
+    outcome = "diverged, ranked last" if run.is_diverged else "failed"
+    reason = run.status.get("message") or "a loss or gradient norm is not finite"
+    return f"{formatting.printable(run.name)} {outcome}: {formatting.printable(str(reason))}"
 
 
-def _lost_workers(run: RunSummary) -> str:
-    listed = ", ".join(map(str, run.diverged_workers))
-    return f"{formatting.printable(run.name)}: of its independent workers these diverged, the others went on: {listed}"
+def _describe_diverged_workers(run: RunSummary) -> str:
+    workers = ", ".join(map(str, run.diverged_workers))
+    return f"{formatting.printable(run.name)}: diverged workers: {workers}; the other workers continued training"
 
 
-def _overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
-    """Of each corpus the best run in numbers, and all runs as a table when there are several."""
+def _render_overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
+    """Render, for each corpus, the key metrics of the best run and a table of all runs if there are several."""
     if len(runs) == 1:
         return cards(runs[0])
-    looks = {run.path: look for look, line in enumerate(lines) for run in line.runs}
+    style_indices = {run.path: style_index for style_index, line in enumerate(lines) for run in line.runs}
     corpora = by_corpus(runs)
     return together(
-        _of_corpus(own, looks, name if len(corpora) > 1 else "", NOTHING if is_ranked else seeds_together(own))
-        for name, own in corpora.items()
+        _render_corpus(
+            corpus_runs,
+            style_indices,
+            name if len(corpora) > 1 else "",
+            NOTHING if is_ranked else seeds_together(corpus_runs),
+        )
+        for name, corpus_runs in corpora.items()
     )
 
 
-def _of_corpus(runs: Sequence[RunSummary], looks: Mapping[Path, int], corpus: str, ranking: Markup) -> Markup:
-    """Losses on other corpora or with other vocabularies are no comparison, so each has tables of its own."""
-    best, on = runs[0], f" on {formatting.printable(corpus)}" if corpus else ""
-    heading = element("h2", f"Best of {len(runs):,}{on}: ", formatting.printable(best.name))
-    numbers = NOTHING if best.is_diverged else together(heading, cards(best))
-    table = runs_table(runs, looks)
+def _render_corpus(
+    runs: Sequence[RunSummary], style_indices: Mapping[Path, int], corpus: str, ranking: Markup
+) -> Markup:
+    """Render the tables of one corpus. Losses on different corpora or vocabularies are not comparable."""
+    best, corpus_suffix = runs[0], f" on {formatting.printable(corpus)}" if corpus else ""
+    heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", formatting.printable(best.name))
+    best_run_cards = NOTHING if best.is_diverged else together(heading, cards(best))
+    table = runs_table(runs, style_indices)
     if len(runs) > MAX_ROWS:
         table = element("details", element("summary", f"All {len(runs):,} runs"), table)
-    return together(numbers, ranking, element("h2", f"Runs{on}"), table)
+    return together(best_run_cards, ranking, element("h2", f"Runs{corpus_suffix}"), table)
 
 
 def _figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawings, num_runs: int) -> Markup:
-    drawn = [_figure(plot, lines, drawings) for plot in wanted_plots(runs) if any(plot.curves(run) for run in runs)]
-    content = element("div.plots", drawn) if drawn else element("p.muted", "Nothing was measured yet.")
-    left_out = (
-        f"The {len(lines)} best recipes, {len(runs)} of {num_runs:,} runs. To draw others, name their folders: "
+    figures = [
+        _render_figure(plot, lines, drawings) for plot in wanted_plots(runs) if any(plot.curves(run) for run in runs)
+    ]
+    content = element("div.plots", figures) if figures else element("p.muted", "No metrics have been logged yet.")
+    selection_note = (
+        f"Showing the {len(lines)} best recipes ({len(runs)} of {num_runs:,} runs). To plot others: "
         "llama-c4 report RUN RUN --out FILE.html"
     )
-    note = element("p.muted", left_out) if len(runs) < num_runs else NOTHING
+    note = element("p.muted", selection_note) if len(runs) < num_runs else NOTHING
     return together(element("h2", "Figures"), note, content)
 
 
-def _figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Markup:
-    drawn = [element(f"div.{layout.name}", drawings[plot, layout]) for layout in LAYOUTS]
-    names = [
-        element("li", look_key(look), element("span", formatting.printable(name))) for look, name in plot.keys(lines)
+def _render_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Markup:
+    svgs = [element(f"div.{layout.name}", drawings[plot, layout]) for layout in LAYOUTS]
+    legend_items = [
+        element("li", look_key(style_index), element("span", formatting.printable(name)))
+        for style_index, name in plot.keys(lines)
     ]
-    signs = {"x": "× and shading", "v": "▼"}
-    marks = "".join(f" {signs[marker]}: {meaning}." for marker, meaning in plot.marks(lines))
+    symbols = {"x": "× and shading", "v": "▼"}
+    notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.marks(lines))
     if spread := plot.spread(lines):
-        marks += f" Of runs that differ in their seed alone the mean; bands and bars: {spread}."
-    legend = element("ul.legend", names) if names else NOTHING
-    caption = element("figcaption", plot.caption + marks)
-    return element("figure", element("h3", plot.title), drawn, legend, caption, attributes={"id": plot.name})
+        notes += f" Curves are means across seeds; bands and bars: {spread}."
+    legend = element("ul.legend", legend_items) if legend_items else NOTHING
+    caption = element("figcaption", plot.caption + notes)
+    return element("figure", element("h3", plot.title), svgs, legend, caption, attributes={"id": plot.name})

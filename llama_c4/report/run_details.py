@@ -1,4 +1,4 @@
-"""The parts of the page that are about runs: cards of numbers, the table of runs, and what each run was."""
+"""Render the per-run parts of the report: metric cards, the run table, and each run's settings and lineage."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ MARKER_PATHS = {
 }
 
 
-MAX_DETAILS, FEW_DETAILS = 50, 10
-"""Runs whose details a page has at most, and how many where there are more."""
+MAX_DETAILS, TRUNCATED_DETAILS = 50, 10
+"""A report with more than `MAX_DETAILS` runs shows details only for the best `TRUNCATED_DETAILS`."""
 
 
 def state_badge(run: RunSummary) -> Markup:
@@ -42,24 +42,24 @@ def state_badge(run: RunSummary) -> Markup:
 
 
 def look_key(index: int) -> Markup:
-    """The look of the curve at an index, for a legend."""
-    look = stroke(index)
-    dashes = {"stroke-dasharray": " ".join(f"{2 * dash:g}" for dash in look.dashes)} if look.dashes else {}
-    colour = f"var(--{look.colour})"
+    """Render the legend key (colour, dashes and marker) of a style index."""
+    style = stroke(index)
+    dashes = {"stroke-dasharray": " ".join(f"{2 * dash:g}" for dash in style.dashes)} if style.dashes else {}
+    colour = f"var(--{style.colour})"
     line = element("path", attributes={"d": "M0 6h30", "stroke": colour, "stroke-width": "2", **dashes})
-    marker = element("path", attributes={"d": MARKER_PATHS[look.marker], "fill": colour})
+    marker = element("path", attributes={"d": MARKER_PATHS[style.marker], "fill": colour})
     return element("svg.key", line, marker, attributes={"viewBox": "0 0 30 12", "aria-hidden": "true"})
 
 
 def cards(run: RunSummary) -> Markup:
-    """The numbers one looks for first."""
+    """Render a run's key metrics."""
     measured = run.evaluated or run.headline
-    scope = "whole validation split" if run.final_loss is not None else "subset, latest"
+    scope = "full validation split" if run.final_loss is not None else "latest validation subset"
     if run.evaluated:
-        scope = f"whole validation split, by `llama-c4 evaluate` after update {run.evaluated.get('update')}"
+        scope = f"full validation split, from `llama-c4 evaluate` after update {run.evaluated.get('update')}"
     non_embedding = run.environment.get("non_embedding_parameters")
     training, elapsed = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
-    shown = [
+    items = [
         ("loss", formatting.loss(measured.get("loss")), f"nats per target, {scope}"),
         ("perplexity", formatting.count(measured.get("perplexity")), scope),
         ("bits per byte", formatting.loss(measured.get("bits_per_byte")), scope),
@@ -73,14 +73,14 @@ def cards(run: RunSummary) -> Markup:
             formatting.count(run.num_parameters),
             f"unique; {formatting.count(non_embedding)} without the embedding",
         ),
-        ("rate", formatting.count(run.rate), "targets per second, median window"),
-        ("peak memory", formatting.memory(run.peak_memory_bytes), "of training"),
-        ("time", duration(training), f"of training; {duration(elapsed)} in all"),
+        ("throughput", formatting.count(run.rate), "targets per second, median over windows"),
+        ("peak memory", formatting.memory(run.peak_memory_bytes), "during training"),
+        ("time", duration(training), f"training; {duration(elapsed)} in total"),
     ]
     if losses := run.worker_losses:
-        spread = f"of packed workers, losses {formatting.loss(min(losses))} to {formatting.loss(max(losses))}"
-        shown.insert(3, ("workers", formatting.whole(run.settings.get("topology.num_workers")), spread))
-    return element("dl.cards", [card(*one) for one in shown])
+        loss_range = f"packed; losses from {formatting.loss(min(losses))} to {formatting.loss(max(losses))}"
+        items.insert(3, ("workers", formatting.whole(run.settings.get("topology.num_workers")), loss_range))
+    return element("dl.cards", [card(*item) for item in items])
 
 
 def card(name: str, value: str, remark: str) -> Markup:
@@ -88,28 +88,28 @@ def card(name: str, value: str, remark: str) -> Markup:
 
 
 def differing_settings(runs: Sequence[RunSummary]) -> list[str]:
-    """Dotted keys that are not the same in all runs, but for `run.*`; the names of variants come first."""
+    """List the dotted keys, except `run.*`, whose values differ between runs, with `*.name` keys first."""
     return sorted(differing([run.settings for run in runs]), key=lambda key: not key.endswith(".name"))
 
 
-def runs_table(runs: Sequence[RunSummary], looks: Mapping[Path, int]) -> Markup:
-    """One row a run, best first, with the settings in which the runs differ, and the look of those that are drawn."""
+def runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, int]) -> Markup:
+    """Render one row per run, with the settings that differ and a legend key for each plotted run."""
     keys = differing_settings(runs)
     headings = [element("th", "run"), element("th", "state")]
-    headings += [element("th.number", word) for word in ("final loss", "subset loss", "done")]
+    headings += [element("th.number", heading) for heading in ("final loss", "subset loss", "done")]
     headings += [element("th", key) for key in keys]
-    headings += [element("th.number", word) for word in ("targets/s", "training")]
-    rows = [_row(run, looks.get(run.path), keys) for run in runs]
+    headings += [element("th.number", heading) for heading in ("targets/s", "training")]
+    rows = [_row(run, style_indices.get(run.path), keys) for run in runs]
     return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
 
 
-def _row(run: RunSummary, look: int | None, keys: Sequence[str]) -> Markup:
+def _row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> Markup:
     progress = formatting.percent(run.targets, run.total_targets)
     losses = (final_loss(run), formatting.loss(run.subset_loss), progress)
     speed = (formatting.count(run.rate), duration(run.seconds("training_seconds")))
     return element(
         "tr",
-        element("td.name", NOTHING if look is None else look_key(look), formatting.printable(run.name)),
+        element("td.name", NOTHING if style_index is None else look_key(style_index), formatting.printable(run.name)),
         element("td", state_badge(run)),
         [element("td.number", text) for text in losses],
         [element("td.setting", said(run.settings, key)) for key in keys],
@@ -118,72 +118,72 @@ def _row(run: RunSummary, look: int | None, keys: Sequence[str]) -> Markup:
 
 
 def final_loss(run: RunSummary) -> str:
-    """That of the end of the run, else one of `llama-c4 evaluate` with its update."""
+    """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` with its update."""
     if run.evaluated is None:
         return formatting.loss(run.final_loss)
     return f"{formatting.loss(run.evaluated['loss'])} (evaluated after update {run.evaluated.get('update')})"
 
 
 def scrolling(*parts: str | Iterable[str]) -> Markup:
-    """A table that scrolls by itself where it is wider than the page."""
+    """Render a table that scrolls horizontally if it is wider than the page."""
     return element("div.scroll", element("table", *parts), attributes={"tabindex": "0"})
 
 
 def run_details(runs: Sequence[RunSummary]) -> Markup:
-    """What each run was: open when there is one, folded when there are several, of many the best."""
-    shown = runs if len(runs) <= MAX_DETAILS else runs[:FEW_DETAILS]
-    left_out = (
-        f"Of the best {len(shown)} of {len(runs):,} runs. Those of any other: llama-c4 report RUN --out FILE.html"
+    """Render the details section: expanded for one run, collapsed for several, and truncated for many."""
+    detailed_runs = runs if len(runs) <= MAX_DETAILS else runs[:TRUNCATED_DETAILS]
+    selection_note = (
+        f"Showing the best {len(detailed_runs)} of {len(runs):,} runs. For another: llama-c4 report RUN --out FILE.html"
     )
-    note = element("p.muted", left_out) if len(shown) < len(runs) else NOTHING
-    return together(element("h2", "Details"), note, [_details(run, len(runs) == 1) for run in shown])
+    note = element("p.muted", selection_note) if len(detailed_runs) < len(runs) else NOTHING
+    return together(element("h2", "Details"), note, [_render_details(run, len(runs) == 1) for run in detailed_runs])
 
 
-def _details(run: RunSummary, alone: bool) -> Markup:
-    title = "Settings, environment, lineage" if alone else formatting.printable(run.name)
+def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
+    title = "Settings, environment, lineage" if is_only_run else formatting.printable(run.name)
     message = run.status.get("message")
     return element(
         "details",
         element("summary", title),
         element("p", "Status: ", state_badge(run), f" {formatting.printable(str(message))}" if message else ""),
         element("p.muted", formatting.printable(str(run.place))),
-        NOTHING if alone else cards(run),
+        NOTHING if is_only_run else cards(run),
         element("h3", "How to reproduce"),
-        _reproduce(run),
-        element("h3", f"Starts of this run: {len(run.lineage)}"),
-        _lineage(run),
-        _folded("Settings", _settings(run)),
-        _folded("Environment", _pairs(flat(run.environment))),
-        attributes={"open": ""} if alone else {},
+        _render_reproduction(run),
+        element("h3", f"Attempts: {len(run.lineage)}"),
+        _render_lineage(run),
+        _render_collapsed("Settings", _render_settings(run)),
+        _render_collapsed("Environment", _render_key_values(flat(run.environment))),
+        attributes={"open": ""} if is_only_run else {},
     )
 
 
-def _folded(title: str, content: Markup) -> Markup:
+def _render_collapsed(title: str, content: Markup) -> Markup:
     return element("details", element("summary", title), content)
 
 
-def _reproduce(run: RunSummary) -> Markup:
-    """The commands that prepare the data and train the same again, in a folder of its own."""
+def _render_reproduction(run: RunSummary) -> Markup:
+    """Render the commands that prepare the data and repeat the run under a new name."""
     if run.published is not None and is_foreign(run.published):
-        return element("p.muted", "By the program that trained it.")
+        return element("p.muted", "Use the program that trained this run.")
     try:
         overrides = overrides_of(load_config(run.path))
     except ConfigError as error:
         return element("p.muted", "This version cannot run these settings: ", formatting.printable(str(error)))
-    words = shlex.join(overrides)
+    args = shlex.join(overrides)
     name = shlex.quote(override("run.name", f"{run.place.name}-again"))
-    return element("pre", f"{_code(run)}llama-c4 prepare {words}\nllama-c4 train {words} {name}")
+    return element("pre", f"{_code(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}")
 
 
 def _code(run: RunSummary) -> str:
     git = run.environment.get("git") or {}
     if not git.get("commit"):
         return ""
-    changed = ", which had changes that were not committed" if git.get("dirty") else ""
+    changed = ", with uncommitted changes" if git.get("dirty") else ""
     return f"# at commit {formatting.printable(str(git['commit']))}{changed}\n"
 
 
-def _lineage(run: RunSummary) -> Markup:
+def _render_lineage(run: RunSummary) -> Markup:
     if not run.lineage:
         return element("p.muted", "No lineage.jsonl.")
     keys = list(dict.fromkeys(key for line in run.lineage for key in line))
@@ -191,25 +191,30 @@ def _lineage(run: RunSummary) -> Markup:
     return scrolling(element("thead", element("tr", [element("th", key) for key in keys])), element("tbody", rows))
 
 
-def _settings(run: RunSummary) -> Markup:
+def _render_settings(run: RunSummary) -> Markup:
     rows = [
-        element("tr", element("td.setting", key), element("td.setting", formatting.setting(value)), *_meaning(key))
+        element(
+            "tr",
+            element("td.setting", key),
+            element("td.setting", formatting.setting(value)),
+            *_render_setting_doc(key),
+        )
         for key, value in run.settings.items()
     ]
-    headings = [element("th", word) for word in ("setting", "value", "kind", "meaning")]
+    headings = [element("th", heading) for heading in ("setting", "value", "kind", "meaning")]
     return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
 
 
-def _meaning(key: str) -> tuple[Markup, Markup]:
-    """Kind and docstring of a setting, where the schema of today has it."""
-    known = leaves().get(setting_of(key))
-    kind, doc = (known[0].kind, known[0].doc) if known else ("not known to this version", "")
+def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
+    """Render a setting's kind and docstring from the current schema."""
+    leaf = leaves().get(setting_of(key))
+    kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
     return element("td", kind), element("td.muted", doc)
 
 
-def _pairs(values: Mapping[str, Any]) -> Markup:
+def _render_key_values(values: Mapping[str, Any]) -> Markup:
     rows = [element("tr", element("td.setting", key), element("td", _plain(value))) for key, value in values.items()]
-    return scrolling(element("tbody", rows)) if rows else element("p.muted", "Nothing is recorded.")
+    return scrolling(element("tbody", rows)) if rows else element("p.muted", "Not recorded.")
 
 
 def _plain(value: Any) -> str:

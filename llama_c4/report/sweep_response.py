@@ -1,6 +1,6 @@
-"""Losses over what was swept: the response to one setting as a line chart, to two as a shaded table.
+"""Plot the losses of a sweep: a line chart for one setting, and a heat map for two.
 
-A measurement that is missing is shown as such: a × at the top of the chart, a dash in the table.
+A missing loss appears as a × at the top of the chart and as a dash in the heat map.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from llama_c4.stats.optimum_fit import Valley, response
 from llama_c4.stats.seed_variance import moderated
 
 DARKEST_PERCENT = 60
-"""Of colour in the cell of the least loss."""
+"""Colour intensity of the heat map cell with the lowest loss."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,11 +29,11 @@ class SweepPoint:
     """One point of a sweep.
 
     Attributes:
-        recipe: Key → value of what varies.
-        loss: Nats per target, the mean over seeds; None where there is none.
-        losses: Seed → its loss.
-        reach: The true mean lies within loss ± reach in 95% of studies; None where nothing says it.
-        reason: Why there is none.
+        recipe: Swept key → value.
+        loss: Mean across seeds, in nats per target; None if missing.
+        losses: Seed → loss.
+        half_width: Half-width of the mean's 95% CI; None if unknown.
+        reason: Why the loss is missing.
     """
 
     recipe: Mapping[str, Any]
@@ -44,7 +44,7 @@ class SweepPoint:
 
 
 def varying(points: Sequence[SweepPoint]) -> list[str]:
-    """Keys that have more than one value, in the order of the recipe."""
+    """List the keys that have more than one value, in recipe order."""
     keys = points[0].recipe if points else ()
     return [key for key in keys if len({formatting.setting(point.recipe[key]) for point in points}) > 1]
 
@@ -53,10 +53,9 @@ def varying(points: Sequence[SweepPoint]) -> list[str]:
 
 
 def response_chart(points: Sequence[SweepPoint], key: str, *, title: str) -> Markup:
-    """Loss over a numeric setting on a log axis, a line for each combination of the others, and where its optimum lies
-    if a valley can be fitted.
+    """Plot the loss against a numeric setting on a log axis, with one line per combination of the other settings.
 
-    Empty where it has fewer than two values above zero.
+    Fitted optima are marked. The result is empty if the setting has fewer than two positive values.
     """
     points = [p for p in points if isinstance(p.recipe.get(key), (int, float)) and p.recipe[key] > 0]
     if len({p.recipe[key] for p in points}) < 2 or not any(p.loss is not None for p in points):
@@ -66,44 +65,43 @@ def response_chart(points: Sequence[SweepPoint], key: str, *, title: str) -> Mar
     for point in sorted(points, key=lambda p: p.recipe[key]):
         name = " ".join(f"{other}={formatting.setting(point.recipe[other])}" for other in others)
         series.setdefault(name, []).append(point)
-    valleys = _valleys(list(series.values()), key)
-    drawn = [
-        element(f"div.{layout.name}", _chart(list(series.values()), valleys, key, layout, title)) for layout in LAYOUTS
+    minima = _fit_minima(list(series.values()), key)
+    svgs = [
+        element(f"div.{layout.name}", _draw_chart(list(series.values()), minima, key, layout, title))
+        for layout in LAYOUTS
     ]
-    names = [element("li", together(look_key(i), element("span", name))) for i, name in enumerate(series)]
-    legend = element("ul.legend", names) if len(series) > 1 else NOTHING
+    legend_items = [element("li", together(look_key(i), element("span", name))) for i, name in enumerate(series)]
+    legend = element("ul.legend", legend_items) if len(series) > 1 else NOTHING
     has_bars = any(p.reach for p in points)
-    caption = "Final loss over the whole validation split" + (
-        ", mean over seeds; bars: its 95% interval. " if has_bars else ". "
-    )
+    caption = "Final loss on the full validation split" + (", mean across seeds; bars: 95% CI. " if has_bars else ". ")
     caption += "× at the top: no loss, see the ranking. " if any(p.loss is None for p in points) else ""
-    caption += "At the bottom: the fitted optimum with its 95% interval." if any(valleys) else ""
-    return element("figure", element("h3", title), drawn, legend, element("figcaption", caption))
+    caption += "At the bottom: the fitted optimum with its 95% CI." if any(minima) else ""
+    return element("figure", element("h3", title), svgs, legend, element("figcaption", caption))
 
 
-def _valleys(series: Sequence[Sequence[SweepPoint]], key: str) -> list[Valley | None]:
-    """That of each line, judged by the noise of all."""
-    noise = moderated({str(at): point.losses for at, point in enumerate(chain.from_iterable(series))})
-    lost: Mapping[Any, float] = {None: math.nan}
-    cells = [{p.recipe[key]: p.losses if p.loss is not None else lost for p in points} for points in series]
-    found = [response(own, noise) if noise else None for own in cells]
-    return [None if one is None else one.valley for one in found]
+def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[Valley | None]:
+    """Fit the minimum of each line, using a variance estimate from all lines."""
+    noise = moderated({str(index): point.losses for index, point in enumerate(chain.from_iterable(series))})
+    diverged: Mapping[Any, float] = {None: math.nan}
+    cells = [{p.recipe[key]: p.losses if p.loss is not None else diverged for p in points} for points in series]
+    fits = [response(losses, noise) if noise else None for losses in cells]
+    return [None if fit is None else fit.valley for fit in fits]
 
 
-def _chart(
-    series: Sequence[Sequence[SweepPoint]], valleys: Sequence[Valley | None], key: str, layout: Layout, title: str
+def _draw_chart(
+    series: Sequence[Sequence[SweepPoint]], minima: Sequence[Valley | None], key: str, layout: Layout, title: str
 ) -> Markup:
-    from llama_c4.report.plotting.render import svg_of  # matplotlib takes a second, which only a report should pay
+    from llama_c4.report.plotting.render import svg_of  # imports matplotlib, which takes a second
 
     titles: dict[str, str] = {}
 
     def draw(axes: Any, colours: Mapping[str, str]) -> None:
         axes.set_xscale("log")
         for index, points in enumerate(series):
-            look = stroke(index)
-            colour = colours[look.colour]
+            style = stroke(index)
+            colour = colours[style.colour]
             losses = [math.nan if point.loss is None else point.loss for point in points]
-            dashes = (0, look.dashes) if look.dashes else "-"
+            dashes = (0, style.dashes) if style.dashes else "-"
             axes.plot([point.recipe[key] for point in points], losses, color=colour, linestyle=dashes)
             for point in points:
                 x, gid = point.recipe[key], f"point-{len(titles)}"
@@ -113,87 +111,92 @@ def _chart(
                     axes.plot(x, 0.97 - 0.05 * (index % NUM_HUES), "x", color=colour, gid=gid, **mark)
                     continue
                 titles[gid] = f"{x:g}: {point.loss:.6f}"
-                axes.plot(x, point.loss, look.marker, color=colour, markersize=7, gid=gid)
+                axes.plot(x, point.loss, style.marker, color=colour, markersize=7, gid=gid)
                 if point.reach:
                     axes.vlines(x, point.loss - point.reach, point.loss + point.reach, color=colour)
-            if valley := valleys[index]:
-                low, high = valley.interval
-                ends = [points[0].recipe[key] if low is None else low, points[-1].recipe[key] if high is None else high]
+            if minimum := minima[index]:
+                low, high = minimum.interval
+                bounds = [
+                    points[0].recipe[key] if low is None else low,
+                    points[-1].recipe[key] if high is None else high,
+                ]
                 height, gid = 0.03 + 0.05 * (index % NUM_HUES), f"point-{len(titles)}"
-                titles[gid] = f"optimum {valley.optimum:.3g}, 95% CI [{ends[0]:.3g}, {ends[1]:.3g}]"
-                place = {"transform": axes.get_xaxis_transform(), "color": colour}
-                axes.plot(ends, [height, height], linewidth=2, **place)
-                axes.plot(valley.optimum, height, "D", markersize=7, gid=gid, **place)
-        shown = _apart(sorted({float(point.recipe[key]) for points in series for point in points}), layout)
-        axes.set_xticks(shown, [formatting.tick(value) for value in shown])
+                titles[gid] = f"optimum {minimum.optimum:.3g}, 95% CI [{bounds[0]:.3g}, {bounds[1]:.3g}]"
+                plot_args = {"transform": axes.get_xaxis_transform(), "color": colour}
+                axes.plot(bounds, [height, height], linewidth=2, **plot_args)
+                axes.plot(minimum.optimum, height, "D", markersize=7, gid=gid, **plot_args)
+        ticks = _select_ticks(sorted({float(point.recipe[key]) for points in series for point in points}), layout)
+        axes.set_xticks(ticks, [formatting.tick(value) for value in ticks])
         axes.set_xticks([], minor=True)
         axes.set(xlabel=key, ylabel="nats per target")
 
     return svg_of(re.sub(r"[^\w.-]+", "-", title), draw, layout, titles=titles)
 
 
-def _apart(values: Sequence[float], layout: Layout) -> list[float]:
-    """Values of a log axis whose labels do not touch the one before."""
-    shown: list[float] = []
-    free = -math.inf
+def _select_ticks(values: Sequence[float], layout: Layout) -> list[float]:
+    """Select ticks for a log axis so that their labels do not overlap."""
+    ticks: list[float] = []
+    next_free = -math.inf
     for value in values:
-        place = 0.75 * layout.width * math.log(value / values[0]) / math.log(values[-1] / values[0])
-        half = 0.33 * layout.font * len(formatting.tick(value))
-        if place - half > free:
-            shown.append(value)
-            free = place + half + 4
-    return shown
+        position = 0.75 * layout.width * math.log(value / values[0]) / math.log(values[-1] / values[0])
+        half_width = 0.33 * layout.font * len(formatting.tick(value))
+        if position - half_width > next_free:
+            ticks.append(value)
+            next_free = position + half_width + 4
+    return ticks
 
 
 # --- two settings -----------------------------------------------------------------------------------------------------
 
 
 def heat_map(points: Sequence[SweepPoint], *, title: str) -> Markup:
-    """Loss over the two settings that vary first, darker where it is lower; of further ones the best counts.
+    """Render the loss over the first two swept settings, minimized over any others. Darker cells have lower losses.
 
-    Empty where fewer than two vary.
+    The result is empty if fewer than two settings vary.
     """
     keys = varying(points)
     finite = [p.loss for p in points if p.loss is not None]
     if len(keys) < 2 or not finite:
         return NOTHING
-    down, across = keys[:2]
-    rows, columns = _values(points, down), _values(points, across)
-    best_of: dict[tuple[str, str], SweepPoint] = {}
+    row_key, column_key = keys[:2]
+    rows, columns = _list_values(points, row_key), _list_values(points, column_key)
+    best_by_cell: dict[tuple[str, str], SweepPoint] = {}
     for point in points:
-        cell = (formatting.setting(point.recipe[down]), formatting.setting(point.recipe[across]))
-        best_of[cell] = min(best_of.get(cell, point), point, key=lambda p: math.inf if p.loss is None else p.loss)
-    head = element("tr", element("th", f"{down} ↓  {across} →"), [element("th", column) for column in columns])
+        cell = (formatting.setting(point.recipe[row_key]), formatting.setting(point.recipe[column_key]))
+        best_by_cell[cell] = min(
+            best_by_cell.get(cell, point), point, key=lambda p: math.inf if p.loss is None else p.loss
+        )
+    head = element("tr", element("th", f"{row_key} ↓  {column_key} →"), [element("th", column) for column in columns])
     cells = [
         element(
             "tr",
             element("th", row),
-            [_cell(best_of.get((row, column)), min(finite), max(finite)) for column in columns],
+            [_render_cell(best_by_cell.get((row, column)), min(finite), max(finite)) for column in columns],
         )
         for row in rows
     ]
     rest = f" Best over {', '.join(keys[2:])}." if keys[2:] else ""
-    caption = f"Final loss over the whole validation split, nats per target; the darker the lower.{rest}"
+    caption = f"Final loss on the full validation split, in nats per target; darker is lower.{rest}"
     table = scrolling(element("thead", head), element("tbody", cells))
     return element("figure", element("h3", title), table, element("figcaption", caption))
 
 
-def _values(points: Sequence[SweepPoint], key: str) -> list[str]:
-    """The values of a setting: numbers in their order, others as they come."""
-    found = [p.recipe[key] for p in points]
-    if all(isinstance(value, (int, float)) for value in found):
-        found = sorted(found)
-    return list(dict.fromkeys(formatting.setting(value) for value in found))
+def _list_values(points: Sequence[SweepPoint], key: str) -> list[str]:
+    """List a setting's distinct formatted values: sorted if numeric, otherwise in order of appearance."""
+    values = [p.recipe[key] for p in points]
+    if all(isinstance(value, (int, float)) for value in values):
+        values = sorted(values)
+    return list(dict.fromkeys(formatting.setting(value) for value in values))
 
 
-def _cell(point: SweepPoint | None, best: float, worst: float) -> Markup:
+def _render_cell(point: SweepPoint | None, best: float, worst: float) -> Markup:
     if point is None or point.loss is None:
         return element(
             "td.cell",
             formatting.MISSING,
             attributes={"title": formatting.printable(point.reason if point else "not run")},
         )
-    share = 1.0 if worst == best else (worst - point.loss) / (worst - best)
-    shade = f"background: color-mix(in srgb, var(--s0) {DARKEST_PERCENT * share:.0f}%, transparent)"
+    intensity = 1.0 if worst == best else (worst - point.loss) / (worst - best)
+    shade = f"background: color-mix(in srgb, var(--s0) {DARKEST_PERCENT * intensity:.0f}%, transparent)"
     tag = "td.cell best" if point.loss == best else "td.cell"
     return element(tag, formatting.loss(point.loss), attributes={"style": shade})

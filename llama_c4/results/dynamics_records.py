@@ -1,6 +1,6 @@
-"""The dynamics of a run as records for figures: what it measured while it trained, and what was analysed afterwards.
+"""Load a run's training dynamics for figures: online measurements and post-hoc analyses of checkpoints.
 
-Only reports read them: lists of runs and campaigns have no use for these files, which can be large.
+These files can be large, so only reports read them; run listings and campaigns do not.
 """
 
 from __future__ import annotations
@@ -20,73 +20,81 @@ from llama_c4.results.run_summary import RunSummary
 
 R = TypeVar("R", bound=Record)
 
-SHOWN_UPDATES = 5
-"""Updates of which a figure shows a curve each, spread evenly over those that were measured."""
+MAX_PLOTTED_UPDATES = 5
+"""Maximum number of updates that get a curve in a figure, evenly spaced over the measured updates."""
 _CURVES = {
     "line/a_star": ("line/points", "line/changes"),
     "spectrum/trace": ("spectrum/grid", "spectrum/density"),
 }
-"""Number of a row → the arrays of the curve that was measured with it."""
+"""Scalar key → names of the arrays that hold the curve measured with that scalar."""
 _SECANT = "secant/"
 
 
 def with_dynamics(run: RunSummary) -> RunSummary:
-    """The run with its rows of dynamics/scalars.jsonl and the results of dynamics/analysis among its records.
+    """Return the run with dynamics/scalars.jsonl and the results in dynamics/analysis added to its records.
 
-    Rows are of kind `dynamics`, and some of them have the points of their curves too. Curvature that was analysed
-    afterwards makes rows of the same kind and names; other results have the name of their study as kind. Of several
-    about the weights of one update the latest counts; those of single packed workers are left out.
+    Scalar rows have the kind `dynamics`, and some also get the arrays of their curves. Post-hoc curvature results use
+    the same kind and keys; other results use their analysis name as the kind. The newest result per analysis and
+    update is used, and results for individual packed workers are skipped.
     """
-    faults: list[str] = []
+    errors: list[str] = []
     scalars = run.path / "dynamics" / "scalars.jsonl"
-    rows = [*map(dict, read_lines(scalars, faults))]
-    measured = max((record.get("rows", 0) for record in run.records if record["kind"] == "dynamics_time"), default=0)
-    if len(rows) < measured:
-        faults.append(f"{scalars}: lacks measurements that the run has made (rows there: {len(rows)} of {measured})")
-    for number, curve in _CURVES.items() if (run.path / ARRAYS_FOLDER).is_dir() else ():  # a published run may lack it
-        for row in thinned([row for row in rows if row.get(number) is not None]):
-            row |= _arrays(run.path / ARRAYS_FOLDER / f"update_{row['update']:08d}.npz", curve, faults)
-    rows = [own for row in rows for own in _by_update(row)]
-    rows += _results(run.path / "dynamics" / "analysis", faults)
+    rows = [*map(dict, read_lines(scalars, errors))]
+    expected_rows = max(
+        (record.get("rows", 0) for record in run.records if record["kind"] == "dynamics_time"), default=0
+    )
+    if len(rows) < expected_rows:
+        errors.append(f"{scalars}: measurements are missing (found {len(rows)} of {expected_rows} rows)")
+    has_arrays = (run.path / ARRAYS_FOLDER).is_dir()  # a published run may lack them
+    for scalar_key, array_keys in _CURVES.items() if has_arrays else ():
+        for row in thinned([row for row in rows if row.get(scalar_key) is not None]):
+            row |= _read_arrays(run.path / ARRAYS_FOLDER / f"update_{row['update']:08d}.npz", array_keys, errors)
+    rows = [part for row in rows for part in _split_secant_row(row)]
+    rows += _read_analysis_results(run.path / "dynamics" / "analysis", errors)
     rows.sort(key=lambda row: row.get("targets") or 0)
-    return dataclasses.replace(run, records=(*run.records, *rows), faults=(*run.faults, *faults))
+    return dataclasses.replace(run, records=(*run.records, *rows), faults=(*run.faults, *errors))
 
 
 def thinned(rows: Sequence[R]) -> list[R]:
-    """At most so many of the rows, the first and the last among them."""
-    places = np.linspace(0, len(rows) - 1, min(SHOWN_UPDATES, len(rows))).round().astype(int)
-    return [rows[place] for place in places]
+    """Select at most `MAX_PLOTTED_UPDATES` evenly spaced rows, including the first and the last."""
+    indices = np.linspace(0, len(rows) - 1, min(MAX_PLOTTED_UPDATES, len(rows))).round().astype(int)
+    return [rows[index] for index in indices]
 
 
-def _by_update(row: dict[str, Any]) -> list[dict[str, Any]]:
-    """The row, with what it tells of the update before in a row of that one: a secant is known a gradient later.
+def _split_secant_row(row: dict[str, Any]) -> list[dict[str, Any]]:
+    """Move a row's secant statistics into a row for the previous update, which they describe.
 
-    All updates have the same number of targets where there are secants: each takes the whole set.
+    A secant needs the next gradient, so it is logged one update late. Secants exist only in full-batch runs, where
+    all updates have the same number of targets.
     """
     if not (secant := {key: value for key, value in row.items() if key.startswith(_SECANT)}):
         return [row]
-    before = row["update"] - 1
-    head = {"kind": row["kind"], "update": before, "targets": row["targets"] * (before - 1) // before}
+    previous_update = row["update"] - 1
+    head = {
+        "kind": row["kind"],
+        "update": previous_update,
+        "targets": row["targets"] * (previous_update - 1) // previous_update,
+    }
     return [head | secant, {key: value for key, value in row.items() if key not in secant}]
 
 
-def _results(folder: Path, faults: list[str]) -> list[dict[str, Any]]:
-    """Of every study and update the latest file."""
+def _read_analysis_results(folder: Path, errors: list[str]) -> list[dict[str, Any]]:
+    """Read the newest result file of each analysis and update."""
     latest: dict[tuple[str, int], dict[str, Any]] = {}
-    for place in sorted(folder.glob("update_????????/*.json"), key=lambda place: place.stat().st_mtime_ns):
-        record = dict(read_json(place, faults))
+    for path in sorted(folder.glob("update_????????/*.json"), key=lambda path: path.stat().st_mtime_ns):
+        record = dict(read_json(path, errors))
         if "kind" in record and "update" in record:
-            arrays = place.with_suffix(".npz")
-            record |= _arrays(arrays, None, faults) if arrays.exists() else {}
+            arrays = path.with_suffix(".npz")
+            record |= _read_arrays(arrays, None, errors) if arrays.exists() else {}
             latest[record["kind"], record["update"]] = record
     return [row | ({"kind": "dynamics"} if row["kind"] == "curvature" else {}) for row in latest.values()]
 
 
-def _arrays(path: Path, names: tuple[str, ...] | None, faults: list[str]) -> dict[str, Any]:
-    """Arrays of a .npz file by name; none where it is damaged."""
+def _read_arrays(path: Path, names: tuple[str, ...] | None, errors: list[str]) -> dict[str, Any]:
+    """Read arrays from an .npz file by name. If it is corrupt, append to `errors` and return no arrays."""
     try:
-        with np.load(path, allow_pickle=False) as found:
-            return {name: found[name] for name in names or found.files}
+        with np.load(path, allow_pickle=False) as archive:
+            return {name: archive[name] for name in names or archive.files}
     except (OSError, ValueError, KeyError, BadZipFile) as error:
-        faults.append(f"{path}: {error}")
+        errors.append(f"{path}: {error}")
         return {}

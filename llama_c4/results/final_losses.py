@@ -1,4 +1,4 @@
-"""The final losses of runs as a table of recipes and seeds, which `llama_c4.stats` judges."""
+"""Group the final losses of runs by recipe and seed, as input for `llama_c4.stats`."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from llama_c4.stats.seed_variance import NEAR
 
 @dataclass(frozen=True)
 class RecipeRuns:
-    """Runs that differ in their seeds alone.
+    """Runs that differ only in their seeds.
 
     Attributes:
-        label: What tells the recipe from the others of the table; empty where it is the only one.
+        label: The settings that distinguish the recipe from the others; empty if it is the only recipe.
     """
 
     label: str
@@ -26,18 +26,20 @@ class RecipeRuns:
 
     @property
     def losses(self) -> dict[Hashable, float]:
-        """Seed → loss over the whole validation split after the last update, nats per target, of the runs that have
-        one; NaN of a diverged run. Of runs with the same seed the first counts."""
+        """Seed → final loss on the full validation split, in nats per target; NaN if the run diverged.
+
+        Runs without a final loss are omitted. If several runs have the same seed, the first is used.
+        """
         return self.losses_by(final_loss)
 
-    def losses_by(self, loss_of: Callable[[RunSummary], float | None]) -> dict[Hashable, float]:
-        """The same with another loss."""
-        found = {run.draw: math.nan if run.is_diverged else loss_of(run) for run in reversed(self.runs)}
-        return {seed: loss for seed, loss in reversed(found.items()) if loss is not None}
+    def losses_by(self, get_loss: Callable[[RunSummary], float | None]) -> dict[Hashable, float]:
+        """Map seeds to losses like `losses`, but take each run's loss from `get_loss`."""
+        losses = {run.draw: math.nan if run.is_diverged else get_loss(run) for run in reversed(self.runs)}
+        return {seed: loss for seed, loss in reversed(losses.items()) if loss is not None}
 
 
 def final_loss(run: RunSummary) -> float | None:
-    """That of the run or, where it has none, of `llama-c4 evaluate` after its last update; NaN where it diverged."""
+    """Return the final loss, falling back to `llama-c4 evaluate` of the final weights; NaN if the run diverged."""
     if run.is_diverged:
         return math.nan
     evaluated = run.evaluated or {}
@@ -46,21 +48,21 @@ def final_loss(run: RunSummary) -> float | None:
 
 
 def recipes_of(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
-    """The recipes of some runs, in the order of the first run of each."""
+    """Group runs by recipe, in order of first appearance."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(run.recipe, []).append(run)
-    found = list(groups.values())
-    settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED, DATA_SEED)} for group in found]
-    names = apart(labels(settings), lambda alike: short_names([found[at][0].name for at in alike]))
-    names = apart(names, lambda alike: [str(found[at][0].path) for at in alike])
-    return [RecipeRuns(name, tuple(group)) for name, group in zip(names, found, strict=True)]
+    recipes = list(groups.values())
+    settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED, DATA_SEED)} for group in recipes]
+    names = apart(labels(settings), lambda indices: short_names([recipes[index][0].name for index in indices]))
+    names = apart(names, lambda indices: [str(recipes[index][0].path) for index in indices])
+    return [RecipeRuns(name, tuple(group)) for name, group in zip(names, recipes, strict=True)]
 
 
 def recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRuns]:
-    """The recipes on the corpus of the first run that end near a loss, and so can tell its noise."""
+    """Find the recipes on the first run's corpus whose mean is within `NEAR` of `loss`, for a variance estimate."""
     groups: dict[str, list[RunSummary]] = {}
-    for run in next(iter(by_corpus(runs).values())):  # two folders may hold one recipe, of other code
+    for run in next(iter(by_corpus(runs).values())):  # split by folder too: the code may differ
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
-    found = [RecipeRuns(name, tuple(own)) for name, own in groups.items()]
-    return [recipe for recipe in found if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR]
+    recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
+    return [recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR]

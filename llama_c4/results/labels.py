@@ -1,4 +1,4 @@
-"""What tells runs apart, in a few words: the settings in which they differ."""
+"""Build short labels for runs from the settings in which they differ."""
 
 from __future__ import annotations
 
@@ -16,48 +16,50 @@ from llama_c4.results.run_summary import DATA_SEED, SEED
 Settings = Mapping[str, Any]
 
 MAX_WORDS = 3
-"""Settings of a label, where fewer would tell the runs apart; it has more only where they are needed."""
-_LONGEST_VALUE = 24
+"""Maximum number of settings in a label, unless more are needed to distinguish the runs."""
+_MAX_VALUE_CHARS = 24
 
 
 def labels(runs: Sequence[Settings]) -> list[str]:
-    """A label for each of some runs, such as `muon lr=0.02`, of recipe settings before others.
+    """Build a label for each run, such as `muon lr=0.02`, with recipe settings first.
 
-    Runs with the same settings get the same label, and it is empty where nothing differs.
+    Runs with the same settings get the same label. Labels are empty if no setting differs.
     """
     named = [with_model_name(settings) for settings in runs]
     keys = _telling_keys(named, sorted(differing(named), key=place_of))
-    ends = [key.rpartition(".")[2] for key in keys]
-    words = {key: key if ends.count(end) > 1 else end for key, end in zip(keys, ends, strict=True)}
-    return [_label(settings, words) for settings in named]
+    suffixes = [key.rpartition(".")[2] for key in keys]
+    display_keys = {
+        key: key if suffixes.count(suffix) > 1 else suffix for key, suffix in zip(keys, suffixes, strict=True)
+    }
+    return [_label(settings, display_keys) for settings in named]
 
 
 def differing(runs: Sequence[Settings]) -> list[str]:
-    """Dotted keys that are not the same in all runs, but for `run.*`, in the order of the settings."""
+    """List the dotted keys, except `run.*`, whose values differ between runs, in config order."""
     if len(runs) < 2:
         return []
     keys = [key for key in dict.fromkeys(key for settings in runs for key in settings) if not key.startswith("run.")]
-    # Most settings are the same everywhere: comparing values is much cheaper than saying them.
+    # Compare raw values first: most are equal, and formatting them is much slower.
     return [
         key
         for key in keys
-        if any(_value(settings, key) != _value(runs[0], key) for settings in runs)
+        if any(_get_value(settings, key) != _get_value(runs[0], key) for settings in runs)
         and len({said(settings, key) for settings in runs}) > 1
     ]
 
 
 def said(settings: Settings, key: str) -> str:
-    value = _value(settings, key)
+    value = _get_value(settings, key)
     return formatting.MISSING if value is ... else formatting.setting(value)
 
 
-def _value(settings: Settings, key: str) -> Any:
-    """Of a setting that was added later, an older run has what it did before."""
+def _get_value(settings: Settings, key: str) -> Any:
+    """Return a setting's value, its legacy default if the run predates the setting, or `...` if it is unknown."""
     return settings[key] if key in settings else added_settings().get(key, ...)
 
 
 def with_model_name(settings: Settings) -> Settings:
-    """The settings with the published name of their model, such as 20m, in the place of its shape."""
+    """Replace the model's shape settings with its preset name, such as 20m, if they match a preset."""
     shape = tuple(size for field in SHAPE if isinstance(size := settings.get(f"model.{field}"), int))
     name = model_names().get(shape)
     if name is None:
@@ -67,103 +69,105 @@ def with_model_name(settings: Settings) -> Settings:
 
 
 def _telling_keys(runs: Sequence[Settings], keys: Sequence[str]) -> list[str]:
-    """As few keys as tell all runs apart, and more of the recipe up to `MAX_WORDS`."""
+    """Select a minimal set of keys that distinguishes the runs, then add recipe keys up to `MAX_WORDS`."""
     kept: list[str] = []
     for key in keys:
-        if _num_kinds(runs, [*kept, key]) > _num_kinds(runs, kept):
+        if _count_distinct(runs, [*kept, key]) > _count_distinct(runs, kept):
             kept.append(key)
     for key in reversed(kept):
         others = [other for other in kept if other != key]
-        if _num_kinds(runs, others) == _num_kinds(runs, kept):
+        if _count_distinct(runs, others) == _count_distinct(runs, kept):
             kept = others
-    more = [key for key in keys if key not in kept and is_recipe(key)][: max(0, MAX_WORDS - len(kept))]
-    return [key for key in keys if key in (*kept, *more)]
+    extra = [key for key in keys if key not in kept and is_recipe(key)][: max(0, MAX_WORDS - len(kept))]
+    return [key for key in keys if key in (*kept, *extra)]
 
 
-def _num_kinds(runs: Sequence[Settings], keys: Sequence[str]) -> int:
+def _count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
     return len({tuple(said(settings, key) for key in keys) for settings in runs})
 
 
 def place_of(key: str) -> tuple[bool, bool, bool]:
-    """Recipe settings stand first, among them the names of variants, then the seed."""
+    """Order keys: recipe settings (`*.name` first), then the seed, then all others."""
     return not is_recipe(key), key != SEED, not key.endswith(".name")
 
 
 @cache
 def is_recipe(key: str) -> bool:
-    """Whether a setting decides numbers; one that this version does not know may do so."""
-    known = leaves().get(setting_of(key))
-    return key not in (SEED, DATA_SEED) and (known is None or known[0].kind == "recipe")
+    """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them."""
+    leaf = leaves().get(setting_of(key))
+    return key not in (SEED, DATA_SEED) and (leaf is None or leaf[0].kind == "recipe")
 
 
-def _label(settings: Settings, words: Mapping[str, str]) -> str:
-    """Names of variants stand alone; what a run does not have is left out, unless nothing else is left."""
-    there = {key: word for key, word in words.items() if key in settings} or words
-    parts = [(key, word, _short(said(settings, key))) for key, word in there.items()]
-    return " ".join(value if key.endswith(".name") else f"{word}={value}" for key, word, value in parts)
+def _label(settings: Settings, display_keys: Mapping[str, str]) -> str:
+    """Format a label. `*.name` values have no key, and settings that the run lacks are omitted unless it lacks all."""
+    present = {key: display_key for key, display_key in display_keys.items() if key in settings} or display_keys
+    parts = [(key, display_key, _shorten_value(said(settings, key))) for key, display_key in present.items()]
+    return " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
 
 
-def _short(value: str) -> str:
-    """The end of a long value, which is where paths differ; lists for packed workers by their ends."""
+def _shorten_value(value: str) -> str:
+    """Shorten a per-worker list to its first and last entries, and a long value to its end, where paths differ."""
     if value.startswith("[") and value.count(",") > 1:
         return f"[{value[1:].split(',')[0]},…,{value[:-1].rpartition(',')[2]}]"
-    return value if len(value) <= _LONGEST_VALUE else f"…{value[1 - _LONGEST_VALUE :]}"
+    return value if len(value) <= _MAX_VALUE_CHARS else f"…{value[1 - _MAX_VALUE_CHARS :]}"
 
 
-def apart(found: Sequence[str], more: Callable[[list[int]], Sequence[str]]) -> list[str]:
-    """Labels with something else behind those that stand there twice, where that tells them apart.
+def apart(names: Sequence[str], get_suffixes: Callable[[list[int]], Sequence[str]]) -> list[str]:
+    """Append a suffix to duplicate names if the suffixes distinguish them.
 
     Args:
-        more: Gets the places of equal ones, and gives a text for each.
+        get_suffixes: Takes the indices of equal names and returns a suffix for each.
     """
-    places: dict[str, list[int]] = {}
-    for place, label in enumerate(found):
-        places.setdefault(label, []).append(place)
-    told = list(found)
-    for label, alike in places.items():
-        others = more(alike) if len(alike) > 1 else [""]
-        if len(set(others)) > 1:
-            for place, other in zip(alike, others, strict=True):
-                told[place] = f"{label} {other}".strip()
-    return told
+    indices_by_name: dict[str, list[int]] = {}
+    for index, label in enumerate(names):
+        indices_by_name.setdefault(label, []).append(index)
+    result = list(names)
+    for label, indices in indices_by_name.items():
+        suffixes = get_suffixes(indices) if len(indices) > 1 else [""]
+        if len(set(suffixes)) > 1:
+            for index, suffix in zip(indices, suffixes, strict=True):
+                result[index] = f"{label} {suffix}".strip()
+    return result
 
 
 # --- names ------------------------------------------------------------------------------------------------------------
 
-LONGEST_NAME = 76
-_DIGITS = re.compile("[0-9a-f]{8}")
+MAX_NAME_CHARS = 76
+_RECIPE_HASH = re.compile("[0-9a-f]{8}")
 
 
 def without_digits(name: str) -> str:
-    """The name of a run without the digits of its recipe identity."""
+    """Remove the trailing recipe hash from a run name."""
     head, _, end = name.rpartition("-")
-    return head if head and _DIGITS.fullmatch(end) else name
+    return head if head and _RECIPE_HASH.fullmatch(end) else name
 
 
 def short_names(names: Sequence[str]) -> list[str]:
-    """Names of runs without the digits of the recipe and without the words that all begin or end with, where what is
-    left still tells them apart; of longer ones the middle is left out."""
-    bare = [without_digits(name).split("-") for name in names]
-    for shorter in (_without_common(bare), bare):
-        found = ["-".join(own) for own in shorter]
-        if all(found) and len(set(found)) == len(names) > 1:
-            return [elided(name) for name in found]
+    """Remove the recipe hash and any common prefix and suffix from run names, as long as they stay distinct.
+
+    Names that are still too long are elided in the middle.
+    """
+    split_names = [without_digits(name).split("-") for name in names]
+    for candidates in (_strip_common_parts(split_names), split_names):
+        joined = ["-".join(parts) for parts in candidates]
+        if all(joined) and len(set(joined)) == len(names) > 1:
+            return [elided(name) for name in joined]
     return [elided(name) for name in names]
 
 
-def _without_common(words: Sequence[list[str]]) -> list[list[str]]:
-    start = _num_common(words)
-    rest = [own[start:] for own in words]
-    end = _num_common([own[::-1] for own in rest])
-    return [own[: len(own) - end] for own in rest]
+def _strip_common_parts(names: Sequence[list[str]]) -> list[list[str]]:
+    start = _count_common_prefix(names)
+    rest = [parts[start:] for parts in names]
+    end = _count_common_prefix([parts[::-1] for parts in rest])
+    return [parts[: len(parts) - end] for parts in rest]
 
 
-def _num_common(words: Sequence[list[str]]) -> int:
-    """How many words all begin with."""
-    return sum(1 for _ in takewhile(lambda column: len(set(column)) == 1, zip(*words, strict=False)))
+def _count_common_prefix(names: Sequence[list[str]]) -> int:
+    """Count the leading parts that all names share."""
+    return sum(1 for _ in takewhile(lambda column: len(set(column)) == 1, zip(*names, strict=False)))
 
 
-def elided(name: str, letters: int = LONGEST_NAME) -> str:
-    """A name without its middle where it is longer than so many letters."""
-    keep = (letters - 1) // 2
-    return name if len(name) <= letters else f"{name[:keep]}…{name[-keep:]}"
+def elided(name: str, max_chars: int = MAX_NAME_CHARS) -> str:
+    """Replace the middle of a name with `…` if it is longer than `max_chars`."""
+    keep = (max_chars - 1) // 2
+    return name if len(name) <= max_chars else f"{name[:keep]}…{name[-keep:]}"

@@ -1,1 +1,1 @@
-"""Statistics of losses: how sure a difference is, and what it would take to be surer. Numbers in, numbers out."""
+"""Statistics of final losses: variance estimates, significance tests, confidence intervals and power. No I/O."""

@@ -1,6 +1,6 @@
-"""The text as a second source of luck: a difference between two recipes would be another on other text of its kind.
+"""Estimate the sampling error that a finite validation text adds to the loss difference between two recipes.
 
-Letters: B stretches of the text, d_b the difference of two loss sums over stretch b, n_b its targets.
+Notation: the text has B segments. Segment b has n_b targets, and d_b is the difference of the loss sums over it.
 """
 
 from __future__ import annotations
@@ -15,17 +15,18 @@ import numpy as np
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.t_tests import Difference
 
-_TOGETHER = 16
-"""Stretches that are taken as one where neighbours are alike."""
-_ALIKE = 0.1
+_MERGED_SEGMENTS = 16
+"""Number of consecutive segments to merge if their lag-1 autocorrelation exceeds `_MAX_AUTOCORRELATION`."""
+_MAX_AUTOCORRELATION = 0.1
 
 
 @dataclass(frozen=True)
 class TextError:
-    """Attributes:
-    error: Standard error of a difference by the choice of the text, in nats per target. More text makes it smaller,
-        more seeds do not.
-    stretches: B, of which it was found.
+    """The sampling error from the validation text.
+
+    Attributes:
+        error: Standard error of the loss difference, in nats per target. More text reduces it; more seeds do not.
+        num_segments: B, the number of segments in the estimate.
     """
 
     error: float
@@ -33,39 +34,45 @@ class TextError:
 
 
 def text_error(a: Sequence[np.ndarray], b: Sequence[np.ndarray]) -> TextError | None:
-    """How far the mean loss of some runs minus that of others depends on the text.
+    """Estimate the standard error of the difference between two recipes' mean losses that is due to the text.
 
-    With m = Σ d_b / Σ n_b the error is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
+    With m = Σ d_b / Σ n_b, the error of this ratio estimator is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
 
     Args:
-        a, b: For each run loss sums and targets of stretches in the order of one text, [2, stretches]; where they end
-            may differ from run to run.
+        a: For each run of the first recipe, the loss sums and target counts of consecutive segments, [2, segments].
+            Segment boundaries may differ between runs.
+        b: The arrays of the second recipe.
+
     Returns:
-        None where the runs have not two stretches in common.
+        None if the runs share fewer than two segments or differ in their total number of targets.
     """
     ends = reduce(np.intersect1d, [np.cumsum(run[1]) for run in (*a, *b)])
     if len(ends) < 2 or len({run[1].sum() for run in (*a, *b)}) > 1:
         return None
-    of_a, of_b = (np.mean([_up_to(ends, run) for run in runs], axis=0) for runs in (a, b))
-    d, n = np.diff(of_b - of_a, prepend=0), np.diff(ends, prepend=0)
-    rest = d - n * d.sum() / n.sum()
-    if len(rest) >= 2 * _TOGETHER and np.dot(rest[1:], rest[:-1]) > _ALIKE * np.dot(rest, rest):
-        rest = np.add.reduceat(rest, range(0, len(rest), _TOGETHER))
-    stretches = len(rest)
-    return TextError(math.sqrt(stretches / (stretches - 1) * np.dot(rest, rest)) / n.sum(), stretches)
+    cumulative_a, cumulative_b = (np.mean([_cumulative_loss(ends, run) for run in runs], axis=0) for runs in (a, b))
+    d, n = np.diff(cumulative_b - cumulative_a, prepend=0), np.diff(ends, prepend=0)
+    residuals = d - n * d.sum() / n.sum()
+    if len(residuals) >= 2 * _MERGED_SEGMENTS and np.dot(residuals[1:], residuals[:-1]) > _MAX_AUTOCORRELATION * np.dot(
+        residuals, residuals
+    ):
+        residuals = np.add.reduceat(residuals, range(0, len(residuals), _MERGED_SEGMENTS))
+    num_segments = len(residuals)
+    return TextError(
+        math.sqrt(num_segments / (num_segments - 1) * np.dot(residuals, residuals)) / n.sum(), num_segments
+    )
 
 
-def _up_to(ends: np.ndarray, run: np.ndarray) -> np.ndarray:
-    """The loss sum from the start of the text to each of these ends."""
+def _cumulative_loss(ends: np.ndarray, run: np.ndarray) -> np.ndarray:
+    """Compute the loss sum from the start of the text to each position in `ends`."""
     return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), ends)]
 
 
-def on_other_text(found: Difference, text: TextError) -> tuple[float, float]:
-    """Where the difference would lie, 95%, if both recipes were trained again and evaluated on other text of this kind.
+def on_other_text(diff: Difference, noise: TextError) -> tuple[float, float]:
+    """Compute the 95% CI of a difference, including both seed variance and the sampling error of the text.
 
-    The reaches ± of the two kinds of luck add up as their squares. Welch's degrees of freedom for the sum of their
-    variances would make two seeds surer by adding the text.
+    The two half-widths are added in quadrature. Summing the variances with Welch-Satterthwaite degrees of freedom could
+    instead make a two-seed interval narrower than it is without the text error.
     """
-    low, high = found.interval()
-    reach = math.hypot((high - low) / 2, t_quantile(0.975, text.stretches - 1) * text.error)
-    return found.mean - reach, found.mean + reach
+    low, high = diff.interval()
+    half_width = math.hypot((high - low) / 2, t_quantile(0.975, noise.stretches - 1) * noise.error)
+    return diff.mean - half_width, diff.mean + half_width

@@ -1,11 +1,11 @@
-"""The unpaired rule of trial histories that were stored without seeds. New histories use `sequential`.
+"""The unpaired sequential test of trial histories that were stored without seeds. New ones use `sequential_test`.
 
-A change is judged by g_n, the mean loss of the baseline minus that of its own first n runs, after 1, 2 and 4 runs: it
-goes on where g_1 > 0.86 s and g_2 > 1.14 s, and is kept where g_4 > a s, with s the noise of a run. All changes are
-compared with the same few runs of the baseline and with the same estimate of the noise, so luck in these is shared by
-all. `a` allows for it: among 100 changes without effect none is kept, in 95% of all streams.
+Let g_n be the baseline's mean loss minus the mean of a change's first n runs, and s the sd across seeds. The change
+continues if g_1 > 0.86 s and g_2 > 1.14 s, and is kept if g_4 > a s. All changes share the baseline runs and the
+estimate of s, so their tests are correlated. The threshold `a` accounts for this, and limits the family-wise error rate
+over 100 ineffective changes to 5%.
 
-Here the noise is 1, and the baseline's mean has the luck b.
+The integrals below use units in which the true sd is 1; b is the sampling error of the baseline's mean.
 """
 
 from __future__ import annotations
@@ -24,27 +24,28 @@ from llama_c4.stats.seed_variance import Noise
 
 CHANGES = 100
 RISK = 0.05
-"""Chance that of so many changes without effect one or more are kept."""
-FIRST, SECOND = 0.86, 1.14
+"""Family-wise error rate: the probability of keeping any of `CHANGES` ineffective changes."""
+FIRST_THRESHOLD, SECOND_THRESHOLD = 0.86, 1.14
 MOST_RUNS = 4
 _GRID = np.linspace(-9, 9, 18_001)
-_ABOVE = np.array([math.erfc(z / math.sqrt(2)) / 2 for z in _GRID])
-_FAR = 6 * math.sqrt(2)
-_SCALES = 30
-_LUCK, _LUCK_SHARES = np.polynomial.hermite_e.hermegauss(20)
-_PLACES, _PLACE_SHARES = np.polynomial.legendre.leggauss(16)
+_NORMAL_TAIL = np.array([math.erfc(z / math.sqrt(2)) / 2 for z in _GRID])
+_INTEGRATION_LIMIT = 6 * math.sqrt(2)
+_NUM_SCALE_NODES = 30
+_HERMITE_NODES, _HERMITE_WEIGHTS = np.polynomial.hermite_e.hermegauss(20)
+_LEGENDRE_NODES, _LEGENDRE_WEIGHTS = np.polynomial.legendre.leggauss(16)
 
 Verdict = Literal["keep", "again", "drop"]
 
 
 @dataclass(frozen=True)
 class Judgement:
-    """
+    """The verdict on a change after its latest analysis.
+
     Attributes:
-        runs: With so many runs of the change; 0 before the first look.
-        gain: The baseline's mean loss minus theirs, nats per target.
-        needed: The gain must exceed it.
-        missing: Runs that the next look needs beyond those there are.
+        runs: Number of runs analyzed; 0 before the first analysis.
+        gain: The baseline's mean loss minus the mean loss of these runs, in nats per target.
+        needed: The threshold that the gain must exceed.
+        missing: Number of further runs before the next analysis.
     """
 
     verdict: Verdict
@@ -56,15 +57,16 @@ class Judgement:
 
 @dataclass(frozen=True)
 class Rule:
-    """How changes are judged against one baseline.
+    """The unpaired test of changes against one baseline. The field names are keys in trials.json.
 
     Attributes:
-        mean: Loss of the baseline, the mean over its runs, nats per target.
-        runs: How many there are.
-        noise: Standard deviation over the seeds of a recipe.
-        freedom: Degrees of freedom of the noise.
-        factor: `a`.
-        most_runs: What a change gets at most, a multiple of 4. A run above then stands for the mean of a quarter.
+        mean: Mean loss of the baseline, in nats per target.
+        runs: Number of baseline runs.
+        noise: Standard deviation across the seeds of a recipe.
+        freedom: Degrees of freedom of `noise`.
+        factor: The final threshold `a`.
+        most_runs: Maximum runs per change, a multiple of 4. Each run in the module's formulas is then the mean of
+            `most_runs` / 4 runs.
     """
 
     mean: float
@@ -82,76 +84,76 @@ class Rule:
         return cls(mean, runs, noise.spread, noise.spread_freedom, factor, most_runs)
 
     def judge(self, losses: Sequence[float]) -> Judgement:
-        """Judge a change by its runs, in the order in which they count."""
+        """Judge a change by its losses, in the order of analysis."""
         quarter, last = self.most_runs // 4, Judgement("again")
         unit = self.noise / math.sqrt(quarter)
-        for quarters, step in ((1, FIRST), (2, SECOND), (4, self.factor)):
+        for quarters, threshold in ((1, FIRST_THRESHOLD), (2, SECOND_THRESHOLD), (4, self.factor)):
             runs = quarter * quarters
             if len(losses) < runs:
                 return Judgement("again", last.runs, last.gain, last.needed, runs - len(losses))
-            gain, needed = self.mean - fmean(losses[:runs]), step * unit
+            gain, needed = self.mean - fmean(losses[:runs]), threshold * unit
             last = Judgement("keep" if gain > needed else "drop", runs, gain, needed)
             if last.verdict == "drop":
                 break
         return last
 
     def spent(self, changes: int) -> float:
-        """Chance that one or more of some changes without effect are kept."""
+        """Compute the probability of any false positive among this many ineffective changes."""
         return false_keep(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
 
     @property
     def mostly_missed(self) -> float:
-        """Smaller true gains are dropped more often than kept, nats per target."""
+        """The true gain that is detected with 50% power, in nats per target."""
         quarter = self.most_runs // 4
-        return _even(self.factor, self.runs / quarter, self.freedom) * self.noise / math.sqrt(quarter)
+        return _find_half_power_gain(self.factor, self.runs / quarter, self.freedom) * self.noise / math.sqrt(quarter)
 
 
-def false_keep(factor: float, runs: float, freedom: float, changes: int = CHANGES) -> float:
-    """Chance that one or more of some changes without effect are kept, against a baseline of some runs."""
-    scales, shares = errors_of_scale(freedom, points=_SCALES)
-    kept = _kept(factor, _LUCK / math.sqrt(runs), scales)
-    return float(_LUCK_SHARES @ (1 - (1 - kept) ** changes) @ shares / _LUCK_SHARES.sum())
-
-
-@cache
-def factor_for(runs: float, freedom: float, changes: int = CHANGES, risk: float = RISK) -> float:
-    """The least `a` with which `false_keep` is at most `risk`."""
-
-    def is_safe(logarithm: float) -> float:
-        return risk - false_keep(math.exp(logarithm), runs, freedom, changes)
-
-    return math.exp(root(is_safe, math.log(SECOND), math.log(1e6))) * (1 + 1e-9)
-
-
-def chance_to_keep(factor: float, runs: float, freedom: float, gain: float) -> float:
-    """Chance that a change is kept whose true gain is so many times the noise."""
-    scales, shares = errors_of_scale(freedom, points=_SCALES)
-    kept = _kept(factor, _LUCK / math.sqrt(runs) + gain, scales)
-    return float(_LUCK_SHARES @ kept @ shares / _LUCK_SHARES.sum())
+def false_keep(factor: float, runs: float, df: float, changes: int = CHANGES) -> float:
+    """Compute the probability of keeping any of `changes` ineffective changes, given `runs` baseline runs."""
+    scales, scale_weights = errors_of_scale(df, points=_NUM_SCALE_NODES)
+    keep_probability = _compute_keep_probability(factor, _HERMITE_NODES / math.sqrt(runs), scales)
+    return float(_HERMITE_WEIGHTS @ (1 - (1 - keep_probability) ** changes) @ scale_weights / _HERMITE_WEIGHTS.sum())
 
 
 @cache
-def _even(factor: float, runs: float, freedom: float) -> float:
-    """The gain, over the noise, that is kept in half of all cases."""
-    return root(lambda gain: chance_to_keep(factor, runs, freedom, gain) - 0.5, 0.0, 4 * factor + 4)
+def factor_for(runs: float, df: float, changes: int = CHANGES, risk: float = RISK) -> float:
+    """Find the smallest `a` for which `false_keep` is at most `risk`."""
+
+    def risk_margin(log_factor: float) -> float:
+        return risk - false_keep(math.exp(log_factor), runs, df, changes)
+
+    return math.exp(root(risk_margin, math.log(SECOND_THRESHOLD), math.log(1e6))) * (1 + 1e-9)
 
 
-def _kept(factor: float, luck: np.ndarray, scales: np.ndarray) -> np.ndarray:
-    """Chance that a change is kept, for each luck [L] of the baseline and each estimate [S] of the noise: [L, S].
+def chance_to_keep(factor: float, runs: float, df: float, gain: float) -> float:
+    """Compute the probability of keeping a change with the given true gain, in standard deviations."""
+    scales, scale_weights = errors_of_scale(df, points=_NUM_SCALE_NODES)
+    keep_probability = _compute_keep_probability(factor, _HERMITE_NODES / math.sqrt(runs) + gain, scales)
+    return float(_HERMITE_WEIGHTS @ keep_probability @ scale_weights / _HERMITE_WEIGHTS.sum())
 
-    It is integrated over the sum x of the change's first two runs, both taken as gains: given x, the first is normal
-    around x/2 with variance 1/2, and the sum of the last two has variance 2.
+
+@cache
+def _find_half_power_gain(factor: float, runs: float, df: float) -> float:
+    """Find the gain, in standard deviations, that is detected with 50% power."""
+    return root(lambda gain: chance_to_keep(factor, runs, df, gain) - 0.5, 0.0, 4 * factor + 4)
+
+
+def _compute_keep_probability(factor: float, baseline_error: np.ndarray, scales: np.ndarray) -> np.ndarray:
+    """Compute the probability of keeping a change, [L, S], for each baseline error [L] and sd estimate [S].
+
+    The integral is over the sum x of the gains of the change's first two runs. Given x, the first gain is normal with
+    mean x/2 and variance 1/2, and the sum of the last two gains has variance 2.
     """
-    b, s = luck[:, None, None], scales[None, :, None]
-    low = np.clip(2 * (SECOND * s - b), -_FAR, _FAR)
-    width = _FAR - low
-    x = low + width * (_PLACES + 1) / 2
+    b, s = baseline_error[:, None, None], scales[None, :, None]
+    low = np.clip(2 * (SECOND_THRESHOLD * s - b), -_INTEGRATION_LIMIT, _INTEGRATION_LIMIT)
+    width = _INTEGRATION_LIMIT - low
+    x = low + width * (_LEGENDRE_NODES + 1) / 2
     density = np.exp(-(x**2) / 4) / math.sqrt(4 * math.pi)
-    passes_first = _above(math.sqrt(2) * (FIRST * s - b - x / 2))
-    passes_last = _above((4 * (factor * s - b) - x) / math.sqrt(2))
-    return (density * passes_first * passes_last) @ _PLACE_SHARES * width[..., 0] / 2
+    passes_first = _normal_tail(math.sqrt(2) * (FIRST_THRESHOLD * s - b - x / 2))
+    passes_last = _normal_tail((4 * (factor * s - b) - x) / math.sqrt(2))
+    return (density * passes_first * passes_last) @ _LEGENDRE_WEIGHTS * width[..., 0] / 2
 
 
-def _above(z: np.ndarray) -> np.ndarray:
-    """P(Z > z)."""
-    return np.interp(z, _GRID, _ABOVE)
+def _normal_tail(z: np.ndarray) -> np.ndarray:
+    """Interpolate P(Z > z) for a standard normal Z."""
+    return np.interp(z, _GRID, _NORMAL_TAIL)

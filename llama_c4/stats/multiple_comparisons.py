@@ -42,10 +42,10 @@ def order_by_mean(losses: Losses) -> list[str]:
 
 
 def contrast_with_best(losses: Losses, noise: Noise | None, *, paired: bool | None = None) -> dict[str, Contrast]:
-    """Test each finished recipe against the lowest mean, omitting those for which `difference` has no test."""
+    """Test each finished recipe against the lowest mean, omitting recipes that cannot be tested."""
     names = order_by_mean(losses)
-    gaps = {name: difference(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
-    return {name: Contrast(gap, len(names)) for name, gap in gaps.items() if gap is not None}
+    diffs = {name: difference(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
+    return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
 def may_be_best(losses: Losses, noise: Noise) -> list[str]:
@@ -55,18 +55,18 @@ def may_be_best(losses: Losses, noise: Noise) -> list[str]:
     """
     excluded = set()
     for name, contrast in contrast_with_best(losses, noise).items():
-        gap = contrast.difference
-        if gap.t > max(gupta_critical(contrast.recipes, gap.freedom), t_quantile(0.975, gap.freedom)):
+        diff = contrast.difference
+        if diff.t > max(gupta_critical(contrast.recipes, diff.freedom), t_quantile(0.975, diff.freedom)):
             excluded.add(name)
     return [name for name in order_by_mean(losses) if name not in excluded]
 
 
 @cache
-def gupta_critical(recipes: int, freedom: float) -> float:
+def gupta_critical(recipes: int, df: float) -> float:
     """Compute the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_f / f), Dunnett's one-sided critical value."""
     from scipy.special import ndtr
 
-    scales, weights = errors_of_scale(freedom, points=101)
+    scales, weights = errors_of_scale(df, points=101)
     z = np.linspace(-9, 9, 91)
     density = np.exp(-(z**2) / 2)
     density /= density.sum()
@@ -74,13 +74,13 @@ def gupta_critical(recipes: int, freedom: float) -> float:
     def excess_coverage(t: float) -> float:
         return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (recipes - 1) @ density) - 0.95
 
-    return root(excess_coverage, 1.0, 8 * t_quantile(0.975, freedom))
+    return root(excess_coverage, 1.0, 8 * t_quantile(0.975, df))
 
 
-def luck_of_winner(recipes: int, seeds: int, spread: float) -> float:
+def luck_of_winner(recipes: int, seeds: int, sd: float) -> float:
     """Compute the selection bias: how far the lowest mean of equal recipes is below its true value, in nats."""
     from scipy.special import ndtr
 
     z = np.linspace(-9, 9, 3601)
     expected_max = np.diff(ndtr(z) ** recipes) @ (z[1:] + z[:-1]) / 2
-    return float(expected_max) * spread / math.sqrt(seeds)
+    return float(expected_max) * sd / math.sqrt(seeds)

@@ -1,4 +1,4 @@
-"""How the optimum x* of a setting moves with the size of the model: ln x* = a + b ln N, for N parameters."""
+"""Fit how a hyperparameter's optimum x* scales with the number of parameters N: ln x* = a + b ln N."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from llama_c4.stats.optimum_fit import Valley
 
 POWER_LAW_SD = 0.15
 """Assumed sd of the true ln x* around the line. Two or three sizes are too few to estimate this lack of fit."""
-_REACH = NormalDist().inv_cdf(0.975)
+_Z_95 = NormalDist().inv_cdf(0.975)
 
 
 @dataclass(frozen=True)
 class Transfer:
-    """
+    """The scaling of an optimum with model size. The field names are JSON keys.
+
     Attributes:
-        sizes: N, the smallest first.
-        slope: b.
-        interval: Where b lies, 95%.
-        cost: What the optimum of the smallest size costs at the largest, nats per target.
-        most: The upper end of its 95% interval.
+        sizes: Parameter counts N, ascending.
+        slope: The exponent b.
+        interval: 95% CI of b.
+        cost: Loss increase from using the smallest model's optimum for the largest model, in nats per target.
+        most: Upper bound of the 95% CI of `cost`.
     """
 
     sizes: tuple[int, ...]
@@ -34,24 +35,31 @@ class Transfer:
     most: float
 
 
-def transfer(valleys: Mapping[int, Valley]) -> Transfer | None:
+def transfer(minima: Mapping[int, Valley]) -> Transfer | None:
     """Fit a random-effects regression line to the optima, with weights 1 / (error² + POWER_LAW_SD²).
 
     Args:
-        valleys: Size → the valley of the loss, on one scale.
+        minima: Parameter count → fitted minimum, all on the same scale.
+
     Returns:
-        None for a single size, and where the optimum of one may lie beyond the tested values.
+        None if there is only one size, or if any optimum may be outside its tested range.
     """
-    sizes = sorted(valleys)
-    ends = [valleys[size].interval for size in sizes]
-    if len(sizes) < 2 or any(None in own for own in ends):
+    sizes = sorted(minima)
+    intervals = [minima[size].interval for size in sizes]
+    if len(sizes) < 2 or any(None in interval for interval in intervals):
         return None
-    optima = np.log([valleys[size].optimum for size in sizes])
-    errors = np.array([math.log(high / low) / 2 / _REACH for low, high in ends if low and high])
+    optima = np.log([minima[size].optimum for size in sizes])
+    errors = np.array([math.log(high / low) / 2 / _Z_95 for low, high in intervals if low and high])
     x, weights = np.log(sizes), 1 / (errors**2 + POWER_LAW_SD**2)
     x = x - np.average(x, weights=weights)
     slope, error = float(weights * x @ optima / (weights * x @ x)), float((weights * x @ x) ** -0.5)
-    apart, curvature = abs(float(optima[-1] - optima[0])), float(valleys[sizes[-1]].curve.terms[2])
-    most = apart + _REACH * math.hypot(errors[0], errors[-1])
-    reach = _REACH * error
-    return Transfer(tuple(sizes), slope, (slope - reach, slope + reach), curvature * apart**2, curvature * most**2)
+    log_distance, curvature = abs(float(optima[-1] - optima[0])), float(minima[sizes[-1]].curve.terms[2])
+    max_log_distance = log_distance + _Z_95 * math.hypot(errors[0], errors[-1])
+    half_width = _Z_95 * error
+    return Transfer(
+        tuple(sizes),
+        slope,
+        (slope - half_width, slope + half_width),
+        curvature * log_distance**2,
+        curvature * max_log_distance**2,
+    )

@@ -1,14 +1,16 @@
-"""A race of recipes: more seeds for those that may be among the best, none for those that surely are not.
+"""Race recipes: add seeds to recipes that may be among the best, and eliminate those that are clearly worse.
 
-A sequential selection after Kim and Nelson (2001), with the noise pooled over all recipes. k recipes have a loss for
-each of the same n seeds; m are wanted. i is too far behind l if mean_i - mean_l > W(n), and out if that is so for m l:
+This is the sequential selection procedure of Kim and Nelson (2001), with the variance pooled over all recipes. k
+recipes
+have losses for the same n seeds, and the best m are wanted. Recipe l beats recipe i if mean_i - mean_l > W(n), and i
+is eliminated once m recipes beat it:
 
-    h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)         f: degrees of freedom of the noise sigma
-    W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)           s2: variance of the difference of two runs of i and l, at the
-                                                         first look, and at least 2 sigma²
+    h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)         f: degrees of freedom of the pooled sd sigma
+    W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)           s2: variance of the difference between a run of i and a run of
+                                                         l at the first analysis, and at least 2 sigma²
 
-Each truly best recipe that is better than the rest by `tie` stays in with a chance of 1 - risk or more. That bound
-covers elimination only; `race_risk` adds the final cut to a fixed number of recipes.
+If the true best m recipes are better than the rest by `tie`, each survives with probability at least 1 - risk. That
+bound covers elimination only; `race_risk` adds the final cut to a fixed number of recipes.
 """
 
 from __future__ import annotations
@@ -23,17 +25,17 @@ import numpy as np
 from llama_c4.stats.seed_variance import Losses, Noise, pooled
 
 RISK = 0.05
-"""The chance to lose one of the truly best."""
+"""Default probability of eliminating a true best recipe."""
 
 
 @dataclass(frozen=True)
-class Out:
-    """Why a recipe is out.
+class Elimination:
+    """The reason for a recipe's elimination. The field names are JSON keys.
 
     Attributes:
-        by: Those that it is too far behind, the best first.
-        behind: How far it is behind the last of them, nats per target.
-        needed: What was too far there.
+        by: The recipes that beat it, best first.
+        behind: Its loss difference from the last of those recipes, in nats per target.
+        needed: The elimination margin W(n) of that pair.
     """
 
     by: tuple[str, ...]
@@ -43,12 +45,12 @@ class Out:
 
 @dataclass(frozen=True)
 class Race:
-    """What the first look fixes for all later ones.
+    """The parameters of a race, which are fixed at the first interim analysis.
 
     Attributes:
-        top: m, how many recipes are wanted.
-        tie: Differences below it are not worth a run, nats per target.
-        first: The losses of the first look, all finite.
+        top: m, the number of recipes to select.
+        tie: Indifference zone: smaller differences need not be resolved. In nats per target.
+        initial_losses: The losses at the first analysis, all finite.
     """
 
     top: int
@@ -59,47 +61,49 @@ class Race:
 
     @classmethod
     def begin(cls, first: Losses, *, top: int, tie: float, risk: float, noise: Noise | None = None) -> Race:
-        """A race of recipes that have two common seeds or more.
+        """Start a race of recipes that share at least two seeds.
 
         Args:
-            noise: Of another study; without it that of these runs counts, if they scatter unequally only of those near
-                the best.
+            noise: A variance estimate from another study. By default the variance is pooled over all recipes or, if
+                their variances differ, over the recipes near the best.
         """
-        own = noise or pooled(first, near=math.inf)
+        estimate = noise or pooled(first, near=math.inf)
         if noise is None and _fails_levene(first):
-            own = pooled(first)
-        assert own is not None
-        return cls(top, tie, risk, own, first)
+            estimate = pooled(first)
+        assert estimate is not None
+        return cls(top, tie, risk, estimate, first)
 
     @property
     def h2(self) -> float:
         return spread_allowed(len(self.first), self.top, self.noise.freedom, self.risk)
 
     def needed(self, seeds: int) -> float:
-        """W of two recipes that scatter as all do: how far behind is too far after so many seeds."""
+        """Compute the elimination margin W(n) after `seeds` seeds, for two recipes with the pooled variance."""
         return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, seeds))
 
-    def look(self, losses: Losses) -> dict[str, Out]:
-        """The recipes that drop out, with what they are behind.
+    def look(self, losses: Losses) -> dict[str, Elimination]:
+        """Run an interim analysis and return the eliminated recipes.
 
         Args:
-            losses: Of those that are still in, all finite and with the same seeds.
+            losses: Losses of the surviving recipes, all finite and with the same seeds.
         """
         means = {name: math.fsum(runs.values()) / len(runs) for name, runs in losses.items()}
         names = sorted(losses, key=means.__getitem__)
         ordered = np.array([means[name] for name in names])
-        first = np.array([[self.first[name][seed] for seed in self.first[names[0]]] for name in names])
-        scatter = np.var(first[:, None] - first, axis=2, ddof=1)
-        behind = ordered[:, None] - ordered
-        variance = np.maximum(2 * self.noise.sigma**2, scatter)
-        needed = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
-        found = {}
-        for place, name in enumerate(names):
-            by = np.flatnonzero(behind[place] > needed[place])
-            if len(by) >= self.top:
-                last = place, by[-1]
-                found[name] = Out(tuple(names[other] for other in by), float(behind[last]), float(needed[last]))
-        return found
+        initial = np.array([[self.first[name][seed] for seed in self.first[names[0]]] for name in names])
+        pair_variance = np.var(initial[:, None] - initial, axis=2, ddof=1)
+        gaps = ordered[:, None] - ordered
+        variance = np.maximum(2 * self.noise.sigma**2, pair_variance)
+        margins = elimination_margin(self.h2, variance, self.tie, len(losses[names[0]]))
+        eliminated = {}
+        for index, name in enumerate(names):
+            better = np.flatnonzero(gaps[index] > margins[index])
+            if len(better) >= self.top:
+                last = index, better[-1]
+                eliminated[name] = Elimination(
+                    tuple(names[other] for other in better), float(gaps[last]), float(margins[last])
+                )
+        return eliminated
 
 
 def _fails_levene(losses: Losses) -> bool:
@@ -118,8 +122,8 @@ def elimination_margin(h2: float, variance: Any, tie: float, seeds: int) -> Any:
 
 
 def spread_allowed(recipes: int, top: int, freedom: float, risk: float) -> float:
-    """h2 = 2 f eta; 0 where there is nothing to select."""
+    """Compute the Kim-Nelson constant h² = 2 f eta; 0 if there are no more than `top` recipes."""
     if recipes <= top:
         return 0.0
-    luck = 2 * math.log(top * (recipes - top) / (2 * risk))
-    return luck if math.isinf(freedom) else freedom * math.expm1(luck / freedom)
+    log_term = 2 * math.log(top * (recipes - top) / (2 * risk))
+    return log_term if math.isinf(freedom) else freedom * math.expm1(log_term / freedom)

@@ -1,7 +1,7 @@
 """Estimate the variance of the final loss across seeds, sharing information between the recipes of a study.
 
-The model is loss_ij = recipe_i + seed_j + residual_ij, in nats per token. `moderated` gives each recipe its own
-variance, shrunk towards a robust prior; `pooled` assumes that all recipes have the same variance.
+The model is loss_ij = recipe_i + seed_j + residual_ij, in nats per token. `moderated` gives each
+recipe a separate variance, shrunk towards a robust prior; `pooled` assumes that all variances are equal.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Losses = Mapping[str, Mapping[Any, float]]
 """Recipe → seed → final loss, nats per token; not finite if the run diverged."""
 
 NEAR = 0.05
-"""Recipes within this many nats of the best are preferred for variance estimates: unstable ones vary far more."""
+"""Recipes within this many nats of the best are preferred for variance estimates: unstable recipes vary more."""
 PRIOR_DF = 4
 """Weight of the prior in a moderated variance, in degrees of freedom."""
 MIN_REFERENCE_DF = 8
@@ -63,9 +63,9 @@ class Noise:
     is_moderated: bool = False
 
     @classmethod
-    def known(cls, sigma: float, freedom: float = math.inf) -> Noise:
+    def known(cls, sigma: float, df: float = math.inf) -> Noise:
         """Wrap an sd that was measured elsewhere and applies to every recipe."""
-        return cls(sigma, freedom, sigma, freedom)
+        return cls(sigma, df, sigma, df)
 
     @property
     def is_split(self) -> bool:
@@ -162,11 +162,11 @@ def pooled(losses: Losses, *, near: float = NEAR) -> Noise | None:
 
 def pooled_deviations(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR) -> Noise | None:
     """Pool the variance like `pooled`, from the (mean, sd, number of seeds) of each recipe."""
-    known = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
-    if not known:
+    replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
+    if not replicated:
         return None
-    cutoff = min(known)[0] + near
-    reference = [(sd, df) for mean, sd, df in known if mean <= cutoff]
+    cutoff = min(replicated)[0] + near
+    reference = [(sd, df) for mean, sd, df in replicated if mean <= cutoff]
     total_df = sum(df for _, df in reference)
     noise = Noise.known(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
     return replace(noise, recipes=len(reference))

@@ -1,6 +1,6 @@
 """Sequential tests of up to 100 changes against a baseline, with a family-wise error rate of 5%.
 
-Each change gets two one-sided tests of its gain (baseline loss minus its own), which split the error rate equally:
+Each change gets two one-sided tests of its gain (baseline loss minus its loss), which split the error rate equally:
 
 * A paired t-test on the seeds shared with the baseline, Bonferroni-corrected. It is the stronger test if a seed shifts
   both recipes alike. That correlation depends on the change, so its variance is never borrowed from other changes.
@@ -27,7 +27,7 @@ from llama_c4.stats.legacy_sequential_test import Rule, Verdict
 
 CONFIRMATION_ALPHA = 0.01
 EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
-"""A change continues while a p-value is below these: up to half of `most_runs`, and afterwards."""
+"""A change continues while a p-value is below these levels: the first up to half of `most_runs`, then the second."""
 NEGLIGIBLE = 0.01
 """Smallest gain that counts, in standard deviations across seeds. Pairing can detect even a change in rounding."""
 
@@ -96,7 +96,7 @@ class Decision:
 
 @dataclass(frozen=True)
 class SequentialRule:
-    """The tests of changes against one baseline.
+    """The tests of changes against one baseline. The field names are keys in trials.json.
 
     Attributes:
         baseline: Seed → final loss, in nats per token.
@@ -151,9 +151,9 @@ class SequentialRule:
     @property
     def mostly_missed(self) -> float:
         """The gain that the final unpaired test detects with about 50% power, given equal variances."""
-        of_baseline, of_change = self.noise**2 / self.runs, self.noise**2 / self.total_runs
-        df = self._welch_df(of_change, self.total_runs) if self.confirm else self.freedom
-        return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(of_baseline + of_change)
+        baseline_mean_variance, change_mean_variance = self.noise**2 / self.runs, self.noise**2 / self.total_runs
+        df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm else self.freedom
+        return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(baseline_mean_variance + change_mean_variance)
 
     def spent(self, changes: int) -> float:
         """Bound the probability of any false positive among this many ineffective changes."""
@@ -174,16 +174,18 @@ class SequentialRule:
         if runs < self.total_runs:
             alpha = EARLY_FUTILITY if 2 * runs <= self.most_runs else LATE_FUTILITY
             paired = self._paired(losses, alpha) or self._single_pair(losses)
-            test = _strongest(paired, self._pooled(losses, alpha, "two-sample t-test"))
+            test = _select_stronger_test(paired, self._pooled(losses, alpha, "two-sample t-test"))
             return Decision("again", runs, 1, test) if test.passed else Decision("drop", runs, 0, test)
         paired = self._paired(losses, self.paired_alpha)
         if not self.confirm:
             # Runs beyond `most_runs` raise the correlation between changes, which only lowers the family-wise error.
-            test = _strongest(paired, self._pooled(losses, self.unpaired_alpha, "Dunnett's test"))
+            test = _select_stronger_test(paired, self._pooled(losses, self.unpaired_alpha, "Dunnett's test"))
             return Decision("keep" if test.passed else "drop", runs, 0, test)
-        test = _strongest(paired, self._welch(losses, self.unpaired_alpha))
-        new = dict(list(losses.items())[self.most_runs :])
-        confirmation = _strongest(self._paired(new, CONFIRMATION_ALPHA), self._welch(new, CONFIRMATION_ALPHA))
+        test = _select_stronger_test(paired, self._welch(losses, self.unpaired_alpha))
+        confirmation_losses = dict(list(losses.items())[self.most_runs :])
+        confirmation = _select_stronger_test(
+            self._paired(confirmation_losses, CONFIRMATION_ALPHA), self._welch(confirmation_losses, CONFIRMATION_ALPHA)
+        )
         return Decision("keep" if test.passed and confirmation.passed else "drop", runs, 0, test, confirmation)
 
     def _paired_gains(self, losses: Mapping[str, float]) -> list[float]:
@@ -200,7 +202,7 @@ class SequentialRule:
         )
 
     def _single_pair(self, losses: Mapping[str, float]) -> GainTest | None:
-        """Let a first run continue if it beats its partner: one pair cannot show how precise pairs are."""
+        """Let a change continue if its first run beats the paired baseline run. One pair gives no paired variance."""
         gains = self._paired_gains(losses)
         if not gains or len(losses) > 1:
             return None
@@ -213,15 +215,18 @@ class SequentialRule:
 
     def _welch(self, losses: Mapping[str, float], alpha: float) -> GainTest:
         runs = len(losses)
-        of_change = _variance(losses.values()) / runs
-        error, df = math.sqrt(self.noise**2 / self.runs + of_change), self._welch_df(of_change, runs)
+        change_mean_variance = _variance(losses.values()) / runs
+        error, df = (
+            math.sqrt(self.noise**2 / self.runs + change_mean_variance),
+            self._welch_df(change_mean_variance, runs),
+        )
         return GainTest("Welch's t-test", runs, self.mean - fmean(losses.values()), error, df, alpha)
 
-    def _welch_df(self, of_change: float, runs: int) -> float:
+    def _welch_df(self, change_mean_variance: float, runs: int) -> float:
         """Compute the Welch-Satterthwaite degrees of freedom from the variance of the change's mean."""
-        of_baseline = self.noise**2 / self.runs
-        denominator = of_baseline**2 / self.freedom + of_change**2 / (runs - 1)
-        return (of_baseline + of_change) ** 2 / denominator if denominator else math.inf
+        baseline_mean_variance = self.noise**2 / self.runs
+        denominator = baseline_mean_variance**2 / self.freedom + change_mean_variance**2 / (runs - 1)
+        return (baseline_mean_variance + change_mean_variance) ** 2 / denominator if denominator else math.inf
 
 
 def decide_unpaired(rule: Rule, losses: Sequence[float]) -> Decision:
@@ -261,7 +266,7 @@ def dunnett_alpha(risk: float, changes: int, correlation: float, df: float) -> f
     return float(brentq(excess, risk / changes / 10, 0.5, xtol=1e-15))
 
 
-def _strongest(paired: GainTest | None, unpaired: GainTest) -> GainTest:
+def _select_stronger_test(paired: GainTest | None, unpaired: GainTest) -> GainTest:
     """Return a test that passed, if any; among equals, the test that detects smaller gains."""
     return min(filter(None, (paired, unpaired)), key=lambda test: (not test.passed, test.needed))
 

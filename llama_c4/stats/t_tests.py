@@ -1,6 +1,6 @@
 """Test the difference between the mean losses of two recipes, in nats per token.
 
-Every test is a t-test, either on per-seed differences or on the means of all runs. `difference` chooses between them.
+Every test is a t-test, on per-seed differences or on the means of all runs. `difference` chooses between them.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Difference:
 
     @property
     def t(self) -> float:
-        """The test statistic; 0 for identical runs, the only case without an error."""
+        """The test statistic; 0 for identical runs, the only case with a zero standard error."""
         return self.mean / self.error if self.mean else 0.0
 
     @property
@@ -80,13 +80,13 @@ class Difference:
         """Compute the total number of seeds per recipe that detects a true difference with 80% power."""
         ratio = self.deviation / effect
 
-        def freedom(seeds: int) -> float:
-            own = (seeds - 1) * (1 if self.pairs else 2)
-            return max(self.freedom, own) if self.is_borrowed else own
+        def degrees_of_freedom(seeds: int) -> float:
+            sample_df = (seeds - 1) * (1 if self.pairs else 2)
+            return max(self.freedom, sample_df) if self.is_borrowed else sample_df
 
         # The z-test's sample size is a close lower bound.
         seeds = max(1 if self.is_borrowed else 2, math.ceil((detectable(math.inf) * ratio) ** 2))
-        while seeds < 1000 and detectable(freedom(seeds)) * ratio > math.sqrt(seeds):
+        while seeds < 1000 and detectable(degrees_of_freedom(seeds)) * ratio > math.sqrt(seeds):
             seeds += 1
         return seeds
 
@@ -94,8 +94,8 @@ class Difference:
 def difference(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool | None = None) -> Difference | None:
     """Test B minus A.
 
-    Two recipes on their own with the same seeds get the paired t-test. Otherwise the test is unpaired and uses every
-    run, unless the seed effect is clear and pairing gives the narrower interval.
+    Two recipes with the same seeds, outside a larger study, get the paired t-test. Otherwise the test is unpaired and
+    uses every run, unless the seed effect is clear and pairing gives the narrower interval.
 
     Args:
         noise: The study's variance estimate; None uses only these runs.
@@ -106,8 +106,8 @@ def difference(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool 
     """
     a, b = independent_runs(a, noise), independent_runs(b, noise)
     if are_pairs is not None:
-        return _paired(a, b, noise) if are_pairs else _unpaired(a, b, noise)
-    paired, unpaired = _paired(a, b, noise), _unpaired(a, b, noise)
+        return _paired_test(a, b, noise) if are_pairs else _unpaired_test(a, b, noise)
+    paired, unpaired = _paired_test(a, b, noise), _unpaired_test(a, b, noise)
     if paired is None or unpaired is None:
         return unpaired
     same_seeds = a.keys() == b.keys()
@@ -136,7 +136,7 @@ def rounding_step(losses: Iterable[float]) -> float:
     return 10.0 ** -next((digits for digits in range(12) if all(round(x, digits) == x for x in values)), 12)
 
 
-def _paired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
+def _paired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     gaps = [b[seed] - a[seed] for seed in a if seed in b]
     is_given = noise is not None and not noise.is_moderated
     if len(gaps) < (1 if is_given else 2):
@@ -149,7 +149,7 @@ def _paired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     if noise is not None:
         prior = Variance(2 * noise.sigma**2, noise.freedom)
         if is_given and prior.value:
-            estimate, test = prior, _common_sd_test(prior)
+            estimate, test = prior, _name_common_sd_test(prior)
         # Near-identical recipes give a tiny prior, which must not lend degrees of freedom to a much noisier pair.
         elif prior.value and f_tail(sample.value / prior.value, sample.df, prior.df) >= PRETEST_LEVEL:
             # Similar recipes repeat each other's residuals, so the ANOVA overstates its degrees of freedom.
@@ -161,14 +161,14 @@ def _paired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     return Difference(fmean(gaps), sd / math.sqrt(pairs), estimate.df, pairs, sd, estimate is not sample, test)
 
 
-def _unpaired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
+def _unpaired_test(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     small, large = sorted((a, b), key=len)
     small_var, large_var = sample_variance(small.values()), sample_variance(large.values())
     max_df = small_var.df + large_var.df
     if noise is not None:
         small_var, large_var = noise.variance(small.values()), noise.variance(large.values())
         max_df = max(max_df, min(max_df + PRIOR_DF, noise.spread_freedom))  # both sides share one prior
-        test = "moderated Welch t-test" if noise.is_moderated else _common_sd_test(large_var)
+        test = "moderated Welch t-test" if noise.is_moderated else _name_common_sd_test(large_var)
     elif len(small) == 1:
         small_var, test = large_var, "Student's t-test (prediction interval)"
     elif len(small) < len(large) and small_var.df < PRIOR_DF:
@@ -186,24 +186,33 @@ def _unpaired(a: Runs, b: Runs, noise: Noise | None) -> Difference | None:
     return Difference(mean, math.sqrt(total), df, 0, sd, test != "Welch's t-test", test)
 
 
-def _common_sd_test(common: Variance) -> str:
+def _name_common_sd_test(common: Variance) -> str:
     return "z-test with the given sd" if math.isinf(common.df) else "t-test with the pooled sd"
 
 
-def bearable_noise(apart: float, seeds: int, others: int) -> float:
-    """The standard deviation over seeds up to which two means so far apart are shown to differ, if it were known."""
-    return abs(apart) / t_quantile(0.975, math.inf) / math.sqrt(1 / seeds + 1 / others)
+def bearable_noise(gap: float, seeds: int, other_seeds: int) -> float:
+    """Compute the largest known sd across seeds at which a gap between two means is significant (z-test)."""
+    return abs(gap) / t_quantile(0.975, math.inf) / math.sqrt(1 / seeds + 1 / other_seeds)
 
 
 def pairing_gain(a: Runs, b: Runs) -> tuple[float, float]:
-    """What common seeds are worth: the correlation of the two recipes over them, and how many times as many seeds an
-    unpaired comparison would need. NaN where there is no scatter, or fewer than three: two always lie on a line."""
+    """Measure the benefit of pairing by seed.
+
+    Returns:
+        The correlation of the two recipes across shared seeds, and the factor by which an unpaired test needs more
+        seeds. Both are NaN if a variance is zero or there are fewer than three shared seeds, since two points are
+        always perfectly correlated.
+    """
     common = [seed for seed in a if seed in b]
     if len(common) < 3:
         return math.nan, math.nan
     x, y = [a[seed] for seed in common], [b[seed] for seed in common]
-    of_a, of_b, of_both = variance(x), variance(y), variance([q - p for p, q in zip(x, y, strict=True)])
-    if 0 in (of_a, of_b):
+    variance_a, variance_b, difference_variance = (
+        variance(x),
+        variance(y),
+        variance([q - p for p, q in zip(x, y, strict=True)]),
+    )
+    if 0 in (variance_a, variance_b):
         return math.nan, math.nan
-    correlation = (of_a + of_b - of_both) / (2 * math.sqrt(of_a * of_b))
-    return correlation, (of_a + of_b) / of_both if of_both else math.inf
+    correlation = (variance_a + variance_b - difference_variance) / (2 * math.sqrt(variance_a * variance_b))
+    return correlation, (variance_a + variance_b) / difference_variance if difference_variance else math.inf

@@ -1,7 +1,7 @@
-"""Two kinds of luck taken apart: which share of the scatter each makes, from runs of every pair of seeds.
+"""Split the variance of the final loss between initialization and data order, by a two-way random-effects ANOVA.
 
-The loss of weights i and data order j is y_ij = m + w_i + d_j + e_ij, all but m random; e is what the
-pair makes.
+With initialization seed i and data seed j, the loss is y_ij = m + w_i + d_j + e_ij. All terms but m are random, and e
+is the interaction. The design must be fully crossed: one run per pair of seeds.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ from dataclasses import dataclass
 
 import numpy as np
 
-_DRAWS = 100_000
+_NUM_SAMPLES = 100_000
 
 
 @dataclass(frozen=True)
-class Share:
-    """Of the variance of a single run's loss.
+class VarianceComponent:
+    """One component of the variance of a run's loss.
 
     Attributes:
-        deviation: Standard deviation that this luck alone makes, nats per target.
-        part: Its variance over that of all three.
-        interval: Where the part lies, 95%.
+        deviation: Standard deviation of this component, in nats per target.
+        part: Its fraction of the total variance.
+        interval: 95% CI of that fraction.
     """
 
     deviation: float
@@ -28,44 +28,47 @@ class Share:
     interval: tuple[float, float]
 
 
-def shares(losses: np.ndarray) -> tuple[Share, Share, Share]:
-    """Shares of the rows' luck, of the columns', and of what is left to the pair.
+def shares(losses: np.ndarray) -> tuple[VarianceComponent, VarianceComponent, VarianceComponent]:
+    """Estimate the variance components of the rows, the columns and their interaction.
 
-    The intervals are those of generalized pivotal quantities (Weerahandi 1993): each sum of squares over a chi-square,
-    drawn with a fixed generator.
+    The CIs use generalized pivotal quantities (Weerahandi 1993): each sum of squares is divided by chi-square samples
+    from a generator with a fixed seed.
 
     Args:
         losses: [I, J], at least 2 x 2.
+
     Raises:
-        ValueError: Fewer, or a loss that is not finite.
+        ValueError: The array is too small, or a loss is not finite.
     """
     rows, columns = losses.shape
     if min(rows, columns) < 2 or not np.isfinite(losses).all():
-        raise ValueError(f"{rows} x {columns} losses; at least 2 x 2 finite ones are needed")
+        raise ValueError(f"got {rows} x {columns} losses; expected at least 2 x 2, all finite")
     mean = losses.mean()
-    of_rows, of_columns = losses.mean(axis=1) - mean, losses.mean(axis=0) - mean
-    rest = losses - mean - of_rows[:, None] - of_columns
-    squares = np.array([columns * of_rows @ of_rows, rows * of_columns @ of_columns, (rest**2).sum()])
-    freedom = np.array([rows - 1, columns - 1, (rows - 1) * (columns - 1)])
-    found = _variances(squares / freedom, rows, columns)
-    drawn = _variances(squares / np.random.default_rng(0).chisquare(freedom, (_DRAWS, 3)), rows, columns)
-    ends = np.quantile(drawn / drawn.sum(axis=1, keepdims=True), (0.025, 0.975), axis=0)
-    parts = found / found.sum() if found.sum() else found
+    row_effects, column_effects = losses.mean(axis=1) - mean, losses.mean(axis=0) - mean
+    residuals = losses - mean - row_effects[:, None] - column_effects
+    squares = np.array(
+        [columns * row_effects @ row_effects, rows * column_effects @ column_effects, (residuals**2).sum()]
+    )
+    df = np.array([rows - 1, columns - 1, (rows - 1) * (columns - 1)])
+    estimates = _solve_variances(squares / df, rows, columns)
+    samples = _solve_variances(squares / np.random.default_rng(0).chisquare(df, (_NUM_SAMPLES, 3)), rows, columns)
+    bounds = np.quantile(samples / samples.sum(axis=1, keepdims=True), (0.025, 0.975), axis=0)
+    fractions = estimates / estimates.sum() if estimates.sum() else estimates
     first, second, third = (
-        Share(float(variance**0.5), float(part), (float(low), float(high)))
-        for variance, part, (low, high) in zip(found, parts, ends.T, strict=True)
+        VarianceComponent(float(variance**0.5), float(fraction), (float(low), float(high)))
+        for variance, fraction, (low, high) in zip(estimates, fractions, bounds.T, strict=True)
     )
     return first, second, third
 
 
-def _variances(mean_squares: np.ndarray, rows: int, columns: int) -> np.ndarray:
-    """Variances [..., 3] of row, column and rest from their mean squares [..., 3]; none is below zero."""
-    rest = mean_squares[..., 2]
+def _solve_variances(mean_squares: np.ndarray, rows: int, columns: int) -> np.ndarray:
+    """Convert mean squares [..., 3] to row, column and residual variances [..., 3], clipped at zero."""
+    residual = mean_squares[..., 2]
     return np.stack(
         [
-            np.maximum(0, mean_squares[..., 0] - rest) / columns,
-            np.maximum(0, mean_squares[..., 1] - rest) / rows,
-            rest,
+            np.maximum(0, mean_squares[..., 0] - residual) / columns,
+            np.maximum(0, mean_squares[..., 1] - residual) / rows,
+            residual,
         ],
         axis=-1,
     )

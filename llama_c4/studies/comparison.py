@@ -20,14 +20,14 @@ from llama_c4.studies.study import LossTable
 
 @dataclass(frozen=True)
 class Comparison:
-    """Every recipe of a study against one reference.
+    """The comparison of every recipe of a study with a reference recipe.
 
     Attributes:
-        ranking: The recipes without failed runs.
-        finite: The finished runs of all recipes.
-        noise: The variance estimate in the tests; None for two recipes that use only their own runs.
-        reference: The first of two recipes, or the best of more.
-        contrasts: Recipe → its finished runs minus the reference's, if a test is possible.
+        ranking: Ranking of the recipes that have no failed runs.
+        finite: Finite final losses of all recipes.
+        noise: Variance estimate used in the tests; None if two recipes are tested on their runs only.
+        reference: The first recipe if there are two, otherwise the best recipe.
+        contrasts: Recipe → test of its finished runs against the reference, if a test is possible.
         tie: Equivalence margin, in nats per token.
     """
 
@@ -42,8 +42,8 @@ class Comparison:
 
     @property
     def names(self) -> list[str]:
-        """Two recipes in the given order; more by rank, followed by those with failed runs."""
-        ranked = [place.recipe for place in self.ranking.places] if len(self.study.losses) > 2 else []
+        """Recipe names: in the given order if there are two, otherwise by rank with failed recipes last."""
+        ranked = [entry.recipe for entry in self.ranking.places] if len(self.study.losses) > 2 else []
         return list(dict.fromkeys([*ranked, *self.study.losses]))
 
     def is_complete(self, name: str) -> bool:
@@ -80,11 +80,11 @@ def compare(
     Raises:
         DataError: The table has means without an sd, or paired tests were requested without shared seeds.
     """
-    losses, known = study.samples(noise)
-    ranking, finite = ranking_of(losses, known=known, paired=paired), finite_runs(losses)
+    losses, known_noise = study.samples(noise)
+    ranking, finite = ranking_of(losses, known=known_noise, paired=paired), finite_runs(losses)
     estimate = ranking.noise or moderated(finite)
     if len(losses) == 2:
-        reference, shared_noise, contrasts, untested = next(iter(losses)), known, {}, list(finite)
+        reference, shared_noise, contrasts, untested = next(iter(losses)), known_noise, {}, list(finite)
     else:
         reference = (order_by_mean(losses) or order_by_mean(finite) or list(losses))[0]
         shared_noise, contrasts = estimate, dict(ranking.contrasts)
@@ -94,8 +94,8 @@ def compare(
             continue
         if paired:
             check_pairs(finite, reference, name)
-        if gap := difference(finite[reference], finite[name], shared_noise, are_pairs=paired):
-            contrasts[name] = Contrast(gap, len(finite))
+        if diff := difference(finite[reference], finite[name], shared_noise, are_pairs=paired):
+            contrasts[name] = Contrast(diff, len(finite))
     warnings = [*study.warnings, *check_losses(study.losses, estimate, is_mean=study.is_mean)]
     return Comparison(study, ranking, finite, shared_noise, reference, contrasts, tie, warnings)
 
@@ -103,7 +103,7 @@ def compare(
 def record(comparison: Comparison) -> dict[str, Any]:
     """Convert a comparison to JSON values at full precision."""
     study, noise = comparison.study, comparison.noise
-    places = {place.recipe: place for place in comparison.ranking.places}
+    entries = {entry.recipe: entry for entry in comparison.ranking.places}
     result: dict[str, Any] = {
         "measured": study.measured,
         "tie": comparison.tie,
@@ -114,31 +114,31 @@ def record(comparison: Comparison) -> dict[str, Any]:
         "methods": describe_methods(comparison.contrasts.values()),
     }
     for name in comparison.names:
-        runs, place = study.losses[name], places.get(name)
+        runs, entry = study.losses[name], entries.get(name)
         row: dict[str, Any] = {"recipe": name, "seeds": len(runs)}
         row["diverged"] = len(runs) - len(comparison.finite.get(name, ()))
         row["mean"], row["sd"], row["median"] = (None,) * 3 if row["diverged"] else comparison.summarize(name)
         if not study.is_mean:
             row["losses"] = _finite({draw.seed: loss for draw, loss in runs.items()})
-        if len(study.losses) > 2 and place is not None and place.may_be_best is not None:
-            ends = None if place.behind_low is None else [place.behind_low, place.behind_high]
-            row |= {"behind_best": ends, "may_be_best": place.may_be_best}
+        if len(study.losses) > 2 and entry is not None and entry.may_be_best is not None:
+            interval = None if entry.behind_low is None else [entry.behind_low, entry.behind_high]
+            row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
         if name in comparison.contrasts:
             # A separate key keeps scripts that read `difference` from accepting a recipe that diverges.
             key = "difference" if comparison.is_complete(name) else "finished_runs_difference"
-            (result if len(study.losses) == 2 else row)[key] = _record_contrast(comparison, name)
+            (result if len(study.losses) == 2 else row)[key] = _contrast_to_json(comparison, name)
         result["recipes"].append(row)
     return result
 
 
-def _record_contrast(comparison: Comparison, name: str) -> dict[str, Any]:
+def _contrast_to_json(comparison: Comparison, name: str) -> dict[str, Any]:
     study, contrast = comparison.study, comparison.contrasts[name]
-    gap = contrast.difference
-    values = asdict(gap) | {"t": gap.t, "p": contrast.p, "interval": list(contrast.interval)}
+    diff = contrast.difference
+    values = asdict(diff) | {"t": diff.t, "p": contrast.p, "interval": list(contrast.interval)}
     if len(study.losses) == 2:
         values["correlation"], values["pairing_gain"] = pairing_gain(*comparison.finite.values())
-        values |= {"could_show": gap.could_show, "seeds_for_tie": gap.seeds_for(comparison.tie)}
-        values["interval_on_other_text"] = None if study.text is None else list(on_other_text(gap, study.text))
+        values |= {"could_show": diff.could_show, "seeds_for_tie": diff.seeds_for(comparison.tie)}
+        values["interval_on_other_text"] = None if study.text is None else list(on_other_text(diff, study.text))
     return _finite(values | {"verdict": comparison.verdict(name)})
 
 

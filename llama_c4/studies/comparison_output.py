@@ -37,18 +37,18 @@ def build_table(comparison: Comparison) -> Table:
     """Build one row per recipe, with the methods and warnings as notes."""
     finite, reference = comparison.finite, comparison.reference
     reference_mean = comparison.summarize(reference)[0]
-    worse = {place.recipe for place in comparison.ranking.places if place.may_be_best is False}
+    worse = {entry.recipe for entry in comparison.ranking.places if entry.may_be_best is False}
     rows: list[list[Cell]] = []
     for name in comparison.names:
         mean, sd, _ = comparison.summarize(name)
         contrast, count = comparison.contrasts.get(name), len(finite.get(name, ()))
-        gap = None if name == reference or mean is None or reference_mean is None else mean - reference_mean
+        diff = None if name == reference or mean is None or reference_mean is None else mean - reference_mean
         result = "reference" if name == reference else "worse (one run, no CI)" if name in worse else "not tested"
         if contrast is not None:
-            gap = contrast.difference.mean
-            result = _RESULTS[comparison.verdict(name)] + _qualify(comparison, name)
+            diff = contrast.difference.mean
+            result = _RESULTS[comparison.verdict(name)] + _format_caveats(comparison, name)
         counts = [Number(count, "d"), Number(len(comparison.study.losses[name]) - count, "d")]
-        numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(gap, "+.4f")]
+        numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
         rows.append([name, *counts, *numbers, *contrast_cells(contrast), result])
     caption = (
         f"Mean and sd of the final loss over n finished runs, in nats per token; differences from {reference}; "
@@ -62,13 +62,17 @@ def format_text(comparison: Comparison) -> str:
     """Format the human-readable report."""
     names, measured = comparison.names, comparison.study.measured
     if len(names) == 1:
-        lines = [f"{names[0]}, {measured}: one recipe; name another to compare it with"]
-        facts = [("loss", _summary(comparison, names[0]))]
+        lines = [f"{names[0]}, {measured}: only one recipe; pass a second recipe to compare"]
+        facts = [("loss", _format_summary(comparison, names[0]))]
     elif len(names) == 2:
-        lines, facts = [f"{names[1]} against {names[0]}, {measured}"], list(_two_recipes(comparison))
+        lines, facts = [f"{names[1]} vs. {names[0]}, {measured}"], list(_describe_two_recipes(comparison))
     else:
-        lines = [f"{counted(len(names), 'recipe')}, {measured}, lowest mean first", *_table_lines(comparison), ""]
-        facts = list(_many_recipes(comparison))
+        lines = [
+            f"{counted(len(names), 'recipe')}, {measured}, lowest mean first",
+            *_format_table_lines(comparison),
+            "",
+        ]
+        facts = list(_describe_many_recipes(comparison))
     if comparison.contrasts:
         methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
         facts += [("" if index else "methods", line) for index, line in enumerate(methods)]
@@ -77,48 +81,51 @@ def format_text(comparison: Comparison) -> str:
     return "\n".join(map(printable, lines))
 
 
-def _table_lines(comparison: Comparison) -> list[str]:
+def _format_table_lines(comparison: Comparison) -> list[str]:
     table = narrow_table(build_table(comparison))
     return [f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()]
 
 
-def _two_recipes(comparison: Comparison) -> Facts:
+def _describe_two_recipes(comparison: Comparison) -> Facts:
     study, finite = comparison.study, comparison.finite
     a, b = comparison.names
     for name in (a, b):
-        yield "loss", f"{name}: {_summary(comparison, name)}"
+        yield "loss", f"{name}: {_format_summary(comparison, name)}"
     if len(finite) < 2:
         yield "result", "no test: both recipes need a finished run"
         return
     if (contrast := comparison.contrasts.get(b)) is None:
-        yield "difference", f"{fmean(finite[b].values()) - fmean(finite[a].values()):+.4f}{_qualify(comparison, b)}"
+        yield (
+            "difference",
+            f"{fmean(finite[b].values()) - fmean(finite[a].values()):+.4f}{_format_caveats(comparison, b)}",
+        )
         yield "result", _NO_VARIANCE
         return
-    gap, verdict = contrast.difference, comparison.verdict(b)
-    yield from _noise(comparison)
-    yield "pairs", _pairs(comparison, gap)
-    yield "difference", f"{gap.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
+    diff, verdict = contrast.difference, comparison.verdict(b)
+    yield from _describe_seed_variance(comparison)
+    yield "pairs", _describe_pairing(comparison, diff)
+    yield "difference", f"{diff.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
     yield "test", format_test(contrast)
     if study.text is not None:
-        interval = format_interval(on_other_text(gap, study.text))
-        yield "other text", f"95% CI {interval}, including the sampling error of the validation text"
+        interval = format_interval(on_other_text(diff, study.text))
+        yield "with eval noise", f"95% CI {interval}, including the sampling error of the validation text"
     elif study.shared and comparison.is_complete(b):
-        yield "other text", "unknown: these runs have no per-batch validation sums; `llama-c4 evaluate` adds them"
+        yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
     if math.isfinite(correlation := pairing_gain(finite[a], finite[b])[0]):
         yield "correlation", f"{correlation:.2f} across {len(finite[a].keys() & finite[b].keys())} shared seeds"
-    yield "detectable effect", f"{gap.could_show:.4f} at 80% power"
+    yield "detectable effect", f"{diff.could_show:.4f} at 80% power"
     result = {
-        "shown": f"{b} is significantly {'worse' if gap.mean > 0 else 'better'} than {a}",
+        "shown": f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
         "equal": f"equivalent within {comparison.tie:g} (TOST)",
         "undecided": f"inconclusive: neither significant nor equivalent within {comparison.tie:g}",
     }[verdict]
-    if gap.error == 0:
+    if diff.error == 0:
         result = "identical losses for every shared seed: the difference is exactly 0"
-    yield "result", result + _qualify(comparison, b)
-    yield from _advice(comparison, b)
+    yield "result", result + _format_caveats(comparison, b)
+    yield from _advise(comparison, b)
 
 
-def _many_recipes(comparison: Comparison) -> Facts:
+def _describe_many_recipes(comparison: Comparison) -> Facts:
     study, ranking = comparison.study, comparison.ranking
     if len(ranking.places) < 2:
         yield "result", "no ranking: fewer than two recipes finished all their runs"
@@ -126,20 +133,23 @@ def _many_recipes(comparison: Comparison) -> Facts:
     if ranking.nearest is None:
         yield "result", _NO_VARIANCE
         return
-    yield from _noise(comparison)
-    if pairs := f"not all runs of a seed: {study.apart}" if study.apart else study.shared:
+    yield from _describe_seed_variance(comparison)
+    if pairs := f"some runs with the same seed are not paired: {study.apart}" if study.apart else study.shared:
         yield "pairs", pairs
     yield "detectable effect", f"{ranking.nearest.could_show:.4f} at 80% power, in an unadjusted test of the best two"
-    yield "selection bias", f"{ranking.luck:.4f} if all recipes were equal; rerun the best on new seeds to quote it"
+    yield (
+        "selection bias",
+        f"{ranking.luck:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
+    )
     result = "all others are significantly worse"
     if rivals := ranking.rivals:
         result = f"not significantly worse: {counted(len(rivals), 'other recipe')}"
     scope = "" if len(ranking.places) == len(study.losses) else " of the recipes without failed runs"
     yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
-    yield from _advice(comparison, ranking.places[1].recipe)
+    yield from _advise(comparison, ranking.places[1].recipe)
 
 
-def _advice(comparison: Comparison, name: str) -> Facts:
+def _advise(comparison: Comparison, name: str) -> Facts:
     pair = (comparison.reference, name)
     if name not in comparison.contrasts or comparison.verdict(name) != "undecided":
         return
@@ -149,35 +159,35 @@ def _advice(comparison: Comparison, name: str) -> Facts:
         yield "next", scope + advise_seeds(comparison.contrasts[name].difference, seeds, comparison.tie)
 
 
-def _noise(comparison: Comparison) -> Facts:
+def _describe_seed_variance(comparison: Comparison) -> Facts:
     if comparison.noise is not None:
         yield "sd across seeds", describe_noise(comparison.noise, comparison.study.lender)
 
 
-def _pairs(comparison: Comparison, gap: Difference) -> str:
+def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
     study = comparison.study
     a, b = comparison.finite.values()
     seeds = [seed_label(draw) for draw in a if draw in b]
     if not seeds:
         return f"none: {study.apart or ('only means are known' if study.is_mean else 'no seed in common')}"
-    if not gap.pairs:
+    if not diff.pairs:
         return f"not used ({counted(len(seeds), 'shared seed')}): all {len(a) + len(b):,} runs are compared unpaired"
-    listed = " ".join(seeds[:10]) + (" …" if len(seeds) > 10 else "")
-    text = f"{gap.pairs} (seeds {listed}): {study.shared or 'matched by seed label'}"
-    unmatched = len(a) + len(b) - 2 * gap.pairs
+    seed_list = " ".join(seeds[:10]) + (" …" if len(seeds) > 10 else "")
+    text = f"{diff.pairs} (seeds {seed_list}): {study.shared or 'matched by seed label'}"
+    unmatched = len(a) + len(b) - 2 * diff.pairs
     return f"{text}; --unpaired also uses the {counted(unmatched, 'unmatched run')}" if unmatched else text
 
 
-def _qualify(comparison: Comparison, name: str) -> str:
-    """Label a result that does not rest on all runs."""
-    limits = [] if comparison.is_complete(name) else ["finished runs only"]
+def _format_caveats(comparison: Comparison, name: str) -> str:
+    """Format the caveats of a result that does not use all runs; empty if it uses them all."""
+    caveats = [] if comparison.is_complete(name) else ["finished runs only"]
     if (contrast := comparison.contrasts.get(name)) and (pairs := contrast.difference.pairs):
         has_unmatched = pairs < max(len(comparison.finite[recipe]) for recipe in (name, comparison.reference))
-        limits += [f"{pairs} shared seeds only"] if has_unmatched else []
-    return f" ({', '.join(limits)})" if limits else ""
+        caveats += [f"{pairs} shared seeds only"] if has_unmatched else []
+    return f" ({', '.join(caveats)})" if caveats else ""
 
 
-def _summary(comparison: Comparison, name: str) -> str:
+def _format_summary(comparison: Comparison, name: str) -> str:
     count, total = len(comparison.finite.get(name, ())), len(comparison.study.losses[name])
     mean, sd, median = comparison.summarize(name)
     values = {"mean": mean, "sd": sd, "median": median if count > 2 else None}

@@ -1,4 +1,4 @@
-"""Warn about losses that undermine a test: failed runs, copies, coarse rounding, outliers and a wrong given sd."""
+"""Warn about losses that undermine a test: failed runs, identical losses, rounding, outliers and a wrong `--noise`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from llama_c4.stats.seed_variance import NEAR, PRETEST_LEVEL, Losses, Noise, Var
 from llama_c4.stats.t_tests import rounding_step
 
 MAX_WARNINGS = 3
-"""Warnings of each kind; the rest are counted."""
+"""Maximum number of warnings of each kind. Further warnings are only counted."""
 
 
 def finite_runs(losses: Losses) -> dict[str, dict[Any, float]]:
@@ -23,7 +23,7 @@ def finite_runs(losses: Losses) -> dict[str, dict[Any, float]]:
 
 
 def seed_label(seed: Any) -> str:
-    """Format a seed, which may be a `Draw`."""
+    """Format a seed or a `PairingKey`."""
     return str(getattr(seed, "seed", seed))
 
 
@@ -31,7 +31,8 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
     """Map recipes to the seed of an outlying run, lowest mean first.
 
     The run furthest from each recipe's median is tested by its externally studentized residual, at `PRETEST_LEVEL`
-    with a Bonferroni correction for all runs. The variance is the larger of the recipe's other runs' and the study's.
+    with a Bonferroni correction for all runs. The test uses the variance of the recipe's other runs or the study's
+    variance, whichever is larger.
     """
     losses = {name: runs for name, runs in finite_runs(losses).items() if len(set(runs.values())) > 1}
     samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
@@ -44,18 +45,18 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
             continue
         center = median(runs.values())
         suspect = max(runs, key=lambda seed: abs(runs[seed] - center))
-        others = [loss for seed, loss in runs.items() if seed != suspect]
-        rest = sample_variance(others)
-        squares = total_squares - samples[name].value * samples[name].df + rest.value * rest.df
-        study = Variance(squares / (total_df - 1), total_df - 1)
+        other_losses = [loss for seed, loss in runs.items() if seed != suspect]
+        other_variance = sample_variance(other_losses)
+        squares = total_squares - samples[name].value * samples[name].df + other_variance.value * other_variance.df
+        study_variance = Variance(squares / (total_df - 1), total_df - 1)
         if center > cutoff:
-            study = rest  # far from the best, a much larger variance is normal
+            study_variance = other_variance  # far from the best, a much larger variance is normal
         elif noise is not None and noise.recipes > 2:
             # Unstable recipes would mask the outlier in a pooled variance. The median is about half as efficient.
-            study = Variance(noise.spread**2, noise.spread_freedom / 2)
-        variance = max(rest.value, study.value, rounding_step(runs.values()) ** 2 / 12)
-        t = (runs[suspect] - fmean(others)) / math.sqrt(variance * (1 + 1 / len(others)))
-        if t_tail(t, study.df) * (total_df + len(losses)) < PRETEST_LEVEL:
+            study_variance = Variance(noise.spread**2, noise.spread_freedom / 2)
+        variance = max(other_variance.value, study_variance.value, rounding_step(runs.values()) ** 2 / 12)
+        t = (runs[suspect] - fmean(other_losses)) / math.sqrt(variance * (1 + 1 / len(other_losses)))
+        if t_tail(t, study_variance.df) * (total_df + len(losses)) < PRETEST_LEVEL:
             outliers[name] = suspect
     return outliers
 
@@ -64,15 +65,15 @@ def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) 
     """List the warnings for a study.
 
     Args:
-        is_mean: Whether each recipe's losses only repeat its mean.
+        is_mean: Whether each recipe's losses are copies of its mean, as in a table of means.
     """
     losses = {name or "the recipe": runs for name, runs in losses.items()}
     finite = finite_runs(losses)
-    checks = {"failed runs": _failures(losses, finite)}
+    checks = {"failed runs": _check_failed_runs(losses, finite)}
     if not is_mean:
-        checks["identical losses"] = _copies(finite)
-        checks["an outlier"] = _outliers(finite, noise)
-        checks["a larger sd than given"] = _excess_variances(finite, noise)
+        checks["identical losses"] = _check_identical_losses(finite)
+        checks["an outlier"] = _check_outliers(finite, noise)
+        checks["a larger sd than given"] = _check_given_sd(finite, noise)
     warnings = []
     for problem, check in checks.items():
         messages = list(check)
@@ -88,7 +89,7 @@ def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) 
     return warnings
 
 
-def _failures(losses: Losses, finite: Losses) -> Iterator[str]:
+def _check_failed_runs(losses: Losses, finite: Losses) -> Iterator[str]:
     for name, runs in losses.items():
         if failed := len(runs) - len(finite.get(name, ())):
             text = f"{name}: {failed} of {len(runs)} runs diverged or failed ({failed / len(runs):.0%})"
@@ -97,7 +98,7 @@ def _failures(losses: Losses, finite: Losses) -> Iterator[str]:
             yield text
 
 
-def _copies(losses: Losses) -> Iterator[str]:
+def _check_identical_losses(losses: Losses) -> Iterator[str]:
     for name, runs in losses.items():
         if len(runs) > 1 and len(values := set(runs.values())) == 1:
             yield (
@@ -106,7 +107,7 @@ def _copies(losses: Losses) -> Iterator[str]:
             )
 
 
-def _outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
+def _check_outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
     for name, seed in find_outliers(losses, noise).items():
         runs = losses[name]
         yield (
@@ -115,7 +116,7 @@ def _outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
         )
 
 
-def _excess_variances(losses: Losses, noise: Noise | None) -> Iterator[str]:
+def _check_given_sd(losses: Losses, noise: Noise | None) -> Iterator[str]:
     if noise is None or math.isfinite(noise.spread_freedom):
         return
     for name, runs in losses.items():

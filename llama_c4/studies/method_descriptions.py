@@ -20,22 +20,24 @@ def format_interval(interval: tuple[float, float]) -> str:
 
 def format_test(contrast: Contrast) -> str:
     """Format a test for a sentence: `paired t-test, t(2) = 25.71, p = 0.0015`."""
-    gap = contrast.difference
-    statistic = "z" if math.isinf(gap.freedom) else f"t({round(gap.freedom, 1):g})"
-    return f"{gap.test}, {statistic} = {gap.t:.2f}, {'adjusted ' if contrast.recipes > 2 else ''}{format_p(contrast.p)}"
+    diff = contrast.difference
+    statistic = "z" if math.isinf(diff.freedom) else f"t({round(diff.freedom, 1):g})"
+    return (
+        f"{diff.test}, {statistic} = {diff.t:.2f}, {'adjusted ' if contrast.recipes > 2 else ''}{format_p(contrast.p)}"
+    )
 
 
 def contrast_cells(contrast: Contrast | None) -> list[Cell]:
-    """Fill `TEST_COLUMNS`."""
+    """Build the cells of `TEST_COLUMNS`; they are empty if there is no test."""
     if contrast is None:
         return [""] * len(TEST_COLUMNS)
-    gap = contrast.difference
-    ends = [Number(end, "+.4f") for end in contrast.interval]
-    return [*ends, Number(gap.t, ".2f"), Number(gap.freedom, ".1f"), Number(contrast.p, "p"), gap.test]
+    diff = contrast.difference
+    bounds = [Number(end, "+.4f") for end in contrast.interval]
+    return [*bounds, Number(diff.t, ".2f"), Number(diff.freedom, ".1f"), Number(contrast.p, "p"), diff.test]
 
 
 def narrow_table(table: Table) -> Table:
-    """Drop the columns that a page can spare: t, empty ones, zero failures and a test that the methods name."""
+    """Drop t, empty columns, `failed` if no run failed, and `test` if all rows use the same test."""
     kept = []
     for column, name in enumerate(table.header):
         values = {str(row[column]) for row in table.rows} - {""}
@@ -46,7 +48,7 @@ def narrow_table(table: Table) -> Table:
 
 
 def describe_methods(contrasts: Collection[Contrast]) -> str:
-    """Write the methods of a table with its assumptions; tests/stats/test_error_rates.py measures the rates."""
+    """Describe the tests and their assumptions. tests/stats/test_error_rates.py measures the quoted error rates."""
     if not contrasts:
         return "No significance test was possible."
     tests = " or ".join(sorted({contrast.difference.test for contrast in contrasts}))
@@ -56,8 +58,8 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
         text += f" P-values and 95% CIs are Tukey-adjusted for all pairs of {recipes:,} recipes."
     if "moderated" in tests and recipes > 2:
         return (
-            f"{text} Small variances were shrunk towards that of the best recipes. If variances or correlations differ "
-            "widely, the family-wise error rate exceeds 5% (7% in simulations with 3 seeds)."
+            f"{text} Small variances were shrunk towards the variance of the best recipes. If variances or "
+            "correlations differ widely, the family-wise error rate exceeds 5% (7% in simulations with 3 seeds)."
         )
     if "moderated" in tests:
         return (
@@ -70,7 +72,7 @@ def describe_methods(contrasts: Collection[Contrast]) -> str:
 
 
 def describe_noise(noise: Noise, source: str = "") -> str:
-    """Format the sd across seeds with its origin; `source` locates the recipes, such as `of stage 20m`."""
+    """Format the sd across seeds and its origin. `source` qualifies the recipes, such as `of stage 20m`."""
     if math.isinf(noise.spread_freedom):
         return f"{noise.spread:.4f} (as given)"
     estimator = "median-based" if noise.is_moderated and noise.recipes > 2 else "pooled"
@@ -79,11 +81,11 @@ def describe_noise(noise: Noise, source: str = "") -> str:
     return f"{text}; the seed explains {noise.share:.0%} of the variance" if noise.has_seed_effect else text
 
 
-def advise_seeds(gap: Difference, seeds: int, tie: float) -> str:
-    """State the sample size that resolves an inconclusive gap, given the smaller recipe's number of seeds."""
-    effect = max(tie, abs(gap.mean))
-    needed = gap.seeds_for(effect)
-    if needed <= seeds and gap.could_show <= effect:
+def advise_seeds(diff: Difference, seeds: int, tie: float) -> str:
+    """Recommend a sample size for an inconclusive difference. `seeds` is the smaller of the two seed counts."""
+    effect = max(tie, abs(diff.mean))
+    needed = diff.seeds_for(effect)
+    if needed <= seeds and diff.could_show <= effect:
         plan = f"compare only these two recipes, on {max(3, seeds)} new seeds"
     else:
         plan = f"detecting {effect:.2g} needs about {max(needed, seeds + 1):,} seeds per recipe in total"

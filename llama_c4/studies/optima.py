@@ -29,27 +29,27 @@ from llama_c4.studies.study import LossTable
 
 _DECAY_KEY = re.compile(r"(beta_?\d?|momentum)$")
 _LOGARITHM_KEY = re.compile(r"log_?(2|10)")
-_SIZE_WORD = re.compile(
+_MODEL_SIZE_PATTERN = re.compile(
     r"(\S+\.)?(model_|n_?|num_|d_|hidden_)?(model|size|params|parameters|width|depth|dim|embd|layers?)=.*|[\d.]+[kmb]",
     re.IGNORECASE,
 )
-"""The parts of a table's recipe name that give the model size, such as `model=20m`, `n_layer=6` or `90M`."""
-_DIGITS = 3
-_MORE_SEEDS = 2
+"""Matches the model size in a table's recipe name, such as `model=20m`, `n_layer=6` or `90M`."""
+_SIGNIFICANT_DIGITS = 3
+_EXTRA_SEEDS = 2
 
 
 @dataclass(frozen=True)
 class Optimum:
-    """The response to a setting, all others being the same.
+    """The loss as a function of one hyperparameter, with all other settings fixed.
 
     Attributes:
-        others: What tells them from those of the other responses; empty where there is one.
-        losses: Value → seed → loss, in the order of the values.
-        found: None where every value has runs that diverged.
+        label: The fixed settings that distinguish this response from the others; empty if it is the only response.
+        losses: Value → seed → loss, sorted by value.
+        fit: The estimated optimum; None if every value has a diverged run.
         noise: The variance across seeds at this model size; None if it is unknown.
-        off_axis: For values outside `scale`, such as 0 or a beta of 1: their loss minus the loss of the best value;
-            None if it has no CI.
-        runs: The runs of the best value; empty for a table.
+        off_axis: Value outside `scale`, such as 0 or a beta of 1 → its loss minus the best value's loss; None if the
+            difference has no CI.
+        runs: The runs of the best value; empty if the losses come from a table.
     """
 
     key: str
@@ -67,23 +67,23 @@ class Optimum:
 
     @property
     def tested(self) -> list[float]:
-        """The values on the axis."""
+        """The tested values that are within the range of `scale`."""
         return [value for value in self.losses if value in self.scale]
 
     @property
     def beyond(self) -> list[float]:
-        """New values outside the tested ones, where the optimum may lie there."""
+        """Values to test next outside the tested range, if the optimum may be outside it."""
         return [] if self.found is None else self._typed(self.found.beyond)
 
     @property
     def between(self) -> list[float]:
-        """New values between the tested ones, which a curve needs."""
+        """Values to test next between the tested values, if the grid is too coarse for a fit."""
         return [] if self.found is None else self._typed(self.found.between)
 
     def decimals(self, value: float) -> int:
         """Count the decimals for three significant digits of a value, of 1 - beta, or of a linear axis's step."""
         magnitude = self.scale.step or (1 - value if self.scale is MEMORY else value)
-        return _DIGITS - 1 - math.floor(math.log10(magnitude))
+        return _SIGNIFICANT_DIGITS - 1 - math.floor(math.log10(magnitude))
 
     def typed(self, value: float) -> float:
         """Round a computed value for display and for overrides."""
@@ -136,11 +136,11 @@ def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: flo
     for recipe in recipes:
         run = recipe.runs[0]
         if _is_number(value := run.settings.get(key)):
-            groups.setdefault(_without(run, key).recipe, {})[value] = recipe
+            groups.setdefault(_drop_setting(run, key).recipe, {})[value] = recipe
     swept = {identity: list(group.values()) for identity, group in groups.items() if len(group) > 1}
     if not swept:
-        raise CheckpointError(_nothing_varies(runs, recipes, key))
-    settings = [_without(group[0].runs[0], key).settings for group in swept.values()]
+        raise CheckpointError(_format_no_sweep_error(runs, recipes, key))
+    settings = [_drop_setting(group[0].runs[0], key).settings for group in swept.values()]
     names, series = dict(zip(swept, labels(settings), strict=True)), []
     for identity, group in groups.items():
         # A set, because the hyperparameter itself may change the size.
@@ -150,19 +150,30 @@ def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: flo
     responses = _estimate_all(key, series, noise, tie)
     used = {recipe.label for group in swept.values() for recipe in group}
     unused = [recipe.label for recipe in recipes if recipe.label not in used]
-    return Optima(key, tie, responses, _over_sizes(key, responses), _warn_unused(key, unused) + _check_runs(responses))
+    return Optima(
+        key,
+        tie,
+        responses,
+        _fit_size_scaling(key, responses),
+        _describe_unused_recipes(key, unused) + _check_runs(responses),
+    )
 
 
-def _over_sizes(key: str, responses: Sequence[Optimum]) -> Transfer | None:
-    """How the optimum moves; None unless each response is that of another size and nothing else differs."""
-    runs = [one.runs[0] for one in responses if one.runs]
-    others = [name for name in differing([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)]
-    if any(one.scale is not PLAIN for one in responses) or not all(name.startswith("model.") for name in others):
+def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None:
+    """Fit the scaling of the optimum with model size; None unless the responses differ only in model size."""
+    runs = [optimum.runs[0] for optimum in responses if optimum.runs]
+    varying_keys = [name for name in differing([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)]
+    if any(optimum.scale is not PLAIN for optimum in responses) or not all(
+        name.startswith("model.") for name in varying_keys
+    ):
         return None
     valleys = {
         size: valley
-        for one in responses
-        if one.runs and one.found and (valley := one.found.valley) and (size := one.runs[0].num_parameters)
+        for optimum in responses
+        if optimum.runs
+        and optimum.found
+        and (valley := optimum.found.valley)
+        and (size := optimum.runs[0].num_parameters)
     }
     return transfer(valleys) if len(valleys) == len(responses) else None
 
@@ -174,32 +185,35 @@ def optima_of_table(study: LossTable, key: str, *, tie: float = TIE, noise: floa
         DataError: No two recipes differ only in the hyperparameter, or a run is listed twice.
     """
     groups: dict[tuple[str, ...], _Series] = {}
-    series_of: dict[str, _Series] = {}
+    series_by_recipe: dict[str, _Series] = {}
     for recipe, losses in study.losses.items():
-        words = [word for word in re.split(r"\s|,(?!\d)", recipe) if word]
-        setting = next((word for word in words if word.startswith(f"{key}=")), "")
+        parts = [part for part in re.split(r"\s|,(?!\d)", recipe) if part]
+        setting = next((part for part in parts if part.startswith(f"{key}=")), "")
         if (value := _parse_number(setting.partition("=")[2])) is None:
             continue
-        others = [word for word in words if word != setting]
-        size = frozenset(filter(_SIZE_WORD.fullmatch, others))
-        series_of[recipe] = groups.setdefault(tuple(sorted(others)), _Series(" ".join(others), size, {}))
-        cell = series_of[recipe].losses.setdefault(value, {})
-        if repeated := cell.keys() & losses.keys():
+        other_parts = [part for part in parts if part != setting]
+        size = frozenset(filter(_MODEL_SIZE_PATTERN.fullmatch, other_parts))
+        series_by_recipe[recipe] = groups.setdefault(
+            tuple(sorted(other_parts)), _Series(" ".join(other_parts), size, {})
+        )
+        losses_by_seed = series_by_recipe[recipe].losses.setdefault(value, {})
+        if repeated := losses_by_seed.keys() & losses.keys():
             raise DataError(
-                f"{study.measured}: seed {min(repeated).seed} of {formatting.printable(recipe)} "
-                "also appears under another "
-                "spelling of this recipe. Remove one of the rows."
+                f"{study.measured}: seed {min(repeated).seed} of {formatting.printable(recipe)} also appears under "
+                "another spelling of this recipe. Remove one of the rows."
             )
-        cell |= losses
+        losses_by_seed |= losses
         if recipe in study.deviations:
-            series_of[recipe].summaries.append((fmean(losses.values()), study.deviations[recipe], len(losses)))
+            series_by_recipe[recipe].summaries.append((fmean(losses.values()), study.deviations[recipe], len(losses)))
     responses = _estimate_all(key, list(groups.values()), noise, tie)
     if not responses:
         keys = dict.fromkeys(re.findall(r"([^\s,=]+)=", " ".join(study.losses)))
-        hint = f"Their settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
-        raise DataError(f"--over {key}: no two recipes of {study.measured} differ only in this number. {hint}")
-    unused = [recipe for recipe in study.losses if recipe not in series_of or len(series_of[recipe].losses) < 2]
-    warnings = [*study.warnings, *_warn_unused(key, unused), *_check_runs(responses, is_mean=study.is_mean)]
+        hint = f"Available settings: {', '.join(list(keys)[:5])}." if keys else f"Name recipes like {key}=0.004."
+        raise DataError(f"--over {key}: no two recipes of {study.measured} differ only in this setting. {hint}")
+    unused = [
+        recipe for recipe in study.losses if recipe not in series_by_recipe or len(series_by_recipe[recipe].losses) < 2
+    ]
+    warnings = [*study.warnings, *_describe_unused_recipes(key, unused), *_check_runs(responses, is_mean=study.is_mean)]
     return Optima(key, tie, responses, warnings=warnings)
 
 
@@ -211,7 +225,7 @@ def _parse_number(text: str) -> float | None:
     return None if math.isnan(value) else value
 
 
-def _warn_unused(key: str, recipes: Sequence[str]) -> list[str]:
+def _describe_unused_recipes(key: str, recipes: Sequence[str]) -> list[str]:
     if not recipes:
         return []
     names = "; ".join(map(formatting.printable, recipes[:5])) + ("; …" if recipes[5:] else "")
@@ -222,17 +236,17 @@ def _is_number(value: object) -> TypeGuard[float]:
     return isinstance(value, (int, float)) and not isinstance(value, bool)
 
 
-def _without(run: RunSummary, key: str) -> RunSummary:
+def _drop_setting(run: RunSummary, key: str) -> RunSummary:
     return dataclasses.replace(run, settings={name: value for name, value in run.settings.items() if name != key})
 
 
-def _nothing_varies(runs: Sequence[RunSummary], recipes: Sequence[RecipeRuns], key: str) -> str:
+def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeRuns], key: str) -> str:
     if not recipes:
-        return f"--over {key}: no run has a final loss yet; llama-c4 runs shows how far they are"
+        return f"--over {key}: no run has a final loss yet. Check their progress with `llama-c4 runs`."
     settings = [run.settings for run in runs]
     varying = [name for name in differing(settings) if name != SEED and all(_is_number(s.get(name)) for s in settings)]
-    way = f"name a number that varies here: {', '.join(varying[:5])}" if varying else "run other values of it first"
-    return f"--over {key}: no two finished runs differ in this number alone; {way}"
+    hint = f"Choose a numeric setting that varies: {', '.join(varying[:5])}" if varying else "Run more values first"
+    return f"--over {key}: no two finished runs differ only in this numeric setting. {hint}."
 
 
 def _choose_scale(key: str, values: Iterable[float]) -> Scale:
@@ -269,37 +283,44 @@ def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[
 
 def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Optimum:
     losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
-    found = response({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    fit = response({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
     off_axis = {
-        value: difference(losses[found.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
+        value: difference(losses[fit.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
         for value, runs in losses.items()
-        if found and value not in scale
+        if fit and value not in scale
     }
-    best_runs = series.recipes[found.best].runs if found and series.recipes else ()
-    return Optimum(key, series.name, losses, scale, noise, found, off_axis, best_runs)
+    best_runs = series.recipes[fit.best].runs if fit and series.recipes else ()
+    return Optimum(key, series.name, losses, scale, noise, fit, off_axis, best_runs)
 
 
-def next_sweep(one: Optimum) -> str:
-    """The command that says more of an optimum; empty where nothing does, or where this version cannot run it."""
-    seeds = sorted({run.seed for run in one.runs if isinstance(run.seed, int)})
-    if one.found is None or not seeds:
+def next_sweep(optimum: Optimum) -> str:
+    """Build the sweep command that refines an optimum; empty if none helps or this version cannot load the config."""
+    seeds = sorted({run.seed for run in optimum.runs if isinstance(run.seed, int)})
+    if optimum.found is None or not seeds:
         return ""
-    values = one.beyond or one.between
-    is_flat = one.found.interval == (None, None) and one.found.valley is None
-    if not one.beyond and (one.noise is None or is_flat):
-        values, seeds = list(one.losses), [seeds[-1] + step for step in range(1, 1 + _MORE_SEEDS)]
+    values = optimum.beyond or optimum.between
+    is_flat = optimum.found.interval == (None, None) and optimum.found.valley is None
+    if not optimum.beyond and (optimum.noise is None or is_flat):
+        values, seeds = list(optimum.losses), [seeds[-1] + step for step in range(1, 1 + _EXTRA_SEEDS)]
     if not values:
         return ""
-    run = one.runs[0]
+    run = optimum.runs[0]
     try:
         config = load_config(run.path)
-        words = overrides_of(config)
+        overrides = overrides_of(config)
     except ConfigError:
         return ""
-    kept = [word for word in words if word.partition("=")[0] not in (one.key, SEED)]
-    swept = [f"{key}={','.join(map(str, own))}" for key, own in ((one.key, values), (SEED, seeds))]
-    is_here = Path(config.run.output_dir).resolve() == run.path.parent
-    place = override("run.output_dir", config.run.output_dir if is_here else str(run.path.parent))
+    fixed = [item for item in overrides if item.partition("=")[0] not in (optimum.key, SEED)]
+    swept = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED, seeds))]
+    is_in_output_dir = Path(config.run.output_dir).resolve() == run.path.parent
+    output_override = override("run.output_dir", config.run.output_dir if is_in_output_dir else str(run.path.parent))
     return shlex.join(
-        ["llama-c4", "train", "-m", *kept, *swept, *([] if place == "run.output_dir=outputs" else [place])]
+        [
+            "llama-c4",
+            "train",
+            "-m",
+            *fixed,
+            *swept,
+            *([] if output_override == "run.output_dir=outputs" else [output_override]),
+        ]
     )

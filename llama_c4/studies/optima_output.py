@@ -22,11 +22,11 @@ def format_optima(optima: Optima) -> str:
     """Format one block per response, followed by the methods."""
     blocks = [f"{optima.key}: {counted(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
     for optimum in optima.responses:
-        rows = [(f"  {label}", text) for label, text in _rows(optimum, optima.tie)]
+        rows = [(f"  {label}", text) for label, text in _describe_optimum(optimum, optima.tie)]
         blocks.append("\n".join(filter(None, [formatting.printable(optimum.others), aligned(rows)])))
     if optima.over_sizes:
-        blocks.append(aligned(_transfer_rows(optima.over_sizes, optima.tie)))
-    return "\n\n".join(filter(None, [*blocks, "\n".join(_methods(optima))]))
+        blocks.append(aligned(_describe_transfer(optima.over_sizes, optima.tie)))
+    return "\n\n".join(filter(None, [*blocks, "\n".join(_describe_fit_methods(optima))]))
 
 
 def format_optimum(optimum: Optimum) -> str:
@@ -37,44 +37,51 @@ def format_optimum(optimum: Optimum) -> str:
     if response.valley:
         return f"{optimum.typed(response.valley.optimum)}, 95% CI {_format_range(optimum, response.interval)}"
     (low, high), tested = response.interval, optimum.tested
-    best = f"{response.best} is the best tested"
+    best = f"{response.best} is the best tested value"
     if low is None and high is None:
         return f"inconclusive from {tested[0]} to {tested[-1]}; {best}"
     if low is not None and high is not None:
         return f"between {low} and {high}; {best}" if optimum.noise else f"unknown; {best}"
     edge, side = (tested[0], f"below {high}") if low is None else (tested[-1], f"above {low}")
-    return f"{side}: still falling at {edge}" if response.best == edge else f"{side}, perhaps beyond {edge}; {best}"
+    return (
+        f"{side}: the loss is still decreasing at {edge}"
+        if response.best == edge
+        else f"{side}, perhaps beyond {edge}; {best}"
+    )
 
 
 def tabulate_optima(optima: Optima) -> Table:
     """Build a table with one row per response."""
     header = ["settings", "runs", f"best tested {optima.key}", "optimum", "95% CI low", "95% CI high", "method"]
-    rows, notes = list[list[Cell]](), [*_methods(optima), "An empty CI limit is unknown or beyond the tested values."]
+    rows, notes = (
+        list[list[Cell]](),
+        [*_describe_fit_methods(optima), "An empty CI limit is unknown or beyond the tested values."],
+    )
     for optimum in optima.responses:
         response, noise = optimum.found, optimum.noise
-        valley = response.valley if response else None
+        minimum = response.valley if response else None
         interval = response.interval if response and noise else (None, None)
-        values = [response.best if response else None, valley.optimum if valley else None, *interval]
+        values = [response.best if response else None, minimum.optimum if minimum else None, *interval]
         numbers = [Number(value, "g" if value is None else f".{max(0, optimum.decimals(value))}f") for value in values]
-        method = "cubic fit" if valley else "bracket" if response and noise else ""
+        method = "cubic fit" if minimum else "bracket" if response and noise else ""
         variance = [Number(noise.spread if noise else None, ".4f"), Number(noise.spread_freedom if noise else None)]
         rows.append([optimum.others, Number(optimum.num_runs, "d"), *numbers, method, *variance])
-        notes += [f"{optimum.others} {label}: {text}".strip() for label, text in _unfitted_rows(optimum)]
+        notes += [f"{optimum.others} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
     if optima.over_sizes:
-        notes += [f"{label}: {text}" for label, text in _transfer_rows(optima.over_sizes, optima.tie)]
+        notes += [f"{label}: {text}" for label, text in _describe_transfer(optima.over_sizes, optima.tie)]
     return Table([*header, "seed sd", "df"], rows, notes)
 
 
-def _methods(optima: Optima) -> list[str]:
+def _describe_fit_methods(optima: Optima) -> list[str]:
     """Name the methods behind the intervals, and their assumptions."""
-    valleys = [optimum.found.valley for optimum in optima.responses if optimum.found and optimum.noise]
+    minima = [optimum.found.valley for optimum in optima.responses if optimum.found and optimum.noise]
     sentences = []
-    if any(valleys):
+    if any(minima):
         sentences.append(
             "Optima are minima of a weighted cubic fit. Their CIs invert a t-test of its slope, assuming normal losses "
             f"and a lack of fit with an sd of {LACK_OF_FIT:.0%} of the loss above the minimum."
         )
-    if not all(valleys):
+    if not all(minima):
         sentences.append(
             "Without a fit, the 95% CI brackets all values that are not significantly worse than the best, assuming "
             "normal losses and a single minimum."
@@ -84,18 +91,18 @@ def _methods(optima: Optima) -> list[str]:
     return sentences
 
 
-def _rows(optimum: Optimum, tie: float) -> list[tuple[str, str]]:
+def _describe_optimum(optimum: Optimum, tie: float) -> list[tuple[str, str]]:
     rows = [("optimum", format_optimum(optimum))]
-    if optimum.found and (valley := optimum.found.valley):
-        rows.append(("plateau", f"{_format_range(optimum, valley.plateau)}: within {tie:g} of the minimum loss"))
-        if (misfit := valley.curve.misfit or 0.0) > 1.05:
+    if optimum.found and (minimum := optimum.found.valley):
+        rows.append(("plateau", f"{_format_range(optimum, minimum.plateau)}: within {tie:g} of the minimum loss"))
+        if (misfit := minimum.curve.misfit or 0.0) > 1.05:
             rows.append(("lack of fit", f"residuals are {misfit:.1f} standard errors, which widens the CI"))
-    rows += [("seed sd", _format_noise(optimum.noise)), *_unfitted_rows(optimum)]
+    rows += [("seed sd", _format_noise(optimum.noise)), *_describe_unfitted_values(optimum)]
     command = next_sweep(optimum)
     return [*rows, ("next", command)] if command else rows
 
 
-def _unfitted_rows(optimum: Optimum) -> list[tuple[str, str]]:
+def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
     """Describe the values that diverged or are off the axis."""
     rows = []
     for value, losses in optimum.losses.items():
@@ -104,7 +111,7 @@ def _unfitted_rows(optimum: Optimum) -> list[tuple[str, str]]:
         elif optimum.found and value in optimum.off_axis:
             best, difference = optimum.found.best, optimum.off_axis[value]
             delta = fmean(losses.values()) - fmean(optimum.losses[best].values())
-            text = f"Δ loss {difference.mean if difference else delta:+.4f} against {best:g}"
+            text = f"Δ loss {difference.mean if difference else delta:+.4f} vs. {best:g}"
             if difference:
                 low, high = difference.interval()
                 statistic = f"t({difference.freedom:.3g}) = {difference.t:.2f}, {format_p(difference.p)}"
@@ -113,15 +120,15 @@ def _unfitted_rows(optimum: Optimum) -> list[tuple[str, str]]:
     return rows
 
 
-def _transfer_rows(transfer: Transfer, tie: float) -> list[tuple[str, str]]:
+def _describe_transfer(transfer: Transfer, tie: float) -> list[tuple[str, str]]:
     small, large = formatting.count(transfer.sizes[0]), formatting.count(transfer.sizes[-1])
     low, high = transfer.interval
     caveat = "; a line through two points" if len(transfer.sizes) == 2 else ""
-    result = "it transfers" if transfer.most < tie else f"not significantly below {tie:g}"
+    result = "the optimum transfers" if transfer.most < tie else f"not significantly below {tie:g}"
     delta = f"Δ loss {transfer.cost:.4f}, at most {transfer.most:.4f}"
     return [
-        ("over sizes", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
-        ("transfer", f"the optimum of {small} at {large}: {delta}; {result}"),
+        ("size scaling", f"optimum ~ parameters^{transfer.slope:.2f}, 95% CI [{low:.2f}, {high:.2f}]{caveat}"),
+        ("transfer", f"using the {small} optimum at {large}: {delta}; {result}"),
     ]
 
 
@@ -131,8 +138,8 @@ def _format_noise(noise: Noise | None) -> str:
     return f"{noise.spread:.4f} ({'given' if math.isinf(noise.freedom) else f'df = {noise.spread_freedom:g}'})"
 
 
-def _format_range(optimum: Optimum, ends: Ends) -> str:
-    low, high = ends
+def _format_range(optimum: Optimum, bounds: Ends) -> str:
+    low, high = bounds
     first = f"below {optimum.tested[0]}" if low is None else optimum.typed(low)
     return f"[{first}, {f'above {optimum.tested[-1]}' if high is None else optimum.typed(high)}]"
 
@@ -143,43 +150,43 @@ def record(optima: Optima) -> dict[str, Any]:
     return {
         "over": optima.key,
         "tie": optima.tie,
-        "noise": _noise_record(max(noises, key=lambda noise: noise.spread_freedom, default=None)),
-        "responses": [_optimum_record(optimum) for optimum in optima.responses],
+        "noise": _noise_to_json(max(noises, key=lambda noise: noise.spread_freedom, default=None)),
+        "responses": [_optimum_to_json(optimum) for optimum in optima.responses],
         "over_sizes": optima.over_sizes and dataclasses.asdict(optima.over_sizes),
-        "methods": " ".join(_methods(optima)),
+        "methods": " ".join(_describe_fit_methods(optima)),
         "warnings": list(optima.warnings),
     }
 
 
-def _optimum_record(optimum: Optimum) -> dict[str, Any]:
+def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
     response = optimum.found
-    losses = {str(value): [_finite(loss) for loss in runs.values()] for value, runs in optimum.losses.items()}
-    fields: dict[str, Any] = {"others": optimum.others, "losses": losses, "noise": _noise_record(optimum.noise)}
+    losses = {str(value): [_finite_or_none(loss) for loss in runs.values()] for value, runs in optimum.losses.items()}
+    fields: dict[str, Any] = {"others": optimum.others, "losses": losses, "noise": _noise_to_json(optimum.noise)}
     if response is None:
         return fields | {"best": None}
-    valley = response.valley
+    minimum = response.valley
     return fields | {
         "best": response.best,
         "interval": optimum.noise and response.interval,
-        "optimum": valley and valley.optimum,
-        "plateau": valley and valley.plateau,
-        "misfit": valley and valley.curve.misfit,
+        "optimum": minimum and minimum.optimum,
+        "plateau": minimum and minimum.plateau,
+        "misfit": minimum and minimum.curve.misfit,
         "walls": {str(value): {"diverged": count, "runs": runs} for value, (count, runs) in response.walls.items()},
         "beyond": optimum.beyond,
         "between": optimum.between,
-        "at_zero": _difference_record(optimum.off_axis.get(0)),
-        "off_axis": {str(value): _difference_record(difference) for value, difference in optimum.off_axis.items()},
+        "at_zero": _difference_to_json(optimum.off_axis.get(0)),
+        "off_axis": {str(value): _difference_to_json(difference) for value, difference in optimum.off_axis.items()},
         "next": next_sweep(optimum) or None,
     }
 
 
-def _noise_record(noise: Noise | None) -> dict[str, Any] | None:
-    return None if noise is None else {"spread": noise.spread, "freedom": _finite(noise.spread_freedom)}
+def _noise_to_json(noise: Noise | None) -> dict[str, Any] | None:
+    return None if noise is None else {"spread": noise.spread, "freedom": _finite_or_none(noise.spread_freedom)}
 
 
-def _difference_record(difference: Difference | None) -> dict[str, Any] | None:
+def _difference_to_json(difference: Difference | None) -> dict[str, Any] | None:
     return None if difference is None else {"difference": difference.mean, "interval": difference.interval()}
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return value if math.isfinite(value) else None

@@ -1,4 +1,4 @@
-"""The question of a study, written down before its first result: what was asked afterwards was found, not tested."""
+"""Preregister a study's question before its first result, to distinguish confirmatory from exploratory findings."""
 
 from __future__ import annotations
 
@@ -13,29 +13,33 @@ FILE = "question.json"
 
 
 def ask(study: Path, question: str) -> None:
-    """Write the question into the folder of the study's runs, which need not be there yet.
+    """Write the question to the study's folder, creating the folder if needed.
 
     Raises:
-        ConfigError: It has one, no question was typed, or a run has its final loss already.
+        ConfigError: The question is empty, the study already has a question, or a run already has a final loss.
     """
     if not question.strip():
-        raise ConfigError("--ask is empty; write the question, such as --ask 'Does beta2 0.999 beat 0.98?'")
-    if (earlier := read_question(study)) is not None:
-        raise ConfigError(f"{study}: asks already, since {earlier['time']}: {earlier['question']}")
-    if study.is_dir() and (done := [run for run in scan(study) if run.final_loss is not None]):
+        raise ConfigError("--ask is empty. Pass a question, such as --ask 'Does beta2 0.999 beat 0.98?'")
+    if (existing := read_question(study)) is not None:
+        raise ConfigError(f"{study}: a question was already registered on {existing['time']}: {existing['question']}")
+    if study.is_dir() and (finished := [run for run in scan(study) if run.final_loss is not None]):
         raise ConfigError(
-            f"{study}: {done[0].name} has its final loss already, so it is too late to ask before the first result; "
-            f"take a new folder for the runs that answer it, such as run.output_dir={path_word(study)}-2"
+            f"{study}: {finished[0].name} already has a final loss, so it is too late to preregister a question. "
+            f"Use a new folder for the study, such as run.output_dir={path_word(study)}-2"
         )
     study.mkdir(parents=True, exist_ok=True)
     write_json(study / FILE, {"question": question.strip(), "time": now()})
 
 
 def read_question(study: Path) -> dict[str, str] | None:
-    """`question` and `time`; None where nothing was asked. Raises CheckpointError where the file is damaged."""
+    """Read the `question` and its `time`; return None if no question was registered.
+
+    Raises:
+        CheckpointError: The file is corrupt.
+    """
     if not (study / FILE).is_file():
         return None
-    found = read_json(study / FILE)
-    if not isinstance(found, dict) or not {"question", "time"} <= set(found):
-        raise CheckpointError(f"{study / FILE}: is no question of a study; put it back as it was, or delete it")
-    return found
+    record = read_json(study / FILE)
+    if not isinstance(record, dict) or not {"question", "time"} <= set(record):
+        raise CheckpointError(f"{study / FILE}: expected the keys `question` and `time`. Restore or delete the file.")
+    return record

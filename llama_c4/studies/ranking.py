@@ -20,14 +20,14 @@ from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, format_interval
 from llama_c4.studies.table_formats import format_p
 
-MOST_NAMED = 5
-"""Recipes that a sentence names; of more it says how many."""
+MAX_LISTED_RECIPES = 5
+"""Maximum number of recipes named in a sentence. The rest are counted."""
 CAPTION = (
     "Mean loss across seeds ± the half-width of its 95% confidence interval (CI), in nats per token. Δ loss: the "
     "difference from the lowest mean, with its 95% CI and p-value, adjusted for all pairs of recipes. A recipe may be "
     "the best unless it is significantly worse."
 )
-"""What the columns of a table of places mean."""
+"""Caption of a ranking table."""
 
 
 @dataclass(frozen=True)
@@ -39,9 +39,12 @@ class Place:
         loss: Mean loss.
         reach: Half-width of the mean's 95% CI.
         behind: Difference from the recipe with the lowest mean; over shared seeds if the test is paired.
-        behind_low, behind_high: Simultaneous 95% CI of the difference.
+        behind_low: Lower bound of the simultaneous 95% CI of that difference.
+        behind_high: Upper bound of that CI.
         may_be_best: Whether the recipe is not significantly worse than the lowest mean.
-        test, df, p: Name, degrees of freedom (None if infinite) and adjusted p-value of that test.
+        test: Name of the test against the lowest mean.
+        df: Degrees of freedom of the test; None if infinite.
+        p: Adjusted p-value of the test.
     """
 
     recipe: str
@@ -59,14 +62,14 @@ class Place:
 
 @dataclass(frozen=True)
 class Ranking:
-    """The recipes of a study without failed runs, lowest mean first.
+    """The recipes of a study that have no failed runs, lowest mean first.
 
     Attributes:
-        noise: The variance estimate, if there is one.
-        lender: The other study that supplied `noise`, if any.
-        is_pair: Whether two recipes are tested on their own runs, without `noise`.
-        paired: Whether paired or unpaired tests were requested.
-        contrasts: Recipe → its test against the first.
+        noise: The variance estimate, if available.
+        noise_source: Name of the other study that supplied `noise`, if any.
+        is_pair: Whether there are two recipes that are tested on their runs only, without `noise`.
+        paired: True or False if paired or unpaired tests were requested.
+        contrasts: Recipe → its test against the best recipe.
     """
 
     places: Sequence[Place]
@@ -79,12 +82,12 @@ class Ranking:
 
     @property
     def rivals(self) -> list[str]:
-        """Recipes that are not significantly worse than the first."""
-        return [place.recipe for place in self.places[1:] if place.may_be_best]
+        """Recipes that are not significantly worse than the best recipe."""
+        return [entry.recipe for entry in self.places[1:] if entry.may_be_best]
 
     def rows(self) -> list[dict[str, Any]]:
-        """The places as plain values."""
-        return [asdict(place) for place in self.places]
+        """Convert the entries to dicts."""
+        return [asdict(entry) for entry in self.places]
 
     @property
     def luck(self) -> float:
@@ -93,24 +96,28 @@ class Ranking:
 
     @property
     def nearest(self) -> Difference | None:
-        """The second recipe minus the first; None without a test."""
+        """The second-best recipe's loss minus the best recipe's loss; None if there is no test."""
         contrast = self.contrast(self.places[0].recipe, self.places[1].recipe) if len(self.places) > 1 else None
         return contrast.difference if contrast else None
 
     def contrast(self, a: str, b: str) -> Contrast | None:
         """Test any recipe B minus A with the ranking's method and adjustment."""
-        gap = difference(self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired)
-        return Contrast(gap, len(self.places)) if gap else None
+        diff = difference(self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired)
+        return Contrast(diff, len(self.places)) if diff else None
 
 
 def ranking_of(
-    losses: Losses, lent: tuple[Noise, str] | None = None, *, known: Noise | None = None, paired: bool | None = None
+    losses: Losses,
+    fallback_noise: tuple[Noise, str] | None = None,
+    *,
+    known_noise: Noise | None = None,
+    paired: bool | None = None,
 ) -> Ranking:
     """Rank recipes by mean loss.
 
     Args:
-        lent: Another study's variance estimate and name, used if no recipe is replicated.
-        known: A variance estimate that replaces the study's.
+        fallback_noise: Another study's variance estimate and name, used if no recipe is replicated.
+        known_noise: A variance estimate that replaces the study's.
         paired: Force paired or unpaired tests.
 
     Raises:
@@ -120,39 +127,39 @@ def ranking_of(
     if paired:
         for name in names[1:]:
             check_pairs(complete, names[0], name)
-    noise, lender = known or moderated(complete), ""
-    if noise is None and lent is not None:
-        noise, lender = lent
+    noise, noise_source = known_noise or moderated(complete), ""
+    if noise is None and fallback_noise is not None:
+        noise, noise_source = fallback_noise
     means = {name: fmean(complete[name].values()) for name in names}
-    places = [Place(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names]
+    entries = [Place(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names]
     if noise is None:
-        return Ranking(places, complete, None)
-    is_pair = len(names) == 2 and not known and not lender
+        return Ranking(entries, complete, None)
+    is_pair = len(names) == 2 and not known_noise and not noise_source
     contrasts = contrast_with_best(complete, None if is_pair else noise, paired=paired)
-    for index, place in enumerate(places):
-        runs, contrast = independent_runs(complete[place.recipe], noise), contrasts.get(place.recipe)
+    for index, entry in enumerate(entries):
+        runs, contrast = independent_runs(complete[entry.recipe], noise), contrasts.get(entry.recipe)
         variance, df = noise.variance(runs.values())
-        tested = replace(place, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
+        tested = replace(entry, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
         if contrast is None:
-            places[index] = tested if index else replace(tested, behind_low=0.0, behind_high=0.0)
+            entries[index] = tested if index else replace(tested, behind_low=0.0, behind_high=0.0)
             continue
-        gap, (low, high) = contrast.difference, contrast.interval
-        if len(runs) == 1 and place.behind > NEAR and low > 0 and not known:
-            # Far from the best, the prior is too poor a guide to the variance to quote an interval for a single run.
-            places[index] = replace(place, may_be_best=False)
-            del contrasts[place.recipe]
+        diff, (low, high) = contrast.difference, contrast.interval
+        if len(runs) == 1 and entry.behind > NEAR and low > 0 and not known_noise:
+            # Far from the best, the prior is too poor a guide to the variance to report a CI for a single run.
+            entries[index] = replace(entry, may_be_best=False)
+            del contrasts[entry.recipe]
             continue
-        places[index] = replace(
+        entries[index] = replace(
             tested,
-            behind=gap.mean,
+            behind=diff.mean,
             behind_low=low,
             behind_high=high,
             may_be_best=low <= 0,
-            test=gap.test,
-            df=gap.freedom if math.isfinite(gap.freedom) else None,
+            test=diff.test,
+            df=diff.freedom if math.isfinite(diff.freedom) else None,
             p=contrast.p,
         )
-    return Ranking(places, complete, noise, lender, is_pair, paired, contrasts)
+    return Ranking(entries, complete, noise, noise_source, is_pair, paired, contrasts)
 
 
 def check_pairs(losses: Losses, a: str, b: str) -> None:
@@ -167,27 +174,27 @@ def check_pairs(losses: Losses, a: str, b: str) -> None:
 # --- formatting -------------------------------------------------------------------------------------------------------
 
 
-def with_reach(place: Place | None, *, digits: int = 4) -> str:
-    """The loss with half of its interval: 3.5644 ± 0.0041."""
-    if place is None:
+def with_reach(entry: Place | None, *, digits: int = 4) -> str:
+    """Format the mean loss and its CI half-width: `3.5644 ± 0.0041`."""
+    if entry is None:
         return formatting.MISSING
-    return f"{place.loss:.{digits}f}" + ("" if place.reach is None else f" ± {place.reach:.4f}")
+    return f"{entry.loss:.{digits}f}" + ("" if entry.reach is None else f" ± {entry.reach:.4f}")
 
 
-def behind_words(place: Place | None) -> str:
+def behind_words(entry: Place | None) -> str:
     """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
-    if place is None or not place.behind:
+    if entry is None or not entry.behind:
         return formatting.MISSING
-    if place.behind_low is None or place.behind_high is None or place.p is None:
-        return f"{place.behind:+.4f}"
-    return f"{place.behind:+.4f} {format_interval((place.behind_low, place.behind_high))}, {format_p(place.p)}"
+    if entry.behind_low is None or entry.behind_high is None or entry.p is None:
+        return f"{entry.behind:+.4f}"
+    return f"{entry.behind:+.4f} {format_interval((entry.behind_low, entry.behind_high))}, {format_p(entry.p)}"
 
 
 def listed(names: Sequence[str]) -> str:
-    """Some names, of many the first."""
-    more = [f"{len(names) - MOST_NAMED + 1} more"] if len(names) > MOST_NAMED else []
-    shown = [*names[: MOST_NAMED - len(more)], *more]
-    return " and ".join(filter(None, [", ".join(shown[:-1]), *shown[-1:]]))
+    """Join names for a sentence, truncating a long list with `and N more`."""
+    remainder = [f"{len(names) - MAX_LISTED_RECIPES + 1} more"] if len(names) > MAX_LISTED_RECIPES else []
+    parts = [*names[: MAX_LISTED_RECIPES - len(remainder)], *remainder]
+    return " and ".join(filter(None, [", ".join(parts[:-1]), *parts[-1:]]))
 
 
 def verdicts(ranking: Ranking) -> list[str]:
@@ -199,7 +206,7 @@ def verdicts(ranking: Ranking) -> list[str]:
         largest_sd = bearable_noise(second.behind, best.seeds, second.seeds)
         return [
             "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
-            f"with {SEED}={_new_seeds(ranking.losses)}.",
+            f"with {SEED}={_suggest_new_seeds(ranking.losses)}.",
             f"{best.recipe} is {second.behind:.4f} lower than the next, which would be significant if the sd across "
             f"seeds were known to be less than {largest_sd:.4f}.",
         ]
@@ -209,13 +216,13 @@ def verdicts(ranking: Ranking) -> list[str]:
         sentences.append(f"For {best.recipe} and {rivals[0]}, {advise_on_rival(ranking)}.")
     sentences.append(
         f"The lowest of {len(ranking.places)} means has a selection bias of about {ranking.luck:.4f} if all recipes "
-        "are equal: rerun it on new seeds before quoting it."
+        "are equal: rerun it on new seeds before reporting it."
     )
     return [*sentences, noise_words(noise, ranking.lender)]
 
 
 def advise_on_rival(ranking: Ranking) -> str:
-    """Recommend how to decide between the best recipe and its first rival."""
+    """Recommend how to decide between the best recipe and its closest contender."""
     best, rival = ranking.places[0].recipe, ranking.rivals[0]
     contrast = ranking.contrasts.get(rival)
     if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, rival}:
@@ -225,13 +232,13 @@ def advise_on_rival(ranking: Ranking) -> str:
     return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[rival])), TIE)
 
 
-def noise_words(noise: Noise, lender: str = "") -> str:
+def noise_words(noise: Noise, source: str = "") -> str:
     """State the sd across seeds and its origin."""
-    return f"The sd across seeds is {describe_noise(noise, lender and f'of {lender}')}."
+    return f"The sd across seeds is {describe_noise(noise, source and f'of {source}')}."
 
 
-def _new_seeds(losses: Losses) -> str:
-    """Two that no run has had."""
+def _suggest_new_seeds(losses: Losses) -> str:
+    """Format two unused seeds as a comma-separated list."""
     used: Iterable[Any] = (seed for runs in losses.values() for seed in runs)
     last = max((seed for seed in used if isinstance(seed, int)), default=0)
     return f"{last + 1},{last + 2}"

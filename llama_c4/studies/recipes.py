@@ -1,4 +1,4 @@
-"""The recipes of a study for programs: settings, mean losses over seeds, and how sure they are."""
+"""Summarize a study's recipes as dicts: settings, mean loss across seeds and confidence intervals."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from llama_c4.studies.ranking import Place, ranking_of
 
 
 def recipes(folder: str | Path) -> list[dict[str, Any]]:
-    """The recipes of all runs at or below a folder, a row each, for `pandas.DataFrame`. It needs no torch.
+    """Summarize the runs at or below a folder, one dict per recipe, for `pandas.DataFrame`. Does not import torch.
 
-    A row has, in nats per target and None where it is not known:
+    Losses are in nats per target, and unknown values are None. The keys are:
 
-        recipe               what tells it from the others
-        corpus               its text and vocabulary; losses on several are ranked apart
-        loss                 mean final loss over the seeds, on the whole validation split; lowest first
+        recipe               the settings that distinguish the recipe, as a label
+        corpus               the text and vocabulary; each corpus is ranked separately
+        loss                 mean final loss across seeds, on the full validation split; lowest first
         reach                half-width of the mean's 95% confidence interval (CI)
         behind               difference from the lowest mean; over shared seeds if the test is paired
         behind_low/_high     95% CI of that difference, simultaneous for all recipes
         may_be_best          whether the recipe is not significantly worse than the lowest mean
         test, df, p          name, degrees of freedom and adjusted p-value of that test
-        seeds                runs that have a loss
-        diverged             runs that diverged; such a recipe has no mean
-        runs                 their folders
+        seeds                number of runs with a finite final loss
+        diverged             number of diverged runs; a recipe with a diverged run has no mean
+        runs                 the run folders
         optim.lr, …          every setting in which the recipes differ
 
     Raises:
-        UserError: There is no such folder.
+        UserError: The folder does not exist.
     """
     return recipe_rows(scan(Path(folder)))
 
 
 def study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
-    """Folder of a run → what the study says of its recipe, for W&B; nothing for a run alone."""
+    """Map each run folder to its recipe's statistics, for W&B. A single run gives no records."""
     rows = [row for row in recipe_rows(runs) if row["loss"] is not None] if len(runs) > 1 else []
     fields = ("loss", "reach", "behind", "may_be_best", "seeds")
     return {
@@ -50,23 +50,23 @@ def study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
 
 
 def recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
-    """The rows of `recipes` for some runs."""
+    """Build the rows that `recipes` returns from run summaries."""
     corpora = by_corpus(runs)
     keys = [key for key in differing([run.settings for run in runs]) if key not in (SEED, DATA_SEED)]
-    return [row for corpus, own in corpora.items() for row in _rows(own, corpus, keys)]
+    return [row for corpus, corpus_runs in corpora.items() for row in _rows(corpus_runs, corpus, keys)]
 
 
 def _rows(runs: Sequence[RunSummary], corpus: str, keys: Sequence[str]) -> list[dict[str, Any]]:
-    found = recipes_of(runs)
-    places = {place.recipe: place for place in ranking_of({one.label: one.losses for one in found}).places}
-    rows = [_row(one, places.get(one.label), corpus, keys) for one in found]
+    grouped = recipes_of(runs)
+    entries = {entry.recipe: entry for entry in ranking_of({recipe.label: recipe.losses for recipe in grouped}).places}
+    rows = [_row(recipe, entries.get(recipe.label), corpus, keys) for recipe in grouped]
     return sorted(rows, key=lambda row: math.inf if row["loss"] is None else row["loss"])
 
 
-def _row(recipe: RecipeRuns, place: Place | None, corpus: str, keys: Sequence[str]) -> dict[str, Any]:
+def _row(recipe: RecipeRuns, entry: Place | None, corpus: str, keys: Sequence[str]) -> dict[str, Any]:
     losses = recipe.losses
     ranked = (
-        dict.fromkeys(field.name for field in dataclasses.fields(Place)) if place is None else dataclasses.asdict(place)
+        dict.fromkeys(field.name for field in dataclasses.fields(Place)) if entry is None else dataclasses.asdict(entry)
     )
     return {
         "recipe": recipe.label,

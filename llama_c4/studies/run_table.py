@@ -1,4 +1,4 @@
-"""The table of runs: for people on a terminal, as tab-separated values for programs elsewhere."""
+"""The output of `llama-c4 runs`: a table on a terminal, and tab-separated values (TSV) otherwise."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ from llama_c4.results.final_losses import recipes_of
 from llama_c4.results.labels import labels, without_digits
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
 
-GAP = 2
-"""Cells between two columns."""
+COLUMN_GAP = 2
+"""Number of spaces between columns."""
 STATE_STYLES = {"finished": "green", "diverged": "bold red", "failed": "bold red", "interrupted": "yellow"}
 
 
 @dataclass(frozen=True)
 class Column:
-    """One column: its heading, how a run fills it for people and for programs, and what goes first when space is short.
+    """A column of the run table.
 
     Attributes:
-        shown: Text for people; None where the column is for programs alone.
-        drop: Columns with larger numbers are left out first on a narrow terminal; 0 always stays.
-        is_left: Whether texts are flush on the left side.
+        display: Formats a run's cell for the terminal; None if the column appears only in TSV output.
+        value: Returns a run's value for TSV output.
+        drop_priority: On a narrow terminal, columns with larger values are hidden first; 0 means never hidden.
     """
 
     heading: str
@@ -46,15 +46,15 @@ class Column:
     is_left: bool = False
 
 
-def _setting(value: object) -> str:
-    """A setting; a list with an entry for each worker by its ends, so that it takes no more than a column's width."""
+def _format_setting(value: object) -> str:
+    """Format a setting, abbreviating a per-worker list to its first and last entries."""
     if isinstance(value, list) and len(value) > 2:
         return f"[{formatting.setting(value[0])}, …, {formatting.setting(value[-1])}]"
     return formatting.setting(value)
 
 
-def _final_loss(run: RunSummary) -> str:
-    """That of the end of the run, else a marked one of `llama-c4 evaluate`."""
+def _format_final_loss(run: RunSummary) -> str:
+    """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` marked with `*`."""
     return formatting.loss(run.final_loss) if run.evaluated is None else f"{formatting.loss(run.evaluated['loss'])}*"
 
 
@@ -71,37 +71,39 @@ COLUMNS = (
     Column("targets", lambda r: formatting.count(r.targets), lambda r: r.targets, drop=7),
     Column("budget", lambda r: formatting.count(r.total_targets), lambda r: r.total_targets, drop=8),
     Column("subset loss", lambda r: formatting.loss(r.subset_loss), lambda r: r.subset_loss, drop=3),
-    Column("final loss", _final_loss, lambda r: r.final_loss),
-    Column("lr", lambda r: _setting(r.lr), lambda r: r.lr, drop=4),
-    Column("seed", lambda r: _setting(r.seed), lambda r: r.seed, drop=9),
+    Column("final loss", _format_final_loss, lambda r: r.final_loss),
+    Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop=4),
+    Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop=9),
     Column("targets/s", lambda r: formatting.count(r.rate), lambda r: r.rate, drop=6),
     Column("age", lambda r: formatting.age(time.time() - r.seen_at), lambda r: round(time.time() - r.seen_at), drop=2),
     Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
     Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
 )
 HEADINGS = {*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"}
-"""Every heading that a listing can have; the loss table reader recognizes listings by them."""
+"""All possible headings. The loss table reader uses them to recognize the output of `llama-c4 runs`."""
 GENERATED_SUFFIX = re.compile(r"-s(\d+(?:\.\.\d+)?(?:d\d+)?)-[0-9a-f]{8}$")
-"""The seeds and identity digits that end a name from `config.identity.run_label`."""
+"""Matches the seeds and the recipe hash at the end of a generated run name."""
 
 
-def columns_of(runs: Sequence[RunSummary]) -> list[Column]:
-    """Build the columns; the last lists the settings that distinguish runs named alike but for seed and identity."""
+def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
+    """Build the columns. The last lists the settings that differ between runs whose names differ only in suffix."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(without_digits(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
-    differs: dict[Path, str] = {}
-    for alike in groups.values():
-        in_name = (SEED, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in alike) else ()
-        found = labels([{key: value for key, value in run.settings.items() if key not in in_name} for run in alike])
-        differs |= {run.path: label for run, label in zip(alike, found, strict=True)}
-    is_needed = any(differs.values())
-    shown = (lambda run: differs[run.path]) if is_needed else None
+    differences: dict[Path, str] = {}
+    for group in groups.values():
+        keys_in_name = (SEED, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in group) else ()
+        run_labels = labels(
+            [{key: value for key, value in run.settings.items() if key not in keys_in_name} for run in group]
+        )
+        differences |= {run.path: label for run, label in zip(group, run_labels, strict=True)}
+    is_needed = any(differences.values())
+    display = (lambda run: differences[run.path]) if is_needed else None
     names = _qualify_names(runs)
     name = replace(
         COLUMNS[0], shown=lambda run: formatting.printable(names[run.path]), value=lambda run: names[run.path]
     )
-    return [name, *COLUMNS[1:], Column("differs in", shown, lambda run: differs[run.path], is_left=True)]
+    return [name, *COLUMNS[1:], Column("differs in", display, lambda run: differences[run.path], is_left=True)]
 
 
 def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
@@ -123,69 +125,78 @@ def print_runs(folder: Path) -> None:
         for line in table_lines(runs, width=console.width):
             console.print(line, soft_wrap=True)
     else:
-        console.print(f"no runs in {folder} yet; `llama-c4 train` makes the first", markup=False, highlight=False)
+        console.print(f"no runs in {folder} yet; start one with `llama-c4 train`", markup=False, highlight=False)
     for note in notes(runs, width=console.width):
         console.print(Text(note, style="dim"))
 
 
 def ranked(runs: Sequence[RunSummary]) -> list[RunSummary]:
-    """Runs by their rank, equal ones by path."""
+    """Sort runs best first, breaking ties by path."""
     return sorted(runs, key=lambda run: (run.rank, str(run.path)))
 
 
 def table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
-    """The table for a terminal of a width, with the columns that fit.
+    """Format the table with the columns that fit a terminal width.
 
-    Names are copied from it, so they are never broken: where they leave no room for the columns that always stay, each
-    has a line of its own above its numbers. One that is longer than the terminal is left to it.
+    Users copy run names, so names are never truncated or wrapped here. If they leave no room for the required columns,
+    each name gets a separate line above its row.
     """
-    columns, names_apart = fitting_columns(runs, width=width)
-    beside = columns[1:] if names_apart else columns
-    widths = [_width(column, runs) for column in beside]
-    head = _row([(column, column.heading, "bold") for column in beside], widths)
-    rows = [_row([(column, _shown(column, run), _style(column, run)) for column in beside], widths) for run in runs]
-    if not names_apart:
+    columns, has_name_lines = fit_columns(runs, width=width)
+    row_columns = columns[1:] if has_name_lines else columns
+    widths = [_measure_width(column, runs) for column in row_columns]
+    head = _row([(column, column.heading, "bold") for column in row_columns], widths)
+    rows = [
+        _row([(column, _format_display_cell(column, run), _style(column, run)) for column in row_columns], widths)
+        for run in runs
+    ]
+    if not has_name_lines:
         return [head, *rows]
-    indent = " " * GAP
-    own = [[Text(_shown(columns[0], run)), Text(indent) + row] for run, row in zip(runs, rows, strict=True)]
-    return [Text(columns[0].heading, style="bold"), Text(indent) + head, *chain.from_iterable(own)]
+    indent = " " * COLUMN_GAP
+    line_pairs = [
+        [Text(_format_display_cell(columns[0], run)), Text(indent) + row] for run, row in zip(runs, rows, strict=True)
+    ]
+    return [Text(columns[0].heading, style="bold"), Text(indent) + head, *chain.from_iterable(line_pairs)]
 
 
-def fitting_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column], bool]:
-    """The columns that a width has room for, and whether names stand on lines of their own. Empty ones go first."""
-    columns = [column for column in columns_of(runs) if column.shown is not None]
-    widths = {column.heading: _width(column, runs) for column in columns}
-    drops = {
-        column.heading: math.inf if {_shown(column, run) for run in runs} == {formatting.MISSING} else column.drop
+def fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column], bool]:
+    """Select the columns that fit, hiding empty columns first. Also return whether names need separate lines."""
+    columns = [column for column in build_columns(runs) if column.shown is not None]
+    widths = {column.heading: _measure_width(column, runs) for column in columns}
+    drop_priorities = {
+        column.heading: math.inf
+        if {_format_display_cell(column, run) for run in runs} == {formatting.MISSING}
+        else column.drop
         for column in columns
     }
 
-    def needed(beside: Sequence[Column]) -> int:
-        return sum(widths[column.heading] + GAP for column in beside) - GAP
+    def total_width(row_columns: Sequence[Column]) -> int:
+        return sum(widths[column.heading] + COLUMN_GAP for column in row_columns) - COLUMN_GAP
 
-    names_apart = needed([column for column in columns if not drops[column.heading]]) > width
-    while needed(columns[1:]) + GAP > width if names_apart else needed(columns) > width:
-        least = max(columns, key=lambda column: drops[column.heading])
-        if not drops[least.heading]:
+    has_name_lines = total_width([column for column in columns if not drop_priorities[column.heading]]) > width
+    while total_width(columns[1:]) + COLUMN_GAP > width if has_name_lines else total_width(columns) > width:
+        least_important = max(columns, key=lambda column: drop_priorities[column.heading])
+        if not drop_priorities[least_important.heading]:
             break
-        columns.remove(least)
-    return columns, names_apart
+        columns.remove(least_important)
+    return columns, has_name_lines
 
 
-def _shown(column: Column, run: RunSummary) -> str:
+def _format_display_cell(column: Column, run: RunSummary) -> str:
     return column.shown(run) if column.shown else ""
 
 
-def _width(column: Column, runs: Sequence[RunSummary]) -> int:
-    return max(cell_len(text) for text in (column.heading, *(_shown(column, run) for run in runs)))
+def _measure_width(column: Column, runs: Sequence[RunSummary]) -> int:
+    return max(cell_len(text) for text in (column.heading, *(_format_display_cell(column, run) for run in runs)))
 
 
 def _row(cells: Sequence[tuple[Column, str, str]], widths: Sequence[int]) -> Text:
     line = Text()
     for (column, text, style), width in zip(cells, widths, strict=True):
-        room = " " * (width - cell_len(text))
-        line.append("" if column.is_left else room).append(text, style=style).append(room if column.is_left else "")
-        line.append(" " * GAP)
+        padding = " " * (width - cell_len(text))
+        line.append("" if column.is_left else padding).append(text, style=style).append(
+            padding if column.is_left else ""
+        )
+        line.append(" " * COLUMN_GAP)
     line.rstrip()
     return line
 
@@ -195,50 +206,54 @@ def _style(column: Column, run: RunSummary) -> str:
 
 
 def notes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
-    """What the table cannot say: columns left out, states that are guesses, damaged files."""
-    fitting = [column.heading for column in fitting_columns(runs, width=width)[0]] if runs else []
-    left_out = [c.heading for c in COLUMNS if runs and c.shown and c.heading not in fitting]
-    said = [f"left out at this width: {', '.join(left_out)}"] if left_out else []
+    """List the footnotes: hidden columns, uncertain states, insignificant differences and corrupt files."""
+    visible = [column.heading for column in fit_columns(runs, width=width)[0]] if runs else []
+    hidden = [c.heading for c in COLUMNS if runs and c.shown and c.heading not in visible]
+    footnotes = [f"columns hidden at this width: {', '.join(hidden)}"] if hidden else []
     if any(run.state.endswith("?") for run in runs):
-        said.append("?: started on another machine; whether it lives cannot be seen from here")
+        footnotes.append("?: started on another machine; cannot check whether it is still running")
     if any(run.evaluated for run in runs):
-        said.append("*: not from the end of the run, but by `llama-c4 evaluate` of its furthest state")
-    if rivals := _rivals(runs):
-        said.append(f"order: {counted(rivals, 'other recipe')} may be as good as the best; llama-c4 card says more")
-    return said + [f"damaged: {formatting.printable(fault)}" for run in runs for fault in run.faults]
+        footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
+    if num_contenders := _count_contenders(runs):
+        others = counted(num_contenders, "other recipe")
+        footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
+    return footnotes + [f"corrupt: {formatting.printable(error)}" for run in runs for error in run.faults]
 
 
-def _rivals(runs: Sequence[RunSummary]) -> int:
-    """How many recipes cannot be told from the best one; 0 where no seeds say how far luck reaches."""
+def _count_contenders(runs: Sequence[RunSummary]) -> int:
+    """Count the recipes that are not significantly worse than the best; 0 if the seed variance is unknown."""
     corpora = list(by_corpus(runs).values())
     recipes = recipes_of(corpora[0]) if len(corpora) == 1 else []
     if len(recipes) < 2 or all(len(recipe.losses) < 2 for recipe in recipes):
         return 0
-    from llama_c4.studies.ranking import ranking_of  # numpy takes a while, which a plain list should not pay
+    from llama_c4.studies.ranking import ranking_of  # imports numpy, which is slow
 
     return len(ranking_of({recipe.label: recipe.losses for recipe in recipes}).rivals)
 
 
 def tab_separated(runs: Sequence[RunSummary]) -> str:
-    """One line a run and one for the headings; numbers in full, nan and inf by these words, an empty cell for none."""
+    """Format a header and one line per run. Numbers keep full precision, and missing values are empty cells."""
     recipes = {run.path: recipe.label or recipe.runs[0].name for recipe in recipes_of(runs) for run in recipe.runs}
     corpora = {run.path: name for name, group in by_corpus(runs).items() for run in group}
     columns = [
-        *columns_of(runs),
+        *build_columns(runs),
         Column("recipe", None, lambda run: recipes[run.path]),
         Column("data seed", None, lambda run: run.settings.get(DATA_SEED)),
         Column("corpus", None, lambda run: corpora[run.path]),
     ]
-    rows = [[column.heading for column in columns], *([_cell(column.value(run)) for column in columns] for run in runs)]
+    rows = [
+        [column.heading for column in columns],
+        *([_format_tsv_cell(column.value(run)) for column in columns] for run in runs),
+    ]
     return "".join("\t".join(row) + "\n" for row in rows)
 
 
-def _cell(value: object) -> str:
-    """A value; text that a spreadsheet would take for a formula has an apostrophe before it, which makes it text."""
+def _format_tsv_cell(value: object) -> str:
+    """Format a value, prefixing an apostrophe to text that a spreadsheet would evaluate as a formula."""
     text = "" if value is None else formatting.printable(str(value))
     return f"'{text}" if isinstance(value, str) and text.startswith(("=", "+", "-", "@")) else text
 
 
 def share(part: float | None, total: float | None) -> float | None:
-    """Part of a total, from 0 to 1."""
+    """Divide `part` by `total`; return None if either is unknown or `total` is 0."""
     return None if part is None or not total else part / total

@@ -1,7 +1,7 @@
-"""What a study shows of each setting that it varied, in numbers: `evidence_card` puts them into words.
+"""Estimate the effect of each setting that a study varied. `report.study_summary` formats the results.
 
-The recipe with the lowest mean is the *best* here. A value of a setting is judged by the best recipe that has it, so a
-claim says what the value costs when all else is chosen for it.
+The *best* recipe has the lowest mean loss. Each value of a setting is represented by the best recipe with that value,
+so an effect is the loss increase after tuning all other settings for that value.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ _ASSIGNMENT = re.compile(r"(?<![^\s,])([^\s,=]+)=(\[[^]]*]|\([^)]*\)|[^\s,]+),?"
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """What another value of a setting costs.
+    """The loss increase from using another value of a setting. The field names are JSON keys.
 
     Attributes:
         setting: Dotted key.
-        best: The value of the best recipe.
-        costs: Nats per target above the best recipe.
-        interval: 95%, that of all claims together; None where the noise is unknown.
-        seeds: Runs of the recipe that it is judged by.
-        is_far: Whether that is surely worse, though the noise so far from the best is unknown.
+        best: The setting's value in the best recipe.
+        costs: Loss increase over the best recipe, in nats per target.
+        interval: 95% CI, simultaneous for all effects; None if the seed variance is unknown.
+        seeds: Number of runs of `recipe`.
+        is_far: Whether `recipe` is a single run that is clearly worse, but too far from the best to estimate a CI.
         recipe: The best recipe with this value.
         p: Adjusted p-value of its test.
     """
@@ -53,7 +53,7 @@ class Claim:
 
     @property
     def verdict(self) -> Verdict:
-        """`equal` where the difference is surely below `TIE`."""
+        """The test result: `worse`, `equal` (CI within ±`TIE`), `undecided` (inconclusive) or `observed` (no test)."""
         if self.interval is None:
             return "worse" if self.is_far else "observed"
         if max(map(abs, self.interval)) <= TIE:
@@ -63,12 +63,12 @@ class Claim:
 
 @dataclass(frozen=True)
 class Study:
-    """Runs whose losses can be compared.
+    """Runs whose losses are comparable.
 
     Attributes:
-        name: What tells it from the other studies of a card; may be empty.
-        runs: All of them, finished or not.
-        lent: Noise of another study and its name, for the case that this one has none of its own.
+        name: Label that distinguishes the study from the others on a card; may be empty.
+        runs: All runs, including unfinished runs.
+        fallback_noise: Another study's variance estimate and name, used if this study has no replicated recipe.
         table: The source of the losses if there are no run folders.
         sd: Known sd across seeds, which replaces the estimate.
         paired: Force paired or unpaired tests.
@@ -83,7 +83,7 @@ class Study:
 
     @cached_property
     def recipes(self) -> dict[str, RecipeRuns]:
-        """By their labels."""
+        """Recipe label → its runs."""
         return {recipe.label: recipe for recipe in recipes_of(self.runs)}
 
     @cached_property
@@ -92,8 +92,8 @@ class Study:
 
     @cached_property
     def ranking(self) -> Ranking:
-        losses, known = (self.table or LossTable(self.losses, self.name)).samples(self.sd)
-        return ranking_of(losses, self.lent, known=known, paired=self.paired)
+        losses, known_noise = (self.table or LossTable(self.losses, self.name)).samples(self.sd)
+        return ranking_of(losses, self.lent, known=known_noise, paired=self.paired)
 
     @property
     def is_mean(self) -> bool:
@@ -114,60 +114,66 @@ class Study:
 
     @cached_property
     def varied(self) -> list[str]:
-        """Settings of the recipe that differ between finished ones."""
-        return _varying([self._settings[place.recipe] for place in self.ranking.places])
+        """Recipe settings that differ between the ranked recipes."""
+        return _find_varied_keys([self._settings[entry.recipe] for entry in self.ranking.places])
 
     @property
     def constant(self) -> dict[str, str]:
-        """Settings of the recipe that all runs share."""
+        """Recipe settings that all runs share, with formatted values."""
         settings = list(self._settings.values())
-        others = set(differing(settings))
-        return {key: said(settings[0], key) for key in settings[0] if key not in others and is_recipe(key)}
+        varied_keys = set(differing(settings))
+        return {key: said(settings[0], key) for key in settings[0] if key not in varied_keys and is_recipe(key)}
 
     @cached_property
     def claims(self) -> list[Claim]:
-        """Of each setting that varied, what its other values cost."""
-        return [claim for key in self.varied for claim in self._claims_about(key)]
+        """The effects of all non-best values of all varied settings."""
+        return [effect for key in self.varied for effect in self._claims_about(key)]
 
     def _claims_about(self, key: str) -> list[Claim]:
-        least: dict[str, Place] = {}
-        for place in self.ranking.places:  # the first recipe with a value is the best one with it
-            least.setdefault(said(self._settings[place.recipe], key), place)
-        best, *others = least
-        return [_claim(key, value, best, least[value]) for value in sorted(others, key=lambda one: least[one].behind)]
+        best_by_value: dict[str, Place] = {}
+        for entry in self.ranking.places:  # sorted best first
+            best_by_value.setdefault(said(self._settings[entry.recipe], key), entry)
+        best, *others = best_by_value
+        return [
+            _build_effect(key, value, best, best_by_value[value])
+            for value in sorted(others, key=lambda value: best_by_value[value].behind)
+        ]
 
     @property
     def edges(self) -> dict[str, str]:
-        """Numeric settings whose loss still falls at the last value tried, which is the best → which end that is."""
-        found = {}
+        """Numeric setting → `highest` or `lowest`, if the significantly best value is at that end of the grid."""
+        edges = {}
         for key in self.varied:
             best = self._settings[self.ranking.places[0].recipe].get(key)
-            tried = [settings.get(key) for settings in self._settings.values()]
-            numbers = [value for value in tried if isinstance(value, (int, float))]
-            nearest = next(claim for claim in self.claims if claim.setting == key)
-            if nearest.verdict != "worse" or len(numbers) < len(tried):
+            values = [settings.get(key) for settings in self._settings.values()]
+            numbers = [value for value in values if isinstance(value, (int, float))]
+            smallest_effect = next(effect for effect in self.claims if effect.setting == key)
+            if smallest_effect.verdict != "worse" or len(numbers) < len(values):
                 continue
-            if best in (min(numbers), max(numbers)) and best:  # below 0 there is nothing to try
-                found[key] = "highest" if best == max(numbers) else "lowest"
-        return found
+            if best in (min(numbers), max(numbers)) and best:  # a grid cannot be extended below 0
+                edges[key] = "highest" if best == max(numbers) else "lowest"
+        return edges
 
     @property
     def walls(self) -> list[str]:
-        """Values with which runs diverged and no recipe has finished, such as `optim.lr=0.016`."""
-        done = [self._settings[place.recipe] for place in self.ranking.places]
+        """Values that occur in diverged recipes but in no finished recipe, such as `optim.lr=0.016`."""
+        finished_settings = [self._settings[entry.recipe] for entry in self.ranking.places]
         diverged = [label for label, runs in self.losses.items() if not all(map(math.isfinite, runs.values()))]
-        lost = [self._settings[label] for label in diverged]
-        finished = {key: {said(settings, key) for settings in done} for key in _varying([*done, *lost])}
+        diverged_settings = [self._settings[label] for label in diverged]
+        finished_values = {
+            key: {said(settings, key) for settings in finished_settings}
+            for key in _find_varied_keys([*finished_settings, *diverged_settings])
+        }
         return [
             f"{key}={value}"
-            for key, values in finished.items()
-            for value in dict.fromkeys(said(settings, key) for settings in lost)
+            for key, values in finished_values.items()
+            for value in dict.fromkeys(said(settings, key) for settings in diverged_settings)
             if value not in values
         ]
 
     @property
     def missing(self) -> dict[str, str]:
-        """Name of a run without a finite final loss → its state."""
+        """Run name → state, for the runs without a finite final loss."""
         losses = [(run, final_loss(run)) for run in self.runs]
         return {run.name: run.state for run, loss in losses if loss is None or not math.isfinite(loss)}
 
@@ -194,8 +200,8 @@ def _parse_value(text: str) -> int | float | str:
         return text
 
 
-def _varying(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Settings in which recipes differ. Of those that change together the first stands for all."""
+def _find_varied_keys(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
+    """List the settings in which recipes differ, keeping only the first of settings that always change together."""
     kept: dict[tuple[int, ...], str] = {}
     for key in sorted(filter(is_recipe, differing(recipes)), key=place_of):
         codes: dict[str, int] = {}
@@ -203,32 +209,33 @@ def _varying(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
     return list(kept.values())
 
 
-def _claim(key: str, value: str, best: str, place: Place) -> Claim:
-    low, high = place.behind_low, place.behind_high
+def _build_effect(key: str, value: str, best: str, entry: Place) -> Claim:
+    low, high = entry.behind_low, entry.behind_high
     interval = None if low is None or high is None else (low, high)
     return Claim(
         setting=key,
         value=value,
         best=best,
-        costs=place.behind,
+        costs=entry.behind,
         interval=interval,
-        seeds=place.seeds,
-        is_far=interval is None and place.may_be_best is False,
-        recipe=place.recipe,
-        p=place.p,
+        seeds=entry.seeds,
+        is_far=interval is None and entry.may_be_best is False,
+        recipe=entry.recipe,
+        p=entry.p,
     )
 
 
-def studies_of(runs: Sequence[RunSummary], *, group: Callable[[RunSummary], str], lends: bool) -> list[Study]:
-    """The runs by what makes their losses comparable, in the order of the runs.
+def studies_of(runs: Sequence[RunSummary], *, group: Callable[[RunSummary], str], share_noise: bool) -> list[Study]:
+    """Group runs into studies, in order of first appearance.
 
     Args:
-        lends: Whether a study without a noise of its own borrows that of the one that knows it best.
+        group: Returns the name of a run's study.
+        share_noise: Whether a study without a variance estimate uses the estimate with the most degrees of freedom.
     """
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(group(run), []).append(run)
-    found = [Study(name, tuple(own)) for name, own in groups.items()]
-    known = [(study.ranking.noise, study.name) for study in found if lends and study.ranking.noise]
-    lent = max(known, key=lambda one: one[0].spread_freedom, default=None)
-    return [study if study.ranking.noise else replace(study, lent=lent) for study in found]
+    studies = [Study(name, tuple(members)) for name, members in groups.items()]
+    known_noise = [(study.ranking.noise, study.name) for study in studies if share_noise and study.ranking.noise]
+    fallback = max(known_noise, key=lambda estimate: estimate[0].spread_freedom, default=None)
+    return [study if study.ranking.noise else replace(study, lent=fallback) for study in studies]

@@ -1,4 +1,4 @@
-"""Final losses to compare: recipes and seeds, from run folders, with what is known of the runs."""
+"""Collect the final losses of run folders by recipe and seed, and determine which runs can be paired."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from llama_c4.results.run_summary import RunSummary, read_run, scan
 from llama_c4.stats.evaluation_variance import TextError, text_error
 from llama_c4.stats.seed_variance import Losses, Noise, moderated
 
-_READING = (
+_DATA_ORDER_KEYS = (
     *("data.loader", "data.shuffle_group_size", "data.buffer_size_mib", "data.passes", "data.fixed_tokens"),
     "data.shuffle_blocks",
     "model.context_length",
 )
-"""Settings that decide which blocks a run reads in which order, beside its seed, its cache and its budget."""
+"""Settings that determine a run's data order, in addition to its seed, token cache and budget."""
 
 
 class Draw(NamedTuple):
-    """What of a run was drawn by lot.
+    """The random state of a run. Runs of different recipes are paired if their keys are equal.
 
     Attributes:
-        seed: As people type it: 42, or 42/7 for seeds of their own for weights and data.
-        read: The blocks that the run has read, in their order, as a digest or by its settings.
+        seed: The formatted seed: `42`, or `42/7` if initialization and data order have separate seeds.
+        data_order: A digest of the blocks that the run read, or the settings that determine them.
     """
 
     seed: str
@@ -44,18 +44,18 @@ class Draw(NamedTuple):
 
 @dataclass(frozen=True)
 class LossTable:
-    """Losses to compare.
+    """Final losses to compare.
 
     Attributes:
-        losses: Recipe → draw → loss, NaN where the run diverged. Runs of two recipes with the same draw are pairs.
-        measured: What the losses are.
-        shared: What pairs have in common, in words; empty where that is not known.
-        text: Of two recipes, how far their difference depends on the choice of the text; None where that is not known.
-        apart: Why runs of the same seed are no pairs; empty where they are.
-        noise: That of the study, where it is known apart from the losses.
-        lender: Who tells it, where it is borrowed.
-        is_mean: Whether each loss is the mean over the draws of its recipe, which tells nothing of the noise.
-        warnings: What a reader must know, a sentence each.
+        losses: Recipe → pairing key → loss; NaN if the run diverged.
+        measured: Description of the losses: the validation scope, or the table's file name.
+        pairing: Description of what paired runs have in common; empty if unknown.
+        evaluation_noise: Sampling error from the validation text; known only for a comparison of two recipes.
+        unpaired_reason: Why some runs with the same seed cannot be paired; empty if all can.
+        noise: A variance estimate that does not come from `losses`.
+        noise_source: Description of the origin of `noise`, if it comes from other runs.
+        is_mean: Whether each loss is a copy of its recipe's mean, so that `losses` gives no variance.
+        warnings: Messages for the user, one sentence each.
         deviations: Recipe → sd across seeds, for a table of means.
     """
 
@@ -95,175 +95,185 @@ class LossTable:
                 samples[name] = {draw: mean + step * (i - (n - 1) / 2) for i, (draw, mean) in enumerate(runs.items())}
             return samples, None
         if self.noise is None or not self.noise.spread:
-            raise DataError(f"{self.measured}: means need a positive sd across seeds: add a column sd, or --noise.")
+            raise DataError(f"{self.measured}: a table of means needs a positive sd. Add a column sd, or pass --noise.")
         return self.losses, self.noise
 
 
-def study_of(places: Sequence[Path]) -> LossTable:
-    """The finished runs in some folders. Runs that differ in their seeds alone are one recipe; where there is only one,
-    and its seeds stand in several of the folders, each folder is a side. Single runs borrow the noise of those beside
-    them.
+def study_of(paths: Sequence[Path]) -> LossTable:
+    """Read the final losses of the finished runs in some folders.
+
+    Runs that differ only in their seeds form a recipe. If there is only one recipe and a seed occurs in several
+    folders, the folders are compared with each other. If no recipe has two seeds, the variance is estimated from
+    sibling run folders.
 
     Raises:
-        CheckpointError: There is nothing to compare, or the losses cannot be compared.
+        CheckpointError: There is nothing to compare, or the losses are not comparable.
     """
-    each = [[read_run(place)] if (place / "config.yaml").is_file() else scan(place) for place in places]
-    if empty := [place for place, runs in zip(places, each, strict=True) if not runs]:
-        raise CheckpointError(f"{empty[0]} holds no run folder (one with a config.yaml); name one that a run has made")
-    runs = list({run.path: run for own in each for run in own}.values())
-    _check_texts(runs)
-    scope = _scope_of(runs)
+    runs_by_path = [[read_run(path)] if (path / "config.yaml").is_file() else scan(path) for path in paths]
+    if empty := [path for path, runs in zip(paths, runs_by_path, strict=True) if not runs]:
+        raise CheckpointError(f"{empty[0]}: no run folder found. Pass a folder with a config.yaml, or its parent.")
+    runs = list({run.path: run for group in runs_by_path for run in group}.values())
+    _check_same_validation_split(runs)
+    scope = _choose_scope(runs)
     warnings = _left_out(runs, scope)
-    runs = [run for run in runs if _loss(run, scope) is not None]
+    runs = [run for run in runs if _get_final_loss(run, scope) is not None]
     if not runs:
-        raise CheckpointError(f"no run is finished: {'; '.join(warnings)}")
+        raise CheckpointError(f"no run has finished: {'; '.join(warnings)}")
     automatic = (run for run in runs if run.settings.get("runtime.precision") == "auto")
     precisions = {run.environment["precision"]: run.name for run in automatic if run.environment.get("precision")}
     if len(precisions) > 1:
         examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
         warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
     recipes = recipes_of(runs)
-    sides = [[run for run in own if _loss(run, scope) is not None] for own in each]
-    if len(recipes) == 1 and len(places) > 1 and _overlap(sides):
-        names = [str(place) for place in places]
-        names = [f"{name} again" if name in names[:at] else name for at, name in enumerate(names)]
-        recipes = [RecipeRuns(name, tuple(own)) for name, own in zip(names, sides, strict=True)]
+    finished_by_path = [[run for run in group if _get_final_loss(run, scope) is not None] for group in runs_by_path]
+    if len(recipes) == 1 and len(paths) > 1 and _have_common_seed(finished_by_path):
+        names = [str(path) for path in paths]
+        names = [f"{name} again" if name in names[:index] else name for index, name in enumerate(names)]
+        recipes = [RecipeRuns(name, tuple(group)) for name, group in zip(names, finished_by_path, strict=True)]
     for recipe in recipes:
-        found: dict[str, set[float | None]] = {}
+        losses_by_seed: dict[str, set[float | None]] = {}
         for run in recipe.runs:
-            found.setdefault(_seed(run.draw), set()).add(_loss(run, scope))
-        if twice := [seed for seed, losses in found.items() if len(losses) > 1]:
+            losses_by_seed.setdefault(_format_seeds(run.draw), set()).add(_get_final_loss(run, scope))
+        if repeated := [seed for seed, losses in losses_by_seed.items() if len(losses) > 1]:
             name = recipe.label or "the recipe"
-            warnings.append(f"{name} has several runs of seed {', '.join(twice)} that differ: the first counts")
+            warnings.append(f"{name} has runs with different losses for seed {', '.join(repeated)}; using the first")
     study = _study(recipes, scope, warnings)
-    if scope == "subset" or any(len(own) > 1 for own in study.losses.values()):
+    if scope == "subset" or any(len(group) > 1 for group in study.losses.values()):
         return study
-    return replace(study, noise=_noise_beside(places, runs), lender="in the same folder")
+    return replace(study, noise=_estimate_noise_from_siblings(paths, runs), lender="in the same folder")
 
 
-def _noise_beside(places: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
+def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
     """Estimate the variance from sibling run folders whose losses are near the best of `runs`."""
-    folders = {place.resolve().parent for place in places if (place / "config.yaml").is_file()}
+    folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
     siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
-    beside = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
+    sibling_runs = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
     best = min((loss for run in runs if (loss := final_loss(run)) is not None and math.isfinite(loss)), default=None)
-    near = [] if best is None else recipes_near(best, [runs[0], *beside])
-    return moderated({recipe.label: recipe.losses for recipe in near})
+    nearby_recipes = [] if best is None else recipes_near(best, [runs[0], *sibling_runs])
+    return moderated({recipe.label: recipe.losses for recipe in nearby_recipes})
 
 
-def _check_texts(runs: Sequence[RunSummary]) -> None:
-    """Losses are compared on one text alone."""
-    kinds = {name: own[0] for name, own in by_corpus(runs).items()}
-    if len(kinds) == 1:
-        kinds = {f"{number:,} targets": run for run in runs if (number := run.result.get("num_targets"))}
-    if len(kinds) > 1:
-        told = "; ".join(f"{run.name}: {kind}" for kind, run in list(kinds.items())[:2])
-        raise CheckpointError(f"these runs have other validation splits, so their losses are no comparison ({told})")
+def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
+    """Raise CheckpointError unless all runs were evaluated on the same validation split."""
+    run_by_split = {name: group[0] for name, group in by_corpus(runs).items()}
+    if len(run_by_split) == 1:
+        run_by_split = {f"{number:,} targets": run for run in runs if (number := run.result.get("num_targets"))}
+    if len(run_by_split) > 1:
+        examples = "; ".join(f"{run.name}: {split}" for split, run in list(run_by_split.items())[:2])
+        raise CheckpointError(
+            f"the runs have different validation splits, so their losses are not comparable ({examples})"
+        )
 
 
 def _study(recipes: Sequence[RecipeRuns], scope: Scope, warnings: list[str]) -> LossTable:
-    """Runs of the same seed are pairs if they read the same."""
+    """Build the loss table, pairing runs that have the same seed and data order."""
     runs = [run for recipe in recipes for run in recipe.runs]
-    are_known = all(_digests(run) for run in runs)
-    starts = {run.path: _digests(run) if are_known else _by_settings(run) for run in runs}
+    has_digests = all(_read_digests(run) for run in runs)
+    fingerprints = {run.path: _read_digests(run) if has_digests else _fingerprint_settings(run) for run in runs}
     losses: dict[str, dict[Draw, float]] = {}
     weights: dict[Draw, set[str]] = {}
     for recipe in recipes:
         first = recipe.runs[0]
         name = recipe.label or first.name
-        own = losses[str(first.path) if name in losses else name] = {}
+        recipe_losses = losses[str(first.path) if name in losses else name] = {}
         for run in recipe.runs:
-            loss, draw = _loss(run, scope), Draw(_seed(run.draw), starts[run.path]["blocks"])
+            loss, draw = _get_final_loss(run, scope), Draw(_format_seeds(run.draw), fingerprints[run.path]["blocks"])
             assert loss is not None
-            own.setdefault(draw, loss)
-            weights.setdefault(draw, set()).add(starts[run.path]["initial_weights"])
-    data = "same blocks in the same order" if are_known else "same data by their settings"
-    have_one_start = all(len(found) == 1 for found in weights.values())
-    shared = f"same initial weights, {data}" if have_one_start else f"{data}, other initial weights"
+            recipe_losses.setdefault(draw, loss)
+            weights.setdefault(draw, set()).add(fingerprints[run.path]["initial_weights"])
+    data = "same data order" if has_digests else "same data settings"
+    has_same_init = all(len(digests) == 1 for digests in weights.values())
+    shared = f"same initial weights, {data}" if has_same_init else f"{data}, different initial weights"
     if not all("model.name" in run.settings and "data.name" in run.settings for run in runs):
         shared = ""  # what a seed determines in another program is unknown
     return LossTable(
         losses,
-        measured="whole validation split" if scope == "full" else "validation subset",
+        measured="full validation split" if scope == "full" else "validation subset",
         shared=shared,
-        text=_text_error(*recipes) if scope == "full" and len(recipes) == 2 else None,
-        apart=_apart(runs, starts),
+        text=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
+        apart=_explain_unpaired(runs, fingerprints),
         warnings=warnings,
     )
 
 
-def _text_error(a: RecipeRuns, b: RecipeRuns) -> TextError | None:
+def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns) -> TextError | None:
     sums = [[read_validation_sums(run.path, run.update or 0) for run in recipe.runs] for recipe in (a, b)]
-    of_a, of_b = ([own for own in found if own is not None] for found in sums)
-    return text_error(of_a, of_b) if [len(of_a), len(of_b)] == [len(a.runs), len(b.runs)] else None
+    sums_a, sums_b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
+    return text_error(sums_a, sums_b) if [len(sums_a), len(sums_b)] == [len(a.runs), len(b.runs)] else None
 
 
-def _digests(run: RunSummary) -> Record:
-    """`initial_weights` and `blocks` as the run has noted them; empty of an older one."""
-    found = {key: value for line in run.lineage for key, value in line.items() if key in ("initial_weights", "blocks")}
-    return found if len(found) == 2 else {}
+def _read_digests(run: RunSummary) -> Record:
+    """Return the digests `initial_weights` and `blocks` from the lineage; empty for runs that predate them."""
+    digests = {
+        key: value for line in run.lineage for key, value in line.items() if key in ("initial_weights", "blocks")
+    }
+    return digests if len(digests) == 2 else {}
 
 
-def _by_settings(run: RunSummary) -> Record:
+def _fingerprint_settings(run: RunSummary) -> Record:
     shape = {key: value for key, value in run.settings.items() if key.startswith("model.")}
-    return {"blocks": repr(_reading(run)), "initial_weights": repr(shape)}
+    return {"blocks": repr(_get_data_order_settings(run)), "initial_weights": repr(shape)}
 
 
-def _apart(runs: Sequence[RunSummary], starts: Mapping[Path, Record]) -> str:
-    """Why two runs of one seed are no pair; empty where all are."""
-    first: dict[Hashable, RunSummary] = {}
+def _explain_unpaired(runs: Sequence[RunSummary], fingerprints: Mapping[Path, Record]) -> str:
+    """Explain why two runs with the same seed cannot be paired; empty if all can."""
+    first_by_seed: dict[Hashable, RunSummary] = {}
     for run in runs:
-        other = first.setdefault(run.draw, run)
-        if starts[run.path]["blocks"] != starts[other.path]["blocks"]:
-            one, two = _reading(other), _reading(run)
-            told = [f"{key} {show(one[key])} and {show(two[key])}" for key in one if one[key] != two[key]]
-            return f"data order differs ({', '.join(told) or 'by the digests of what was read'})"
+        other = first_by_seed.setdefault(run.draw, run)
+        if fingerprints[run.path]["blocks"] != fingerprints[other.path]["blocks"]:
+            expected, actual = _get_data_order_settings(other), _get_data_order_settings(run)
+            differences = [
+                f"{key} {show(expected[key])} vs. {show(actual[key])}"
+                for key in expected
+                if expected[key] != actual[key]
+            ]
+            return f"data order differs ({', '.join(differences) or 'different data digests'})"
     return ""
 
 
-def _reading(run: RunSummary) -> dict[str, Any]:
-    """What decides which blocks the run reads in which order, but for its seed."""
-    before = added_settings()  # an older run lacks them
-    way = {key: run.settings.get(key, before.get(key)) for key in _READING}
+def _get_data_order_settings(run: RunSummary) -> dict[str, Any]:
+    """Collect everything except the seed that determines a run's data order."""
+    legacy_defaults = added_settings()  # for runs that predate a setting
+    settings = {key: run.settings.get(key, legacy_defaults.get(key)) for key in _DATA_ORDER_KEYS}
     cache = run.environment.get("cache_identity") or run.result.get("cache_identity")
-    return way | {"token cache": cache and cache[:8], "budget": run.total_targets}
+    return settings | {"token cache": cache and cache[:8], "budget": run.total_targets}
 
 
-def _seed(draw: Hashable) -> str:
-    return "/".join(map(_seed, draw)) if isinstance(draw, tuple) else str(draw)
+def _format_seeds(draw: Hashable) -> str:
+    return "/".join(map(_format_seeds, draw)) if isinstance(draw, tuple) else str(draw)
 
 
-def _overlap(sides: Sequence[Sequence[RunSummary]]) -> bool:
-    times = Counter(draw for own in sides for draw in {run.draw for run in own})
-    return max(times.values(), default=0) > 1
+def _have_common_seed(groups: Sequence[Sequence[RunSummary]]) -> bool:
+    counts = Counter(draw for group in groups for draw in {run.draw for run in group})
+    return max(counts.values(), default=0) > 1
 
 
-# --- which loss -------------------------------------------------------------------------------------------------------
+# --- loss scope -------------------------------------------------------------------------------------------------------
 
 Scope = Literal["full", "subset"]
 
 
-def _loss(run: RunSummary, scope: Scope) -> float | None:
-    """The loss at the end of the run; NaN where it diverged."""
+def _get_final_loss(run: RunSummary, scope: Scope) -> float | None:
+    """Return the run's final loss on a validation scope; NaN if the run diverged, None if it has none."""
     if scope == "full" or run.is_diverged:
         return final_loss(run)
-    is_finished = run.result.get("status") == "finished"  # before, the whole split may be still to come
+    is_finished = run.result.get("status") == "finished"  # otherwise a full validation may follow
     return (run.of_kind("validation") or [{}])[-1].get("loss") if is_finished else None
 
 
-def _scope_of(runs: Sequence[RunSummary]) -> Scope:
-    """The whole split, or the subset where no run has been evaluated on more."""
-    lacking = [run for run in runs if final_loss(run) is None and _loss(run, "subset") is not None]
-    having = [run for run in runs if not run.is_diverged and final_loss(run) is not None]
-    if not lacking:
+def _choose_scope(runs: Sequence[RunSummary]) -> Scope:
+    """Choose the full validation split, or the subset if no run was evaluated on the full split."""
+    subset_only = [run for run in runs if final_loss(run) is None and _get_final_loss(run, "subset") is not None]
+    with_full_loss = [run for run in runs if not run.is_diverged and final_loss(run) is not None]
+    if not subset_only:
         return "full"
-    if having:
+    if with_full_loss:
         raise CheckpointError(
-            f"{lacking[0].name} has its loss on the validation subset alone, {having[0].name} on the whole split; "
-            f"`llama-c4 evaluate {lacking[0].path}` adds it"
+            f"{subset_only[0].name} was evaluated only on the validation subset, but {with_full_loss[0].name} on the "
+            f"full split. Run `llama-c4 evaluate {subset_only[0].path}` to add the missing loss."
         )
     subsets: dict[Any, RunSummary] = {}
-    for run in lacking:
+    for run in subset_only:
         keys = (
             "evaluation.subset_blocks",
             "evaluation.subset_seed",
@@ -272,19 +282,21 @@ def _scope_of(runs: Sequence[RunSummary]) -> Scope:
         )
         subsets.setdefault(tuple(run.settings.get(key) for key in keys), run)
     if len(subsets) > 1:
-        one, other = list(subsets.values())[:2]
+        first, second = list(subsets.values())[:2]
         raise CheckpointError(
-            f"{one.name} and {other.name} have their losses on other validation subsets; evaluate both on the whole "
-            f"split: llama-c4 evaluate {one.path} {other.path}"
+            f"{first.name} and {second.name} were evaluated on different validation subsets. Evaluate both on the full "
+            f"split: llama-c4 evaluate {first.path} {second.path}"
         )
     return "subset"
 
 
 def _left_out(runs: Sequence[RunSummary], scope: Scope) -> list[str]:
-    """A sentence about the runs without a final loss."""
-    open_runs = [run for run in runs if _loss(run, scope) is None]
-    if not open_runs:
+    """Return a warning that lists the runs without a final loss, if there are any."""
+    unfinished = [run for run in runs if _get_final_loss(run, scope) is None]
+    if not unfinished:
         return []
-    told = [f"{run.name} ({run.state}, {formatting.percent(run.targets, run.total_targets)})" for run in open_runs[:3]]
-    more = [f"{len(open_runs) - 3} more"] if len(open_runs) > 3 else []
-    return [f"left out, without a final loss: {', '.join([*told, *more])}"]
+    examples = [
+        f"{run.name} ({run.state}, {formatting.percent(run.targets, run.total_targets)})" for run in unfinished[:3]
+    ]
+    remainder = [f"{len(unfinished) - 3} more"] if len(unfinished) > 3 else []
+    return [f"skipped runs without a final loss: {', '.join([*examples, *remainder])}"]

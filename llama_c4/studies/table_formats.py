@@ -72,7 +72,12 @@ def format_p(p: float) -> str:
 
 def render_table(table: Table, table_format: str) -> str:
     """Render a table as `text`, `markdown`, `csv` (without the notes) or `latex` (booktabs), with no final newline."""
-    renderers: dict[str, Callable[[Table], str]] = {"text": _text, "markdown": _markdown, "csv": _csv, "latex": _latex}
+    renderers: dict[str, Callable[[Table], str]] = {
+        "text": _render_text,
+        "markdown": _render_markdown,
+        "csv": _render_csv,
+        "latex": _render_latex,
+    }
     return renderers[table_format](table)
 
 
@@ -84,12 +89,12 @@ def print_table(table: Table, table_format: str) -> None:
             print(printable(note), file=sys.stderr)
 
 
-def _text(table: Table) -> str:
+def _render_text(table: Table) -> str:
     rows = [[printable(str(cell)) for cell in row] for row in (table.header, *table.rows)]
     return "\n".join([aligned(rows), *map(printable, table.notes)])
 
 
-def _markdown(table: Table) -> str:
+def _render_markdown(table: Table) -> str:
     def escape(cell: Cell) -> str:
         return str(cell) if isinstance(cell, Number) else escape_markdown(printable(cell))
 
@@ -99,19 +104,19 @@ def _markdown(table: Table) -> str:
     return "\n\n".join(["\n".join(lines), *map(escape, table.notes)])
 
 
-def _csv(table: Table) -> str:
-    def value(cell: Cell) -> str:
+def _render_csv(table: Table) -> str:
+    def format_cell(cell: Cell) -> str:
         if isinstance(cell, Number):
             return "" if cell.is_missing else str(cell.value)
         # The apostrophe stops a spreadsheet from evaluating a name as a formula, as in `llama-c4 runs`.
         return ("'" if cell.startswith(("=", "+", "-", "@")) else "") + printable(cell)
 
     output = io.StringIO()
-    csv.writer(output, lineterminator="\n").writerows(map(value, row) for row in (table.header, *table.rows))
+    csv.writer(output, lineterminator="\n").writerows(map(format_cell, row) for row in (table.header, *table.rows))
     return output.getvalue().removesuffix("\n")
 
 
-def _latex(table: Table) -> str:
+def _render_latex(table: Table) -> str:
     def escape(cell: Cell) -> str:
         if not isinstance(cell, Number):
             return printable(cell).translate(_LATEX).replace("--", "-{}-")

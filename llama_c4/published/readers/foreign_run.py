@@ -52,7 +52,7 @@ def make_dynamics_record(step: int, batch_tokens: int | None) -> dict[str, Any]:
 
 
 def keep_latest(records: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Sort records by update. Where a resumed run logged an update again, the later values count."""
+    """Sort records by update. Where a resumed run logged an update again, the later values win."""
     latest: dict[tuple[int, str], dict[str, Any]] = {}
     for record in records:
         latest.setdefault((record["update"], record["kind"]), {}).update(record)

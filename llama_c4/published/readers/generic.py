@@ -73,7 +73,7 @@ def read(files: RunFiles) -> ForeignRun:
         if (step := row.integer(_find_setting(row, _ALIASES["step"]) or "step")) is not None
     ]
     if dynamics:
-        assumptions.append("the keys of dynamics/scalars.jsonl have our meanings")
+        assumptions.append("the keys of dynamics/scalars.jsonl mean the same as in llama_c4")
     if files.metrics and not records:
         files.errors.append(f"{files.metrics[0].source}: expected a `step` and a `train_loss` or `val_loss`")
     lr_key = _find_setting(config, _ALIASES["lr"])
@@ -124,7 +124,7 @@ def _read_records(rows: Sequence[Row], batch_tokens: int | None) -> Iterator[dic
 
 
 def _infer_batch_tokens(files: RunFiles, rows: Sequence[Row]) -> tuple[int | None, str]:
-    """Infer the tokens per update. Returns the number and the assumption that it rests on."""
+    """Infer the tokens per update. Also return a description of the assumption made."""
     training = [row for row in rows if "train_loss" in row.values] or rows
     logged = {row.integer("step"): row.integer("tokens") for row in training}
     counts = sorted((step, tokens) for step, tokens in logged.items() if step is not None and tokens is not None)

@@ -37,7 +37,7 @@ _ARCHITECTURE = {
     "yarn_short_chain": "1,3,5",
     "yarn_long_chain": "3,7,11",
 }
-"""Settings that change the forward pass but may not show in the weights' shapes, as `model=speedrun` has them."""
+"""Settings that change the forward pass but not necessarily the weight shapes → their values in `model=speedrun`."""
 _EVALUATIONS = {"val_loss": "validation", "train_eval": "training_sample"}
 _ATTEMPT_EVENTS = ("start", "resume")
 
@@ -49,7 +49,7 @@ def matches(files: RunFiles) -> bool:
 
 
 def check_architecture(files: RunFiles) -> None:
-    """Raise CheckpointError if the run's weights would give other outputs in `model=speedrun`."""
+    """Raise CheckpointError if the run's weights would give different outputs in `model=speedrun`."""
     for key, expected in _ARCHITECTURE.items():
         if (value := files.config.values.get(key, expected)) != expected:
             raise CheckpointError(
@@ -128,7 +128,7 @@ def _read_records(rows: list[Row], batch_tokens: int | None, base_lr: float | No
             # A step that resumed midway was timed only in part, which would overstate its throughput.
             if batch_tokens and step != resumed_step:
                 fields["targets_per_second"] = batch_tokens / seconds
-            # With log_every > 1, a logged step's duration stands in for the unlogged steps before it.
+            # With log_every > 1, a logged step's duration is also used for the unlogged steps before it.
             training_seconds += seconds * (step + 1 - timed_steps)
             fields["training_seconds"], timed_steps = training_seconds, step + 1
         if "loss" in fields:

@@ -1,4 +1,4 @@
-"""How curves, marks and levels are drawn on the axes of a figure."""
+"""Draw curves, markers and reference lines on matplotlib axes."""
 
 from __future__ import annotations
 
@@ -17,19 +17,20 @@ _NONFINITE_HEIGHT, _ZERO_HEIGHT, _MARK_STEP = 0.96, 0.03, 0.05
 
 
 class Pen:
-    """The axes of one figure, and how the line at hand is drawn on them.
+    """Draws on the axes of one figure in the current line style.
 
     Attributes:
-        index: Look of the line.
+        style_index: Index of the current colour, marker and dashes.
     """
 
     def __init__(
         self, axes: Axes, colours: Mapping[str, str], *, log: bool, scale: float = 1.0, max_points: int = MAX_POINTS
     ) -> None:
-        """
+        """Wrap the axes of a figure.
+
         Args:
-            scale: Of line widths and markers.
-            max_points: Points of a curve, about.
+            scale: Scale factor of line widths and marker sizes.
+            max_points: Approximate maximum number of points per curve.
         """
         self.axes = axes
         self.colours = colours
@@ -47,27 +48,27 @@ class Pen:
     def colour(self) -> str:
         return self.colours[self.look.colour]
 
-    def draw(self, one: Drawn) -> None:
-        """Draw what can be drawn of a curve, and marks where it cannot."""
-        layer, measured = one.layer, one.curve
-        shown = measured.drawable(log=self.log).thinned(self.max_points)
-        if one.spread is not None:
-            self._spread(one.spread, layer)
+    def draw(self, series: Drawn) -> None:
+        """Draw a curve, and mark the values that the axis cannot show."""
+        layer, measured = series.layer, series.curve
+        visible = measured.drawable(log=self.log).thinned(self.max_points)
+        if series.spread is not None:
+            self._spread(series.spread, layer)
         if layer.marker_size:
-            self._points(shown, layer)
+            self._points(visible, layer)
         else:
-            self._line(shown, layer)
+            self._line(visible, layer)
         self._mark(measured, shaded=not layer.marker_size)
 
     def floor(self, height: float, label: str) -> None:
-        """A level below all curves, unless they would have less than half of the axis with it."""
+        """Draw a lower bound of the curves, unless that would squeeze them into less than half of the y axis."""
         low, high = self.axes.get_ylim()
         is_near = low**2 <= high * height if self.log else low - height <= high - low
         if is_near:
             self.level(height, label)
 
     def level(self, height: float, label: str) -> None:
-        """A horizontal line with its name at the right end, once for all runs that share it."""
+        """Draw a horizontal line labelled at its right end, once per height."""
         if height in self.levels:
             return
         self.levels.add(height)
@@ -84,24 +85,26 @@ class Pen:
         )
 
     def _spread(self, spread: Spread, layer: Layer) -> None:
-        """Around the mean of the seeds: a band around a line, a bar through a marker."""
+        """Draw the variation across seeds: a band around a line, or error bars on markers."""
         if layer.marker_size:
             self.axes.vlines(spread.x, spread.low, spread.high, color=self.colour, linewidth=self.scale)
             return
         band = spread.thinned(self.max_points)
         self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=SPREAD_ALPHA, linewidth=0)
 
-    def _line(self, shown: Curve, layer: Layer) -> None:
+    def _line(self, visible: Curve, layer: Layer) -> None:
         dashes = (0, self.look.dashes) if self.look.dashes else "solid"
-        (line,) = self.axes.plot(shown.x, shown.y, color=self.colour, linestyle=dashes)
+        (line,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle=dashes)
         line.set(linewidth=layer.width * self.scale, alpha=layer.alpha)
-        # A value between two breaks would be a line of no length.
-        lone = _isolated(shown.y)
-        (points,) = self.axes.plot(shown.x[lone], shown.y[lone], color=self.colour, linestyle="none", marker=".")
+        # A point between two NaNs has no line segment, so it needs a marker.
+        is_isolated = _find_isolated_points(visible.y)
+        (points,) = self.axes.plot(
+            visible.x[is_isolated], visible.y[is_isolated], color=self.colour, linestyle="none", marker="."
+        )
         points.set_markersize(4 * self.scale)
 
-    def _points(self, shown: Curve, layer: Layer) -> None:
-        (points,) = self.axes.plot(shown.x, shown.y, color=self.colour, linestyle="none", marker=self.look.marker)
+    def _points(self, visible: Curve, layer: Layer) -> None:
+        (points,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle="none", marker=self.look.marker)
         points.set(
             markersize=layer.marker_size * self.scale,
             markeredgecolor=self.colours["page"],
@@ -120,12 +123,12 @@ class Pen:
             self._mark_at([first, last], _ZERO_HEIGHT + step, "v")
 
     def _mark_at(self, x: list[float], height: float, marker: str) -> None:
-        across = self.axes.get_xaxis_transform()
-        (mark,) = self.axes.plot(x, [height] * len(x), color=self.colour, linestyle="none", transform=across)
+        transform = self.axes.get_xaxis_transform()
+        (mark,) = self.axes.plot(x, [height] * len(x), color=self.colour, linestyle="none", transform=transform)
         mark.set(marker=marker, markersize=8 * self.scale, markeredgewidth=2 * self.scale, clip_on=False, zorder=5)
 
 
-def _isolated(y: Points) -> NDArray[np.bool_]:
-    """Which values have a break on both sides."""
+def _find_isolated_points(y: Points) -> NDArray[np.bool_]:
+    """Return a mask of the finite values that have no finite neighbour."""
     is_break = np.concatenate(([True], np.isnan(y), [True]))
     return ~is_break[1:-1] & is_break[:-2] & is_break[2:]

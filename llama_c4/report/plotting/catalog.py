@@ -1,4 +1,4 @@
-"""What is drawn of runs: one entry a figure. How it is drawn stands in figures.py."""
+"""Definitions of the standard figures of a report. `render.py` draws them."""
 
 from __future__ import annotations
 
@@ -11,51 +11,55 @@ from llama_c4.report.plotting.spec import Layer, Plot
 from llama_c4.results.run_summary import RunSummary
 
 MAX_WORKERS = 16
-"""Packed workers whose curves are drawn; more would be one blot."""
+"""Maximum number of packed workers to plot; more curves would be unreadable."""
 
 
-def _worker_layers(run: RunSummary) -> tuple[Layer, ...]:
-    """The losses of each packed worker, thinly: all have the colour of their run."""
-    found = []
+def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
+    """Build a thin loss curve for each packed worker, all in the colour of their run."""
+    layers = []
     for kind in ("train", "validation", "final_validation"):
         names = {key for record in run.of_kind(kind) for key in record if _WORKER_LOSS.fullmatch(key)}
         for name in sorted(names)[:MAX_WORKERS]:
-            found.append(Layer(kind, name, marker_size=_WORKER_MARKS[kind], width=0.9, alpha=0.5, marked=MARKED[kind]))
-    return tuple(found)
+            layers.append(
+                Layer(
+                    kind, name, marker_size=_WORKER_MARKER_SIZES[kind], width=0.9, alpha=0.5, marked=MARKER_LABELS[kind]
+                )
+            )
+    return tuple(layers)
 
 
-MARKED = {
+MARKER_LABELS = {
     "train": "",
-    "validation": "a subset of the validation split",
-    "training_sample": "a sample of the training set",
-    "final_validation": "the whole validation split",
+    "validation": "validation subset",
+    "training_sample": "training sample",
+    "final_validation": "full validation split",
 }
-"""Kind of a record → what the markers of its losses are."""
-_WORKER_MARKS = {"train": 0.0, "validation": 4.0, "final_validation": 7.0}
+"""Record kind → legend label of its markers."""
+_WORKER_MARKER_SIZES = {"train": 0.0, "validation": 4.0, "final_validation": 7.0}
 _WORKER_LOSS = re.compile(r"worker_\d+_loss")
 
 
-def _gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
-    """The strength of mixing where it is ever weaker than full."""
+def _build_gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
+    """Build a layer for the mixing strength γ, if it ever differs from 1."""
     is_adaptive = any(record.get("mixing_gamma", 1) != 1 for record in run.of_kind("train"))
     return (Layer("train", "mixing_gamma", width=1.8, alpha=1.0),) if is_adaptive else ()
 
 
 LOSSES = (
     Layer("train", "loss", width=1.1, alpha=0.7),
-    Layer("validation", "loss", marker_size=6, alpha=1.0, marked=MARKED["validation"]),
-    Layer("training_sample", "loss", marker_size=4, alpha=0.5, marked=MARKED["training_sample"]),
-    Layer("final_validation", "loss", marker_size=10, alpha=1.0, marked=MARKED["final_validation"]),
+    Layer("validation", "loss", marker_size=6, alpha=1.0, marked=MARKER_LABELS["validation"]),
+    Layer("training_sample", "loss", marker_size=4, alpha=0.5, marked=MARKER_LABELS["training_sample"]),
+    Layer("final_validation", "loss", marker_size=10, alpha=1.0, marked=MARKER_LABELS["final_validation"]),
 )
 
 
-def _clip(run: RunSummary) -> tuple[float, str] | None:
+def _get_clip_threshold(run: RunSummary) -> tuple[float, str] | None:
     clip = run.settings.get("optim.grad_clip")
     return (float(clip), f"optim.grad_clip {formatting.setting(clip)}") if isinstance(clip, (int, float)) else None
 
 
-def _entropy_floor(run: RunSummary) -> tuple[float, str] | None:
-    """The least loss that any model can have, where the source of the data knows it."""
+def _get_entropy_floor(run: RunSummary) -> tuple[float, str] | None:
+    """Return the lowest achievable loss and its label, if the data source has a known entropy."""
     floor = run.result.get("entropy_floor")
     return (floor, f"entropy floor {formatting.loss(floor)}") if isinstance(floor, (int, float)) else None
 
@@ -65,27 +69,26 @@ PLOTS = (
         "loss",
         "Loss",
         "loss (nats per target)",
-        "Lines: mean over the targets of each training window. Small marks: a subset of the validation split, at epoch "
-        "ends; small pale ones: a sample of the training set. Large marks: the whole validation split, after the last "
-        "update. Log axis.",
+        "Lines: mean training loss per logging window. Small markers: validation subset, at the end of each epoch. "
+        "Small pale markers: training sample. Large markers: full validation split, after the last update. Log axis.",
         LOSSES,
         log=True,
-        floor=_entropy_floor,
+        floor=_get_entropy_floor,
     ),
     Plot(
         "loss_last_half",
         "Loss, second half of the budget",
         "loss (nats per target)",
-        "The same from half of the budget on, on a linear axis.",
+        "The losses in the second half of training, on a linear axis.",
         LOSSES,
         from_share=0.5,
-        floor=_entropy_floor,
+        floor=_get_entropy_floor,
     ),
     Plot(
         "lr",
         "Learning rate",
         "learning rate",
-        "The rate of the last update of each window.",
+        "Learning rate at the last update of each logging window.",
         (Layer("train", "lr", width=1.8, alpha=1.0),),
         from_zero=True,
     ),
@@ -93,16 +96,16 @@ PLOTS = (
         "grad_norm",
         "Gradient norm",
         "gradient norm",
-        "Global norm over all parameters at the last update of each window, before clipping. Log axis.",
+        "Global norm over all parameters at the last update of each logging window, before clipping. Log axis.",
         (Layer("train", "grad_norm"),),
         log=True,
-        level=_clip,
+        level=_get_clip_threshold,
     ),
     Plot(
         "rate",
-        "Rate of training",
+        "Training throughput",
         "targets per second",
-        "Training alone: start-up, evaluation and saving are not counted.",
+        "Excludes start-up, evaluation and checkpointing.",
         (Layer("train", "targets_per_second"),),
         from_zero=True,
     ),
@@ -110,10 +113,10 @@ PLOTS = (
         "worker_loss",
         "Losses of the packed workers",
         "loss (nats per target)",
-        f"Each packed worker's own loss, of the first {MAX_WORKERS}; lines and marks as above. Log axis.",
+        f"Per-worker loss of the first {MAX_WORKERS} packed workers; lines and markers as above. Log axis.",
         (),
         log=True,
-        layers_of=_worker_layers,
+        layers_of=_build_worker_layers,
         is_optional=True,
     ),
     Plot(
@@ -121,24 +124,24 @@ PLOTS = (
         "Consensus distance",
         "distance from the mean",
         "Root mean square distance of the packed workers' parameters from their mean, after the last update of each "
-        "window. Log axis.",
+        "logging window. Log axis.",
         (Layer("train", "consensus_distance"),),
         log=True,
         is_optional=True,
     ),
     Plot(
         "mixing_gamma",
-        "Strength of mixing",
+        "Mixing strength",
         "γ",
-        "Adaptive consensus: packed workers mix with γW + (1 − γ)I. The strength of the last update of each window.",
+        "Adaptive consensus: packed workers mix with γW + (1 − γ)I. γ at the last update of each logging window.",
         (),
         from_zero=True,
-        layers_of=_gamma_layers,
+        layers_of=_build_gamma_layers,
         is_optional=True,
     ),
 )
 
 
 def wanted_plots(runs: Sequence[RunSummary]) -> list[Plot]:
-    """The figures of these runs."""
+    """Select all required figures, and the optional figures for which some run has data."""
     return [plot for plot in (*PLOTS, *DYNAMICS_PLOTS) if not plot.is_optional or any(plot.curves(run) for run in runs)]

@@ -1,4 +1,4 @@
-"""From records to curves: what can be drawn, where a curve has a gap, and a small set of points that looks the same."""
+"""Extract curves from run records, downsample them, and compute means and confidence bands across seeds."""
 
 from __future__ import annotations
 
@@ -16,42 +16,41 @@ from llama_c4.stats.seed_variance import NEAR, PRIOR_DF
 Points = NDArray[np.float64]
 
 MAX_POINTS = 1000
-LEAST_FREEDOM = 4
-"""Degrees of freedom below which a figure shows the range of the seeds: an interval would be many times as wide."""
+MIN_CI_DF = 4
+"""With fewer degrees of freedom, figures show the range across seeds, since a CI would be many times wider."""
 
 
 @dataclass(frozen=True)
 class Curve:
-    """A measured quantity over the targets consumed.
+    """A metric as a function of the number of targets consumed.
 
     Attributes:
         x: Targets consumed, ascending, [n].
-        y: Values, [n]; nan and inf as they were measured.
+        y: Values, [n]; may contain NaN and infinity.
     """
 
     x: Points
     y: Points
 
     def drawable(self, *, log: bool) -> Curve:
-        """The curve with a break (nan) where the axis cannot show a value: not finite, on a log axis not above 0."""
-        shown = np.isfinite(self.y) & ((self.y > 0) | (not log))
-        return Curve(self.x, np.where(shown, self.y, np.nan))
+        """Replace values that the axis cannot show with NaN: non-finite values, and values <= 0 on a log axis."""
+        is_visible = np.isfinite(self.y) & ((self.y > 0) | (not log))
+        return Curve(self.x, np.where(is_visible, self.y, np.nan))
 
     def gaps(self) -> list[tuple[float, float]]:
-        """First and last x of each stretch of values that are not finite."""
+        """Return the first and last x of each range of non-finite values."""
         return self._stretches(~np.isfinite(self.y))
 
     def below_log_axis(self) -> list[tuple[float, float]]:
-        """First and last x of each stretch of finite values that a log axis cannot show."""
+        """Return the first and last x of each range of finite values <= 0."""
         return self._stretches(np.isfinite(self.y) & (self.y <= 0))
 
-    def _stretches(self, chosen: NDArray[np.bool_]) -> list[tuple[float, float]]:
-        edges = np.flatnonzero(np.diff(np.concatenate(([False], chosen, [False])).astype(np.int8)))
+    def _stretches(self, mask: NDArray[np.bool_]) -> list[tuple[float, float]]:
+        edges = np.flatnonzero(np.diff(np.concatenate(([False], mask, [False])).astype(np.int8)))
         return [(float(self.x[first]), float(self.x[end - 1])) for first, end in edges.reshape(-1, 2)]
 
     def thinned(self, max_points: int = MAX_POINTS) -> Curve:
-        """At most about `max_points` of the points: of each bucket its smallest, its largest and one break, so that no
-        peak and no gap is lost."""
+        """Reduce to about `max_points`, keeping each bucket's minimum, maximum and first NaN to preserve spikes."""
         if len(self.x) <= max_points:
             return self
         buckets = np.array_split(np.arange(len(self.x)), max_points // 3)
@@ -59,21 +58,21 @@ class Curve:
         return Curve(self.x[kept], self.y[kept])
 
     def _extremes(self, bucket: NDArray[np.intp]) -> NDArray[np.intp]:
-        is_break = np.isnan(self.y[bucket])
-        solid = bucket[~is_break]
-        ends = [solid[self.y[solid].argmin()], solid[self.y[solid].argmax()]] if len(solid) else []
-        return np.array([*ends, *bucket[is_break][:1]], dtype=np.intp)
+        is_nan = np.isnan(self.y[bucket])
+        finite = bucket[~is_nan]
+        extremes = [finite[self.y[finite].argmin()], finite[self.y[finite].argmax()]] if len(finite) else []
+        return np.array([*extremes, *bucket[is_nan][:1]], dtype=np.intp)
 
 
 @dataclass(frozen=True)
 class Spread:
-    """What lies around the mean of several curves at each x.
+    """A pointwise band around the mean of several curves.
 
     Attributes:
         x: Targets consumed, ascending, [n].
-        low, high: The ends, [n].
-        is_interval: Whether the true mean lies between them in 95% of studies; else they are the least and the greatest
-            of the curves.
+        low: Lower edge, [n].
+        high: Upper edge, [n].
+        is_interval: Whether the band is a 95% CI of the mean rather than the range of the curves.
     """
 
     x: Points
@@ -82,7 +81,7 @@ class Spread:
     is_interval: bool = False
 
     def thinned(self, max_points: int = MAX_POINTS) -> Spread:
-        """At most so many points; each spans what it stands for."""
+        """Reduce to at most `max_points`, each of which spans the full extent of its bucket."""
         if len(self.x) <= max_points:
             return self
         starts = np.linspace(0, len(self.x), max_points, endpoint=False).astype(np.intp)
@@ -93,60 +92,66 @@ class Spread:
 def intervals(groups: Sequence[Sequence[Curve]]) -> list[Spread | None]:
     """Compute pointwise 95% CIs of the mean loss of each group of curves (the seeds of one recipe).
 
-    At each x, groups within `NEAR` of the lowest mean use the larger of their own and their pooled variance, and have
-    no band if the pool has fewer than `LEAST_FREEDOM` degrees of freedom. Other groups use their own variance.
+    At each x, a group within `NEAR` of the lowest mean uses the larger of its sample variance and the pooled variance
+    of these groups, and has no band if the pool has fewer than `MIN_CI_DF` degrees of freedom. Other groups use their
+    sample variance.
     """
-    several = [_common(group) for group in groups if len(group) > 1]
-    x = np.unique(np.concatenate([x for x, _ in several])) if several else np.empty(0)
-    lowest, squares, freedom = np.full(len(x), np.inf), np.zeros(len(x)), np.zeros(len(x))
-    for own, y in several:
-        at = np.searchsorted(x, own)
-        lowest[at] = np.minimum(lowest[at], y.mean(axis=0))
-    for own, y in several:
-        at = np.searchsorted(x, own)
-        is_near = y.mean(axis=0) <= lowest[at] + NEAR
-        squares[at] += is_near * y.var(axis=0) * len(y)
-        freedom[at] += is_near * (len(y) - 1)
-    if not (freedom >= LEAST_FREEDOM).any():
+    replicated = [_align_curves(group) for group in groups if len(group) > 1]
+    x = np.unique(np.concatenate([x for x, _ in replicated])) if replicated else np.empty(0)
+    lowest, squares, pooled_df = np.full(len(x), np.inf), np.zeros(len(x)), np.zeros(len(x))
+    for group_x, y in replicated:
+        indices = np.searchsorted(x, group_x)
+        lowest[indices] = np.minimum(lowest[indices], y.mean(axis=0))
+    for group_x, y in replicated:
+        indices = np.searchsorted(x, group_x)
+        is_near = y.mean(axis=0) <= lowest[indices] + NEAR
+        squares[indices] += is_near * y.var(axis=0) * len(y)
+        pooled_df[indices] += is_near * (len(y) - 1)
+    if not (pooled_df >= MIN_CI_DF).any():
         return [None] * len(groups)
-    return [_interval(*_common(group), x, lowest, squares, freedom) if len(group) > 1 else None for group in groups]
+    return [
+        _compute_ci_band(*_align_curves(group), x, lowest, squares, pooled_df) if len(group) > 1 else None
+        for group in groups
+    ]
 
 
-def _interval(own: Points, y: Points, x: Points, lowest: Points, squares: Points, freedom: Points) -> Spread:
-    at, mean = np.searchsorted(x, own), y.mean(axis=0)
-    is_near = mean <= lowest[at] + NEAR
-    known = np.where(is_near, freedom[at], len(y) - 1)
-    variance = np.where(is_near, squares[at], y.var(axis=0) * len(y)) / known
+def _compute_ci_band(
+    group_x: Points, y: Points, x: Points, lowest: Points, squares: Points, pooled_df: Points
+) -> Spread:
+    indices, mean = np.searchsorted(x, group_x), y.mean(axis=0)
+    is_near = mean <= lowest[indices] + NEAR
+    df = np.where(is_near, pooled_df[indices], len(y) - 1)
+    variance = np.where(is_near, squares[indices], y.var(axis=0) * len(y)) / df
     # As in `moderate`: pooling must not hide an unstable recipe.
-    variance, known = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(known, PRIOR_DF + len(y) - 1)
-    reach = np.sqrt(variance / len(y))
-    for one in np.unique(known):
-        reach[known == one] *= t_quantile(0.975, float(one))
-    reach[is_near & (known < LEAST_FREEDOM)] = np.nan
-    return Spread(own, mean - reach, mean + reach, is_interval=True)
+    variance, df = np.maximum(variance, y.var(axis=0, ddof=1)), np.minimum(df, PRIOR_DF + len(y) - 1)
+    half_width = np.sqrt(variance / len(y))
+    for value in np.unique(df):
+        half_width[df == value] *= t_quantile(0.975, float(value))
+    half_width[is_near & (df < MIN_CI_DF)] = np.nan
+    return Spread(group_x, mean - half_width, mean + half_width, is_interval=True)
 
 
-def _common(curves: Sequence[Curve]) -> tuple[Points, Points]:
-    """Where all curves have a value, [n], and those values, [curves, n]."""
+def _align_curves(curves: Sequence[Curve]) -> tuple[Points, Points]:
+    """Return the x values that all curves share, [n], and the curves' values there, [curves, n]."""
     x = reduce(np.intersect1d, (curve.x for curve in curves))
     return x, np.stack([curve.y[np.searchsorted(curve.x, x)] for curve in curves])
 
 
 def mean_of(curves: Sequence[Curve]) -> tuple[Curve, Spread | None]:
-    """The mean of some curves where all have a value, and their range; of a single one no range."""
+    """Compute the mean and range of curves at their shared x values. A single curve has no range."""
     if len(curves) == 1:
         return curves[0], None
-    x, y = _common(curves)
+    x, y = _align_curves(curves)
     return Curve(x, y.mean(axis=0)), Spread(x, y.min(axis=0), y.max(axis=0))
 
 
 def curve(run: RunSummary, kind: str, field: str) -> Curve:
-    """The values of one field over all records of a kind that have it."""
+    """Extract one field from all records of a kind that have it."""
     records = [r for r in run.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
     x = np.array([record["targets"] for record in records], dtype=np.float64)
     return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
 
 
 def since(curve: Curve, start: float) -> Curve:
-    """The part of a curve from a number of targets on."""
+    """Drop the points before `start` targets."""
     return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])

@@ -1,4 +1,4 @@
-"""Figures of the dynamics of training, for runs that have measured them."""
+"""Definitions of the training dynamics figures, which appear only for runs that have the measurements."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from llama_c4.results.dynamics_records import thinned
 from llama_c4.results.run_summary import RunSummary
 
 DYNAMICS = "dynamics"
-FAINTEST = 1e-6
-"""Density at which the axis ends: that of far less than one eigenvalue."""
+MIN_DENSITY = 1e-6
+"""Lower limit of the density axis, far below the density of a single eigenvalue."""
 
 
-def _batch(run: RunSummary) -> tuple[float, str] | None:
+def _get_batch_size(run: RunSummary) -> tuple[float, str] | None:
     batch = run.settings.get("training.batch_tokens")
     return (
         (float(batch), f"training.batch_tokens {formatting.count(batch)}") if isinstance(batch, (int, float)) else None
     )
 
 
-def _line_probes(run: RunSummary) -> list[tuple[Layer, Curve]]:
-    """The change of the loss along some updates."""
+def _build_line_probe_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
+    """Build curves of the loss change along the update direction, for a few updates."""
     curves = []
     for row in thinned([row for row in run.of_kind(DYNAMICS) if "line/changes" in row]):
         points, changes = np.append(row["line/points"], 0.0), np.append(row["line/changes"], 0.0)
@@ -35,23 +35,23 @@ def _line_probes(run: RunSummary) -> list[tuple[Layer, Curve]]:
     return curves
 
 
-def _densities(run: RunSummary) -> list[tuple[Layer, Curve]]:
-    """The spectral density at some of the weights at which it was measured or analysed."""
+def _build_density_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
+    """Build curves of the Hessian's spectral density, for a few updates."""
     return [
         (
             Layer(DYNAMICS, "spectrum/density", width=1.8, label=f"update {row['update']}"),
-            Curve(row["spectrum/grid"], np.maximum(row["spectrum/density"], FAINTEST)),
+            Curve(row["spectrum/grid"], np.maximum(row["spectrum/density"], MIN_DENSITY)),
         )
         for row in thinned([row for row in run.of_kind(DYNAMICS) if "spectrum/density" in row])
     ]
 
 
-def _by_kind(beginning: str) -> Callable[[RunSummary], tuple[Layer, ...]]:
-    """A layer for each kind of matrix that has a number of this name."""
+def _make_matrix_layers(prefix: str) -> Callable[[RunSummary], tuple[Layer, ...]]:
+    """Return a function that builds one layer per matrix type, from the keys that start with `prefix`."""
 
     def layers(run: RunSummary) -> tuple[Layer, ...]:
-        names = dict.fromkeys(key for row in run.of_kind(DYNAMICS) for key in row if key.startswith(beginning))
-        kinds = {name: name.removeprefix(beginning).removesuffix(".weight") for name in names}
+        names = dict.fromkeys(key for row in run.of_kind(DYNAMICS) for key in row if key.startswith(prefix))
+        kinds = {name: name.removeprefix(prefix).removesuffix(".weight") for name in names}
         return tuple(Layer(DYNAMICS, name, label=kind) for name, kind in kinds.items() if "_nonfinite" not in kind)
 
     return layers
@@ -62,13 +62,13 @@ DYNAMICS_PLOTS = (
         "stability",
         "Edge of stability",
         "ratio to the threshold",
-        "At 1 an update ends as high as it began, and the largest curvature is all that the optimizer can settle at; a "
-        "negative ratio is negative curvature. Log axis.",
+        "At 1, an update leaves the loss unchanged and the sharpness is at the optimizer's stability threshold. A "
+        "negative ratio means negative curvature. Log axis.",
         (
             Layer(DYNAMICS, "secant/stability_ratio", label="along each update, u'Hu / (-2 g'u)"),
-            Layer(DYNAMICS, "line/stability_ratio", marker_size=6, label="at the start of an update, by a line probe"),
+            Layer(DYNAMICS, "line/stability_ratio", marker_size=6, label="at the start of an update (line probe)"),
             Layer(DYNAMICS, "sharpness/relative", marker_size=9, label="sharpness of the preconditioned Hessian"),
-            Layer(DYNAMICS, "sharpness/norm", marker_size=9, label="sharpness under the norm of signs or of Muon"),
+            Layer(DYNAMICS, "sharpness/norm", marker_size=9, label="sharpness in the sign or Muon norm"),
             Layer(DYNAMICS, "adam_precond/over_threshold", marker_size=9, label="Adam-preconditioned, as published"),
             Layer(DYNAMICS, "anvil_precond/over_threshold", marker_size=9, label="ANVIL-preconditioned, as published"),
         ),
@@ -80,22 +80,22 @@ DYNAMICS_PLOTS = (
         "noise_scale",
         "Gradient noise scale",
         "targets",
-        "B_simple: the batch at which noise and gradient are equally long; no number where noise hides the gradient. "
-        "That of the fixed set is for training on it, the others for new text. Log axis.",
+        "B_simple: the batch size at which the noise and the gradient have equal norms; missing where noise hides the "
+        "gradient. The fixed-set value applies to training on that set, the others to fresh data. Log axis.",
         (
-            Layer(DYNAMICS, "gns/b_simple", width=0.9, alpha=0.5, label="of single updates"),
+            Layer(DYNAMICS, "gns/b_simple", width=0.9, alpha=0.5, label="per update"),
             Layer(DYNAMICS, "gns/b_simple_average", width=1.8, label="moving average"),
-            Layer(DYNAMICS, "gns/b_simple_of_set", marker_size=6, label="of the fixed set"),
+            Layer(DYNAMICS, "gns/b_simple_of_set", marker_size=6, label="fixed set"),
         ),
         log=True,
-        level=_batch,
+        level=_get_batch_size,
         is_optional=True,
     ),
     Plot(
         "cosines",
-        "Turns of gradient and update",
+        "Cosine similarity of consecutive steps",
         "cosine",
-        "With the gradient and the update before; -1 is a full turn.",
+        "Between each gradient or update and the previous one; -1 means that the direction reversed.",
         (
             Layer(DYNAMICS, "cos/grad_prevgrad", label="gradient"),
             Layer(DYNAMICS, "cos/update_prevupdate", label="update"),
@@ -105,11 +105,11 @@ DYNAMICS_PLOTS = (
     Plot(
         "line_probe",
         "Loss along the update",
-        "change of the loss (nats per target)",
+        "loss change (nats per target)",
         "On the probe set, from the weights before an update (0) through those after it (1) and beyond.",
         (),
         x_label="fraction of the update",
-        curves_of=_line_probes,
+        curves_of=_build_line_probe_curves,
         is_optional=True,
     ),
     Plot(
@@ -139,32 +139,32 @@ DYNAMICS_PLOTS = (
     Plot(
         "density",
         "Spectral density of the Hessian",
-        "share of the eigenvalues per unit",
-        "Smoothed; what the random starts resolve. Log axis.",
+        "density",
+        "Smoothed stochastic Lanczos estimate, limited by the number of random start vectors. Log axis.",
         (),
         log=True,
         x_label="eigenvalue",
-        curves_of=_densities,
+        curves_of=_build_density_curves,
         is_optional=True,
     ),
     Plot(
         "singular_values",
         "Largest singular value of the weights",
         "largest singular value",
-        "Of each kind of matrix, the mean over the layers. Log axis.",
+        "Per matrix type, averaged over layers. Log axis.",
         (),
         log=True,
-        layers_of=_by_kind("spec/sv/weight/largest/"),
+        layers_of=_make_matrix_layers("spec/sv/weight/largest/"),
         is_optional=True,
     ),
     Plot(
         "update_rank",
         "Effective rank of the update",
         "effective rank",
-        "exp of the entropy of the singular values of each kind of matrix, the mean over the layers.",
+        "exp of the entropy of the singular values, per matrix type, averaged over layers.",
         (),
         from_zero=True,
-        layers_of=_by_kind("spec/sv/update/effective_rank/"),
+        layers_of=_make_matrix_layers("spec/sv/update/effective_rank/"),
         is_optional=True,
     ),
     Plot(
@@ -175,18 +175,18 @@ DYNAMICS_PLOTS = (
         "the effective rank of the singular values themselves, which is larger.",
         (),
         from_zero=True,
-        layers_of=_by_kind("spec/sv/update/energy_rank/"),
+        layers_of=_make_matrix_layers("spec/sv/update/energy_rank/"),
         is_optional=True,
     ),
     Plot(
         "alignment",
         "Curvature along noise and consensus errors",
         "v'Hv / v'v",
-        "Of the loss over an epoch that was trained on; random directions have the mean eigenvalue.",
+        "Curvature of the loss on an epoch of seen training data. Random directions give the mean eigenvalue.",
         (
             Layer("alignment_seen", "noise/curvature", marker_size=7, label="gradient noise"),
             Layer("alignment_seen", "random/curvature", marker_size=7, label="random directions"),
-            Layer("alignment_seen", "consensus/curvature", marker_size=7, label="distances of packed workers"),
+            Layer("alignment_seen", "consensus/curvature", marker_size=7, label="consensus errors"),
         ),
         is_optional=True,
     ),

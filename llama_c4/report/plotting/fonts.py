@@ -1,4 +1,4 @@
-"""Fonts for names in any script: what the usual one lacks is taken from others that are installed."""
+"""Select installed fallback fonts for characters that the default font lacks."""
 
 from __future__ import annotations
 
@@ -7,31 +7,31 @@ from functools import cache
 
 from matplotlib.font_manager import FontEntry, FontProperties, findfont, fontManager, get_font
 
-USUAL = "DejaVu Sans"
-"""matplotlib brings it: figures look the same everywhere."""
+DEFAULT_FONT = "DejaVu Sans"
+"""Bundled with matplotlib, so figures look the same on every machine."""
 
 
 def families_for(texts: Sequence[str]) -> tuple[list[str], set[str]]:
-    """Families that have all letters of some texts, the usual one first, and the letters that no font here has."""
-    missing = {letter for text in texts for letter in text} - _letters(findfont(FontProperties(family=[USUAL])))
-    families = [USUAL]
+    """Return the font families that cover the texts, default font first, and the characters that no font covers."""
+    missing = {char for text in texts for char in text} - _read_charset(findfont(FontProperties(family=[DEFAULT_FONT])))
+    families = [DEFAULT_FONT]
     for name, path in sorted({(font.name, font.fname) for font in fontManager.ttflist if _is_regular(font)}):
-        if missing and (found := missing & _letters(path)):
+        if missing and (covered := missing & _read_charset(path)):
             families.append(name)
-            missing -= found
+            missing -= covered
     return families, missing
 
 
 def _is_regular(font: FontEntry) -> bool:
-    """matplotlib takes this face for the family. Its last resort has boxes for all letters."""
+    """Check whether a font is its family's regular face. Last Resort is excluded: its glyphs are placeholders."""
     return font.style == "normal" and font.weight == 400 and not font.name.startswith("Last Resort")
 
 
 @cache
-def _letters(path: str) -> set[str]:
+def _read_charset(path: str) -> set[str]:
     return {chr(code) for code in get_font(path).get_charmap()}
 
 
 def spelled(text: str, missing: set[str]) -> str:
-    r"""The text with letters that cannot be drawn as their codes, such as \u6a21."""
-    return "".join(letter.encode("unicode_escape").decode() if letter in missing else letter for letter in text)
+    r"""Replace the characters in `missing` with escape sequences, such as \u6a21."""
+    return "".join(char.encode("unicode_escape").decode() if char in missing else char for char in text)

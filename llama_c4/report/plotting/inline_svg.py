@@ -1,4 +1,4 @@
-"""SVG files as elements of an HTML page, many on one page, in the page's own colours and letters."""
+"""Convert SVG files to inline elements that use the page's colours and fonts and do not clash with each other."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from llama_c4.report.markup import Markup, element
 
 
 def inline_svg(file: str, *, colours: Mapping[str, str], prefix: str, titles: Mapping[str, str]) -> Markup:
-    """An SVG file of matplotlib as an element: no prologue, no style sheet, no font, no size of its own.
+    """Convert a matplotlib SVG file to an element without a prologue, style sheet, font or fixed size.
 
     Args:
-        file: The text of the file; it holds no text from outside.
-        colours: Name of a variable of the page → colour in the file that stands for it.
-        prefix: Put before every identifier, since identifiers are per page.
-        titles: Identifier of a group in the file → its title, which may be any text.
+        file: Contents of the file. It is not escaped, so it must not contain untrusted text.
+        colours: CSS variable name → its placeholder colour in the file.
+        prefix: Prepended to every id, since ids must be unique within the page.
+        titles: Group id → tooltip text, which is escaped.
     """
     drawing = file[file.index("<svg") :]
     drawing = re.sub(r"<defs>\s*<style.*?</style>\s*</defs>", "", drawing, flags=re.DOTALL)

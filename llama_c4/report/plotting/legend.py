@@ -1,4 +1,4 @@
-"""The legend at the foot of a figure that is a file of its own."""
+"""Draw the legend at the bottom of a standalone figure file."""
 
 from __future__ import annotations
 
@@ -18,35 +18,36 @@ from llama_c4.results.labels import elided
 
 
 def legend_texts(plot: Plot, lines: Sequence[Line]) -> list[str]:
-    """What a legend says of runs and quantities, in the order of `Plot.keys`."""
-    return [name for _, name in plot.keys(lines)] or [title_of(lines)]
+    """List the labels of the runs or quantities, in the order of `Plot.legend_entries`."""
+    return [name for _, name in plot.keys(lines)] or [_label_single_line(lines)]
 
 
-def title_of(lines: Sequence[Line]) -> str:
-    """The one line of a figure: its run, or how many seeds it is the mean of."""
+def _label_single_line(lines: Sequence[Line]) -> str:
+    """Label a figure's only line with its run name or its number of seeds."""
     runs = lines[0].runs
     return runs[0].name if len(runs) == 1 else f"mean of {len(runs)} seeds"
 
 
 def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout, texts: Sequence[str]) -> float:
-    """Put the names of lines or quantities at the foot, in a figure made higher by as much; returns the height in
-    points.
+    """Add the legend at the bottom, enlarge the figure to fit it, and return the added height in points.
 
     Args:
-        texts: Those of `legend_texts`, as this figure can show them.
+        texts: The labels from `legend_texts`, escaped for the figure's fonts.
     """
-    letters = int(1.65 * layout.width / layout.font)  # as many fit beside one handle; half of them beside two
+    max_chars = int(1.65 * layout.width / layout.font)  # for one column; half as many for two
     scale = layout.scale
-    looks = [stroke(index) for index, _ in plot.keys(lines) or [(0, "")]]
+    styles = [stroke(index) for index, _ in plot.keys(lines) or [(0, "")]]
     handles: list[Any] = [
-        Line2D([], [], color=LIGHT[look.colour], marker=look.marker, linestyle=(0, look.dashes) if look.dashes else "-")
-        for look in looks
+        Line2D(
+            [], [], color=LIGHT[style.colour], marker=style.marker, linestyle=(0, style.dashes) if style.dashes else "-"
+        )
+        for style in styles
     ]
     for handle in handles:
         handle.set(markersize=6 * scale, linewidth=1.5 * scale)
-    labels = [elided(text, letters) for text in texts]
+    labels = [elided(text, max_chars) for text in texts]
     for layer in plot.markers(lines):
-        handles.append(Line2D([], [], color=LIGHT["muted"], marker=looks[0].marker, linestyle="none"))
+        handles.append(Line2D([], [], color=LIGHT["muted"], marker=styles[0].marker, linestyle="none"))
         handles[-1].set(markersize=layer.marker_size * scale, alpha=layer.alpha)
         labels.append(layer.marked)
     for marker, meaning in plot.marks(lines):
@@ -55,10 +56,10 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     if spread := plot.spread(lines):
         handles.append(Patch(color=LIGHT["muted"], alpha=SPREAD_ALPHA, linewidth=0))
         labels.append(spread)
-    columns = 2 if max(map(len, labels)) <= letters // 2 else 1
+    columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1
     legend = figure.legend(handles, labels, loc="lower center", ncols=columns, fontsize="small", frameon=False)
     for text in legend.get_texts():
-        text.set_parse_math(False)  # a name may hold dollar signs
+        text.set_parse_math(False)  # a name may contain dollar signs
     height = 1.28 * layout.font * math.ceil(len(labels) / columns) + layout.font
     figure.set_figheight(figure.get_figheight() + height / POINTS_PER_INCH)
     return height

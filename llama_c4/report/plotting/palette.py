@@ -1,16 +1,16 @@
 """Colours, dashes and markers of the runs in a figure, for light and dark pages.
 
-The hues keep apart for the forms of colour blindness; since no palette does so in every print and for every eye, each
-run differs in its marker as well, and in its dashes once the colours are used up.
+The colours are colour-blind safe. Since no palette works for every reader and printer, runs also differ in their
+markers, and in their dashes once the colours repeat.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-# Name of a colour → on a light page, on a dark one. The series began as the hues of Okabe and Ito and were then moved,
-# as little as served, until each stands out from its page at 3:1 or better and any two are at least 25 apart in CIELAB,
-# for full colour vision and for simulated protanopia, deuteranopia and tritanopia.
+# Colour name → value, for light and dark pages. The series colours s0 to s5 are the Okabe-Ito palette, minimally
+# adjusted so that each has at least 3:1 contrast with the page and any two are at least 25 apart in CIELAB, for normal
+# vision and for simulated protanopia, deuteranopia and tritanopia.
 LIGHT = {
     "page": "#ffffff",
     "ink": "#1b1f24",
@@ -45,7 +45,7 @@ NUM_LOOKS = NUM_HUES * len(DASHES)
 
 @dataclass(frozen=True)
 class Stroke:
-    """How one line is drawn: the name of its colour, its marker, its dashes in units of the line width."""
+    """The style of a line: colour name, marker, and dash pattern in units of the line width."""
 
     colour: str
     marker: str
@@ -53,6 +53,6 @@ class Stroke:
 
 
 def stroke(index: int) -> Stroke:
-    """The look of the line at an index; after `NUM_LOOKS` lines the looks repeat."""
-    hue, round_ = index % NUM_HUES, index // NUM_HUES
-    return Stroke(f"s{hue}", MARKERS[hue], DASHES[round_ % len(DASHES)])
+    """Return the style of the line at an index. Styles repeat after `NUM_LOOKS` lines."""
+    hue, cycle = index % NUM_HUES, index // NUM_HUES
+    return Stroke(f"s{hue}", MARKERS[hue], DASHES[cycle % len(DASHES)])

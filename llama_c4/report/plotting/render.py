@@ -1,7 +1,7 @@
-"""Figures of runs as files for slides and papers, and as drawings of a page.
+"""Render figures as standalone files (PNG, SVG, PDF) and as inline SVG for the HTML report.
 
-On a page texts stay text, and colours are variables of the page (`var(--ink)`), so that one drawing serves light and
-dark. Nothing of matplotlib's global state is kept.
+Inline SVG keeps text as text and uses CSS variables for colours (`var(--ink)`), so one drawing serves both the light
+and the dark theme. matplotlib's global state is left unchanged.
 """
 
 from __future__ import annotations
@@ -28,49 +28,49 @@ from llama_c4.report.plotting.palette import LIGHT
 from llama_c4.report.plotting.spec import PAPER, POINTS_PER_INCH, TARGETS, WIDE, Layout, Plot
 from llama_c4.results.run_summary import RunSummary
 
-MIN_POINTS, ALL_POINTS = 150, 6000
-"""Points of a curve at least, and of a figure with many, about."""
+MIN_POINTS, POINTS_PER_FIGURE = 150, 6000
+"""Curves share about `POINTS_PER_FIGURE` points, but each may keep at least `MIN_POINTS`."""
 MAX_LINEAR_BUDGET_RATIO = 30
 """Above this ratio of training budgets, a linear x axis would squeeze the short runs into its left edge."""
 PNG_DPI = 2 * POINTS_PER_INCH
 FORMATS = ("png", "svg", "pdf")
-_DATES = {
+_NO_METADATA = {
     "png": {"Software": None},
     "svg": dict.fromkeys(("Date", "Creator", "Format", "Type")),
     "pdf": {"CreationDate": None},
 }
 
 
-def figure_file(plot: Plot, runs: Sequence[RunSummary], form: str) -> bytes:
-    """A figure of one or more runs as a file of its own, with a legend. The same runs give the same bytes.
+def figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str) -> bytes:
+    """Render a standalone figure of one or more runs, with a legend. The output is deterministic.
 
     Args:
-        runs: In the order of their colours.
-        form: `png`: 1200 pixels wide, with a title, for slides. `svg` and `pdf`: as wide as a column of a paper, with
-            text that stays text and embedded fonts.
+        runs: Their order determines the colours.
+        file_format: `png` is 1200 pixels wide with a title, for slides. `svg` and `pdf` are one paper column wide, with
+            selectable text and embedded fonts.
     """
-    lines, layout = lines_of(runs), WIDE if form == "png" else PAPER
+    lines, layout = lines_of(runs), WIDE if file_format == "png" else PAPER
     texts = [formatting.printable(text) for text in legend_texts(plot, lines)]
     families, missing = families_for(texts)
-    if form != "svg":  # whoever shows an SVG draws its text
+    if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
         texts = [spelled(text, missing) for text in texts]
     settings = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
     image = io.BytesIO()
-    with style.context(["default", drawing_settings(layout, LIGHT) | settings]), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "Glyph .* missing")  # where an SVG measures text that others draw
+    with style.context(["default", build_rc_params(layout, LIGHT) | settings]), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # for SVG, matplotlib only measures the text
         figure = _draw(plot, lines, layout, LIGHT)
-        if form == "png":
+        if file_format == "png":
             figure.suptitle(plot.title, fontsize=layout.font + 1)
-        above = (2.4 if form == "png" else 0.5) * layout.font
+        above = (2.4 if file_format == "png" else 0.5) * layout.font
         _set_margins(figure, layout, above=above, below=add_legend(figure, plot, lines, layout, texts))
-        figure.savefig(image, format=form, dpi=PNG_DPI, metadata=_DATES[form])
+        figure.savefig(image, format=file_format, dpi=PNG_DPI, metadata=_NO_METADATA[file_format])
     return image.getvalue()
 
 
 def png_of(title: str, draw: Callable[[Axes], None]) -> bytes:
-    """One figure of numbers that are no run's, as PNG in the look of a report."""
+    """Render a custom figure as a PNG in the report's style."""
     image = io.BytesIO()
-    with style.context(["default", drawing_settings(WIDE, LIGHT)]):
+    with style.context(["default", build_rc_params(WIDE, LIGHT)]):
         figure = Figure(layout="constrained")
         FigureCanvasAgg(figure)
         axes = figure.add_subplot()
@@ -83,52 +83,52 @@ def png_of(title: str, draw: Callable[[Axes], None]) -> bytes:
 
 
 def svg(plot: Plot, runs: Sequence[RunSummary], layout: Layout) -> Markup:
-    """A figure as an SVG element for a page, without a legend. The same runs give the same text.
+    """Render a figure as an inline SVG element without a legend. The output is deterministic.
 
-    Its colours are variables of the page: --ink, --muted, --grid, --page, and --s0 to --s5 for the runs.
+    Its colours are CSS variables: --ink, --muted, --grid, --page, and --s0 to --s5 for the runs.
     """
     lines = lines_of(runs)
-    return _svg(lambda colours: _draw(plot, lines, layout, colours), layout, name=plot.name)
+    return _render_inline_svg(lambda colours: _draw(plot, lines, layout, colours), layout, name=plot.name)
 
 
 def svg_of(
     name: str, draw: Callable[[Axes, Mapping[str, str]], None], layout: Layout, *, titles: Mapping[str, str]
 ) -> Markup:
-    """One figure of numbers that are no run's, as `svg` gives those of runs.
+    """Render a custom figure as an inline SVG element, like `svg`.
 
     Args:
-        name: Of the figure, in letters, digits and hyphens; no other one of the page has it.
-        draw: Gets the axes and the colours by the names of the palette.
-        titles: `gid` of something that is drawn → what it says to whoever points at it.
+        name: A name that is unique within the page, made of letters, digits and hyphens.
+        draw: Called with the axes and the palette (colour name → value).
+        titles: Artist `gid` → tooltip text.
     """
 
-    def drawn(colours: Mapping[str, str]) -> Figure:
+    def build_figure(colours: Mapping[str, str]) -> Figure:
         figure = Figure()
         FigureCanvasAgg(figure)
         axes = figure.add_subplot()
         draw(axes, colours)
-        _label_y(axes, log=False)
+        _format_y_ticks(axes, log=False)
         return figure
 
-    return _svg(drawn, layout, name=name, titles=titles)
+    return _render_inline_svg(build_figure, layout, name=name, titles=titles)
 
 
-def _svg(
+def _render_inline_svg(
     draw: Callable[[Mapping[str, str]], Figure], layout: Layout, *, name: str, titles: Mapping[str, str] | None = None
 ) -> Markup:
-    stand_ins = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT)}
-    settings = drawing_settings(layout, stand_ins) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
+    placeholders = {name: f"#fe{index:04x}" for index, name in enumerate(LIGHT)}
+    settings = build_rc_params(layout, placeholders) | {"svg.fonttype": "none", "svg.hashsalt": "fixed"}
     text = io.StringIO()
     with style.context(["default", settings]):
-        figure = draw(stand_ins)
+        figure = draw(placeholders)
         _set_margins(figure, layout, above=0.5 * layout.font, below=0)
         no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
         figure.savefig(text, format="svg", transparent=True, metadata=no_metadata)
-    return inline_svg(text.getvalue(), colours=stand_ins, prefix=f"{name}-{layout.name}-", titles=titles or {})
+    return inline_svg(text.getvalue(), colours=placeholders, prefix=f"{name}-{layout.name}-", titles=titles or {})
 
 
-def drawing_settings(layout: Layout, colours: Mapping[str, str]) -> dict[str, object]:
-    """matplotlib's settings for a figure: size, letters, and the colours by the names of the palette."""
+def build_rc_params(layout: Layout, colours: Mapping[str, str]) -> dict[str, object]:
+    """Build matplotlib's rcParams for a layout and a palette."""
     ink, muted = colours["ink"], colours["muted"]
     return {
         "figure.figsize": (layout.width / POINTS_PER_INCH, layout.height / POINTS_PER_INCH),
@@ -161,20 +161,24 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     axes = figure.add_subplot()
     if plot.log:
         axes.set_yscale("log")
-    drawn = plot.drawn(lines)
-    max_points = min(MAX_POINTS, max(MIN_POINTS, ALL_POINTS // max(1, len(drawn))))
-    pen = Pen(axes, colours, log=plot.log, scale=layout.scale, max_points=max_points)
-    for one in drawn:
-        pen.index = one.look
-        pen.draw(one)
+    all_series = plot.drawn(lines)
+    max_points = min(MAX_POINTS, max(MIN_POINTS, POINTS_PER_FIGURE // max(1, len(all_series))))
+    painter = Pen(axes, colours, log=plot.log, scale=layout.scale, max_points=max_points)
+    for series in all_series:
+        painter.index = series.look
+        painter.draw(series)
     for level in filter(None, (plot.level(run) for line in lines for run in line.runs)):
-        pen.level(*level)
+        painter.level(*level)
     for floor in plot.floors(lines):
-        pen.floor(*floor)
+        painter.floor(*floor)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
     budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
     has_wide_range = bool(budgets) and max(budgets) > MAX_LINEAR_BUDGET_RATIO * min(budgets)
-    if plot.x_label == TARGETS and has_wide_range and len({one.look for one in drawn if one.curve.x.any()}) > 1:
+    if (
+        plot.x_label == TARGETS
+        and has_wide_range
+        and len({series.look for series in all_series if series.curve.x.any()}) > 1
+    ):
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlabel(f"{TARGETS} (log scale)")
     else:
@@ -182,12 +186,12 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.tick(value)))
     if plot.from_zero:
         axes.set_ylim(bottom=0)
-    _label_y(axes, log=plot.log)
+    _format_y_ticks(axes, log=plot.log)
     return figure
 
 
-def _label_y(axes: Axes, *, log: bool) -> None:
-    """Plain numbers at the ticks; a log axis over less than a decade gets evenly spaced ones, or it would have none."""
+def _format_y_ticks(axes: Axes, *, log: bool) -> None:
+    """Label y ticks with plain numbers. A log axis that spans less than a decade gets evenly spaced ticks."""
     low, high = axes.get_ylim()
     if not log or high < 8 * low:
         axes.yaxis.set_major_locator(MaxNLocator(6))
@@ -199,14 +203,14 @@ def _label_y(axes: Axes, *, log: bool) -> None:
 
 
 def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) -> None:
-    """Leave room for ticks and labels, above the axes and below them, in points.
+    """Set the margins for ticks and labels, plus `above` and `below` points of extra space.
 
-    By arithmetic: matplotlib's layout engine would draw every figure twice, and make the axes of each another width.
+    matplotlib's layout engine would draw every figure twice and give each figure's axes a different width.
     """
     axes = figure.axes[0]
-    tick_letters = max(5, *(len(formatting.tick(value)) for value in axes.get_yticks()))
+    tick_chars = max(5, *(len(formatting.tick(value)) for value in axes.get_yticks()))
     width, height = (size * POINTS_PER_INCH for size in figure.get_size_inches())
-    left = (0.64 * tick_letters + 2.4) * layout.font  # a digit of the font is 0.64 of its size wide
+    left = (0.64 * tick_chars + 2.4) * layout.font  # a digit is 0.64 em wide
     figure.subplots_adjust(
         left=left / width,
         right=1 - 1.2 * layout.font / width,

@@ -1,4 +1,4 @@
-"""What a figure is: layers of curves, over targets or something else. What there is to draw stands in plots.py."""
+"""Declarative figure specifications: plots, their layers and layouts. `catalog.py` defines the actual figures."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from llama_c4.results.corpus import by_corpus
 from llama_c4.results.run_summary import RunSummary
 
 POINTS_PER_INCH = 72
-"""Sizes are in points, which are the units of an SVG and, on a page that shows it unscaled, CSS pixels."""
+"""Sizes are in points, which equal SVG units and, in an unscaled SVG, CSS pixels."""
 
 
 @dataclass(frozen=True)
 class Layout:
-    """Size of a figure and of its letters, in points; scale is that of lines and markers."""
+    """Figure size and font size in points, and a scale factor for line widths and markers."""
 
     name: str
     width: float
@@ -30,21 +30,21 @@ TARGETS = "prediction targets consumed"
 WIDE = Layout("wide", 600, 350, 13)
 NARROW = Layout("narrow", 350, 270, 12)
 LAYOUTS = (WIDE, NARROW)
-"""Those of a page."""
+"""The layouts of the HTML report, for wide and narrow screens."""
 PAPER = Layout("paper", 252, 158, 8, 0.6)
-"""3.5 inches, the width of a column."""
+"""One paper column: 3.5 inches wide."""
 
 
 @dataclass(frozen=True)
 class Layer:
-    """One field of one kind of record, as a line or as the run's markers.
+    """One field of one record kind, drawn as a line or as markers.
 
     Attributes:
-        field: Their field on the y axis.
-        label: What it is, where a figure shows several quantities; in a report about one run it has a colour of its
-            own then.
-        marker_size: Size of the markers in points; 0 draws a line.
-        marked: What the markers are, where they share the look of a line.
+        field: The record field on the y axis.
+        marker_size: Marker size in points; 0 draws a line.
+        label: Legend label, if the figure shows several quantities. In a single-run report, each labelled layer gets a
+            different colour.
+        marker_label: Legend label of markers that share the style of their run's line.
     """
 
     kind: str
@@ -58,13 +58,12 @@ class Layer:
 
 @dataclass(frozen=True, eq=False)
 class Drawn:
-    """A curve of a figure.
+    """A curve and its style.
 
     Attributes:
-        look: Index of its colour, marker and dashes.
-        layer: How it is drawn.
-        curve: Its points; of several seeds their mean.
-        spread: How sure the mean is or, where that is not known, the range of the seeds; None where there is one.
+        style_index: Index of the colour, marker and dashes.
+        curve: The values of one run, or the mean across seeds.
+        band: The mean's 95% CI or, if that is unknown, the range across seeds; None for a single run.
     """
 
     look: int
@@ -79,21 +78,21 @@ def _no_layers(run: RunSummary) -> tuple[Layer, ...]:
 
 @dataclass(frozen=True)
 class Plot:
-    """What a figure shows.
+    """The specification of a figure.
 
     Attributes:
-        title: What it is, for a heading.
         y_label: Quantity and unit.
-        caption: What the marks mean and how the numbers were taken.
+        caption: Explanation of the markers and the measurement.
         log: Whether the y axis is logarithmic.
         from_zero: Whether the y axis starts at 0.
-        from_share: Part of a run's budget that is left out at the beginning.
-        level: Height and name of a horizontal line that belongs to a run; None where it has none.
-        floor: The same for what no run on its corpus can go below. It is drawn where all runs share it and it is near.
-        layers_of: More layers, which depend on the run.
-        is_optional: Whether there is no figure where no run has anything to draw.
-        x_label: What the x axis shows.
-        curves_of: Curves over something else than targets, the latest last; of several runs each has its latest alone.
+        start_fraction: Initial fraction of the training budget to omit.
+        reference_line: Returns the height and label of a run's horizontal reference line, or None.
+        lower_bound: Returns the height and label of a lower bound for the run's corpus, or None. It is drawn only if
+            all runs share the corpus and it is close to the curves.
+        build_layers: Returns additional layers that depend on the run.
+        is_optional: Whether to omit the figure if no run has data for it.
+        build_curves: Returns curves whose x axis is not targets, oldest first. A figure of several runs shows only the
+            latest curve of each run.
     """
 
     name: str
@@ -112,7 +111,7 @@ class Plot:
     curves_of: Callable[[RunSummary], list[tuple[Layer, Curve]]] | None = None
 
     def curves(self, run: RunSummary) -> list[tuple[Layer, Curve]]:
-        """What there is to draw of a run; layers without a point are left out."""
+        """Extract a run's curves, omitting empty layers."""
         if self.curves_of is not None:
             return self.curves_of(run)
         start = self.from_share * (run.total_targets or 0)
@@ -121,56 +120,62 @@ class Plot:
         return [(layer, points) for layer, points in measured if len(points.x)]
 
     def drawn(self, lines: Sequence[Line]) -> list[Drawn]:
-        """The curves of a figure with these lines: a look for each, or for each quantity of a single run."""
+        """Build the figure's series, with one style per line or, for a single run, per quantity."""
         if len(lines) == 1 and len(lines[0].runs) == 1:
-            found = self.curves(lines[0].runs[0])
-            return [Drawn(at if layer.label else 0, layer, points) for at, (layer, points) in enumerate(found)]
+            run_curves = self.curves(lines[0].runs[0])
+            return [
+                Drawn(index if layer.label else 0, layer, points) for index, (layer, points) in enumerate(run_curves)
+            ]
         if self.curves_of is not None:
-            runs = [(at, run) for at, line in enumerate(lines) for run in line.runs]
-            return [Drawn(at, *one) for at, run in runs for one in self.curves(run)[-1:]]
-        measured = [(at, *same) for at, line in enumerate(lines) for same in self._of_line(line)]
-        drawn = [Drawn(at, layer, *mean_of(curves)) for at, layer, curves in measured]
+            runs = [(index, run) for index, line in enumerate(lines) for run in line.runs]
+            return [Drawn(index, *item) for index, run in runs for item in self.curves(run)[-1:]]
+        measured = [(index, *layer_curves) for index, line in enumerate(lines) for layer_curves in self._of_line(line)]
+        series = [Drawn(index, layer, *mean_of(curves)) for index, layer, curves in measured]
         if any(layer.field != "loss" for _, layer, _ in measured):
-            return drawn
-        known: dict[int, Spread | None] = {}
+            return series
+        bands: dict[int, Spread | None] = {}
         for kind in {layer.kind for _, layer, _ in measured}:
-            places = [place for place, (_, layer, _) in enumerate(measured) if layer.kind == kind]
-            known |= zip(places, intervals([measured[place][2] for place in places]), strict=True)
-        return [replace(one, spread=known[place]) for place, one in enumerate(drawn)] if any(known.values()) else drawn
+            positions = [position for position, (_, layer, _) in enumerate(measured) if layer.kind == kind]
+            bands |= zip(positions, intervals([measured[position][2] for position in positions]), strict=True)
+        return (
+            [replace(item, spread=bands[position]) for position, item in enumerate(series)]
+            if any(bands.values())
+            else series
+        )
 
     def _of_line(self, line: Line) -> list[tuple[Layer, list[Curve]]]:
-        """The curves of each layer, one a run."""
-        found: dict[tuple[str, str], tuple[Layer, list[Curve]]] = {}
+        """Collect each layer's curves, one per run of the line."""
+        by_layer: dict[tuple[str, str], tuple[Layer, list[Curve]]] = {}
         for run in line.runs:
             for layer, points in self.curves(run):
-                found.setdefault((layer.kind, layer.field), (layer, []))[1].append(points)
-        return list(found.values())
+                by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(points)
+        return list(by_layer.values())
 
     def keys(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
-        """Look and name of what a legend tells apart: quantities of one run, or lines; none where there is one."""
+        """List (style index, label) for the lines, or for the quantities of a single run; may be empty."""
         if len(lines) == 1:
             quantities = self.drawn(lines) if len(lines[0].runs) == 1 else []
-            return [(one.look, one.layer.label) for one in quantities if one.layer.label]
-        return [(at, line.label) for at, line in enumerate(lines) if any(self.curves(run) for run in line.runs)]
+            return [(series.look, series.layer.label) for series in quantities if series.layer.label]
+        return [(index, line.label) for index, line in enumerate(lines) if any(self.curves(run) for run in line.runs)]
 
     def floors(self, lines: Sequence[Line]) -> set[tuple[float, str]]:
-        """The floor, where all these runs are on the corpus that has it."""
+        """Return the runs' lower bounds, or none if the runs use different corpora."""
         runs = [run for line in lines for run in line.runs]
         return set(filter(None, map(self.floor, runs))) if len(by_corpus(runs)) == 1 else set()
 
     def markers(self, lines: Sequence[Line]) -> list[Layer]:
-        """Layers that a legend tells apart by the size of their markers."""
-        layers = {one.layer.marked: one.layer for one in self.drawn(lines)}
+        """List the layers that the legend distinguishes by marker size."""
+        layers = {series.layer.marked: series.layer for series in self.drawn(lines)}
         return [layer for name, layer in layers.items() if name]
 
     def marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
-        """Marks for values that the axis cannot show, if these runs have any: matplotlib's marker and its meaning."""
-        measured = [one.curve for one in self.drawn(lines)]
-        marks = [("x", "not a finite number")] if any(points.gaps() for points in measured) else []
+        """List (matplotlib marker, meaning) for each kind of value in these runs that the axis cannot show."""
+        measured = [series.curve for series in self.drawn(lines)]
+        marks = [("x", "NaN or infinite")] if any(points.gaps() for points in measured) else []
         has_zero = self.log and any(points.below_log_axis() for points in measured)
-        return marks + ([("v", "not above zero")] if has_zero else [])
+        return marks + ([("v", "zero or negative")] if has_zero else [])
 
     def spread(self, lines: Sequence[Line]) -> str:
-        """What bands and bars around the mean of several seeds are; empty where there are none."""
-        found = [one.spread.is_interval for one in self.drawn(lines) if one.spread is not None]
-        return ("95% CI, assuming similar sds" if any(found) else "range over the seeds") if found else ""
+        """Describe the bands and error bars around the means across seeds; empty if there are none."""
+        is_interval = [series.spread.is_interval for series in self.drawn(lines) if series.spread is not None]
+        return ("95% CI, assuming similar sds" if any(is_interval) else "range across seeds") if is_interval else ""

@@ -66,67 +66,77 @@ def config_key(name: str) -> str | None:
 
 def is_known_column(name: str, options: TableOptions) -> bool:
     """Check whether a cell looks like a column name rather than data or a title."""
-    given = (*options.recipe_column, options.seed_column, options.loss_column, options.status_column)
+    user_columns = (*options.recipe_column, options.seed_column, options.loss_column, options.status_column)
     pattern = "|".join((*_LOSS[:-1], *_SEED[:-1], *_NAME, _STATUS, "recipe", "seeds"))
-    return name in given or bool(re.fullmatch(pattern, normalize(name)))
+    return name in user_columns or bool(re.fullmatch(pattern, normalize(name)))
 
 
-def find_columns(header: list[str], options: TableOptions, over: str | None, where: str) -> tuple[Columns, list[str]]:
+def find_columns(
+    header: list[str], options: TableOptions, over: str | None, location: str
+) -> tuple[Columns, list[str]]:
     """Assign roles to columns, and return them with warnings about the choice.
 
     Args:
-        where: File and line of the header, for errors.
+        location: File and line of the header, for errors.
 
     Raises:
         DataError: A column is missing or ambiguous, or has two roles.
     """
     names = [normalize(name) for name in header]
-    taken: set[int] = set()
+    assigned: set[int] = set()
 
-    def take(matches: list[int], flag: str = "") -> int | None:
+    def assign(matches: list[int], flag: str = "") -> int | None:
         if len(matches) > 1:
-            listed = ", ".join(f"{header[index]!r} (column {index + 1})" for index in matches[:8])
+            choices = ", ".join(f"{header[index]!r} (column {index + 1})" for index in matches[:8])
             can_choose = flag and len({header[index] for index in matches}) > 1
             fix = f"Choose one with {flag} NAME." if can_choose else "Rename or remove all but one."
-            raise DataError(f"{where}: ambiguous columns {listed}. {fix}")
-        taken.update(matches)
+            raise DataError(f"{location}: ambiguous columns {choices}. {fix}")
+        assigned.update(matches)
         return matches[0] if matches else None
 
     def lookup(name: str) -> list[int]:
         exact = [index for index, column in enumerate(header) if column == name]
         return exact or [index for index, column in enumerate(names) if column == normalize(name)]
 
-    def given(name: str, flag: str) -> int:
-        if taken.intersection(lookup(name)):
+    def require_column(name: str, flag: str) -> int:
+        if assigned.intersection(lookup(name)):
             raise DataError(f"{flag} {name}: another option names the same column. Name each column once.")
-        if (index := take(lookup(name), flag)) is None:
-            raise DataError(f"{flag} {name}: no such column in {where}. Choose from {_closest(name, header)}.")
+        if (index := assign(lookup(name), flag)) is None:
+            raise DataError(
+                f"{flag} {name}: no such column in {location}. Choose from {_format_closest_columns(name, header)}."
+            )
         return index
 
-    def matching(pattern: str) -> list[int]:
-        return [index for index, name in enumerate(names) if index not in taken and re.fullmatch(pattern, name)]
+    def find_unassigned(pattern: str) -> list[int]:
+        return [index for index, name in enumerate(names) if index not in assigned and re.fullmatch(pattern, name)]
 
     def detect(*patterns: str, flag: str = "") -> int | None:
-        return take(next(filter(None, map(matching, patterns)), []), flag)
+        return assign(next(filter(None, map(find_unassigned, patterns)), []), flag)
 
-    listed = [part for name in options.recipe_column for part in ([name] if lookup(name) else name.split(","))]
-    recipe = [given(name, "--recipe-column") for name in listed]
-    loss = None if options.loss_column is None else given(options.loss_column, "--loss-column")
-    seed = None if options.seed_column is None else given(options.seed_column, "--seed-column")
-    status = matching(_STATUS) if options.status_column is None else [given(options.status_column, "--status-column")]
+    recipe_names = [part for name in options.recipe_column for part in ([name] if lookup(name) else name.split(","))]
+    recipe = [require_column(name, "--recipe-column") for name in recipe_names]
+    loss = None if options.loss_column is None else require_column(options.loss_column, "--loss-column")
+    seed = None if options.seed_column is None else require_column(options.seed_column, "--seed-column")
+    status = (
+        find_unassigned(_STATUS)
+        if options.status_column is None
+        else [require_column(options.status_column, "--status-column")]
+    )
     warnings = []
     if loss is None:
         # Keras and Hugging Face's Trainer call the training loss `loss`; next to `recipe` it is our own format's loss.
-        has_training_loss = matching(_VALIDATION_LOSS) and "recipe" not in names
+        has_training_loss = find_unassigned(_VALIDATION_LOSS) and "recipe" not in names
         patterns = _LOSS[1:] if has_training_loss else _LOSS
-        candidates = ([index for index in matching(pattern) if not config_key(header[index])] for pattern in patterns)
-        if (loss := take(next(filter(None, candidates), []), "--loss-column")) is None:
+        candidates = (
+            [index for index in find_unassigned(pattern) if not config_key(header[index])] for pattern in patterns
+        )
+        if (loss := assign(next(filter(None, candidates), []), "--loss-column")) is None:
             raise DataError(
-                f"{where}: no loss column among {_closest('loss', header)}. "
+                f"{location}: no loss column among {_format_closest_columns('loss', header)}. "
                 "Name it with --loss-column NAME, or start the table with the header recipe,seed,loss."
             )
-        if names[loss] not in _LOSS[:3] or (names[loss] == "loss" and matching(_LOSS[-1])):
-            others = "".join(f", not {header[index]!r}" for index in matching(_LOSS[-1])[:3])
+        if names[loss] not in _LOSS[:3] or (names[loss] == "loss" and find_unassigned(_LOSS[-1])):
+            others = "".join(f", not {header[index]!r}" for index in find_unassigned(_LOSS[-1])[:3])
             warnings.append(f"losses are read from column {header[loss]!r}{others}; --loss-column selects another")
     seed = detect(*_SEED, flag="--seed-column") if seed is None else seed
     count = detect("seeds") if seed is None else None
@@ -135,7 +145,7 @@ def find_columns(header: list[str], options: TableOptions, over: str | None, whe
     is_export = {"run", "state", "final_loss", "best_subset_loss"} <= set(header)
     is_listing = {"run", "state", "final loss"} <= set(header) <= HEADINGS
     is_native = is_export or is_listing
-    varied = over and (lookup(over) or [index for index, name in enumerate(header) if name.endswith(f".{over}")])
+    over_matches = over and (lookup(over) or [index for index, name in enumerate(header) if name.endswith(f".{over}")])
     columns = Columns(
         header=header,
         loss=loss,
@@ -146,8 +156,10 @@ def find_columns(header: list[str], options: TableOptions, over: str | None, whe
         status=status,
         recipe=recipe,
         name=None if recipe else detect(*_NAME, flag="--recipe-column"),
-        settings=[index for index in matching(".*") if index not in status and _is_setting(header[index], is_native)],
-        over=take(varied or [], "--over"),
+        settings=[
+            index for index in find_unassigned(".*") if index not in status and _is_setting(header[index], is_native)
+        ],
+        over=assign(over_matches or [], "--over"),
         is_native=is_native,
     )
     return columns, warnings
@@ -162,6 +174,8 @@ def _is_setting(name: str, is_native: bool) -> bool:
     return not is_logged_metric and not _NOT_A_SETTING.fullmatch(normalize(name))
 
 
-def _closest(name: str, header: list[str]) -> str:
-    shown = get_close_matches(name, [column[:60] for column in header], n=12, cutoff=0)
-    return ", ".join(map(repr, shown)) + (f" and {len(header) - len(shown):,} more" if len(header) > len(shown) else "")
+def _format_closest_columns(name: str, header: list[str]) -> str:
+    matches = get_close_matches(name, [column[:60] for column in header], n=12, cutoff=0)
+    return ", ".join(map(repr, matches)) + (
+        f" and {len(header) - len(matches):,} more" if len(header) > len(matches) else ""
+    )

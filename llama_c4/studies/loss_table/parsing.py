@@ -52,33 +52,33 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
     first = next((line.strip() for line in start if line.strip() and not line.startswith(("#", "//", "```"))), "")
     if first.startswith(("{", "[{")) or first == "[":
         numbered = ((number, line) for number, line in enumerate(chain(start, lines), 1) if line.strip())
-        return [], *_parse_json_lines(path, _take(numbered, max_rows, path))
+        return [], *_parse_json_lines(path, _collect_up_to(numbered, max_rows, path))
     index, delimiter = _find_header(path, start, is_column)
     above = [Row(number, [_clean(line)]) for number, line in enumerate(start[:index], 1) if line.strip(",; \t\n")]
     rows = _split(path, chain(start[index:], lines), delimiter, offset=index)
     if delimiter == _ALIGNED:
         has_name_lines = bool(above) and above[-1].cells == ["run"]
         rows = _complete_aligned_rows(chain([above.pop()] if has_name_lines else [], rows), has_name_lines)
-    raw = [next(rows), *_take(rows, max_rows, path)]
+    raw = [next(rows), *_collect_up_to(rows, max_rows, path)]
     header, *below = (Row(row.line, [_clean(cell) for cell in row.cells]) for row in raw)
     return above, header, below
 
 
-def size_error(where: object, limit: int) -> DataError:
+def size_error(location: object, limit: int) -> DataError:
     """Build the error for a table above the size limit."""
     return DataError(
-        f"{where}: the table has more than {limit:,} runs. Expected one row per run with its final loss; "
+        f"{location}: the table has more than {limit:,} runs. Expected one row per run with its final loss; "
         "filter the table, or raise the limit with --max-table-runs N."
     )
 
 
-def _take(rows: Iterable[T], limit: int, path: Path) -> list[T]:
-    taken: list[T] = []
+def _collect_up_to(rows: Iterable[T], limit: int, path: Path) -> list[T]:
+    kept: list[T] = []
     for row in rows:
-        if len(taken) == limit:
+        if len(kept) == limit:
             raise size_error(path, limit)
-        taken.append(row)
-    return taken
+        kept.append(row)
+    return kept
 
 
 def _read_lines(path: Path) -> Iterator[str]:
@@ -139,7 +139,7 @@ def _split(path: Path, lines: Iterable[str], delimiter: str, *, offset: int = 0)
 
 
 def _complete_aligned_rows(rows: Iterator[Row], has_name_lines: bool) -> Iterator[Row]:
-    """Undo the terminal layout of `llama-c4 runs`: names on their own lines, and an empty last cell left out."""
+    """Undo the terminal layout of `llama-c4 runs`, which may put names on separate lines and omit empty cells."""
     header: list[str] = []
     name: list[str] = []
     for line, cells in rows:

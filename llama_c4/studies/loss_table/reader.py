@@ -49,13 +49,13 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
     first_lines: dict[tuple[str, str], int] = {}
     num_runs = 0
     for row, recipe, seed, loss in zip(rows, recipes, seeds, values, strict=True):
-        where = f"{path}, line {row.line}"
+        location = f"{path}, line {row.line}"
         if (first := first_lines.setdefault((recipe, seed), row.line)) != row.line:
             repeated = f"recipe {recipe!r}{f' with seed {seed!r}' if seed else ''} repeats line {first}"
             if not columns.is_native or options.recipe_column or "recipe" not in header.cells:
                 fix = "Remove one row" if seed or columns.count is not None else "Add a column `seed`"
                 raise DataError(
-                    f"{where}: {repeated}. {fix}, or name the columns that distinguish them with "
+                    f"{location}: {repeated}. {fix}, or name the columns that distinguish them with "
                     "--recipe-column and --seed-column."
                 )
             skipped.append(f"skipped line {row.line}: {repeated}")  # such as one run at two thread counts
@@ -63,11 +63,11 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         if seed and columns.count is None:
             losses.setdefault(recipe, {})[Draw(seed)] = loss
             continue
-        count, sd = _read_count_and_sd(row, columns, where)
+        count, sd = _read_count_and_sd(row, columns, location)
         num_runs += count
         if num_runs > limit:
-            raise size_error(f"{where}: seeds={count:g}", limit)
-        # Unknown seeds get draws of their own, so that they are never paired across recipes.
+            raise size_error(f"{location}: seeds={count:g}", limit)
+        # Unknown seeds get recipe-specific keys, so that they are never paired across recipes.
         losses.setdefault(recipe, {}).update({Draw(str(number), recipe): loss for number in range(1, count + 1)})
         if sd is not None:
             deviations[recipe] = (loss, sd, count)
@@ -81,17 +81,17 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
     )
 
 
-def _read_count_and_sd(row: Row, columns: Columns, where: str) -> tuple[int, float | None]:
+def _read_count_and_sd(row: Row, columns: Columns, location: str) -> tuple[int, float | None]:
     """Read the number of seeds that a row averages, and their standard deviation if given."""
     text = "1" if columns.count is None else row.cells[columns.count]
     count = parse_number(normalize_number(text, has_decimal_comma="," in row.cells[columns.loss]))
     if count is None or count < 1 or not count.is_integer():
-        raise DataError(f"{where}: seeds={text[:100]!r}: expected the number of averaged runs, an integer >= 1.")
+        raise DataError(f"{location}: seeds={text[:100]!r}: expected the number of averaged runs, an integer >= 1.")
     text = "" if columns.sd is None else row.cells[columns.sd]
     if text.lower() in (*EMPTY, "nan", "#div/0!"):  # what pandas and spreadsheets give for a single run
         return int(count), None
     if (sd := parse_number(text)) is None or sd < 0:
-        raise DataError(f"{where}: sd={text[:100]!r}: expected a standard deviation >= 0, or an empty cell.")
+        raise DataError(f"{location}: sd={text[:100]!r}: expected a standard deviation >= 0, or an empty cell.")
     return int(count), sd
 
 

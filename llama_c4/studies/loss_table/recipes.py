@@ -16,7 +16,7 @@ from llama_c4.studies.loss_table.parsing import Row, format_cell
 from llama_c4.studies.loss_table.rows import EMPTY, NUMBER, parse_number
 from llama_c4.studies.run_table import GENERATED_SUFFIX
 
-_SEPARATE = "--recipe-column can separate them"
+_SEPARATE_HINT = "--recipe-column can separate them"
 _GENERATED_SETTINGS = {"lr": "lr", "m": "momentum", "b2_": "beta2", "wd": "weight_decay"}
 _SEED_IN_NAME = re.compile(r"(?:^|[-_ ,/])(?:seed[-_= ]?|s)(\d+)(?=$|[-_ ,/])", re.IGNORECASE)
 _LENGTH = re.compile(r"(train |trainer )?((global )?step|update|epoch|iter|iteration)")
@@ -55,25 +55,27 @@ def identify_runs(
     is_printed = columns.is_native and columns.name is not None and "final loss" in header
     has_all_settings = columns.is_native and not is_printed
 
-    def label(indices: Sequence[int], *, with_names: bool = False) -> list[str]:
+    def build_labels(indices: Sequence[int], *, with_names: bool = False) -> list[str]:
         labels = names if with_names else [""] * len(rows)
         for index in dict.fromkeys([*indices, *([] if columns.over is None else [columns.over])]):
-            prefix = f"{over}=" if index == columns.over else _prefix(index, indices, header, values[index])
-            labels = [_append(text, prefix, value, over) for text, value in zip(labels, values[index], strict=True)]
-        return _unify([_spell_out(text, over) or path.stem for text in labels])
+            prefix = f"{over}=" if index == columns.over else _choose_prefix(index, indices, header, values[index])
+            labels = [
+                _append_setting(text, prefix, value, over) for text, value in zip(labels, values[index], strict=True)
+            ]
+        return _unify_spellings([_expand_key(text, over) or path.stem for text in labels])
 
     warnings = []
-    recipes = label(columns.recipe)
+    recipes = build_labels(columns.recipe)
     if is_printed:
-        recipes = label(varying, with_names=True)
+        recipes = build_labels(varying, with_names=True)
         warnings.append("recipes are inferred from run names; for exact ones, use `llama-c4 runs > runs.tsv`")
     elif is_explicit or (columns.recipe and len(set(zip(recipes, seeds, strict=True))) == len(rows)):
-        mixed = [i for i in varying if _splits(values[i], recipes) and len(set(values[i])) < len(rows)]
+        mixed = [i for i in varying if _varies_within_groups(values[i], recipes) and len(set(values[i])) < len(rows)]
         if mixed:
-            listed = ", ".join(repr(header[index]) for index in mixed)
-            warnings.append(f"runs of one recipe differ in {listed}; {_SEPARATE}")
+            formatted = ", ".join(repr(header[index]) for index in mixed)
+            warnings.append(f"runs of one recipe differ in {formatted}; {_SEPARATE_HINT}")
     else:
-        added = [index for index in varying if _splits(values[index], recipes) or not columns.recipe]
+        added = [index for index in varying if _varies_within_groups(values[index], recipes) or not columns.recipe]
         for index in added:
             is_known = index == columns.over or config_key(header[index])
             if not is_known and 1 < len(set(seeds)) < len(rows) == len(set(values[index])):
@@ -84,18 +86,18 @@ def identify_runs(
         if len(added) > MAX_WORDS:
             added = _drop_implied(added, columns, values)
         chosen = [*columns.recipe, *added]
-        recipes = label(chosen)
+        recipes = build_labels(chosen)
         inferred = [index for index in added if index != columns.over]
         are_ids = bool(added) and len(set(names)) == len(rows)
-        if columns.name is not None and not has_all_settings and not are_ids and _splits(names, recipes):
+        if columns.name is not None and not has_all_settings and not are_ids and _varies_within_groups(names, recipes):
             if added and len(set(zip(recipes, seeds, strict=True))) == len(rows):
-                warnings.append(f"runs of one recipe differ in {header[columns.name]!r}; {_SEPARATE}")
+                warnings.append(f"runs of one recipe differ in {header[columns.name]!r}; {_SEPARATE_HINT}")
             else:
-                recipes = label(chosen, with_names=True)
+                recipes = build_labels(chosen, with_names=True)
                 chosen = inferred = [columns.name, *chosen]
         if inferred and not has_all_settings:
-            listed = ", ".join(repr(header[index]) for index in chosen)
-            warnings.append(f"runs are grouped into recipes by {listed}; --recipe-column selects other columns")
+            formatted = ", ".join(repr(header[index]) for index in chosen)
+            warnings.append(f"runs are grouped into recipes by {formatted}; --recipe-column selects other columns")
 
     warnings += _check_ignored_columns(rows, columns, recipes)
     if len(columns.recipe) == 1:
@@ -120,10 +122,10 @@ def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]
         if _LENGTH.fullmatch(normalize(name)):
             if len(lengths := {parse_number(cell) or 0.0 for cell in cells if cell}) > 1:
                 warnings.append(f"training lengths differ: {name!r} ranges from {min(lengths):g} to {max(lengths):g}")
-        elif 2 * len(set(cells)) <= len(rows) and _splits(cells, recipes):
+        elif 2 * len(set(cells)) <= len(rows) and _varies_within_groups(cells, recipes):
             suspects.append(repr(name))
     if suspects:
-        warnings.append(f"runs of one recipe differ in the ignored {', '.join(suspects)}; {_SEPARATE}")
+        warnings.append(f"runs of one recipe differ in the ignored {', '.join(suspects)}; {_SEPARATE_HINT}")
     return warnings
 
 
@@ -136,11 +138,11 @@ def _separate_versions(recipes: list[str], spellings: list[str], seeds: list[str
     for group in positions.values():
         if len({tuple(_VERSION.findall(spellings[position])) for position in group}) == 1:
             continue
-        listed = " and ".join(dict.fromkeys(repr(spellings[position]) for position in group))
+        formatted = " and ".join(dict.fromkeys(repr(spellings[position]) for position in group))
         if len({seeds[position] for position in group}) == len(group):
-            warnings.append(f"{listed} are one recipe; if they are versions, write them like v2.10")
+            warnings.append(f"{formatted} are one recipe; if they are versions, write them like v2.10")
             continue
-        warnings.append(f"{listed} share a seed, so they are read as different versions")
+        warnings.append(f"{formatted} share a seed, so they are read as different versions")
         for position in group:
             recipes[position] = spellings[position]
     return warnings
@@ -168,7 +170,7 @@ def read_column(rows: list[Row], index: int, name: str, has_decimal_comma: bool)
         if normalize(name) != "recipe":
             text = text.lower() if text.lower() in ("true", "false") else normalize_number(text, has_decimal_comma)
         cleaned[cell] = text
-    return _unify([cleaned[cell] for cell in cells])
+    return _unify_spellings([cleaned[cell] for cell in cells])
 
 
 def _read_names_and_seeds(
@@ -191,7 +193,7 @@ def _read_names_and_seeds(
             name = f"{name} {row.cells[columns.header.index('differs in')]}"
         names.append(name.strip())
         seeds.append(seed if data_seed.lower() in (*EMPTY, seed) else f"{seed}/{data_seed}")
-    return _unify(names), _unify(seeds)
+    return _unify_spellings(names), _unify_spellings(seeds)
 
 
 def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[str]]) -> list[int]:
@@ -201,13 +203,13 @@ def _drop_implied(indices: list[int], columns: Columns, values: dict[int, list[s
     for index in sorted(indices, key=lambda index: not columns.header[index].endswith("name")):
         if index == columns.over:  # must not imply other columns: that would hide a confounder
             kept.append(index)
-        elif _splits(values[index], groups):
+        elif _varies_within_groups(values[index], groups):
             kept.append(index)
             groups = [(*group, value) for group, value in zip(groups, values[index], strict=True)]
     return kept
 
 
-def _prefix(index: int, indices: Sequence[int], header: list[str], values: list[str]) -> str:
+def _choose_prefix(index: int, indices: Sequence[int], header: list[str], values: list[str]) -> str:
     """Return what precedes a column's values in recipe names: `lr=` for optim.lr, nothing for names."""
     short = header[index].rpartition(".")[2]
     is_ambiguous = sum(header[other].rpartition(".")[2] == short for other in indices) > 1
@@ -217,29 +219,29 @@ def _prefix(index: int, indices: Sequence[int], header: list[str], values: list[
     return f"{(header[index] if is_ambiguous else short).replace(' ', '_')}="
 
 
-def _append(label: str, prefix: str, value: str, over: str | None) -> str:
+def _append_setting(label: str, prefix: str, value: str, over: str | None) -> str:
     """Add a setting to a recipe name, unless the name already has it with the same value."""
-    label, prefix = _spell_out(label, over), _spell_out(prefix, over)
+    label, prefix = _expand_key(label, over), _expand_key(prefix, over)
     present = prefix and re.search(rf"(?:^|[ ,]){re.escape(prefix)}({NUMBER})", label)
     if present and (number := parse_number(value)) is not None and f"{float(present[1]):g}" == f"{number:g}":
         return label
     return f"{label} {prefix}{value or 'null'}".strip()
 
 
-def _spell_out(label: str, over: str | None) -> str:
+def _expand_key(label: str, over: str | None) -> str:
     """Replace `lr=` by `optim.lr=` if the latter is the requested config key."""
     if over is None or not config_key(over) or f"{over}=" in label:
         return label
     return re.sub(rf"(?<![^ ,]){re.escape(over.rpartition('.')[2])}=", lambda _: f"{over}=", label)
 
 
-def _splits(values: Sequence[Hashable], groups: Sequence[Hashable]) -> bool:
+def _varies_within_groups(values: Sequence[Hashable], groups: Sequence[Hashable]) -> bool:
     """Check whether some group contains more than one value."""
     return len(set(zip(groups, values, strict=True))) > len(set(groups))
 
 
-def _unify(texts: list[str]) -> list[str]:
-    """Give equal numbers, and names that differ only in the order of their KEY=VALUE parts, their first spelling."""
+def _unify_spellings(texts: list[str]) -> list[str]:
+    """Normalize equal numbers, and names that differ only in the order of KEY=VALUE parts, to their first spelling."""
     numbers: dict[tuple[str, Decimal], str] = {}
     spellings: dict[tuple[str, ...], str] = {}
     unified = {}

@@ -64,7 +64,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
             complete.append(Row(row.line, row.cells + [""] * (len(header) - len(row.cells))))
 
     summaries = _find_summary_lines(complete, columns)
-    runs, losses, unknown = [], [], []
+    runs, losses, unknown_status = [], [], []
     for row in complete:
         result = "summary, not a run" if row.line in summaries else _read_loss(path, row, columns)
         if isinstance(result, str):
@@ -73,7 +73,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
         runs.append(row)
         losses.append(result)
         if any(row.cells[index] and not _classify_status(row.cells[index]) for index in columns.status):
-            unknown.append(row)
+            unknown_status.append(row)
     warnings = [
         f"skipped {counted(len(group), 'row')} ({reason}): {list_rows(group, columns)}"
         for reason, group in skipped.items()
@@ -83,18 +83,22 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
             f"{failed} of {failed + len(runs)} runs failed; results cover finished runs only and favor unstable "
             "recipes. Write nan as the loss of a run that diverged"
         )
-    if unknown:
-        warnings.append(f"unknown status, treated as finished: {list_rows(unknown, columns)}")
+    if unknown_status:
+        warnings.append(f"unknown status, treated as finished: {list_rows(unknown_status, columns)}")
     return runs, losses, warnings
 
 
 def list_rows(rows: list[Row], columns: Columns) -> str:
     """List rows by line number, the first few also by recipe, seed and status."""
     names = columns.recipe or ([columns.name] if columns.name is not None else columns.settings[:3])
-    shown = [index for index in (*names, columns.seed, *columns.status) if index is not None]
+    label_columns = [index for index in (*names, columns.seed, *columns.status) if index is not None]
     parts = []
     for line, cells in rows[:_MAX_LISTED]:
-        label = " ".join(cells[index] for index in shown if cells[index]) if len(cells) >= len(columns.header) else ""
+        label = (
+            " ".join(cells[index] for index in label_columns if cells[index])
+            if len(cells) >= len(columns.header)
+            else ""
+        )
         parts.append(f"line {line} {(label or cells[0])[:100]!r}")
     if rest := rows[_MAX_LISTED:]:
         lines = {row.line for row in rest}
@@ -137,7 +141,7 @@ def _read_loss(path: Path, row: Row, columns: Columns) -> float | str:
 
 
 def _find_summary_lines(rows: list[Row], columns: Columns) -> set[int]:
-    """Find totals, means and the like. A recipe with several seeds may be called `mean` or `max`."""
+    """Find the lines of summary rows, such as totals and means. A recipe with several seeds may be named `mean`."""
     if columns.is_native:
         return set()
     labels = {0, *columns.recipe, columns.name or 0} - {columns.loss, columns.seed}

@@ -1,6 +1,6 @@
-"""The file that remembers which changes were tried: `trials.json`, beside the folders of the runs.
+"""The history of tested changes: `trials.json`, in the parent folder of the baseline and the changes.
 
-Runs are known by their ids, so folders may be moved, renamed, or used again for other runs.
+Runs are identified by id, so folders may be moved, renamed or reused. The dataclass field names are JSON keys.
 """
 
 from __future__ import annotations
@@ -23,12 +23,13 @@ FILE = "trials.json"
 
 @dataclass(frozen=True)
 class Against:
-    """What changes are compared with: a baseline as it was then.
+    """A snapshot of a baseline and its decision rule, taken when the first change was tested against it.
 
     Attributes:
-        runs: Ids of its runs.
-        asked: The noise and its freedom, where they were given; None for an infinite one.
-        limits: Of the true gain, nats per target: smaller ones are mostly missed with this rule, and with more runs.
+        baseline: The baseline's folder.
+        runs: Ids of the baseline's runs.
+        asked: The `noise` and `freedom` arguments of `trial`; None if not given or infinite.
+        limits: The gain that is detected with about 50% power, in nats per target: with this rule, and with more runs.
     """
 
     baseline: str
@@ -40,11 +41,12 @@ class Against:
 
 @dataclass
 class Tried:
-    """A change.
+    """A tested change.
 
     Attributes:
-        against: Place in the list of what changes were compared with.
-        losses: Id of a run → its final loss, in the order in which the runs count; None where it diverged.
+        change: The change's folder.
+        against: Index of its baseline in `TrialHistory.against`.
+        losses: Run id → final loss, in the order of analysis; None if the run diverged.
     """
 
     change: str
@@ -55,64 +57,68 @@ class Tried:
 
 @dataclass
 class Stream:
-    """All that was tried beside one another."""
+    """All baselines (`against`) and changes that were tested in one folder."""
 
     against: list[Against] = field(default_factory=list)
     changes: list[Tried] = field(default_factory=list)
 
     def find(self, baseline: set[str], change: set[str]) -> Tried | None:
-        """The change of these runs, if it was tried against this baseline. Either may have got more runs since."""
-        for tried in self.changes:
-            if baseline.issuperset(self.against[tried.against].runs) and change.issuperset(tried.losses):
-                return tried
+        """Find the record of a change and its baseline by their run ids. Either may have gained runs since."""
+        for change_record in self.changes:
+            if baseline.issuperset(self.against[change_record.against].runs) and change.issuperset(
+                change_record.losses
+            ):
+                return change_record
         return None
 
     def remaining(self) -> tuple[int, float]:
         """Return the number of changes and the family-wise error rate that are left for a new rule."""
-        begun = [tried.against for tried in self.changes]
-        spent = math.fsum(against.rule.spent(begun.count(index)) for index, against in enumerate(self.against))
-        return CHANGES - len(begun), RISK - spent
+        baseline_indices = [change_record.against for change_record in self.changes]
+        spent = math.fsum(
+            baseline.rule.spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
+        )
+        return CHANGES - len(baseline_indices), RISK - spent
 
 
 @contextmanager
 def opened(folder: Path) -> Iterator[Stream]:
-    """The stream of a folder, for this process alone; what has changed is written when the block ends without an error.
+    """Lock and read a folder's history, and save any changes if the block exits without an error.
 
     Raises:
-        CheckpointError: The file was damaged, or the folder cannot be locked.
+        CheckpointError: The file is corrupt, or the folder cannot be locked.
     """
-    with _lock(folder):
+    with _wait_for_lock(folder):
         path = folder / FILE
-        stream = _read(path) if path.exists() else Stream()
-        before = _plain(stream)
-        yield stream
-        if (after := _plain(stream)) != before:
+        history = _read_history(path) if path.exists() else Stream()
+        before = _history_to_json(history)
+        yield history
+        if (after := _history_to_json(history)) != before:
             write_json(path, after)
 
 
-def _lock(folder: Path) -> FolderLock:
+def _wait_for_lock(folder: Path) -> FolderLock:
     while True:
         try:
             return FolderLock(folder, f".{FILE}.lock")
-        except FolderBusy:  # by another trial, which takes seconds at most
+        except FolderBusy:  # another trial holds the lock, for a few seconds at most
             continue
 
 
-def _plain(stream: Stream) -> dict[str, Any]:
-    plain = asdict(stream)
-    for one in plain["against"]:
-        if math.isinf(one["rule"]["freedom"]):  # JSON has no infinity
-            one["rule"]["freedom"] = None
-    return plain
+def _history_to_json(history: Stream) -> dict[str, Any]:
+    record = asdict(history)
+    for baseline in record["against"]:
+        if math.isinf(baseline["rule"]["freedom"]):  # JSON has no infinity
+            baseline["rule"]["freedom"] = None
+    return record
 
 
-def _read(path: Path) -> Stream:
-    found = read_json(path)
+def _read_history(path: Path) -> Stream:
+    record = read_json(path)
     try:
-        against = [Against(**entry | {"rule": _read_rule(entry["rule"])}) for entry in found["against"]]
-        return Stream(against, [Tried(**one) for one in found["changes"]])
+        baselines = [Against(**entry | {"rule": _read_rule(entry["rule"])}) for entry in record["against"]]
+        return Stream(baselines, [Tried(**entry) for entry in record["changes"]])
     except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{path}: was edited ({error}); put it back as it was, or move it away") from error
+        raise CheckpointError(f"{path}: invalid trial history ({error}). Restore the file or move it away.") from error
 
 
 def _read_rule(fields: dict[str, Any]) -> Rule | SequentialRule:

@@ -23,9 +23,9 @@ def format_gain(name: str, test: GainTest) -> str:
     return f"{name} {gain} over {counted(test.runs, 'run')} (required gain: {test.needed:.4f})"
 
 
-def format_verdict(name: str, decision: Decision, against: Against) -> str:
+def format_verdict(name: str, decision: Decision, baseline: Against) -> str:
     """Format a final verdict with its tests, and the error rate (keep) or the sensitivity (drop)."""
-    test, confirmation, rule = decision.test, decision.confirmation, against.rule
+    test, confirmation, rule = decision.test, decision.confirmation, baseline.rule
     if test is None:
         return f"drop: {name} diverged"
     unconfirmed = ", but the new seeds do not confirm it" if test.passed and decision.verdict == "drop" else ""
@@ -35,10 +35,11 @@ def format_verdict(name: str, decision: Decision, against: Against) -> str:
     if decision.verdict == "keep":
         lines.append(describe_guarantee(rule))
     else:
-        now, with_more = against.limits
+        detectable, detectable_with_more_runs = baseline.limits
         lines.append(
-            f"Without the help of paired seeds, true gains below {now:.4f} are mostly missed "
-            f"({with_more:.4f} with {max(GOOD_BASELINE, rule.runs)} baseline runs and --runs {3 * rule.most_runs})."
+            f"Without pairing, true gains below {detectable:.4f} are detected with less than 50% power "
+            f"({detectable_with_more_runs:.4f} with {max(GOOD_BASELINE, rule.runs)} baseline runs and "
+            f"--runs {3 * rule.most_runs})."
         )
     return "\n  ".join(lines)
 

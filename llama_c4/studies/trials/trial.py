@@ -1,4 +1,4 @@
-"""One change against a baseline: keep it, run it again with another seed, or drop it."""
+"""Test one change against a baseline, and decide to keep it, run another seed, or drop it."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def trial(
 
     Args:
         baseline: A run folder, or a folder with runs of one recipe and several seeds.
-        change: A folder of the same kind, with the same parent.
+        change: The runs of the change, in the same form. It must have the same parent folder as `baseline`.
         noise: Standard deviation of the baseline across seeds, in nats per token, if known from other runs.
         freedom: Degrees of freedom of `noise`.
         runs: Runs of a change before confirmation, a multiple of 4.
@@ -55,7 +55,7 @@ def trial(
         `test`, `confirmation`: the deciding test and the test on the new seeds, or None. Each has `name`, `runs`,
         `gain`, `interval` (95%), `t`, `df`, `p` (one-sided) and `alpha`; the interval and p-value are unadjusted.
         `guarantee`: the error rate and its assumptions. `warnings`: a list of messages.
-        `mostly_missed`: the unpaired test drops smaller true gains more often than it keeps them.
+        `mostly_missed`: the true gain that the unpaired test detects with about 50% power.
         `baseline`, `noise`: the reference of the comparison. None stands for infinite degrees of freedom.
         `changes`, `changes_left`: changes tested so far, and further changes that the error rate covers.
     Raises:
@@ -67,21 +67,23 @@ def trial(
         raise ConfigError(f"confirm={confirm}: expected 0 or at least {MIN_CONFIRM} new seeds. Use {GOOD_CONFIRM}.")
     if not freedom > 0 or (noise is not None and not 0 < noise < math.inf):
         raise ConfigError(f"noise={noise}, freedom={freedom}: expected positive numbers, such as 0.0035 and 18.")
-    options = _Options(noise, _finite(freedom), runs, confirm)
+    options = _Options(noise, _finite_or_none(freedom), runs, confirm)
     base, new = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
     _check_comparable(base, new)
-    with opened(base.place.resolve().parent) as stream:
-        tried = stream.find(set(base.losses), set(new.losses)) if new.losses else None
-        if tried is None:
-            tried = Tried(str(change), _against(stream, base, new, options), {}, "again")
+    with opened(base.place.resolve().parent) as history:
+        change_record = history.find(set(base.losses), set(new.losses)) if new.losses else None
+        if change_record is None:
+            change_record = Tried(str(change), _select_baseline_record(history, base, new, options), {}, "again")
             if new.losses:
-                stream.changes.append(tried)
-        against = stream.against[tried.against]
-        if tried.verdict == "again":
-            _add_runs(tried, new, against.rule)
-        decision = _decide(against.rule, tried, new)
-        tried.verdict = decision.verdict
-        return _record(new, stream, against, decision) | {"warnings": _warnings(against, options, base, new)}
+                history.changes.append(change_record)
+        baseline_record = history.against[change_record.against]
+        if change_record.verdict == "again":
+            _add_runs(change_record, new, baseline_record.rule)
+        decision = _decide(baseline_record.rule, change_record, new)
+        change_record.verdict = decision.verdict
+        return _build_result(new, history, baseline_record, decision) | {
+            "warnings": _collect_warnings(baseline_record, options, base, new)
+        }
 
 
 @dataclass(frozen=True)
@@ -94,17 +96,22 @@ class _Options:
     confirm: int
 
     @classmethod
-    def stored_in(cls, against: Against) -> _Options:
-        return cls(against.asked[0], against.asked[1], against.rule.most_runs, against.rule.confirm)
+    def stored_in(cls, baseline_record: Against) -> _Options:
+        return cls(
+            baseline_record.asked[0],
+            baseline_record.asked[1],
+            baseline_record.rule.most_runs,
+            baseline_record.rule.confirm,
+        )
 
 
 @dataclass(frozen=True)
 class _Recipe:
-    """Runs that differ in their seeds alone.
+    """Runs that differ only in their seeds.
 
     Attributes:
-        losses: Id of a run → its final loss, one for each seed; None where it diverged.
-        open: Runs without a final loss.
+        losses: Run id → final loss, one entry per seed; None if the run diverged.
+        unfinished: Runs whose seed has no final loss yet.
     """
 
     place: Path
@@ -119,7 +126,7 @@ class _Recipe:
     @property
     def seeds(self) -> dict[str, str]:
         """Run id → the seeds by which runs are paired."""
-        return {_id(run): str(run.draw) for run in self.runs}
+        return {_get_run_id(run): str(run.draw) for run in self.runs}
 
     def by_seed(self, losses: Mapping[str, float | None]) -> dict[str, float]:
         """Key the finite losses by seed instead of run id."""
@@ -127,75 +134,76 @@ class _Recipe:
         return {seeds[run]: loss for run, loss in losses.items() if loss is not None}
 
     @classmethod
-    def read(cls, place: Path) -> _Recipe:
-        runs = [read_run(place)] if (place / "config.yaml").is_file() else scan(place)
+    def read(cls, folder: Path) -> _Recipe:
+        runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
         if not runs:
-            raise CheckpointError(f"{place} holds no run folder; train with run.output_dir={path_word(place)}")
+            raise CheckpointError(f"{folder}: no run folder found. Train with run.output_dir={path_word(folder)}")
         recipes = recipes_of(runs)
         if len(recipes) > 1:
-            told = " and ".join(printable(recipe.label) for recipe in recipes[:2])
+            examples = " and ".join(printable(recipe.label) for recipe in recipes[:2])
             raise CheckpointError(
-                f"{place} holds {len(recipes)} recipes, such as {told}; give the runs of each a folder of their own"
+                f"{folder}: expected one recipe, found {len(recipes)}, such as {examples}. Use one folder per recipe."
             )
-        first = {run.draw: run for run in reversed(runs) if final_loss(run) is not None}
-        done = [run for run in runs if first.get(run.draw) is run]
-        losses = {_id(run): None if run.is_diverged else final_loss(run) for run in done}
-        return cls(place, runs, losses, [run for run in runs if run.draw not in first])
+        first_by_seed = {run.draw: run for run in reversed(runs) if final_loss(run) is not None}
+        finished = [run for run in runs if first_by_seed.get(run.draw) is run]
+        losses = {_get_run_id(run): None if run.is_diverged else final_loss(run) for run in finished}
+        return cls(folder, runs, losses, [run for run in runs if run.draw not in first_by_seed])
 
 
-def _id(run: RunSummary) -> str:
+def _get_run_id(run: RunSummary) -> str:
     return str(run.status.get("run_id") or run.result.get("run_id") or run.name)
 
 
 def _check_comparable(base: _Recipe, new: _Recipe) -> None:
     if base.place.resolve().parent != new.place.resolve().parent:
         raise CheckpointError(
-            f"{new.place}: does not lie beside {base.place}; move it there, since {FILE} there remembers what was tried"
+            f"{new.place}: must have the same parent folder as {base.place}, where {FILE} records the tested "
+            "changes. Move it there."
         )
-    if common := {_id(run) for run in base.runs} & {_id(run) for run in new.runs}:
-        raise CheckpointError(f"{base.place} and {new.place} hold the same run ({min(common)}); name two recipes")
+    if common := {_get_run_id(run) for run in base.runs} & {_get_run_id(run) for run in new.runs}:
+        raise CheckpointError(f"{base.place} and {new.place} contain the same run ({min(common)}). Pass two recipes.")
     corpora = by_corpus([*base.runs, *new.runs])
     if len(corpora) > 1:
         raise CheckpointError(
-            f"{base.place} and {new.place} have other validation splits ({' and '.join(corpora)}), so their losses are "
-            "no comparison; train both on one corpus"
+            f"{base.place} and {new.place} have different validation splits ({' and '.join(corpora)}), so their losses "
+            "are not comparable. Train both on the same corpus."
         )
     for run in (*base.open, *new.open):
         if run.status.get("state") == "finished":
             raise CheckpointError(
-                f"{run.path}: has no loss over the whole validation split; "
-                f"`llama-c4 evaluate {path_word(run.path)}` adds it"
+                f"{run.path}: has no loss on the full validation split. "
+                f"Run `llama-c4 evaluate {path_word(run.path)}` to add it."
             )
     if None in base.losses.values():
-        raise CheckpointError(f"{base.place}: a run of the baseline diverged, so it has no mean; name another baseline")
+        raise CheckpointError(f"{base.place}: a baseline run diverged, so there is no mean. Use another baseline.")
     if not base.losses:
-        raise CheckpointError(f"{base.place}: no run of the baseline is finished; {_how_to_go_on(base)}")
+        raise CheckpointError(f"{base.place}: no baseline run has finished. {_format_resume_hint(base)}")
 
 
-def _how_to_go_on(recipe: _Recipe) -> str:
-    words = _next_words(recipe)
-    return f"go on with\n  {_command(words)}" if words else "finish one first"
+def _format_resume_hint(recipe: _Recipe) -> str:
+    overrides = _build_next_overrides(recipe)
+    return f"Resume with\n  {_format_train_command(overrides)}" if overrides else "Finish at least one run first."
 
 
 # --- the rule ---------------------------------------------------------------------------------------------------------
 
 
-def _against(stream: Stream, base: _Recipe, new: _Recipe, options: _Options) -> int:
-    """The place of what the next change is compared with: the latest, if the question is still the same."""
+def _select_baseline_record(history: Stream, base: _Recipe, new: _Recipe, options: _Options) -> int:
+    """Return the index of the baseline record for a new change, appending a record if the runs or options changed."""
     folder, ids = base.place.resolve().parent, list(base.losses)
-    if len(stream.changes) >= CHANGES:
+    if len(history.changes) >= CHANGES:
         file = folder / FILE
         raise DataError(
-            f"{file}: {CHANGES} changes were tried, and the promise ends with them. Compare what was kept with the "
-            f"first baseline, both with new seeds; then move the file away, and the next {CHANGES} begin"
+            f"{file}: {CHANGES} changes were tested, the most that the error rate covers. Compare the kept changes "
+            "with the first baseline, both on new seeds. Then move the file away to start a new history."
         )
-    latest = stream.against[-1] if stream.against else None
+    latest = history.against[-1] if history.against else None
     if latest and set(latest.runs) == set(ids) and _Options.stored_in(latest) == options:
-        return len(stream.against) - 1
+        return len(history.against) - 1
     if options.noise:
         noise: Noise | None = Noise.known(options.noise, options.freedom or math.inf)
     else:  # Confirmation allows unequal variances, so it must not pool.
-        noise = _own_noise(base) if options.confirm else _noise_beside(stream, base, new)
+        noise = _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, new)
     if noise is None or noise.spread == 0:
         raise DataError(
             f"{base.place}: cannot estimate the standard deviation across seeds from {counted(len(ids), 'run')}"
@@ -206,93 +214,105 @@ def _against(stream: Stream, base: _Recipe, new: _Recipe, options: _Options) -> 
 
     def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> Rule | SequentialRule:
         if is_unpaired_history:
-            known = Noise.known(noise.spread, df)
-            return Rule.plan(fmean(losses.values()), len(losses), known, most_runs=runs, changes=changes, risk=risk)
+            noise_estimate = Noise.known(noise.spread, df)
+            return Rule.plan(
+                fmean(losses.values()), len(losses), noise_estimate, most_runs=runs, changes=changes, risk=risk
+            )
         return SequentialRule.plan(
             losses, noise.spread, df, most_runs=runs, confirm=options.confirm, changes=changes, risk=risk
         )
 
-    rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *stream.remaining())
-    larger = {str(seed): rule.mean for seed in range(max(rule.runs, GOOD_BASELINE))}
-    larger_df = rule.freedom + (0 if options.noise else len(larger) - rule.runs)
-    limits = [rule.mostly_missed, plan(larger, larger_df, 3 * options.runs, CHANGES, RISK).mostly_missed]
-    stream.against.append(Against(str(base.place), ids, [options.noise, options.freedom], rule, limits))
-    return len(stream.against) - 1
+    rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *history.remaining())
+    larger_baseline = {str(seed): rule.mean for seed in range(max(rule.runs, GOOD_BASELINE))}
+    larger_df = rule.freedom + (0 if options.noise else len(larger_baseline) - rule.runs)
+    limits = [rule.mostly_missed, plan(larger_baseline, larger_df, 3 * options.runs, CHANGES, RISK).mostly_missed]
+    history.against.append(Against(str(base.place), ids, [options.noise, options.freedom], rule, limits))
+    return len(history.against) - 1
 
 
-def _own_noise(base: _Recipe) -> Noise | None:
+def _estimate_baseline_noise(base: _Recipe) -> Noise | None:
     return Noise.known(stdev(base.finite), len(base.finite) - 1) if len(base.finite) > 1 else None
 
 
-def _noise_beside(stream: Stream, base: _Recipe, new: _Recipe) -> Noise | None:
-    """Pooled over the baseline and the recipes beside it that end near it. Changes that were not kept are left out:
-    they got more runs because their first was lucky."""
-    chosen = {run for tried in stream.changes if tried.verdict != "keep" for run in tried.losses}
-    chosen |= {_id(run) for run in new.runs}
+def _pool_noise_with_siblings(history: Stream, base: _Recipe, new: _Recipe) -> Noise | None:
+    """Pool the variance over the baseline and the sibling recipes with a similar loss.
+
+    Changes that were not kept are excluded: they got more runs because their first loss was low, which biases their
+    variance.
+    """
+    excluded = {
+        run for change_record in history.changes if change_record.verdict != "keep" for run in change_record.losses
+    }
+    excluded |= {_get_run_id(run) for run in new.runs}
     recipes = recipes_near(fmean(base.finite), [*base.runs, *scan(base.place.resolve().parent)])
-    near = {recipe.label: recipe.losses for recipe in recipes if chosen.isdisjoint(map(_id, recipe.runs))}
-    own, noise = _own_noise(base), pooled(near, near=math.inf) if near else None
-    return own if noise is None or (own and noise.is_uneven) else noise
+    nearby_losses = {
+        recipe.label: recipe.losses for recipe in recipes if excluded.isdisjoint(map(_get_run_id, recipe.runs))
+    }
+    baseline_noise, noise = (
+        _estimate_baseline_noise(base),
+        pooled(nearby_losses, near=math.inf) if nearby_losses else None,
+    )
+    return baseline_noise if noise is None or (baseline_noise and noise.is_uneven) else noise
 
 
-def _add_runs(tried: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
+def _add_runs(change_record: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
     """Append the runs that have finished since the last analysis."""
-    finished = [run for run in new.losses if run not in tried.losses]
+    finished = [run for run in new.losses if run not in change_record.losses]
     if isinstance(rule, Rule):
-        finished = finished[: rule.most_runs - len(tried.losses)]
+        finished = finished[: rule.most_runs - len(change_record.losses)]
     else:  # in numerical order, so that the highest seeds are the confirmation seeds
         seeds = new.seeds
         finished.sort(key=lambda run: (len(seeds[run]), seeds[run]))
-    tried.losses |= {run: new.losses[run] for run in finished}
+    change_record.losses |= {run: new.losses[run] for run in finished}
 
 
-def _decide(rule: Rule | SequentialRule, tried: Tried, new: _Recipe) -> Decision:
-    losses = new.by_seed(tried.losses)
-    if None in tried.losses.values():
+def _decide(rule: Rule | SequentialRule, change_record: Tried, new: _Recipe) -> Decision:
+    losses = new.by_seed(change_record.losses)
+    if None in change_record.losses.values():
         return Decision("drop", len(losses))
     return decide_unpaired(rule, list(losses.values())) if isinstance(rule, Rule) else rule.decide(losses)
 
 
-# --- the answer -------------------------------------------------------------------------------------------------------
+# --- the result -------------------------------------------------------------------------------------------------------
 
 
-def _record(new: _Recipe, stream: Stream, against: Against, decision: Decision) -> dict[str, Any]:
-    rule, test = against.rule, decision.test
+def _build_result(new: _Recipe, history: Stream, baseline_record: Against, decision: Decision) -> dict[str, Any]:
+    rule, test = baseline_record.rule, decision.test
     if decision.verdict == "again":
-        words = _next_words(new, rule.baseline if isinstance(rule, SequentialRule) else ())
+        overrides = _build_next_overrides(new, rule.baseline if isinstance(rule, SequentialRule) else ())
         text = _format_pending(new, decision)
     else:
-        words, text = None, format_verdict(printable(str(new.place)), decision, against)
+        overrides, text = None, format_verdict(printable(str(new.place)), decision, baseline_record)
     return {
         "verdict": decision.verdict,
         "said": text,
-        "words": words,
-        "command": None if words is None else _command(words),
+        "words": overrides,
+        "command": None if overrides is None else _format_train_command(overrides),
         "gain": test and test.gain,
         "needed": test and test.needed,
         "runs": decision.runs,
-        "test": test and _test_record(test),
-        "confirmation": decision.confirmation and _test_record(decision.confirmation),
+        "test": test and _test_to_json(test),
+        "confirmation": decision.confirmation and _test_to_json(decision.confirmation),
         "guarantee": describe_guarantee(rule),
         "baseline": {"mean": rule.mean, "runs": rule.runs},
-        "noise": {"deviation": rule.noise, "freedom": _finite(rule.freedom)},
-        "mostly_missed": against.limits[0],
-        "changes": len(stream.changes),
-        "changes_left": CHANGES - len(stream.changes),
+        "noise": {"deviation": rule.noise, "freedom": _finite_or_none(rule.freedom)},
+        "mostly_missed": baseline_record.limits[0],
+        "changes": len(history.changes),
+        "changes_left": CHANGES - len(history.changes),
     }
 
 
-def _test_record(test: GainTest) -> dict[str, Any]:
+def _test_to_json(test: GainTest) -> dict[str, Any]:
     estimate = {"name": test.name, "runs": test.runs, "gain": test.gain, "interval": list(test.interval)}
-    return estimate | {"t": test.t, "df": _finite(test.df), "p": test.p, "alpha": test.alpha}
+    return estimate | {"t": test.t, "df": _finite_or_none(test.df), "p": test.p, "alpha": test.alpha}
 
 
-def _finite(value: float) -> float | None:
+def _finite_or_none(value: float) -> float | None:
     return None if math.isinf(value) else value
 
 
-def _warnings(against: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
-    rule, stored = against.rule, asdict(_Options.stored_in(against))
+def _collect_warnings(baseline_record: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
+    rule, stored = baseline_record.rule, asdict(_Options.stored_in(baseline_record))
     warnings = [
         f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
         for key, value in asdict(options).items()
@@ -318,8 +338,8 @@ def _warnings(against: Against, options: _Options, base: _Recipe, new: _Recipe) 
         )
     elif rule.runs < rule.total_runs:
         warnings.append(
-            f"The baseline has {counted(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some runs have no "
-            "partner. Add baseline seeds before the next change to detect smaller gains."
+            f"The baseline has {counted(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some runs are "
+            "unpaired. Add baseline seeds before the next change to detect smaller gains."
         )
     return warnings
 
@@ -327,20 +347,20 @@ def _warnings(against: Against, options: _Options, base: _Recipe, new: _Recipe) 
 def _format_pending(new: _Recipe, decision: Decision) -> str:
     name = printable(str(new.place))
     states = "".join(f" ({printable(run.name)}: {run.state})" for run in new.open[:1])
-    why = format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
+    reason = format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
     if training := [run.name for run in new.open if run.has_process]:
-        return f"run again: {why}; ask again when {printable(training[0])} has ended"
-    if _is_single(new) and not new.open:
-        more = counted(decision.missing, "more seed")
-        return f"run again: {why}; move it into a folder of its own, and train {more} there"
-    return f"run again: {why}; judged after {counted(decision.missing, 'more run')}"
+        return f"run again: {reason}; repeat this command when {printable(training[0])} has finished"
+    if _is_run_folder(new) and not new.open:
+        missing_seeds = counted(decision.missing, "more seed")
+        return f"run again: {reason}; move it into a separate folder and train {missing_seeds} there"
+    return f"run again: {reason}; next analysis after {counted(decision.missing, 'more run')}"
 
 
-def _is_single(recipe: _Recipe) -> bool:
+def _is_run_folder(recipe: _Recipe) -> bool:
     return (recipe.place / "config.yaml").is_file()
 
 
-def _next_words(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
+def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
     """Build the overrides of the next run: a stopped run, else an unused seed of the baseline, else a new seed.
 
     Returns:
@@ -352,9 +372,9 @@ def _next_words(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str
     try:
         if recipe.open:
             run = recipe.open[0]
-            place = [override("run.output_dir", str(run.path.parent)), override("run.name", run.name)]
-            return [*overrides_of(load_config(run.path)), *place]
-        if _is_single(recipe) or not seeds:
+            location_overrides = [override("run.output_dir", str(run.path.parent)), override("run.name", run.name)]
+            return [*overrides_of(load_config(run.path)), *location_overrides]
+        if _is_run_folder(recipe) or not seeds:
             return None
         unused = {int(seed) for seed in baseline_seeds if seed.isdecimal()} - set(seeds)
         seed = min(unused, default=max(seeds) + 1)
@@ -364,5 +384,5 @@ def _next_words(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str
         return None
 
 
-def _command(words: Sequence[str]) -> str:
-    return f"llama-c4 train {shlex.join(words)}"
+def _format_train_command(overrides: Sequence[str]) -> str:
+    return f"llama-c4 train {shlex.join(overrides)}"
