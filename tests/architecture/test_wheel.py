@@ -15,7 +15,8 @@ import pytest
 from llama_c4.runtime.code_version import git_state, source_sha256
 
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4", "hydra_plugins")
+# hatchling leaves out the files that .gitignore matches.
+SOURCES = (".gitignore", "pyproject.toml", "README.md", "LICENSE", "conf", "sweeps", "llama_c4", "hydra_plugins")
 
 
 @pytest.fixture(scope="module")
