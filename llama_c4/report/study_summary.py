@@ -85,7 +85,7 @@ def studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[St
         stage = f"stage {run.path.parent.name}" if is_campaign else ""
         return ", ".join(filter(None, (stage, corpus.get(run.path, ""))))
 
-    return studies_of(runs, group=group, lends=not corpus)  # seed variance depends on the corpus
+    return studies_of(runs, group=group, share_noise=not corpus)  # seed variance depends on the corpus
 
 
 # --- prose ------------------------------------------------------------------------------------------------------------

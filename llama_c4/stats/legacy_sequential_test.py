@@ -102,7 +102,7 @@ class Rule:
         return false_keep(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
 
     @property
-    def mostly_missed(self) -> float:
+    def half_power_gain(self) -> float:
         """The true gain that is detected with 50% power, in nats per target."""
         quarter = self.most_runs // 4
         return _find_half_power_gain(self.factor, self.runs / quarter, self.freedom) * self.noise / math.sqrt(quarter)

@@ -48,7 +48,7 @@ def contrast_with_best(losses: Losses, noise: Noise | None, *, paired: bool | No
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
-def may_be_best(losses: Losses, noise: Noise) -> list[str]:
+def select_best_subset(losses: Losses, noise: Noise) -> list[str]:
     """Select a subset that contains the truly best recipe with 95% probability (Gupta), lowest mean first.
 
     It is narrower than the set of recipes whose `Contrast.interval` includes zero, so do not print both together.

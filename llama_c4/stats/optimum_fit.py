@@ -20,7 +20,7 @@ from typing import Any
 import numpy as np
 
 from llama_c4.stats.distributions import t_quantile
-from llama_c4.stats.multiple_comparisons import may_be_best
+from llama_c4.stats.multiple_comparisons import select_best_subset
 from llama_c4.stats.seed_variance import Noise, finished
 from llama_c4.stats.t_tests import TIE
 
@@ -183,7 +183,7 @@ def response(losses_by_value: Cells, noise: Noise | None, *, tie: float = TIE, s
     if not means:
         return None
     best = min(means, key=means.__getitem__)
-    contenders = [best] if noise is None else [int(index) for index in may_be_best(runs, noise)]
+    contenders = [best] if noise is None else [int(index) for index in select_best_subset(runs, noise)]
     interval = _get_or_none(values, min(contenders) - 1), _get_or_none(values, max(contenders) + 1)
     minimum = None if noise is None else _fit_minimum(losses_by_value, means, best, noise, tie, scale)
     if minimum:

@@ -1,9 +1,8 @@
 """Race recipes: add seeds to recipes that may be among the best, and eliminate those that are clearly worse.
 
-This is the sequential selection procedure of Kim and Nelson (2001), with the variance pooled over all recipes. k
-recipes
-have losses for the same n seeds, and the best m are wanted. Recipe l beats recipe i if mean_i - mean_l > W(n), and i
-is eliminated once m recipes beat it:
+This is the sequential selection procedure of Kim and Nelson (2001), with the variance pooled over all recipes.
+Each of k recipes has losses for the same n seeds, and the goal is to select the best m. Recipe l beats recipe i if
+mean_i - mean_l > W(n), and i is eliminated once m recipes beat it:
 
     h2   = f ((2 risk / (m (k - m)))^(-2/f) - 1)         f: degrees of freedom of the pooled sd sigma
     W(n) = max(0, h2 s2 / (2 tie n) - tie / 2)           s2: variance of the difference between a run of i and a run of

@@ -149,7 +149,7 @@ class SequentialRule:
         return self.most_runs + self.confirm
 
     @property
-    def mostly_missed(self) -> float:
+    def half_power_gain(self) -> float:
         """The gain that the final unpaired test detects with about 50% power, given equal variances."""
         baseline_mean_variance, change_mean_variance = self.noise**2 / self.runs, self.noise**2 / self.total_runs
         df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm else self.freedom

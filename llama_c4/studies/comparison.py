@@ -81,7 +81,7 @@ def compare(
         DataError: The table has means without an sd, or paired tests were requested without shared seeds.
     """
     losses, known_noise = study.samples(noise)
-    ranking, finite = ranking_of(losses, known=known_noise, paired=paired), finite_runs(losses)
+    ranking, finite = ranking_of(losses, known_noise=known_noise, paired=paired), finite_runs(losses)
     estimate = ranking.noise or moderated(finite)
     if len(losses) == 2:
         reference, shared_noise, contrasts, untested = next(iter(losses)), known_noise, {}, list(finite)

@@ -93,7 +93,7 @@ class Study:
     @cached_property
     def ranking(self) -> Ranking:
         losses, known_noise = (self.table or LossTable(self.losses, self.name)).samples(self.sd)
-        return ranking_of(losses, self.lent, known=known_noise, paired=self.paired)
+        return ranking_of(losses, self.lent, known_noise=known_noise, paired=self.paired)
 
     @property
     def is_mean(self) -> bool:

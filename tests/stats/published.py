@@ -1,4 +1,4 @@
-"""Final losses of published runs of three seeds each, by schedule, workers and targets a parameter."""
+"""Published final losses with three seeds each, by schedule, number of workers and targets per parameter."""
 
 SEEDS = (42, 43, 44)
 

@@ -36,7 +36,7 @@ def simulate(residuals, studies, seeds, *, ratio=1, gap=0, correlation=0, cluste
     errors = correlation**0.5 * seed_effects + (1 - correlation) ** 0.5 * random.choice(residuals, seed_effects.shape)
     errors[:, -1] = ratio * errors[:, -1] + gap
     for study in (3 + SD * errors).tolist():
-        yield {str(i): {seed: study[i][seed] for seed in own} for i, own in enumerate(seeds)}
+        yield {str(i): {seed: study[i][seed] for seed in recipe_seeds} for i, recipe_seeds in enumerate(seeds)}
 
 
 def rejection_rate(residuals, seeds, **truth):

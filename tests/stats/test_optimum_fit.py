@@ -1,4 +1,4 @@
-"""Where the optimum of a setting lies: published grids with worked values, and made-up valleys with a known one."""
+"""Estimating an optimum: worked values for published grids, and simulated curves with a known optimum."""
 
 import math
 
@@ -33,22 +33,22 @@ def test_the_parabola_of_a_published_grid():
     curve = fitted(*WSD_20, [SPREAD / math.sqrt(3)] * 5)
     _, b, c = curve.terms
     optimum = curve.best * math.exp(-b / c / 2)
-    reach = math.exp(math.sqrt(0.005 / c))
+    ratio = math.exp(math.sqrt(0.005 / c))
     assert (c, optimum) == (pytest.approx(0.0235751, abs=1e-7), pytest.approx(0.00404392, abs=1e-8))
-    assert (optimum / reach, optimum * reach) == (pytest.approx(0.00255, abs=5e-6), pytest.approx(0.00641, abs=5e-6))
+    assert (optimum / ratio, optimum * ratio) == (pytest.approx(0.00255, abs=5e-6), pytest.approx(0.00641, abs=5e-6))
 
 
 @pytest.mark.parametrize(
     ("grid", "interval"), [(WSD_20, (0.0032, 0.0049)), (BATCH_131072, (0.0044, 0.0056))], ids=["wsd", "131072"]
 )
 def test_published_grids_with_an_optimum(grid, interval):
-    found = response(_cells(*grid), NOISE)
-    assert found.interval == pytest.approx(interval, abs=5e-5)
-    assert found.valley.plateau[0] < found.interval[0] < found.valley.optimum < found.interval[1]
-    assert (found.beyond, found.between) == ((), ())
+    fit = response(_cells(*grid), NOISE)
+    assert fit.interval == pytest.approx(interval, abs=5e-5)
+    assert fit.valley.plateau[0] < fit.interval[0] < fit.valley.optimum < fit.interval[1]
+    assert (fit.beyond, fit.between) == ((), ())
 
 
-def test_published_grids_without_one():
+def test_published_grids_without_an_optimum():
     flat, falling = response(_cells(*WSD_80), NOISE), response(_cells(*PACKED_8), NOISE)
     assert (flat.valley, flat.interval, flat.beyond) == (None, (None, None), ())
     assert (falling.valley, falling.interval) == (None, (0.0044, None))
@@ -58,14 +58,14 @@ def test_published_grids_without_one():
 @pytest.mark.parametrize("grid", [(0.001, 0.002, 0.004), (0.001, 0.0014, 0.002, 0.0028, 0.004, 0.0056)])
 def test_an_exact_parabola_returns_its_vertex(grid):
     means = [3 + 0.03 * math.log(value / 0.0021) ** 2 for value in grid]
-    found = response(_cells(grid, means), Noise.known(1e-5))
-    assert found.valley.optimum == pytest.approx(0.0021, rel=0.001)
-    low, high = found.valley.plateau
-    reach = math.exp(math.sqrt(0.005 / 0.03))
-    assert (low, high) == (pytest.approx(0.0021 / reach, rel=0.001), pytest.approx(0.0021 * reach, rel=0.001))
+    fit = response(_cells(grid, means), Noise.known(1e-5))
+    assert fit.valley.optimum == pytest.approx(0.0021, rel=0.001)
+    low, high = fit.valley.plateau
+    ratio = math.exp(math.sqrt(0.005 / 0.03))
+    assert (low, high) == (pytest.approx(0.0021 / ratio, rel=0.001), pytest.approx(0.0021 * ratio, rel=0.001))
 
 
-def test_a_lopsided_valley_without_noise_lies_in_the_interval():
+def test_interval_contains_the_optimum_of_a_skewed_curve():
     grid = [0.004 * 2 ** (step / 2) for step in range(-2, 3)]
     means = [3 + 0.03 * (u**2 + 0.6 * u**3) for u in (math.log(value / 0.0044) for value in grid)]
     low, high = response(_cells(grid, means), NOISE).interval
@@ -83,50 +83,52 @@ def test_monotone_losses_have_no_optimum():
     assert response(_cells((0.001, 0.01), (3.2, 3.0)), NOISE).beyond == pytest.approx((0.02, 0.04))
 
 
-def test_a_run_that_diverged_is_a_wall():
+def test_diverged_run_bounds_the_interval():
     cells = _cells((0.002, 0.004, 0.008), (3.2, 3.1, 3.0))
     cells[0.008][2] = math.nan
-    found = response(cells, NOISE)
-    assert (found.best, found.interval, found.walls) == (0.004, (0.002, 0.008), {0.008: (1, 3)})
-    assert found.beyond == ()
-    assert found.between == pytest.approx((0.00283, 0.00566), rel=0.001)
+    fit = response(cells, NOISE)
+    assert (fit.best, fit.interval, fit.walls) == (0.004, (0.002, 0.008), {0.008: (1, 3)})
+    assert fit.beyond == ()
+    assert fit.between == pytest.approx((0.00283, 0.00566), rel=0.001)
     assert response({0.1: {1: math.inf}}, NOISE) is None
 
 
-def test_one_value_and_equal_losses_say_nothing():
-    one = response({0.004: {1: 3.0}}, None)
-    assert (one.best, one.interval, one.valley) == (0.004, (None, None), None)
-    assert one.beyond == (0.001, 0.002, 0.008, 0.016)
+def test_one_value_or_equal_losses_give_no_fit():
+    single = response({0.004: {1: 3.0}}, None)
+    assert (single.best, single.interval, single.valley) == (0.004, (None, None), None)
+    assert single.beyond == (0.001, 0.002, 0.008, 0.016)
     assert response(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), Noise.known(0)).valley is None
     equal = response(_cells((0.001, 0.002, 0.004), (3.0, 3.0, 3.0)), NOISE)
     assert (equal.interval, equal.valley) == ((None, None), None)
 
 
 def test_a_coarse_grid_has_a_bracket():
-    found = response(_cells((0.0003, 0.001, 0.003), (3.742, 3.609, 3.630)), NOISE)
-    assert (found.interval, found.valley) == ((0.0003, 0.003), None)
-    assert found.between == pytest.approx((0.000548, 0.00173), rel=0.01)
+    fit = response(_cells((0.0003, 0.001, 0.003), (3.742, 3.609, 3.630)), NOISE)
+    assert (fit.interval, fit.valley) == ((0.0003, 0.003), None)
+    assert fit.between == pytest.approx((0.000548, 0.00173), rel=0.01)
 
 
 @pytest.mark.parametrize(("skew", "least"), [(0.0, 0.94), (0.3, 0.94), (0.6, 0.94), (1.0, 0.92)])
-def test_intervals_hold_the_truth(skew, least):
-    random, held, shown = np.random.default_rng(2), 0, 0
+def test_intervals_cover_the_true_optimum(skew, least):
+    random, covered, num_fitted = np.random.default_rng(2), 0, 0
     for _ in range(600):
         truth = 0.004 * math.exp(random.uniform(-0.17, 0.17))
         grid = [0.004 * 2 ** (step / 2) for step in range(-2, 3)]
         u = np.log(np.array(grid) / truth)
         losses = 3 + 0.03 * (u**2 + skew * u**3) + random.normal(0, SPREAD, (3, 5))
-        cells = {value: dict(enumerate(own.tolist())) for value, own in zip(grid, losses.T, strict=True)}
-        found = response(cells, NOISE)
-        low, high = found.interval
-        held += (low or 0) <= truth <= (high or math.inf)
-        shown += found.valley is not None
-    assert held / 600 >= least
-    assert shown / 600 > 0.7
+        cells = {
+            value: dict(enumerate(seed_losses.tolist())) for value, seed_losses in zip(grid, losses.T, strict=True)
+        }
+        fit = response(cells, NOISE)
+        low, high = fit.interval
+        covered += (low or 0) <= truth <= (high or math.inf)
+        num_fitted += fit.valley is not None
+    assert covered / 600 >= least
+    assert num_fitted / 600 > 0.7
 
 
 def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
-    """Return whether each fitted CI holds the optimum of its curve, and the same for the brackets.
+    """Return whether each CI covers the optimum of its curve, separately for fitted CIs and for brackets.
 
     With `is_uneven`, rates have 2 to 5 seeds, and rates above the optimum have twice the sd.
     """
@@ -155,7 +157,7 @@ def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
         (0.0011, {"is_uneven": True}),
     ],
 )
-def test_intervals_hold_the_optima_of_real_curves(shared, sd, design):
+def test_intervals_cover_the_optima_of_real_curves(shared, sd, design):
     fits, brackets = coverage(shared, 1, sd, **design)
     assert len(fits) > 120
     assert min(np.mean(fits), np.mean(fits + brackets)) >= 0.95 - simulation_error(0.05, len(fits))

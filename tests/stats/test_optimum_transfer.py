@@ -1,4 +1,4 @@
-"""How an optimum moves with the size of the model: made-up valleys with a known slope."""
+"""Scaling of an optimum with model size, on simulated curves with a known exponent."""
 
 import math
 from dataclasses import replace
@@ -15,43 +15,43 @@ GRID = [0.004 * 2 ** (step / 2) for step in range(-4, 4)]
 NOISE = 0.0035
 
 
-def valleys(slope, sizes=SIZES, random=None):
-    found = {}
+def fit_minima(slope, sizes=SIZES, random=None):
+    minima = {}
     for size in sizes:
         u = [math.log(value / 0.004) - slope * math.log(size / SIZES[0]) for value in GRID]
-        luck = np.zeros((len(GRID), 3)) if random is None else random.normal(0, NOISE, (len(GRID), 3))
+        errors = np.zeros((len(GRID), 3)) if random is None else random.normal(0, NOISE, (len(GRID), 3))
         cells = {
-            value: dict(enumerate((3 + 0.03 * x**2 + own).tolist()))
-            for value, x, own in zip(GRID, u, luck, strict=True)
+            value: dict(enumerate((3 + 0.03 * x**2 + seed_errors).tolist()))
+            for value, x, seed_errors in zip(GRID, u, errors, strict=True)
         }
-        found[size] = response(cells, Noise.known(NOISE)).valley
-    return found
+        minima[size] = response(cells, Noise.known(NOISE)).valley
+    return minima
 
 
-def test_without_noise_it_is_the_true_slope():
-    found = transfer(valleys(-0.3))
-    assert found.slope == pytest.approx(-0.3, abs=0.01)
-    assert found.cost == pytest.approx(0.03 * (0.3 * math.log(4.5)) ** 2, rel=0.1) and found.most > found.cost
+def test_noiseless_fit_recovers_the_exponent():
+    fit = transfer(fit_minima(-0.3))
+    assert fit.slope == pytest.approx(-0.3, abs=0.01)
+    assert fit.cost == pytest.approx(0.03 * (0.3 * math.log(4.5)) ** 2, rel=0.1) and fit.most > fit.cost
 
 
-def test_the_intervals_hold_the_truth():
-    random, held, below, studies = np.random.default_rng(4), 0, 0, 300
+def test_intervals_cover_the_true_exponent_and_cost():
+    random, covered, below, studies = np.random.default_rng(4), 0, 0, 300
     for _ in range(studies):
-        own = valleys(-0.2, random=random)
-        found = transfer(own) if all(own.values()) else None
-        held += found is None or found.interval[0] <= -0.2 <= found.interval[1]
-        below += found is None or 0.03 * (0.2 * math.log(4.5)) ** 2 <= found.most
-    assert min(held, below) / studies >= 0.91
+        minima = fit_minima(-0.2, random=random)
+        fit = transfer(minima) if all(minima.values()) else None
+        covered += fit is None or fit.interval[0] <= -0.2 <= fit.interval[1]
+        below += fit is None or 0.03 * (0.2 * math.log(4.5)) ** 2 <= fit.most
+    assert min(covered, below) / studies >= 0.91
 
 
 def test_there_is_no_slope_without_bounded_optima():
-    assert transfer(valleys(0, SIZES[:1])) is None
-    found = valleys(0)
-    assert transfer(found | {SIZES[1]: replace(found[SIZES[1]], interval=(None, 0.005))}) is None
+    assert transfer(fit_minima(0, SIZES[:1])) is None
+    minima = fit_minima(0)
+    assert transfer(minima | {SIZES[1]: replace(minima[SIZES[1]], interval=(None, 0.005))}) is None
 
 
 def test_the_interval_allows_for_optima_that_deviate_from_the_line():
-    rng, template, covered = np.random.default_rng(0), valleys(0)[SIZES[0]], 0
+    rng, template, covered = np.random.default_rng(0), fit_minima(0)[SIZES[0]], 0
     for _ in range(1000):
         optima = np.exp(-0.3 * np.log(SIZES) + rng.normal(0, math.hypot(0.15, 0.05), 3))
         fits = [replace(template, optimum=x, interval=tuple(x * np.exp([-0.098, 0.098]))) for x in optima]

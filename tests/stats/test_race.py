@@ -1,4 +1,4 @@
-"""The race of recipes: worked values, and made-up campaigns against the risk that it promises."""
+"""Racing recipes: worked values, and the risk bound in simulated campaigns."""
 
 import math
 
@@ -23,12 +23,12 @@ def test_worked_values():
     assert spread_allowed(6, 2, math.inf, 0.05) == pytest.approx(spread_allowed(6, 2, 1e7, 0.05), rel=1e-5)
 
 
-def test_a_recipe_is_out_behind_as_many_others_as_are_wanted():
+def test_recipe_is_eliminated_once_top_others_beat_it():
     means = {"best": 3.0, "second": 3.001, "third": 3.02, "last": 3.1}
     losses = {name: {1: mean, 2: mean + 0.001, 3: mean - 0.001} for name, mean in means.items()}
     noise = Noise.known(0.003, 100)
     out = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=noise).look(losses)
-    assert {name: found.by for name, found in out.items()} == {
+    assert {name: elimination.by for name, elimination in out.items()} == {
         "third": ("best", "second"),
         "last": ("best", "second", "third"),
     }
@@ -37,27 +37,27 @@ def test_a_recipe_is_out_behind_as_many_others_as_are_wanted():
     assert list(Race.begin(losses, top=3, tie=0.005, risk=0.05, noise=noise).look(losses)) == ["last"]
 
 
-def test_a_pair_that_scatters_more_than_the_others_needs_more():
+def test_noisier_pair_needs_a_larger_margin():
     steady = {name: {1: 3.0, 2: 3.001, 3: 2.999} for name in "abc"}
     losses = steady | {"wild": {1: 3.03, 2: 3.08, 3: 2.98}}
     assert Race.begin(losses, top=1, tie=0.005, risk=0.05, noise=Noise.known(0.001)).look(losses) == {}
 
 
-def played(truth, *, campaigns, sigma=SIGMA, correlation=0.0):
-    """Made-up campaigns: how often a true top-2 recipe does not go on, runs a campaign, recipes that go on."""
+def simulate_campaigns(truth, *, campaigns, sigma=SIGMA, correlation=0.0):
+    """Return the rate of losing a true top-2 recipe, and the mean numbers of runs and of promoted recipes."""
     random, best = np.random.default_rng(0), {str(i) for i in np.argsort(truth, kind="stable")[:2]}
     lost = runs = promoted = 0
     for _ in range(campaigns):
-        luck = math.sqrt(1 - correlation) * random.standard_normal((len(truth), LOOKS[-1]))
-        luck += math.sqrt(correlation) * random.standard_normal(LOOKS[-1])
-        losses = np.asarray(truth)[:, None] + np.broadcast_to(sigma, len(truth))[:, None] * luck
-        names, race, before = [str(i) for i in range(len(truth))], None, 0
+        errors = math.sqrt(1 - correlation) * random.standard_normal((len(truth), LOOKS[-1]))
+        errors += math.sqrt(correlation) * random.standard_normal(LOOKS[-1])
+        losses = np.asarray(truth)[:, None] + np.broadcast_to(sigma, len(truth))[:, None] * errors
+        names, race, previous_seeds = [str(i) for i in range(len(truth))], None, 0
         for look in LOOKS:
-            runs += len(names) * (look - before)
+            runs += len(names) * (look - previous_seeds)
             seen = {name: dict(enumerate(losses[int(name), :look].tolist())) for name in names}
             race = race or Race.begin(seen, top=2, tie=0.005, risk=0.05)
             out = race.look(seen)
-            names, before = [name for name in names if name not in out], look
+            names, previous_seeds = [name for name in names if name not in out], look
             if len(names) == 2:
                 break
         carried = sorted(names, key=lambda name: losses[int(name), :look].mean())[:CARRY]
@@ -65,12 +65,12 @@ def played(truth, *, campaigns, sigma=SIGMA, correlation=0.0):
     return lost / campaigns, runs / campaigns, promoted / campaigns
 
 
-def test_made_up_campaigns_keep_the_best_for_fewer_runs():
-    lost, runs, promoted = played(HARDEST, campaigns=300)
+def test_simulated_races_keep_the_best_with_fewer_runs():
+    lost, runs, promoted = simulate_campaigns(HARDEST, campaigns=300)
     assert lost < 0.03 and runs == pytest.approx(41.9, abs=1) and promoted == pytest.approx(3, abs=0.15)
 
 
-def test_the_lowest_means_alone_lose_a_best_recipe_more_often():
+def test_selecting_by_mean_loses_a_best_recipe_more_often():
     random, lost = np.random.default_rng(0), []
     for seeds in (1, 3):
         means = np.array(HARDEST) + random.normal(0, SIGMA / math.sqrt(seeds), (100_000, 6))
@@ -90,7 +90,7 @@ def test_the_lowest_means_alone_lose_a_best_recipe_more_often():
     ],
     ids=["hardest", "pairs correlate", "the best are the noisiest", "twelve recipes", "published"],
 )
-def test_the_promise_is_kept(truth, noise, expected):
-    lost, runs, promoted = played(truth, campaigns=2000, **noise)
+def test_risk_stays_below_the_target(truth, noise, expected):
+    lost, runs, promoted = simulate_campaigns(truth, campaigns=2000, **noise)
     assert lost == pytest.approx(expected[0], abs=0.009) and lost < 0.05
     assert runs == pytest.approx(expected[1], rel=0.03) and promoted == pytest.approx(expected[2], abs=0.15)

@@ -1,4 +1,4 @@
-"""The pooled noise of published studies, against values computed apart; and of made-up ones, against the truth."""
+"""Seed variance estimates, against independently computed values for published studies and against simulations."""
 
 import math
 import tracemalloc
@@ -19,21 +19,21 @@ def test_the_noise_of_published_studies():
     assert (wsd.seed_ratio, wsd.share) == (pytest.approx(88.4585, abs=1e-4), pytest.approx(0.897392, abs=1e-6))
 
 
-def test_unequal_numbers_of_seeds_leave_the_truth_unbiased():
-    random, found = np.random.default_rng(3), []
+def test_estimate_is_unbiased_with_unequal_seed_counts():
+    random, variances = np.random.default_rng(3), []
     for _ in range(400):
-        luck = random.normal(0, 0.004, 8)
+        seed_effects = random.normal(0, 0.004, 8)
         losses = {
-            str(i): {seed: 3 + 0.001 * i + luck[seed] + random.normal(0, 0.002) for seed in range(seeds)}
+            str(i): {seed: 3 + 0.001 * i + seed_effects[seed] + random.normal(0, 0.002) for seed in range(seeds)}
             for i, seeds in enumerate((3, 3, 5, 8, 8))
         }
         noise = pooled(losses)
         assert noise.freedom == 27 - 5 - 7
-        found.append(noise.sigma**2)
-    assert math.sqrt(np.mean(found)) == pytest.approx(0.002, rel=0.03)
+        variances.append(noise.sigma**2)
+    assert math.sqrt(np.mean(variances)) == pytest.approx(0.002, rel=0.03)
 
 
-def test_what_says_nothing_of_the_noise_is_left_out():
+def test_distant_diverged_and_single_run_recipes_are_not_pooled():
     near = {"a": {1: 3.0, 2: 3.002}, "b": {1: 3.01, 2: 3.012}}
     cliff = {"c": {1: 3.1, 2: 3.4}, "d": {1: 3.0, 2: math.nan}, "e": {1: 3.0}}
     assert pooled(near | cliff) == pooled(near)
@@ -53,7 +53,7 @@ def test_the_sparse_anova_matches_dense_least_squares():
     assert noise.sigma**2 * noise.freedom == pytest.approx(((y - x @ effects) ** 2).sum())
 
 
-def test_an_unstable_recipe_keeps_its_variance_to_itself():
+def test_unstable_recipe_does_not_inflate_other_variances():
     sds = {"a": 0.001, "b": 0.002, "c": 0.003, "d": 0.004, "unstable": 0.04}
     losses = {name: {1: 3 - sd, 2: 3, 3: 3 + sd} for name, sd in sds.items()}
     noise, prior = moderated(losses), 0.003**2 / math.log(2)  # median(χ²_2 / 2) = ln 2

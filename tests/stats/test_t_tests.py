@@ -1,4 +1,4 @@
-"""Differences between two recipes against worked values and, in made-up studies, against the truth."""
+"""Tests of the difference between two recipes, against worked values, SciPy and simulations."""
 
 import math
 
@@ -11,43 +11,43 @@ from llama_c4.stats.multiple_comparisons import (
     contrast_with_best,
     gupta_critical,
     luck_of_winner,
-    may_be_best,
     order_by_mean,
+    select_best_subset,
 )
 from llama_c4.stats.seed_variance import Noise, moderated, pooled
 from llama_c4.stats.t_tests import Difference, difference, pairing_gain
 from tests.stats.published import COSINE, WSD
 
 
-def test_a_difference_that_pairs_show():
+def test_paired_test_matches_worked_values():
     a, b = WSD["sync 160"], WSD["8 workers 160"]
-    found = difference(a, b)
-    assert found.mean == pytest.approx(0.015171, abs=1e-6)
-    assert found.deviation == pytest.approx(0.00102202, abs=1e-8)
-    assert found.interval() == (pytest.approx(0.0126322, abs=1e-7), pytest.approx(0.0177098, abs=1e-7))
-    assert found.p == pytest.approx(0.00150933, abs=1e-8)
-    assert found.verdict() == "shown"
-    assert (round(found.could_show, 4), found.seeds_for(0.001)) == (0.0033, 11)
+    diff = difference(a, b)
+    assert diff.mean == pytest.approx(0.015171, abs=1e-6)
+    assert diff.deviation == pytest.approx(0.00102202, abs=1e-8)
+    assert diff.interval() == (pytest.approx(0.0126322, abs=1e-7), pytest.approx(0.0177098, abs=1e-7))
+    assert diff.p == pytest.approx(0.00150933, abs=1e-8)
+    assert diff.verdict() == "shown"
+    assert (round(diff.could_show, 4), diff.seeds_for(0.001)) == (0.0033, 11)
     assert pairing_gain(a, b) == (pytest.approx(0.96, abs=0.005), pytest.approx(26, abs=0.5))
     assert difference(a, b, are_pairs=False).p == pytest.approx(0.00736, abs=1e-5)
     assert all(map(math.isnan, pairing_gain(dict(list(a.items())[:2]), b)))
 
 
-def test_how_many_seeds_a_difference_needs():
-    own, known = (difference({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, Noise.known(0.0035)))
+def test_required_seeds():
+    estimated, known = (difference({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, Noise.known(0.0035)))
     assert known.seeds_for(0.005) == math.ceil((2.8016 * 0.0035 * 2**0.5 / 0.005) ** 2) == 8
-    assert own.seeds_for(1) == 2 and own.seeds_for(1e-9) > 1e12
-    rough = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 2))  # more seeds tell the noise better, too
+    assert estimated.seeds_for(1) == 2 and estimated.seeds_for(1e-9) > 1e12
+    rough = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 2))  # more seeds also add df
     assert known.seeds_for(0.001) < rough.seeds_for(0.001) < known.seeds_for(0.001) + 3
 
 
-def test_a_difference_that_is_not_shown_is_not_equal():
-    found = difference(COSINE["sync 80"], COSINE["4 workers 80"])
-    assert found.interval() == (pytest.approx(-0.0148, abs=5e-5), pytest.approx(0.0222, abs=5e-5))
-    assert (found.p, found.verdict()) == (pytest.approx(0.476, abs=5e-4), "undecided")
+def test_insignificant_difference_is_inconclusive_not_equivalent():
+    diff = difference(COSINE["sync 80"], COSINE["4 workers 80"])
+    assert diff.interval() == (pytest.approx(-0.0148, abs=5e-5), pytest.approx(0.0222, abs=5e-5))
+    assert (diff.p, diff.verdict()) == (pytest.approx(0.476, abs=5e-4), "undecided")
 
 
-def test_what_the_published_sweeps_show():
+def test_p_values_of_the_published_sweeps():
     noise = pooled(COSINE, near=1)
 
     def p(a, b):
@@ -55,62 +55,62 @@ def test_what_the_published_sweeps_show():
 
     real = [("sync 20", "8 workers 20"), ("sync 40", "8 workers 40"), ("sync 20", "4 workers 20")]
     assert all(p(*pair) < 0.001 for pair in real) and p("sync 40", "4 workers 40") < 0.002
-    found = p("sync 80", "8 workers 80"), p("sync 80", "4 workers 80"), p("4 workers 80", "8 workers 80")
-    assert found == (pytest.approx(0.013, abs=5e-4), pytest.approx(0.21, abs=5e-3), pytest.approx(0.16, abs=5e-3))
+    p_values = p("sync 80", "8 workers 80"), p("sync 80", "4 workers 80"), p("4 workers 80", "8 workers 80")
+    assert p_values == (pytest.approx(0.013, abs=5e-4), pytest.approx(0.21, abs=5e-3), pytest.approx(0.16, abs=5e-3))
 
 
 def test_a_recipe_against_a_fixed_loss():
     """80 published runs with the mean 3.2791425 against 3.28."""
     deviation = 0.00191025
-    found = Difference(3.2791425 - 3.28, deviation / 80**0.5, 79, 80, deviation)
-    assert (found.mean / found.error, found.p / 2) == (pytest.approx(-4.015, abs=5e-4), pytest.approx(6.7e-5, abs=5e-7))
+    diff = Difference(3.2791425 - 3.28, deviation / 80**0.5, 79, 80, deviation)
+    assert (diff.mean / diff.error, diff.p / 2) == (pytest.approx(-4.015, abs=5e-4), pytest.approx(6.7e-5, abs=5e-7))
 
 
-def test_the_same_run_twice_differs_by_nothing():
-    found = difference(COSINE["sync 80"], COSINE["sync 80"])
-    assert (found.mean, found.interval(), found.p, found.verdict()) == (0, (0, 0), 1, "equal")
+def test_identical_runs_have_zero_difference():
+    diff = difference(COSINE["sync 80"], COSINE["sync 80"])
+    assert (diff.mean, diff.interval(), diff.p, diff.verdict()) == (0, (0, 0), 1, "equal")
 
 
-def test_one_run_of_each_is_as_sure_as_the_noise_of_others():
+def test_single_runs_need_an_external_variance():
     assert difference({1: 3.0}, {1: 3.1}) is None
     assert difference({1: 3.0}, {2: 3.1}) is None
-    found = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 18))
-    assert found.is_borrowed and found.interval()[0] == pytest.approx(0.1 - t_quantile(0.975, 18) * 0.0035 * 2**0.5)
+    diff = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 18))
+    assert diff.is_borrowed and diff.interval()[0] == pytest.approx(0.1 - t_quantile(0.975, 18) * 0.0035 * 2**0.5)
 
 
-OWN = {2: 11.55, 3: 3.26, 4: 2.13, 5: 1.68, 6: 1.43, 8: 1.16, 10: 1.00, 16: 0.75, 30: 0.53}
-POOLED = {1: 2.85, 2: 2.01, 3: 1.64, 4: 1.42, 5: 1.27, 6: 1.16, 8: 1.01, 10: 0.90}
+EFFECTS_WITH_SAMPLE_SD = {2: 11.55, 3: 3.26, 4: 2.13, 5: 1.68, 6: 1.43, 8: 1.16, 10: 1.00, 16: 0.75, 30: 0.53}
+EFFECTS_WITH_POOLED_SD = {1: 2.85, 2: 2.01, 3: 1.64, 4: 1.42, 5: 1.27, 6: 1.16, 8: 1.01, 10: 0.90}
 
 
-def test_the_smallest_effect_that_is_seen():
-    assert {n: round(detectable(n - 1) / n**0.5, 2) for n in OWN} == OWN
-    assert {n: round(detectable(60) / n**0.5, 2) for n in POOLED} == POOLED
+def test_minimum_detectable_effect():
+    assert {n: round(detectable(n - 1) / n**0.5, 2) for n in EFFECTS_WITH_SAMPLE_SD} == EFFECTS_WITH_SAMPLE_SD
+    assert {n: round(detectable(60) / n**0.5, 2) for n in EFFECTS_WITH_POOLED_SD} == EFFECTS_WITH_POOLED_SD
 
 
-def test_intervals_hold_what_they_promise():
-    random, studies, held = np.random.default_rng(5), 10_000, 0
+def test_paired_intervals_have_95_percent_coverage():
+    random, studies, covered = np.random.default_rng(5), 10_000, 0
     for _ in range(studies):
-        luck = random.normal(0, 0.003, 3)
-        a, b = (dict(enumerate((3 + gap + luck + random.normal(0, 0.002, 3)).tolist())) for gap in (0, 0.004))
+        seed_effects = random.normal(0, 0.003, 3)
+        a, b = (dict(enumerate((3 + gap + seed_effects + random.normal(0, 0.002, 3)).tolist())) for gap in (0, 0.004))
         low, high = difference(a, b).interval()
-        held += low <= 0.004 <= high
-    assert held / studies == pytest.approx(0.95, abs=0.01)
+        covered += low <= 0.004 <= high
+    assert covered / studies == pytest.approx(0.95, abs=0.01)
 
 
 @pytest.mark.parametrize(
     ("recipes", "freedom", "expected"), [(2, 4, 2.15), (6, 12, 2.50), (12, 24, 2.64), (36, 72, 2.86), (72, 144, 3.00)]
 )
-def test_how_far_the_best_of_many_may_lie_behind(recipes, freedom, expected):
+def test_gupta_critical_values(recipes, freedom, expected):
     assert gupta_critical(recipes, freedom) == pytest.approx(expected, abs=0.03)
 
 
-def test_the_luck_of_a_winner():
+def test_selection_bias():
     assert [round(luck_of_winner(k, 3, 0.00354), 4) for k in (6, 12, 36)] == [0.0026, 0.0033, 0.0043]
 
 
-def test_which_recipes_may_be_the_best():
+def test_best_subset_selection():
     at_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
-    assert may_be_best(at_80, pooled(COSINE, near=1)) == ["sync 80", "4 workers 80"]
+    assert select_best_subset(at_80, pooled(COSINE, near=1)) == ["sync 80", "4 workers 80"]
 
 
 @pytest.mark.slow
@@ -122,7 +122,7 @@ def test_simultaneous_intervals_cover_the_true_differences():
         losses = {str(i): dict(enumerate(row.tolist())) for i, row in enumerate(drawn)}
         noise, gaps = moderated(losses), truth - truth[int(order_by_mean(losses)[0])]
         intervals = {int(name): contrast.interval for name, contrast in contrast_with_best(losses, noise).items()}
-        kept.append("0" in may_be_best(losses, noise))
+        kept.append("0" in select_best_subset(losses, noise))
         covered.append(all(low <= gaps[index] <= high for index, (low, high) in intervals.items()))
         detected.append(intervals[5][0] > 0)
     assert min(np.mean(kept), np.mean(covered)) >= 0.95 and np.mean(detected) > 0.9
@@ -130,17 +130,17 @@ def test_simultaneous_intervals_cover_the_true_differences():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recipes", [2, 3, 6])
-def test_intervals_of_few_runs_hold_too_whether_seeds_share_luck_or_not(recipes):
+def test_two_seed_intervals_cover_with_or_without_a_seed_effect(recipes):
     random, studies = np.random.default_rng(2), 400
     for share in (0, 0.5):
-        held = 0
+        covered = 0
         for _ in range(studies):
-            luck = random.normal(0, share**0.5, 2)
-            drawn = luck + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
+            seed_effects = random.normal(0, share**0.5, 2)
+            drawn = seed_effects + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
             losses = {str(i): dict(enumerate((0.003 * row).tolist())) for i, row in enumerate(drawn)}
             low, high = difference(losses["0"], losses["1"], moderated(losses)).interval()
-            held += low <= 0 <= high
-        assert held / studies >= 0.93  # two standard errors below 95%
+            covered += low <= 0 <= high
+        assert covered / studies >= 0.93  # two standard errors below 95%
 
 
 @pytest.mark.parametrize(
@@ -155,7 +155,7 @@ def test_intervals_of_few_runs_hold_too_whether_seeds_share_luck_or_not(recipes)
 )
 def test_named_tests_match_scipy(seeds, are_pairs, reference):
     random = np.random.default_rng(0)
-    a, b = ({seed: random.normal(3, 0.003) for seed in own} for own in (range(30), seeds))
+    a, b = ({seed: random.normal(3, 0.003) for seed in recipe_seeds} for recipe_seeds in (range(30), seeds))
     gap, expected = difference(a, b, are_pairs=are_pairs), reference(list(b.values()), list(a.values()))
     assert (gap.t, gap.freedom, gap.p) == pytest.approx((expected.statistic, expected.df, expected.pvalue))
     assert gap.interval() == pytest.approx(tuple(expected.confidence_interval()))

@@ -64,16 +64,14 @@ class Stream:
 
     def find(self, baseline: set[str], change: set[str]) -> Tried | None:
         """Find the record of a change and its baseline by their run ids. Either may have gained runs since."""
-        for change_record in self.changes:
-            if baseline.issuperset(self.against[change_record.against].runs) and change.issuperset(
-                change_record.losses
-            ):
-                return change_record
+        for tested in self.changes:
+            if baseline.issuperset(self.against[tested.against].runs) and change.issuperset(tested.losses):
+                return tested
         return None
 
     def remaining(self) -> tuple[int, float]:
         """Return the number of changes and the family-wise error rate that are left for a new rule."""
-        baseline_indices = [change_record.against for change_record in self.changes]
+        baseline_indices = [tested.against for tested in self.changes]
         spent = math.fsum(
             baseline.rule.spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
         )

@@ -71,18 +71,18 @@ def trial(
     base, new = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
     _check_comparable(base, new)
     with opened(base.place.resolve().parent) as history:
-        change_record = history.find(set(base.losses), set(new.losses)) if new.losses else None
-        if change_record is None:
-            change_record = Tried(str(change), _select_baseline_record(history, base, new, options), {}, "again")
+        tested = history.find(set(base.losses), set(new.losses)) if new.losses else None
+        if tested is None:
+            tested = Tried(str(change), _select_baseline_record(history, base, new, options), {}, "again")
             if new.losses:
-                history.changes.append(change_record)
-        baseline_record = history.against[change_record.against]
-        if change_record.verdict == "again":
-            _add_runs(change_record, new, baseline_record.rule)
-        decision = _decide(baseline_record.rule, change_record, new)
-        change_record.verdict = decision.verdict
-        return _build_result(new, history, baseline_record, decision) | {
-            "warnings": _collect_warnings(baseline_record, options, base, new)
+                history.changes.append(tested)
+        reference = history.against[tested.against]
+        if tested.verdict == "again":
+            _add_runs(tested, new, reference.rule)
+        decision = _decide(reference.rule, tested, new)
+        tested.verdict = decision.verdict
+        return _build_result(new, history, reference, decision) | {
+            "warnings": _collect_warnings(reference, options, base, new)
         }
 
 
@@ -96,13 +96,8 @@ class _Options:
     confirm: int
 
     @classmethod
-    def stored_in(cls, baseline_record: Against) -> _Options:
-        return cls(
-            baseline_record.asked[0],
-            baseline_record.asked[1],
-            baseline_record.rule.most_runs,
-            baseline_record.rule.confirm,
-        )
+    def stored_in(cls, reference: Against) -> _Options:
+        return cls(reference.asked[0], reference.asked[1], reference.rule.most_runs, reference.rule.confirm)
 
 
 @dataclass(frozen=True)
@@ -225,7 +220,7 @@ def _select_baseline_record(history: Stream, base: _Recipe, new: _Recipe, option
     rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *history.remaining())
     larger_baseline = {str(seed): rule.mean for seed in range(max(rule.runs, GOOD_BASELINE))}
     larger_df = rule.freedom + (0 if options.noise else len(larger_baseline) - rule.runs)
-    limits = [rule.mostly_missed, plan(larger_baseline, larger_df, 3 * options.runs, CHANGES, RISK).mostly_missed]
+    limits = [rule.half_power_gain, plan(larger_baseline, larger_df, 3 * options.runs, CHANGES, RISK).half_power_gain]
     history.against.append(Against(str(base.place), ids, [options.noise, options.freedom], rule, limits))
     return len(history.against) - 1
 
@@ -240,9 +235,7 @@ def _pool_noise_with_siblings(history: Stream, base: _Recipe, new: _Recipe) -> N
     Changes that were not kept are excluded: they got more runs because their first loss was low, which biases their
     variance.
     """
-    excluded = {
-        run for change_record in history.changes if change_record.verdict != "keep" for run in change_record.losses
-    }
+    excluded = {run for tested in history.changes if tested.verdict != "keep" for run in tested.losses}
     excluded |= {_get_run_id(run) for run in new.runs}
     recipes = recipes_near(fmean(base.finite), [*base.runs, *scan(base.place.resolve().parent)])
     nearby_losses = {
@@ -255,20 +248,20 @@ def _pool_noise_with_siblings(history: Stream, base: _Recipe, new: _Recipe) -> N
     return baseline_noise if noise is None or (baseline_noise and noise.is_uneven) else noise
 
 
-def _add_runs(change_record: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
+def _add_runs(tested: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
     """Append the runs that have finished since the last analysis."""
-    finished = [run for run in new.losses if run not in change_record.losses]
+    finished = [run for run in new.losses if run not in tested.losses]
     if isinstance(rule, Rule):
-        finished = finished[: rule.most_runs - len(change_record.losses)]
+        finished = finished[: rule.most_runs - len(tested.losses)]
     else:  # in numerical order, so that the highest seeds are the confirmation seeds
         seeds = new.seeds
         finished.sort(key=lambda run: (len(seeds[run]), seeds[run]))
-    change_record.losses |= {run: new.losses[run] for run in finished}
+    tested.losses |= {run: new.losses[run] for run in finished}
 
 
-def _decide(rule: Rule | SequentialRule, change_record: Tried, new: _Recipe) -> Decision:
-    losses = new.by_seed(change_record.losses)
-    if None in change_record.losses.values():
+def _decide(rule: Rule | SequentialRule, tested: Tried, new: _Recipe) -> Decision:
+    losses = new.by_seed(tested.losses)
+    if None in tested.losses.values():
         return Decision("drop", len(losses))
     return decide_unpaired(rule, list(losses.values())) if isinstance(rule, Rule) else rule.decide(losses)
 
@@ -276,13 +269,13 @@ def _decide(rule: Rule | SequentialRule, change_record: Tried, new: _Recipe) -> 
 # --- the result -------------------------------------------------------------------------------------------------------
 
 
-def _build_result(new: _Recipe, history: Stream, baseline_record: Against, decision: Decision) -> dict[str, Any]:
-    rule, test = baseline_record.rule, decision.test
+def _build_result(new: _Recipe, history: Stream, reference: Against, decision: Decision) -> dict[str, Any]:
+    rule, test = reference.rule, decision.test
     if decision.verdict == "again":
         overrides = _build_next_overrides(new, rule.baseline if isinstance(rule, SequentialRule) else ())
         text = _format_pending(new, decision)
     else:
-        overrides, text = None, format_verdict(printable(str(new.place)), decision, baseline_record)
+        overrides, text = None, format_verdict(printable(str(new.place)), decision, reference)
     return {
         "verdict": decision.verdict,
         "said": text,
@@ -296,7 +289,7 @@ def _build_result(new: _Recipe, history: Stream, baseline_record: Against, decis
         "guarantee": describe_guarantee(rule),
         "baseline": {"mean": rule.mean, "runs": rule.runs},
         "noise": {"deviation": rule.noise, "freedom": _finite_or_none(rule.freedom)},
-        "mostly_missed": baseline_record.limits[0],
+        "mostly_missed": reference.limits[0],
         "changes": len(history.changes),
         "changes_left": CHANGES - len(history.changes),
     }
@@ -311,8 +304,8 @@ def _finite_or_none(value: float) -> float | None:
     return None if math.isinf(value) else value
 
 
-def _collect_warnings(baseline_record: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
-    rule, stored = baseline_record.rule, asdict(_Options.stored_in(baseline_record))
+def _collect_warnings(reference: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
+    rule, stored = reference.rule, asdict(_Options.stored_in(reference))
     warnings = [
         f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
         for key, value in asdict(options).items()
