@@ -1,4 +1,4 @@
-# What `llama-c4 analyse` measures; typed as analysis.KEY=VALUE.
+# Defaults of `llama-c4 analyse`. Override them with analysis.KEY=VALUE.
 measures: [curvature]
 seed: 0
 batch_size: null

@@ -1,7 +1,7 @@
-# What is trained, on what, how and where. Every number of the project has its one home in this folder; the types,
-# units, bounds and meanings stand in llama_c4/config/schema.py. `preset` holds what a size or a packed topology brings
-# as its published recipe; other groups refer to it, so that a choice on the command line always wins. The topology
-# stands behind the model and the training, because its recipe and its budget win over theirs.
+# The primary config. This folder holds all default values; llama_c4/config/schema.py has the types, bounds and
+# descriptions. `preset` holds the published recipe of a model size or packed topology. Other groups interpolate it, so
+# command-line choices always take precedence. `topology` comes after `model` and `training` because its recipe and
+# budget override theirs.
 defaults:
   - optional _cli: hydra # in _plugins/, which only our own commands search
   - model: 20m

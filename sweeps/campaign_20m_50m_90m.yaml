@@ -1,6 +1,6 @@
-# Which learning rate, weight decay and beta2 carry from 20M to 90M parameters? The published campaign of twelve runs on one
-# seed: 6 at 20M, 4 at 50M, 2 at 90M, 20 targets a parameter each. Published: 0.001 and 0.1, then 0.003 and 0.1 go on to
-# 50M; both with 0.99 to 90M, where 0.001 wins with 3.0494 nats per target.
+# Which learning rate, weight decay and beta2 transfer from 20M to 90M parameters? The published single-seed campaign: 6
+# runs at 20M, 4 at 50M and 2 at 90M, each with 20 targets per parameter. Published result: lr 0.001 and 0.003, both
+# with weight decay 0.1, are promoted to 50M, then with beta2 0.99 to 90M, where lr 0.001 wins with loss 3.0494.
 name: 20m-50m-90m
 overrides:
   - lr_schedule=cosine_5pct

@@ -1,5 +1,5 @@
-# The shape of the published campaign, 6 runs, 4 runs, 2 runs, on the embedded corpus: minutes on two CPU cores. The models
-# are toys of 0.6, 1.3 and 2.6 million parameters, each trained on 65,536 targets; no claim about C4 follows from them.
+# A toy version of the published campaign (6, 4 and 2 runs) on the sample corpus: minutes on two CPU cores. The models
+# have 0.6, 1.3 and 2.6 million parameters and train on 65,536 targets each. The results do not apply to C4.
 name: demo
 overrides:
   - model=tiny

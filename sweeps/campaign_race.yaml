@@ -1,6 +1,6 @@
-# A race on the embedded corpus: minutes on two CPU cores. Which learning rate and weight decay are best for a toy of 0.4
-# million parameters, and is that so for one of 1 million? Differences below 0.02 nats are not worth a run here: 32 updates
-# leave much to luck. No claim about C4 follows from them.
+# A toy race on the sample corpus: minutes on two CPU cores. Which learning rate and weight decay are best at 0.4
+# million parameters, and do they transfer to 1 million? The equivalence margin is 0.02 nats, because runs of 32 updates
+# have a high seed variance. The results do not apply to C4.
 name: race
 overrides:
   - model=tiny

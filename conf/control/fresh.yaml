@@ -1,4 +1,4 @@
-# Fresh data, no target twice, at the same batch, learning rate and schedule.
+# Fresh (never repeated) data with the same batch size, learning rate and schedule.
 data: fresh
 batch_tokens: null
 match: updates

@@ -1,4 +1,4 @@
-# fresh_1x for 10 times the updates.
+# fresh_1x with 10 times the updates.
 defaults:
   - fresh_1x
   - _self_

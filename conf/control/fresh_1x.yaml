@@ -1,4 +1,4 @@
-# What does ordinary training reach? Fresh data in small batches, for as many updates.
+# Ordinary training as a baseline: minibatches of fresh data, for the same number of updates.
 data: fresh
 batch_tokens: ${preset.batch_tokens}
 match: updates

@@ -1,4 +1,4 @@
-# fresh_1x for 3 times the updates.
+# fresh_1x with 3 times the updates.
 defaults:
   - fresh_1x
   - _self_

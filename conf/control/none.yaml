@@ -1,1 +1,1 @@
-# The run itself, for a sweep over controls.
+# No control: the full-batch run itself, for sweeps over controls.

@@ -1,4 +1,4 @@
-# Small batches of the same fixed set, for as many updates: less compute.
+# Minibatches of the same fixed set, for the same number of updates: less compute.
 data: fixed
 batch_tokens: ${preset.batch_tokens}
 match: updates

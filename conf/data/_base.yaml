@@ -1,4 +1,4 @@
-# What every source shares. The loader group fills in how the cache is read.
+# Settings shared by all sources. The loader group adds the settings for reading the cache.
 cache_dir: outputs/caches/${data.name}
 fixed_tokens: null
 passes: 1

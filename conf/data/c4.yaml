@@ -1,4 +1,4 @@
-# English C4 from the Hugging Face hub; needs the network once, for `llama-c4 prepare`.
+# English C4 from the Hugging Face Hub. Only `llama-c4 prepare` needs the network.
 defaults:
   - _text
   - _self_

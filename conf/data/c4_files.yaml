@@ -1,4 +1,4 @@
-# The same json.gz files, from a local folder or glob: data.files=/path/to/en. With a tokenizer of your own:
+# C4's json.gz files from a local folder or glob: data.files=/path/to/en. For a local tokenizer, add
 # data.tokenizer=/path/to/tokenizer.json
 defaults:
   - _text

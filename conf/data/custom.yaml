@@ -1,4 +1,4 @@
-# A corpus of your own: data.class_path=my_module.MyCorpus. The tokenizer is trained on it.
+# A custom corpus class: data.class_path=my_module.MyCorpus. A tokenizer is trained on it.
 defaults:
   - _text
   - _self_

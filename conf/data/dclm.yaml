@@ -1,4 +1,4 @@
-# DCLM-Baseline, filtered English web pages: one of its hundred parts, some 40 billion tokens.
+# DCLM-Baseline (filtered English web pages): one of its 100 parts, about 40 billion tokens.
 defaults:
   - hub
   - _self_

@@ -1,5 +1,5 @@
-# Texts of your own: data.files=FOLDER (or a file, or a glob) of .txt, .jsonl, .json or .parquet, packed or not. A
-# tokenizer is trained on them.
+# Local .txt, .jsonl, .json or .parquet files, optionally compressed: data.files=FOLDER, FILE or GLOB. A tokenizer is
+# trained on them.
 defaults:
   - _text
   - _self_

@@ -1,4 +1,4 @@
-# The token files of kjj0/fineweb10B-gpt2, packed into rows as the GPT-2 speedrun packs them: data.files=FOLDER.
+# Token files of kjj0/fineweb10B-gpt2, with the NanoGPT speedrun's sequence packing: data.files=FOLDER.
 defaults:
   - _base
   - _self_

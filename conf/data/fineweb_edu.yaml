@@ -1,4 +1,4 @@
-# FineWeb-Edu, English web pages of educational value: the sample of 10 billion tokens.
+# FineWeb-Edu (educational English web pages): the sample of 10 billion tokens.
 defaults:
   - hub
   - _self_

@@ -1,5 +1,5 @@
-# Any data set of the Hugging Face hub: data.dataset=OWNER/NAME, and data.text_field where that is not `text`. A tokenizer
-# is trained on it.
+# Any text dataset on the Hugging Face Hub: data.dataset=OWNER/NAME. Set data.text_field if the column is not `text`. A
+# tokenizer is trained on it.
 defaults:
   - _text
   - _self_

@@ -1,4 +1,4 @@
-# A Markov chain over token ids: the entropy rate is the floor of every validation loss.
+# A synthetic Markov chain over token ids. Its entropy rate is a lower bound on the expected validation loss.
 defaults:
   - _base
   - _self_

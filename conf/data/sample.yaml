@@ -1,4 +1,4 @@
-# The embedded offline corpus and a tokenizer trained on it on the spot. A toy: 2 million tokens of formal English.
+# The offline sample corpus: a toy with about 2.7 million tokens of formal English. A tokenizer is trained on it.
 defaults:
   - _text
   - _self_

@@ -1,4 +1,4 @@
-# The sample, packed into rows that begin with a document, as `fineweb10b` packs its own.
+# The sample corpus with sequence packing, as in `fineweb10b`: each row starts at a document boundary.
 defaults:
   - sample
   - _self_

@@ -1,4 +1,4 @@
-# TinyStories: short stories in the words of small children, half a billion tokens.
+# TinyStories: short stories in a young child's vocabulary, half a billion tokens.
 defaults:
   - hub
   - _self_

@@ -1,4 +1,4 @@
-# Token files of nanoGPT or llm.c, read as one stream as those programs do: data.files=FOLDER.
+# Token files of nanoGPT or llm.c, read as one stream as in those programs: data.files=FOLDER.
 defaults:
   - fineweb10b
   - _self_

@@ -1,4 +1,5 @@
-# Every number, and the files of the published full-batch run. A file of gradients or updates has two bytes a parameter.
+# All statistics, plus the files of the published full-batch run. Each gradient or update file takes two bytes per
+# parameter.
 defaults:
   - full
 

@@ -1,4 +1,4 @@
-# What costs a few per cent of a run: norms of every update, noise and a line probe now and then.
+# Norms at every update, and occasional gradient noise and line probes. Adds a few percent to the run time.
 defaults:
   - "off"
 

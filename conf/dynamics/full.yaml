@@ -1,4 +1,4 @@
-# Every number. For updates that are long beside a pass over the probe set, as those of a full batch.
+# All statistics. Suits updates that take much longer than a pass over the probe set, as in full-batch training.
 defaults:
   - "off"
 

@@ -1,11 +1,11 @@
 # @package _global_
-# Does everything work here? A tiny model on the embedded corpus, offline, in minutes on two CPU cores.
+# A smoke test: a tiny model on the offline sample corpus. Takes minutes on two CPU cores.
 defaults:
   - override /model: tiny
   - override /data: sample
 
 model:
-  init_std: 0.06 # the published 0.02 is small for a width of 128: some seeds then end far above others
+  init_std: 0.06 # the published 0.02 is too small for width 128 and gives a high seed variance
 lr_schedule:
   warmup_steps: 64
   warmup_fraction: null

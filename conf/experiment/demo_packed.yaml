@@ -1,6 +1,6 @@
 # @package _global_
-# The demo with four packed workers, each of which has the demo's batch to itself. It sets one recipe and one batch for
-# every topology, so that `topology=packed4_atc`, `topology.name=complete` or `topology=sync` beside it are comparable.
+# The demo with four packed workers, each with the demo's batch size. The recipe and global batch size are the same for
+# all topologies, so runs with `topology=packed4_atc`, `topology.name=complete` or `topology=sync` are comparable.
 defaults:
   - demo
   - override /topology: packed4_awc

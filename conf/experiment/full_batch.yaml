@@ -1,7 +1,7 @@
 # @package _global_
-# How does training go without any gradient noise? Every update takes the exact gradient of the mean loss over a fixed
-# set. Toy size: a tiny model on the first 32,768 targets of the embedded corpus, with the schedule of the published run.
-# Set and length are such that the corpus lasts for the controls on fresh data too, all but control=fresh_10x.
+# Training without gradient noise: every update uses the exact gradient over a fixed set. This toy version trains a tiny
+# model on the first 32,768 targets of the sample corpus, with the published schedule. The corpus is large enough for
+# all controls except control=fresh_10x.
 defaults:
   - override /model: tiny
   - override /data: sample
@@ -22,6 +22,6 @@ evaluation:
   forward_tolerance: 0.02
   batch_size: 32
 dynamics:
-  probe_sequences: 8 # a search for eigenvalues takes hundreds of gradients of these
+  probe_sequences: 8 # an eigenvalue search takes hundreds of gradients on the probe set
 run:
   name: null

@@ -1,6 +1,6 @@
 # @package _global_
-# The 262M model of the GPT-2 speedrun on fresh data: 8 rows of 49,152 targets an update, as often as the published run
-# of small batches. Prepare its tokens first: llama-c4 prepare experiment=speedrun data.files=FOLDER
+# The 262M NanoGPT speedrun model on fresh data: 8 rows of 49,152 targets per update, for as many updates as the
+# published minibatch run. Prepare the data first: llama-c4 prepare experiment=speedrun data.files=FOLDER
 defaults:
   - override /model: speedrun
   - override /data: fineweb10b
@@ -21,6 +21,6 @@ training:
   epoch_tokens: null
 evaluation:
   context_length: 262144
-  subset_blocks: 40 # all of it
+  subset_blocks: 40 # the whole validation split
   batch_size: 1
   full_at_end: false

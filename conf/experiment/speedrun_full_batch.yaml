@@ -1,6 +1,6 @@
 # @package _global_
-# The published full-batch run: every update takes the exact gradient over the first 16,272 rows, 799.8M targets. It keeps
-# what was published: a record and all dynamics of every update, an evaluation every 5 and a state every 50.
+# The published full-batch run: every update uses the exact gradient over the first 16,272 rows (799.8M targets). As
+# published, it logs metrics and all dynamics at every update, evaluates every 5 and saves a checkpoint every 50.
 defaults:
   - speedrun
   - override /trainer: full_batch
@@ -14,7 +14,7 @@ lr_schedule:
   min_lr_ratio: 0.25
 data:
   fixed_tokens: 799801344
-  shuffle_blocks: true # where controls take small batches of them
+  shuffle_blocks: true # for minibatch controls
 training:
   total_updates: 350
   tokens_per_parameter: null
@@ -30,7 +30,7 @@ evaluation:
 dynamics:
   probe_sequences: 33 # 1.6M targets
   probe_batch_size: 1
-  hessian: finite_differences # second derivatives of such rows do not fit into memory
+  hessian: finite_differences # double backward on rows this long does not fit in memory
   files_without: [value_embeds] # more than half of all parameters
   blocks: null
   spectrum: null

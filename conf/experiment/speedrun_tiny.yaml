@@ -1,5 +1,5 @@
 # @package _global_
-# The speedrun's architecture, optimizers and packed rows on two CPU cores, offline, in minutes.
+# The speedrun's architecture, optimizers and sequence packing at toy size. Takes minutes on two CPU cores, offline.
 defaults:
   - override /model: speedrun_tiny
   - override /data: sample_rows

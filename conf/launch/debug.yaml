@@ -1,2 +1,2 @@
-# A job in the process that asks for it.
+# Run jobs in the submitting process.
 code_change: tell

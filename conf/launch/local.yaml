@@ -1,4 +1,4 @@
-# A job on this machine. Null for `slots` runs one job for each GPU at a time, or one where there is none.
+# Run jobs on this machine. With `slots: null`, one job runs per GPU, or one at a time without a GPU.
 slots: null
 gpus: null
 cpus: null

@@ -1,4 +1,4 @@
-# A job on SLURM. Null asks for nothing: your variables for sbatch hold, such as SBATCH_ACCOUNT, then the cluster's defaults.
+# Run jobs on SLURM. For null settings, sbatch variables such as SBATCH_ACCOUNT apply, then the cluster's defaults.
 account: null
 partition: null
 qos: null

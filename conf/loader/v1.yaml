@@ -1,5 +1,5 @@
 # @package data
-# The loader of the archived campaign; its order depends on the budget.
+# The loader of the published campaign. Its block order depends on the budget.
 loader: v1
 shuffle_group_size: null
 buffer_size_mib: 64

@@ -1,4 +1,4 @@
-# The schedule of the archived studies: warm-up over 5% of the budget.
+# The schedule of the published sweeps: cosine decay after a warm-up over 5% of the budget.
 name: cosine
 warmup_steps: null
 warmup_fraction: 0.05

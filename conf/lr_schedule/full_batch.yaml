@@ -1,5 +1,5 @@
-# The schedule of the published full-batch run: 1.2 times the learning rate, falling linearly over the last 80% of the
-# updates to 0.3 times it, which is a quarter of the peak.
+# The schedule of the published full-batch run: 1.2 x optim.lr, then linear decay over the last 80% of the updates to
+# 0.3 x optim.lr (a quarter of the peak).
 name: linear
 warmup_steps: 0
 warmup_fraction: null

@@ -1,5 +1,6 @@
 # @package _global_
-# 251,943,360 unique parameters. Published with 8,192 targets an update; learning rate and betas are those of 90m, to be tuned.
+# 251,943,360 unique parameters. The batch size of 8,192 is published; the learning rate and betas are copied from 90m
+# and untuned.
 defaults:
   - /model/llama@model
   - /model/_recipe/250m@preset

@@ -1,5 +1,6 @@
 # @package _global_
-# 516,814,080 unique parameters. Published with 8,192 targets an update; learning rate and betas are those of 90m, to be tuned.
+# 516,814,080 unique parameters. The batch size of 8,192 is published; the learning rate and betas are copied from 90m
+# and untuned.
 defaults:
   - /model/llama@model
   - /model/_recipe/500m@preset

@@ -1,4 +1,4 @@
-# What all sizes share.
+# Settings shared by all Llama sizes.
 name: llama
 vocab_size: 32000
 context_length: 1024

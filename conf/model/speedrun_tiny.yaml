@@ -1,6 +1,6 @@
 # @package _global_
-# The same architecture for two CPU cores: rows, windows and widths are a fraction. Scales give inner products of random
-# queries and keys the spread that they have in the published model.
+# The speedrun architecture with shorter rows, smaller windows and smaller widths, for two CPU cores. The attention
+# scales give random query-key products the same variance as in the published model.
 defaults:
   - speedrun
   - _self_

@@ -1,4 +1,4 @@
-# What all matrix optimizers have: AdamW for the embedding and the norm scales.
+# Settings shared by all matrix optimizers, which use AdamW for the embedding and the norm scales.
 orthogonalize_in: float32
 down_lr_ratio: 1.0
 embedding:

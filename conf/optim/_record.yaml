@@ -1,4 +1,4 @@
-# Of the speedrun record; AdamW at 0.008 beside matrices at 0.023.
+# Settings from the speedrun record: learning rate 0.023 for the matrices and 0.008 for AdamW.
 defaults:
   - _matrix
   - _self_

@@ -1,4 +1,4 @@
-# AdamW whose persistent moments move once in a window of updates; window 1 is AdamW.
+# AdamW whose stored moments are updated once per window of updates. A window of 1 is plain AdamW.
 defaults:
   - adamw
   - _self_

@@ -1,4 +1,4 @@
-# AdamW with the size's own learning rate and betas.
+# AdamW with the learning rate and betas of the model's preset.
 name: adamw
 lr: ${preset.lr}
 beta1: ${preset.beta1}

@@ -1,5 +1,5 @@
-# ANVIL for the matrices, AdamW for the rest. Its updates are counted: the record had 1,194 of them, and a shorter run
-# rescales engage_step and the warm-up of the momentum. optim.rescaled_from=1194 does so by itself.
+# ANVIL for the matrices, AdamW for the rest. engage_step and the momentum warm-up assume the record's 1,194 updates.
+# Set optim.rescaled_from=1194 to rescale them to the length of the run.
 defaults:
   - _record
   - _self_

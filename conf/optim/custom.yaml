@@ -1,4 +1,4 @@
-# Another optimizer of torch, or one of your own: optim.class_path=torch.optim.Adagrad optim.lr=0.01
+# Any torch optimizer or a custom class: optim.class_path=torch.optim.Adagrad optim.lr=0.01
 name: custom
 class_path: ???
 init_args: {}

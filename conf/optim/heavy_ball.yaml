@@ -1,4 +1,4 @@
-# Gradient descent with Polyak's momentum, x <- x - lr m with m <- momentum m + g.
+# SGD with Polyak momentum: m <- momentum * m + g, x <- x - lr * m.
 defaults:
   - sgd
   - _self_

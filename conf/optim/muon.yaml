@@ -1,4 +1,4 @@
-# Muon with updates as large as AdamW's (Liu et al. 2025), so that the size's own learning rate serves all tensors.
+# Muon with updates scaled to AdamW's RMS (Liu et al. 2025), so the preset's learning rate suits all tensors.
 defaults:
   - _matrix
   - _self_

@@ -1,4 +1,4 @@
-# Nesterov's momentum, in the form that steps by g + momentum m.
+# SGD with Nesterov momentum: the step direction is g + momentum * m.
 defaults:
   - heavy_ball
   - _self_

@@ -1,4 +1,4 @@
-# NorMuon in the form of the speedrun record.
+# NorMuon, as in the speedrun record.
 defaults:
   - _record
   - _self_

@@ -1,4 +1,4 @@
-# Gradient descent. Nobody has tuned it here: the learning rate is a start.
+# SGD without momentum. The learning rate is an untuned starting point.
 name: sgd
 lr: 0.1
 weight_decay: 0.0

@@ -1,4 +1,4 @@
-# Sign descent on an averaged gradient (Signum); momentum 0 is sign descent (signSGD).
+# Signum: descent along the sign of the momentum. With momentum 0 this is signSGD.
 name: sign
 lr: 1.0e-3
 momentum: 0.9

@@ -1,5 +1,5 @@
-# The optimizers of the speedrun record #360: ANVIL for the matrices, Adam for the rest. All counts of updates are those
-# of the record, and follow the length of the run.
+# The optimizers of speedrun record 360: ANVIL for the matrices, Adam for the rest. Step counts are the record's and are
+# rescaled to the length of the run.
 name: speedrun
 lr: 0.023
 weight_decay: 2.25
@@ -15,12 +15,12 @@ slow_beta: 0.98
 fast_weight: 0.4385
 beta2: 0.9
 adjust_lr: original
-down_lr_ratio: 2.0 # of a Llama; the speedrun model has ratios of its own
+down_lr_ratio: 2.0 # for a Llama; the speedrun model has its own ratios
 orthogonalize_in: float32
 grad_clip: null
 adam:
-  lr_ratio: 0.34782608695652173 # 0.008 beside 0.023
-  # The record has 1e-10 beside the gradient of a sum over 49,152 targets; here it is that of their mean.
+  lr_ratio: 0.34782608695652173 # 0.008 / 0.023
+  # The record's 1e-10 applies to a loss summed over 49,152 targets. This value is rescaled for the mean loss.
   eps: 2.0345052083333333e-15
   lm_head: {lr_ratio: 1.0, beta1: 0.5, beta2: 0.95, weight_decay: 0.75}
   value_embeds: {lr_ratio: 70.0, beta1: 0.75, beta2: 0.95, weight_decay: 0.025}

@@ -1,5 +1,5 @@
 # @package _global_
-# A CPU: small micro-batches stay in the cache and in memory.
+# CPU training. Small micro-batches fit in the CPU cache and in memory.
 defaults:
   - /runtime/auto@runtime
   - _self_

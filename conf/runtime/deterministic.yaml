@@ -1,4 +1,4 @@
-# Bitwise repeatable on the same machine and versions; slow.
+# Bitwise reproducible on the same machine and library versions, but slow.
 defaults:
   - auto
   - _self_

@@ -1,4 +1,4 @@
-# What all packed topologies share: N local models in one process, whose parameters are averaged by gossip.
+# Settings shared by all packed topologies: N local models in one process that average their parameters by gossip.
 name: one_peer_exponential
 scheme: awc
 streams: split

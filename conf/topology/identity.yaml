@@ -1,5 +1,5 @@
-# Independent runs in one process: workers that never mix. Each reads the whole stream and keeps the size's recipe, so it
-# is exactly the run that it would be alone.
+# Independent runs in one process: workers that never mix. Each reads the whole stream with the model's preset, so it
+# matches a separate run.
 defaults:
   - _packed
   - _self_

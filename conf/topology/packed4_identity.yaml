@@ -1,6 +1,5 @@
 # @package _global_
-# Four workers that never mix, each on its part of one stream: what local training alone does with the recipe and the
-# data of packed4_awc.
+# The no-communication baseline for packed4_awc: the same recipe and data, but the four workers never mix.
 defaults:
   - /topology/packed4_awc
   - _self_

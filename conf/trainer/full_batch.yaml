@@ -1,6 +1,6 @@
 # @package _global_
-# Every update takes the exact gradient of the mean loss over the fixed set, the first data.fixed_tokens targets of the
-# cache: the batch follows from it. The length, 350 updates, and the schedule are those of the published full-batch run.
+# Every update uses the exact gradient over the fixed set (the first data.fixed_tokens targets of the cache), which
+# therefore determines the batch size. The 350 updates and the schedule follow the published full-batch run.
 defaults:
   - override /lr_schedule: full_batch
 

@@ -1,2 +1,2 @@
-# Updates over batches of training.batch_tokens, as they come from the stream.
+# Minibatch training: each update takes the next training.batch_tokens targets of the stream.
 name: stochastic

@@ -1,5 +1,5 @@
 # @package _global_
-# What the studies with a cosine to zero and with WSD share: 312 updates of warm-up, whole updates, clipping at 1.
+# Shared settings of the cosine-to-zero and WSD studies: 312 warm-up updates, whole updates and clipping at 1.
 defaults:
   - override /model: 20m
 

@@ -1,9 +1,9 @@
 # @package _global_
-# Does weaker mixing towards the end help, and on which graph? 2 graphs x with and without x 3 seeds = 12 runs.
-# The published study has twelve runs too, but other ones, all of seed 42: three of these (both graphs without, the
-# exponential one with) and nine that leave embeddings out of the mixing or scale it by coordinate, which this project
-# cannot. The complete graph with adaptive consensus is the control that the study lacks. Published, best of all: complete
-# without, 3.5799 nats.
+# Does weaker mixing late in training help, and on which graph? 2 graphs x adaptive consensus on/off x 3 seeds = 12
+# runs. The published study has 12 different runs, all with seed 42. Three are included here: both graphs without
+# adaptive consensus, and the exponential graph with it. The other nine exclude embeddings from mixing or scale it per
+# coordinate, which is not supported. The complete graph with adaptive consensus is a control that the study lacks.
+# Published winner: the complete graph without adaptive consensus, loss 3.5799.
 defaults:
   - override /model: 20m
   - override /topology: adaptive_consensus

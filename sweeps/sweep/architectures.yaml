@@ -1,9 +1,9 @@
 # @package _global_
-# Does the speedrun's architecture learn faster than Llama at toy size? Both read the same packed rows for as many
-# targets, which take both about as long on a CPU, with the speedrun's optimizers and schedule: 2 models x 3 learning
-# rates. `sweep=architectures_adamw` does the same with AdamW. Asked for before the first run: the difference between the
-# two models on the whole validation split, with each optimizer, from seeds 2, 3 and 4 at the learning rate that was best
-# with seed 1, and its 95% interval. If a learning rate at the end of its list is best, all lists grow at that end.
+# Does the speedrun architecture learn faster than Llama at toy size? Both models train on the same packed rows for the
+# same budget and similar CPU time, with the speedrun's optimizers and schedule: 2 models x 3 learning rates.
+# `sweep=architectures_adamw` repeats this with AdamW. Preregistered analysis: for each optimizer, the difference in
+# full validation loss and its 95% confidence interval, from seeds 2, 3 and 4 at the best learning rate of seed 1. If
+# the best learning rate is at the edge of the grid, all grids are extended on that side.
 defaults:
   - override /experiment: speedrun_tiny
 

@@ -1,5 +1,5 @@
 # @package _global_
-# `architectures` with AdamW, a warm-up of 5% and a cosine.
+# `architectures` with AdamW, 5% warm-up and cosine decay.
 defaults:
   - architectures
   - override /optim: adamw_b2_098

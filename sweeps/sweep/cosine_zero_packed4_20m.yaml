@@ -1,5 +1,5 @@
 # @package _global_
-# The same with four workers: 3 budgets x 8 x 3 x 2 x 3 seeds = 432 runs, 144 a budget as published.
+# cosine_zero_sync_20m with four workers: 3 budgets x 8 x 3 x 2 x 3 seeds = 432 runs, 144 per budget as published.
 defaults:
   - _zero_20m
   - override /topology: packed4_awc

@@ -1,5 +1,6 @@
 # @package _global_
-# The same with eight workers and higher rates: 3 budgets x 10 x 3 x 2 x 3 seeds = 540 runs, 180 a budget as published.
+# cosine_zero_sync_20m with eight workers and higher learning rates: 3 budgets x 10 x 3 x 2 x 3 seeds = 540 runs, 180
+# per budget as published.
 defaults:
   - cosine_zero_packed4_20m
   - override /topology: packed8_awc

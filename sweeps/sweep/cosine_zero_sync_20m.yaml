@@ -1,7 +1,7 @@
 # @package _global_
-# Which recipe at one, two and four times the budget, with a cosine to zero? 3 budgets x 8 x 3 x 3 seeds = 216 runs, 72 a
-# budget as published; with cosine_zero_packed4_20m and cosine_zero_packed8_20m the published 1,188. Published winners:
-# 0.01 and 0.99, 3.5498 nats; 0.01 and 0.98, 3.4299; 0.01 and 0.99, 3.3474.
+# Which recipe is best at 1x, 2x and 4x the budget with cosine decay to zero? 3 budgets x 8 x 3 x 3 seeds = 216 runs, 72
+# per budget as published. With cosine_zero_packed4_20m and cosine_zero_packed8_20m, these are the published 1,188 runs.
+# Published winners by budget (lr, beta2, loss): 0.01, 0.99, 3.5498; 0.01, 0.98, 3.4299; 0.01, 0.99, 3.3474.
 defaults:
   - _zero_20m
   - _self_

@@ -1,5 +1,5 @@
 # @package _global_
-# A sweep to try: a tiny model on the embedded corpus, 3 learning rates x 2 seeds = 6 runs of half a minute.
+# An example sweep of a tiny model on the sample corpus: 3 learning rates x 2 seeds = 6 runs of half a minute each.
 defaults:
   - override /experiment: demo
 

@@ -1,8 +1,8 @@
 # @package _global_
-# Which luck makes the noise of a final loss: that of the initial weights, or that of the data order? Every pair of 5
-# seeds of each = 25 runs of the demo. `python -m llama_c4.physics.crossed_seeds outputs/demo_seeds` takes the two
-# apart. Asked for before the first run: the share of each in the variance of the loss on the whole validation split,
-# with 95% intervals, from all 25 runs. A run that diverges makes the study void.
+# Does seed variance come from the initialization or the data order? 5 x 5 seeds = 25 runs of the demo. To decompose the
+# variance, run `python -m llama_c4.physics.crossed_seeds outputs/demo_seeds`. Preregistered analysis: the share of each
+# in the variance of the full validation loss, with 95% confidence intervals, from all 25 runs. A diverged run
+# invalidates the study.
 defaults:
   - override /experiment: demo
 

@@ -1,6 +1,6 @@
 # @package _global_
-# What does training without gradient noise cost and bring? The full batch, small batches of the same set for as many
-# targets and for as many updates, and fresh data at the same batch: 4 runs x 3 seeds = 12, minutes each on the sample.
+# How does removing gradient noise affect training? Compares the full batch with compute-matched and step-matched
+# minibatches and with fresh data: 4 controls x 3 seeds = 12 runs of minutes each on the sample corpus.
 defaults:
   - override /experiment: full_batch
 
@@ -13,7 +13,7 @@ hydra:
 model:
   vocab_size: 1024
   context_length: 64
-  init_std: 0.06 # with the published 0.02 seeds end far from one another
+  init_std: 0.06 # the published 0.02 gives a high seed variance
   num_layers: 2
   hidden_size: 64
   num_heads: 2

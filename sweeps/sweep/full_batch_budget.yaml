@@ -1,7 +1,7 @@
 # @package _global_
-# How many updates will the full batch need, and at which learning rate? Fresh data, so that nothing is learned by heart,
-# in ever larger batches: 4 batches x 2 lengths x 3 learning rates x 3 seeds = 72 runs. `python -m
-# llama_c4.physics.full_batch_budget` estimates the updates from them.
+# How many updates does full-batch training need, and at which learning rate? Uses fresh data, to avoid memorization, at
+# increasing batch sizes: 4 batch sizes x 2 lengths x 3 learning rates x 3 seeds = 72 runs. Extrapolate from them with
+# `python -m llama_c4.physics.full_batch_budget`.
 defaults:
   - full_batch
   - _self_

@@ -1,6 +1,6 @@
 # @package _global_
-# The sweep at 32,768 targets with four workers on a directed ring: 12 x 3 x 3 seeds = 108 runs. Published winner: 0.0048
-# and 0.999, 3.5878 nats.
+# sync_20m_32k with four workers on a directed ring: 12 x 3 x 3 seeds = 108 runs. Published winner: lr 0.0048, beta2
+# 0.999, loss 3.5878.
 defaults:
   - override /model: 20m
   - override /topology: packed4_awc

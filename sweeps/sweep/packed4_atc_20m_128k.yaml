@@ -1,6 +1,6 @@
 # @package _global_
-# Which learning rate and beta2 for four workers that update first and mix then? 6 x 4 x 3 seeds = 72 runs. Published
-# winner: 0.0056 and 0.99, 3.5955 nats.
+# Which learning rate and beta2 are best for four atc workers? 6 x 4 x 3 seeds = 72 runs. Published winner: lr 0.0056,
+# beta2 0.99, loss 3.5955.
 defaults:
   - override /model: 20m
   - override /topology: packed4_atc

@@ -1,7 +1,6 @@
 # @package _global_
-# Which learning rate and beta2 for four workers that mix and update at once, at 131,072 targets?
-# 6 x 4 x 3 seeds = 72 runs. The published 129 are not one grid: these, packed4_awc_20m_128k_low (3), _high (18) and
-# _beta1 (36).
+# Which learning rate and beta2 are best for four awc workers at batch size 131,072? 6 x 4 x 3 seeds = 72 runs. The
+# published 129 runs also include packed4_awc_20m_128k_low (3), _high (18) and _beta1 (36).
 defaults:
   - override /model: 20m
   - override /topology: packed4_awc

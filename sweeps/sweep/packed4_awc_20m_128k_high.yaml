@@ -1,5 +1,5 @@
 # @package _global_
-# Where does packed4_awc_20m_128k fall apart? 2 x 3 x 3 seeds = 18 runs.
+# At which learning rate does packed4_awc_20m_128k become unstable? 2 x 3 x 3 seeds = 18 runs.
 defaults:
   - packed4_awc_20m_128k
   - _self_

@@ -1,5 +1,5 @@
 # @package _global_
-# One more point of packed4_awc_20m_128k, between its two lowest learning rates: 3 runs.
+# An extra point between the two lowest learning rates of packed4_awc_20m_128k: 3 runs.
 defaults:
   - packed4_awc_20m_128k
   - _self_

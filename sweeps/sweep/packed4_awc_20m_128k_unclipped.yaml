@@ -1,6 +1,6 @@
 # @package _global_
-# What does clipping do for four workers? The grid of packed8_awc_20m_128k without it: 240 runs, the published number.
-# Published winner: 0.0056, 0.9 and 0.98, 3.6684 nats; without clipping 27 of 28 settings were worse.
+# Does clipping help four workers? The grid of packed8_awc_20m_128k without clipping: 240 runs, as published. Published
+# winner: lr 0.0056, beta1 0.9, beta2 0.98, loss 3.6684. Removing clipping was worse in 27 of 28 settings.
 defaults:
   - packed8_awc_20m_128k
   - override /topology: packed4_awc

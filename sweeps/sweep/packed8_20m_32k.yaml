@@ -1,5 +1,6 @@
 # @package _global_
-# The same with eight workers: 108 runs. Published winner: 0.0052 and 0.999, 3.6240 nats, at the edge of the grid.
+# packed4_20m_32k with eight workers: 108 runs. Published winner: lr 0.0052, beta2 0.999, loss 3.6240, at the edge of
+# the grid.
 defaults:
   - packed4_20m_32k
   - _self_

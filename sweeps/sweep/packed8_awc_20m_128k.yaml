@@ -1,6 +1,7 @@
 # @package _global_
-# Which learning rate, beta1 and beta2 for eight workers? 5 x 4 x 4 x 3 seeds = 240 runs, the published number. Published
-# winner: 0.0056, 0.95 and 0.999, 3.6098 nats, at the lowest rate and the highest beta2 of the grid.
+# Which learning rate, beta1 and beta2 are best for eight workers? 5 x 4 x 4 x 3 seeds = 240 runs, as published.
+# Published winner: lr 0.0056, beta1 0.95, beta2 0.999, loss 3.6098, at the lowest learning rate and highest beta2 of
+# the grid.
 defaults:
   - override /model: 20m
   - override /topology: packed8_awc

@@ -1,5 +1,5 @@
 # @package _global_
-# small_batch_16_20m with 128 sequences: 210 runs. Published winner: 0.008, 0.95 and 0.999, 3.5757 nats.
+# small_batch_16_20m with 128 sequences: 210 runs. Published winner: lr 0.008, beta1 0.95, beta2 0.999, loss 3.5757.
 defaults:
   - _small_batch_20m
   - _self_

@@ -1,5 +1,5 @@
 # @package _global_
-# small_batch_128_20m without clipping: 120 runs. Published winner: 0.004, 0.95 and 0.999, 3.5911 nats.
+# small_batch_128_20m without clipping: 120 runs. Published winner: lr 0.004, beta1 0.95, beta2 0.999, loss 3.5911.
 defaults:
   - small_batch_128_20m
   - _self_

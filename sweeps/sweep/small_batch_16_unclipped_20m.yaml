@@ -1,6 +1,6 @@
 # @package _global_
-# small_batch_16_20m without clipping, on the published grid of 5 x 4 x 6 = 120 runs.
-# Published winner: 0.002, 0.99 and 0.9999, 3.5672 nats.
+# small_batch_16_20m without clipping, on the published grid of 5 x 4 x 6 = 120 runs. Published winner: lr 0.002, beta1
+# 0.99, beta2 0.9999, loss 3.5672.
 defaults:
   - small_batch_16_20m
   - _self_

@@ -1,5 +1,5 @@
 # @package _global_
-# small_batch_16_20m with 32 sequences: 210 runs. Published winner: 0.004, 0.98 and 0.999999, 3.5623 nats.
+# small_batch_16_20m with 32 sequences: 210 runs. Published winner: lr 0.004, beta1 0.98, beta2 0.999999, loss 3.5623.
 defaults:
   - _small_batch_20m
   - _self_

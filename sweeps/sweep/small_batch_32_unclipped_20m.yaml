@@ -1,5 +1,5 @@
 # @package _global_
-# small_batch_32_20m without clipping: 120 runs. Published winner: 0.003, 0.98 and 0.999999, 3.5637 nats.
+# small_batch_32_20m without clipping: 120 runs. Published winner: lr 0.003, beta1 0.98, beta2 0.999999, loss 3.5637.
 defaults:
   - small_batch_32_20m
   - _self_

@@ -1,5 +1,5 @@
 # @package _global_
-# small_batch_16_20m with 64 sequences: 210 runs. Published winner: 0.006, 0.95 and 0.9999, 3.5654 nats.
+# small_batch_16_20m with 64 sequences: 210 runs. Published winner: lr 0.006, beta1 0.95, beta2 0.9999, loss 3.5654.
 defaults:
   - _small_batch_20m
   - _self_

@@ -1,6 +1,6 @@
 # @package _global_
-# Which learning rate and beta2 for one 20M model at 131,072 targets an update?
-# 8 x 3 x 3 seeds = 72 runs, the published number. Published winner: 0.0056 and 0.98, 3.5587 nats.
+# Which learning rate and beta2 are best for one 20M model at batch size 131,072? 8 x 3 x 3 seeds = 72 runs, as
+# published. Published winner: lr 0.0056, beta2 0.98, loss 3.5587.
 defaults:
   - override /model: 20m
   - override /lr_schedule: cosine_5pct

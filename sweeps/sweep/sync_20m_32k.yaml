@@ -1,7 +1,7 @@
 # @package _global_
-# Which learning rate and beta2 for one 20M model at 32,768 targets an update?
-# 12 x 3 x 3 seeds = 108 runs; with packed4_20m_32k and packed8_20m_32k the published 324. Published winner: 0.0028 and
-# 0.999, 3.5644 nats.
+# Which learning rate and beta2 are best for one 20M model at batch size 32,768? 12 x 3 x 3 seeds = 108 runs. With
+# packed4_20m_32k and packed8_20m_32k, these are the published 324 runs. Published winner: lr 0.0028, beta2 0.999, loss
+# 3.5644.
 defaults:
   - override /model: 20m
   - override /lr_schedule: cosine_5pct

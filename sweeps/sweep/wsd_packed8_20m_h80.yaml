@@ -1,5 +1,5 @@
 # @package _global_
-# wsd_packed8_20m_h20 with 80 targets a parameter and the learning rates that were left: 72 runs.
+# wsd_packed8_20m_h20 with 80 targets per parameter and the remaining learning rates: 72 runs.
 defaults:
   - wsd_packed8_20m_h20
   - _self_

@@ -1,7 +1,8 @@
 # @package _global_
-# Which recipe with WSD, whose stable part serves every budget? 5 x 2 x 3 x 3 seeds = 90 runs; longer budgets: _h40, _h80
-# (54 each), _h120, _h160 (36 each). In the published study each longer run went on from the state before the decay of the
-# shorter one, and its learning rates were those up to the winner's; here each starts anew.
+# Which recipe is best with WSD, whose stable phase is shared by all budgets? 5 x 2 x 3 x 3 seeds = 90 runs. Longer
+# budgets: _h40 and _h80 (54 runs each), _h120 and _h160 (36 each). In the published study, each longer run resumed from
+# the shorter run's last checkpoint before the decay, and dropped the learning rates above the winner's. Here each run
+# starts from scratch.
 defaults:
   - _zero_20m
   - override /lr_schedule: wsd

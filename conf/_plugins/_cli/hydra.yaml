@@ -4,7 +4,7 @@ defaults:
   - override /hydra/hydra_logging: none
   - override /hydra/job_logging: none
 
-# A directory of "." is not set: run.output_dir and run.name determine the run folder.
+# A directory of "." means unset: run.output_dir and run.name determine the run folder.
 hydra:
   run:
     dir: .
@@ -19,11 +19,11 @@ hydra:
     header: |
       ${hydra.help.app_name} is powered by Hydra. It trains a model:
 
-        python train.py model=20m optim.lr=2e-3             a size by its name, a setting by its key
-        python train.py -m model=20m optim.lr=1e-3,2e-3     a sweep: a run for each value
-        python train.py --config-dir my/conf experiment=x   the settings in my/conf/experiment/x.yaml
-        python train.py --resume outputs/RUN                on from where a run was stopped
+        python train.py model=20m optim.lr=2e-3             select a model size and override a setting
+        python train.py -m model=20m optim.lr=1e-3,2e-3     sweep over values, one run each
+        python train.py --config-dir my/conf experiment=x   use the config file my/conf/experiment/x.yaml
+        python train.py --resume outputs/RUN                resume a stopped run
 
-      docs/configuration.md explains groups and keys; `llama-c4 --help` lists the other commands.
+      See docs/configuration.md for groups and overrides, and `llama-c4 --help` for the other commands.
     footer: |-
-      --cfg job prints the configuration of a command, --info how it is composed, --hydra-help Hydra's flags.
+      Use --cfg job to print the config, --info to see how it is composed, and --hydra-help for Hydra's flags.

@@ -1,4 +1,4 @@
-# The keys of hydra-submitit-launcher, on llama_c4's SLURM back end. See docs/sweeps.md, "Settings of a job".
+# hydra-submitit-launcher's keys, run by llama_c4's SLURM back end. See docs/sweeps.md, "Launcher settings".
 _target_: hydra_plugins.llama_c4_launcher.SlurmLauncher
 
 partition: null
