@@ -1,4 +1,4 @@
-"""Run folders in the format of real ones, written in a moment: healthy, diverging, unfinished, torn, resumed."""
+"""Fake run folders in the real format, without training: healthy, diverged, unfinished, truncated and resumed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ Loss = Callable[[int], float]
 
 
 def healthy(update: int) -> float:
-    """A loss that falls from ln 4096 towards 3.4 and shakes a little."""
+    """Return a loss that decays from ln 4096 towards 3.4 with a small oscillation."""
     return 3.4 + 4.9 * math.exp(-update / 25) + 0.03 * math.sin(1.7 * update)
 
 
@@ -40,7 +40,7 @@ def inf_at_60(update: int) -> float:
 
 @lru_cache
 def config_yaml(name: str, *, lr: float, seed: int, words: tuple[str, ...] = ()) -> str:
-    """The resolved configuration of the run, as the real thing writes it."""
+    """Compose the config.yaml that a real run would write."""
     budget = [
         f"training.total_tokens={TOTAL}",
         f"training.batch_tokens={BATCH_TOKENS}",
@@ -50,12 +50,12 @@ def config_yaml(name: str, *, lr: float, seed: int, words: tuple[str, ...] = ())
 
 
 def strict(record: Mapping[str, Any]) -> str:
-    """A record as strict JSON: a number that is not finite is null, with its word beside it."""
-    plain: dict[str, Any] = {}
+    """Serialize a record, writing a non-finite number as null plus a `<key>_nonfinite` entry."""
+    encoded: dict[str, Any] = {}
     for key, value in record.items():
-        is_odd = isinstance(value, float) and not math.isfinite(value)
-        plain |= {key: None, f"{key}_nonfinite": str(value)} if is_odd else {key: value}
-    return json.dumps(plain, allow_nan=False)
+        is_nonfinite = isinstance(value, float) and not math.isfinite(value)
+        encoded |= {key: None, f"{key}_nonfinite": str(value)} if is_nonfinite else {key: value}
+    return json.dumps(encoded, allow_nan=False)
 
 
 def train_record(update: int, loss: float, *, lr: float) -> dict[str, Any]:
@@ -95,7 +95,7 @@ def validation_record(update: int, loss: float, *, scope: str) -> dict[str, Any]
 
 
 def metrics(loss: Loss, *, updates: int, lr: float) -> list[dict[str, Any]]:
-    """The records of the first so many updates, validations at epoch ends and the final one among them."""
+    """Build the records of the first `updates` updates, including the validations."""
     records = []
     for update in range(1, updates + 1):
         records.append(train_record(update, loss(update), lr=lr))
@@ -151,7 +151,7 @@ def write_run(
     starts: Sequence[int] = (0,),
     words: tuple[str, ...] = (),
 ) -> Path:
-    """Write a run folder that has come to `updates` and was started at each of the updates `starts`."""
+    """Write a run folder with `updates` finished updates and one attempt starting at each update in `starts`."""
     folder = parent / name
     folder.mkdir(parents=True)
     (folder / ".lock").touch()
@@ -174,7 +174,7 @@ KINDS = ("embedding.weight", "attention.wq.weight", "ffn.w_down.weight")
 
 
 def write_dynamics(folder: Path, *, updates: int = UPDATES) -> None:
-    """What a full-batch run measures of itself every ten updates, and the analysis of two of its states."""
+    """Write dynamics measurements every ten updates, and the analyses of two checkpoints."""
     (folder / "dynamics" / "arrays").mkdir(parents=True)
     rows = []
     for update in range(1, updates + 1, 10):
@@ -190,8 +190,8 @@ def write_dynamics(folder: Path, *, updates: int = UPDATES) -> None:
             "cos/update_prevupdate": 0.9,
             "sharp/anvil_lambda_max": 2.0 * update,
             "spec/sv/update/energy_rank/qk_bank": 3.0 * update,
-            **{f"spec/sv/weight/largest/{kind}": 1.0 + at + update / 100 for at, kind in enumerate(KINDS)},
-            **{f"spec/sv/update/effective_rank/{kind}": 20.0 + at for at, kind in enumerate(KINDS)},
+            **{f"spec/sv/weight/largest/{kind}": 1.0 + index + update / 100 for index, kind in enumerate(KINDS)},
+            **{f"spec/sv/update/effective_rank/{kind}": 20.0 + index for index, kind in enumerate(KINDS)},
         }
         rows.append(head | numbers)
         points = np.array([0.5, 1.0, 2.0])
@@ -199,33 +199,33 @@ def write_dynamics(folder: Path, *, updates: int = UPDATES) -> None:
         np.savez(folder / "dynamics" / "arrays" / f"update_{update:08d}.npz", **arrays)
     (folder / "dynamics" / "scalars.jsonl").write_text("".join(strict(row) + "\n" for row in rows))
     for update in (60, 120):
-        place = folder / "dynamics" / "analysis" / f"update_{update:08d}"
-        place.mkdir(parents=True)
+        analysis_dir = folder / "dynamics" / "analysis" / f"update_{update:08d}"
+        analysis_dir.mkdir(parents=True)
         numbers = {"noise/curvature": 0.5, "random/curvature": 0.1}
         record = {"kind": "alignment_seen", "update": update, "targets": update * BATCH_TOKENS, **numbers}
-        (place / "alignment_seen_0123abcd.json").write_text(json.dumps(record | {"settings": {"seed": 0}}))
+        (analysis_dir / "alignment_seen_0123abcd.json").write_text(json.dumps(record | {"settings": {"seed": 0}}))
         numbers = {"extremes/top_1": update / 10, "extremes/bottom_1": -1.0, "sharpness/relative": update / 120}
         numbers["sharpness/norm"] = update / 240
-        (place / "curvature_0123abcd.json").write_text(json.dumps(record | numbers | {"kind": "curvature"}))
+        (analysis_dir / "curvature_0123abcd.json").write_text(json.dumps(record | numbers | {"kind": "curvature"}))
         grid = np.linspace(-2, update / 10, 50)
         density = {"spectrum/grid": grid, "spectrum/density": np.exp(-(grid**2))}
-        np.savez(place / "curvature_0123abcd.npz", **density)
+        np.savez(analysis_dir / "curvature_0123abcd.npz", **density)
 
 
 @pytest.fixture
 def outputs(tmp_path: Path) -> Path:
-    """A folder of runs of every fate."""
-    place = tmp_path / "outputs"
-    write_run(place, "lr-0.004")
-    write_run(place, "lr-0.008", lr=0.008, loss=lambda update: healthy(update) + 0.1)
-    write_run(place, "nan-5-9", loss=nan_at_5_to_9)
-    write_run(place, "all-nan", loss=always_nan, lr=1.0, state="diverged", updates=40)
-    write_run(place, "inf", loss=inf_at_60, state="failed", updates=61)
-    write_run(place, "unfinished", updates=50, state="training")
-    torn = write_run(place, "torn", updates=31, state="interrupted")
+    """A folder with a run in every state."""
+    root = tmp_path / "outputs"
+    write_run(root, "lr-0.004")
+    write_run(root, "lr-0.008", lr=0.008, loss=lambda update: healthy(update) + 0.1)
+    write_run(root, "nan-5-9", loss=nan_at_5_to_9)
+    write_run(root, "all-nan", loss=always_nan, lr=1.0, state="diverged", updates=40)
+    write_run(root, "inf", loss=inf_at_60, state="failed", updates=61)
+    write_run(root, "unfinished", updates=50, state="training")
+    torn = write_run(root, "torn", updates=31, state="interrupted")
     with (torn / "metrics.jsonl").open("a") as file:
         file.write('{"kind": "train", "update": 32, "los')
-    write_run(place, "resumed", starts=(0, 33, 64, 90), seed=43)
-    write_run(place, "lr-0.004.old-1")
-    (place / "caches" / "sample-4096").mkdir(parents=True)
-    return place
+    write_run(root, "resumed", starts=(0, 33, 64, 90), seed=43)
+    write_run(root, "lr-0.004.old-1")
+    (root / "caches" / "sample-4096").mkdir(parents=True)
+    return root

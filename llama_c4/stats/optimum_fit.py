@@ -31,8 +31,10 @@ MAX_GRID_RATIO = 2.0
 MIN_GRID_RATIO = math.sqrt(2)
 """Smallest ratio of suggested values. Closer values are hard to distinguish."""
 LACK_OF_FIT = 0.3
-"""Sd of the cubic's error at a value, as a fraction of that value's loss above the minimum. Calibrated on the
-learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715)."""
+"""Standard deviation of the cubic's error at a value, as a fraction of that value's loss above the minimum.
+
+Calibrated on the learning-rate sweeps of Li et al. 2025 (Step Law, arXiv 2503.04715).
+"""
 _MIN_SKEW = 0.01
 _GRID_POINTS = 4001
 _ROUNDING = 1.001

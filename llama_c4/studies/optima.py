@@ -167,15 +167,15 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
         name.startswith("model.") for name in varying_keys
     ):
         return None
-    valleys = {
-        size: valley
+    minima = {
+        size: minimum
         for optimum in responses
         if optimum.runs
         and optimum.found
-        and (valley := optimum.found.valley)
+        and (minimum := optimum.found.valley)
         and (size := optimum.runs[0].num_parameters)
     }
-    return transfer(valleys) if len(valleys) == len(responses) else None
+    return transfer(minima) if len(minima) == len(responses) else None
 
 
 def optima_of_table(study: LossTable, key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:

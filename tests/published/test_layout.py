@@ -1,4 +1,4 @@
-"""What of a run goes into a data set, and what does not."""
+"""Which files of a run a dataset export includes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from llama_c4.runtime.folder_lock import FolderLock
 from tests.checkpoint.parts import MiniRun
 
 
-def test_the_probe_sets_that_rows_name_are_published_with_them(tmp_path: Path) -> None:
+def test_probe_sets_are_published_with_the_scalars(tmp_path: Path) -> None:
     dynamics = tmp_path / "run" / "dynamics"
     dynamics.mkdir(parents=True)
     names = ("scalars.jsonl", "units.json", "probe_set_0123456789abcdef.safetensors")
@@ -23,24 +23,25 @@ def test_the_probe_sets_that_rows_name_are_published_with_them(tmp_path: Path) -
     assert {path.name for path in (tmp_path / "published" / "dynamics").iterdir()} == set(names)
 
 
-def test_analyses_are_published_without_the_folders_that_name_machines(tmp_path: Path) -> None:
+def test_analyses_are_published_without_partial_results(tmp_path: Path) -> None:
     analysis = tmp_path / "run" / "dynamics" / "analysis"
-    for place in ("update_00000002/curvature_0123abcd.parts/noise", "update_00000004/curvature_0123abcd.parts/noise"):
-        (analysis / place).mkdir(parents=True)
-        FolderLock(analysis / place).release()
+    for parts_dir in (
+        "update_00000002/curvature_0123abcd.parts/noise",
+        "update_00000004/curvature_0123abcd.parts/noise",
+    ):
+        (analysis / parts_dir).mkdir(parents=True)
+        FolderLock(analysis / parts_dir).release()
     (analysis / "update_00000002" / "curvature_0123abcd.json").write_text("{}")
     copy_run(tmp_path / "run", tmp_path / "published")
     files = [path.relative_to(tmp_path / "published") for path in (tmp_path / "published").rglob("*") if path.is_file()]
     assert files == [Path("posthoc_curvature/step_000002/curvature_0123abcd.json")]
 
 
-def test_a_run_that_removes_a_state_meanwhile_is_published_with_the_others(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_checkpoint_deleted_during_the_copy_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = MiniRun(tmp_path / "run")
     run.weights.tensors = {"model": {"w": torch.ones(2)}}
-    state = run.store.rescue(run.progress)
-    monkeypatch.setattr(layout, "state_files", lambda run_dir: [state.with_name("removed.pt"), state])
+    checkpoint = run.store.rescue(run.progress)
+    monkeypatch.setattr(layout, "state_files", lambda run_dir: [checkpoint.with_name("removed.pt"), checkpoint])
     copy_run(run.dir, tmp_path / "published")
     copies = list((tmp_path / "published").rglob("*.pt"))
-    assert [copy.read_bytes() for copy in copies] == [state.read_bytes()]
+    assert [copy.read_bytes() for copy in copies] == [checkpoint.read_bytes()]

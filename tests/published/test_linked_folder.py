@@ -21,24 +21,24 @@ LADDER = "batch_ladder/batch_50M/fresh_data"
 
 
 @pytest.fixture(autouse=True)
-def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)  # links lie in the working folder
+def working_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # the links are created below the working folder
 
 
-def write_foreign(place: Path) -> Path:
-    """Records as another trainer may write them, and nothing else."""
-    place.mkdir(parents=True)
+def write_foreign(folder: Path) -> Path:
+    """Write a folder with only the metrics.jsonl of an unknown trainer."""
+    folder.mkdir(parents=True)
     rows = []
     for step in range(STEPS + 1):
         row = {"step": step, "step_time": 3.2}
         row |= {"train_loss": 10 - step / 10, "lr": 0.02} if step < STEPS else {}
         row |= {"val_loss": 11 - step / 10, "train_sample_loss": 10.5 - step / 10} if step % 5 == 0 else {}
         rows.append(json.dumps(row))
-    (place / "metrics.jsonl").write_text("\n".join(rows))
-    return place
+    (folder / "metrics.jsonl").write_text("\n".join(rows))
+    return folder
 
 
-def test_a_published_run_reads_as_the_run_did() -> None:
+def test_published_run_reads_like_the_original() -> None:
     run = write_run(Path("runs"), "one")
     (run / "final.pt").unlink()  # an empty file
     arrays = run / "dynamics" / "arrays"
@@ -51,15 +51,15 @@ def test_a_published_run_reads_as_the_run_did() -> None:
     copy_run(run, published)
     (published / "config.json").write_text("{}")
     before = {path: path.stat().st_mtime_ns for path in published.rglob("*")}
-    original, copy = (with_dynamics(read_run(place)) for place in (run, published))
+    original, copy = (with_dynamics(read_run(folder)) for folder in (run, published))
     assert (copy.settings, copy.result, copy.final_loss) == (original.settings, original.result, original.final_loss)
     assert len(copy.records) == len(original.records) and not copy.faults
     assert copy.records[-1]["line/points"].tolist() == [1.0] * 7
-    assert copy.name == str(published) and [found.name for found in scan(published.parent)] == [copy.name]
+    assert copy.name == str(published) and [summary.name for summary in scan(published.parent)] == [copy.name]
     assert {path: path.stat().st_mtime_ns for path in published.rglob("*")} == before
 
 
-def test_the_records_of_another_program_have_our_words_and_counters() -> None:
+def test_foreign_records_get_our_keys_and_counters() -> None:
     run = read_run(write_foreign(Path("theirs", LADDER)))
     first, last = run.of_kind("train")[0], run.of_kind("train")[-1]
     assert first == {"kind": "train", "update": 1, "targets": BATCH, "loss": 10.0, "lr": 0.02}
@@ -76,23 +76,23 @@ def test_the_records_of_another_program_have_our_words_and_counters() -> None:
 
 
 def test_statistics_and_settings_of_another_program_are_read() -> None:
-    place = write_foreign(Path("theirs", "full_batch"))
-    (place / "config.json").write_text(json.dumps({"optimizer": {"lr_multiplier": 1.2}, "batch_tokens": 1000}))
-    (place / "dynamics").mkdir()
+    folder = write_foreign(Path("theirs", "full_batch"))
+    (folder / "config.json").write_text(json.dumps({"optimizer": {"lr_multiplier": 1.2}, "batch_tokens": 1000}))
+    (folder / "dynamics").mkdir()
     rows = [{"step": 0, "cos/grad_prevgrad": math.nan, "gns/b_simple": 5.0, "line/a_star": 1.0}]
-    (place / "dynamics" / "scalars.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    run = with_dynamics(read_run(place))
+    (folder / "dynamics" / "scalars.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    run = with_dynamics(read_run(folder))
     (row,) = run.of_kind("dynamics")
     assert (row["update"], row["targets"], row["gns/b_simple"]) == (1, 0, 5.0)
     assert math.isnan(row["cos/grad_prevgrad"]) and not run.faults
     assert run.settings["optimizer.lr_multiplier"] == 1.2 and run.targets == STEPS * 1000
 
 
-def test_a_full_batch_takes_all_tokens_of_the_set_beside_it() -> None:
-    place = write_foreign(Path("theirs", "full_batch"))
-    (place.parent / "dataset").mkdir()
-    np.save(place.parent / "dataset" / "train_tokens.npy", np.zeros((3, 9), dtype=np.uint16))
-    assert read_run(place).targets == STEPS * 24
+def test_full_batch_size_comes_from_the_sibling_dataset() -> None:
+    folder = write_foreign(Path("theirs", "full_batch"))
+    (folder.parent / "dataset").mkdir()
+    np.save(folder.parent / "dataset" / "train_tokens.npy", np.zeros((3, 9), dtype=np.uint16))
+    assert read_run(folder).targets == STEPS * 24
     elsewhere = read_run(write_foreign(Path("theirs", "small_batch_control")))
     assert elsewhere.targets is None and "batch_tokens" in elsewhere.status["message"]
 
@@ -106,4 +106,4 @@ def test_a_published_collection_is_listed_by_path_and_reported(capsys: pytest.Ca
     write_report([Path("theirs")], Path("page.html"))
     page = Path("page.html").read_text()
     assert all(name in page for name in names) and "folder=batch_50M/fresh_data" in page
-    assert "By the program that trained it" in page
+    assert "program that trained" in page

@@ -28,7 +28,7 @@ FLAGS = (
     *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
 )
 
-# Of every figure: how many of its drawings are shown, the size of that one, and what is wrong with its texts.
+# For each figure: the number of visible SVGs, the size of the first, its smallest font and any clipped text.
 FIGURES = """
 return [...document.querySelectorAll('figure')].map(figure => {
   const drawings = [...figure.querySelectorAll('svg')].filter(svg => !svg.closest('.legend'));
@@ -55,7 +55,7 @@ return Math.min(...[...document.querySelectorAll('body *')]
 
 @pytest.fixture(scope="module")
 def report(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A report on five runs, one of which has diverged and one of which goes on."""
+    """A report on five runs, including a diverged run and an unfinished run."""
     runs, out = tmp_path_factory.mktemp("runs"), tmp_path_factory.mktemp("out") / "report.html"
     write_dynamics(write_run(runs, LONG_NAME, starts=(0, 33, 64, 90)))
     for seed in (43, 44):
@@ -83,13 +83,13 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @pytest.fixture(params=[LAPTOP, PHONE], ids=["1280px", "390px"])
 def opened(request: pytest.FixtureRequest, browser: Any, report: Path) -> Any:
-    """The report open in a window of a laptop's or a phone's width, everything folded out."""
+    """The report in a laptop-sized or phone-sized window, with all details expanded."""
     is_phone = request.param == PHONE
     size = {"width": request.param, "height": 844, "deviceScaleFactor": 2, "mobile": is_phone}
     browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
     browser.get("about:blank")
     for log in ("browser", "performance"):
-        browser.get_log(log)  # what the browser's own start page has said and asked for
+        browser.get_log(log)  # discard the logs of the browser's start page
     browser.get(report.as_uri())
     browser.execute_script("document.querySelectorAll('details').forEach(d => d.open = true)")
     return browser
@@ -99,11 +99,11 @@ def test_the_console_stays_empty(opened: Any) -> None:
     assert opened.get_log("browser") == []
 
 
-def test_no_request_goes_anywhere_but_to_the_file(opened: Any, report: Path) -> None:
+def test_only_the_file_is_requested(opened: Any, report: Path) -> None:
     events = [json.loads(entry["message"])["message"] for entry in opened.get_log("performance")]
-    asked = {e["params"]["request"]["url"] for e in events if e["method"] == "Network.requestWillBeSent"}
-    assert report.as_uri() in asked
-    assert {url for url in asked if not url.startswith("data:")} == {report.as_uri()}
+    requested = {e["params"]["request"]["url"] for e in events if e["method"] == "Network.requestWillBeSent"}
+    assert report.as_uri() in requested
+    assert {url for url in requested if not url.startswith("data:")} == {report.as_uri()}
 
 
 def test_the_page_never_scrolls_sideways(opened: Any) -> None:
@@ -132,10 +132,10 @@ def test_a_name_with_markup_is_text(opened: Any) -> None:
     assert opened.find_elements("css selector", "main b") == []
 
 
-def test_a_gap_of_values_that_are_not_finite_is_said_in_the_captions(opened: Any) -> None:
+def test_captions_explain_nonfinite_values(opened: Any) -> None:
     captions = [e.text for e in opened.find_elements("css selector", "#loss figcaption, #grad_norm figcaption")]
     assert len(captions) == 2
-    assert all("× and shading: not a finite number." in caption for caption in captions)
+    assert all("× and shading: NaN or infinite." in caption for caption in captions)
 
 
 BROKEN_WORDS = """
@@ -150,7 +150,7 @@ return [...document.querySelectorAll('td.name')].flatMap(cell => {
 """
 
 
-def test_names_of_runs_break_between_their_parts_alone(opened: Any) -> None:
+def test_run_names_wrap_only_at_hyphens(opened: Any) -> None:
     assert opened.execute_script(BROKEN_WORDS) == []
 
 

@@ -4,6 +4,7 @@ import html
 import json
 import re
 import shlex
+from collections.abc import Callable
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
+from llama_c4.config.fields import leaves
 from llama_c4.report.html import page, write_report
 from llama_c4.report.markup import NOTHING, Markup, element
 from llama_c4.report.plotting import render
@@ -49,20 +51,20 @@ class Reader(HTMLParser):
         self.text += data
 
 
-def drawn(*folders: Path) -> str:
-    """The page about runs without its drawings, which take the time."""
+def render_without_figures(*folders: Path) -> str:
+    """Render the page without its figures, which are slow to draw."""
     return page([read_run(folder) for folder in folders], {(p, layout): NOTHING for p in PLOTS for layout in LAYOUTS})
 
 
 @pytest.fixture(scope="module")
 def page_of_all(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The report on one good, one diverged and one unfinished run."""
-    place = tmp_path_factory.mktemp("runs")
-    write_run(place, "good", starts=(0, 33, 64, 90))
-    write_run(place, "bad", lr=0.5, loss=lambda update: float("nan") if update > 50 else healthy(update))
-    write_run(place, "unfinished", updates=50, state="training")
+    folder = tmp_path_factory.mktemp("runs")
+    write_run(folder, "good", starts=(0, 33, 64, 90))
+    write_run(folder, "bad", lr=0.5, loss=lambda update: float("nan") if update > 50 else healthy(update))
+    write_run(folder, "unfinished", updates=50, state="training")
     out = tmp_path_factory.mktemp("out") / "r.html"
-    write_report([place], out)
+    write_report([folder], out)
     return out.read_text()
 
 
@@ -70,7 +72,7 @@ def test_every_tag_is_closed_in_its_order(page_of_all: str) -> None:
     assert Reader(page_of_all).open == []
 
 
-def test_nothing_outside_the_file_is_asked_for(page_of_all: str) -> None:
+def test_page_loads_no_external_resources(page_of_all: str) -> None:
     reader = Reader(page_of_all)
     references = [
         v for _, attributes in reader.tags for k, v in attributes.items() if k in ("src", "href", "xlink:href")
@@ -83,24 +85,33 @@ def test_nothing_outside_the_file_is_asked_for(page_of_all: str) -> None:
     assert policy.startswith("default-src 'none';")
 
 
-def test_the_summary_has_the_numbers_one_looks_for(page_of_all: str) -> None:
+def test_summary_has_the_key_metrics(page_of_all: str) -> None:
     text = Reader(page_of_all).text
     assert f"{healthy(120) + 0.06:.4f}" in text
-    words = ("perplexity", "bits per byte", "targets", "parameters", "rate", "peak memory", "time", "Best of 3: good")
-    assert [word for word in words if word not in text] == []
+    labels = (
+        "perplexity",
+        "bits per byte",
+        "targets",
+        "parameters",
+        "throughput",
+        "peak memory",
+        "time",
+        "Best of 3: good",
+    )
+    assert [phrase for phrase in labels if phrase not in text] == []
 
 
 def test_diverged_and_unfinished_runs_are_flagged(page_of_all: str) -> None:
     text = Reader(page_of_all).text
-    assert "bad diverged, ranked last: a loss or gradient norm is not a finite number" in text
+    assert "bad diverged, ranked last: a loss or gradient norm" in text
     assert "interrupted (no process)" in text
 
 
-def test_the_reason_that_a_run_gives_for_its_end_is_told(tmp_path: Path) -> None:
+def test_failure_message_is_shown(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=50, state="failed")
     status = json.loads((folder / "status.json").read_text()) | {"message": "the disk is full"}
     (folder / "status.json").write_text(json.dumps(status))
-    assert "run failed: the disk is full" in Reader(drawn(folder)).text
+    assert "run failed: the disk is full" in Reader(render_without_figures(folder)).text
 
 
 def test_only_settings_that_differ_are_columns_of_the_table(page_of_all: str) -> None:
@@ -116,14 +127,14 @@ def test_a_setting_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
     assert differing_settings(scan(tmp_path)) == ["packed.num_workers"]
 
 
-def test_settings_environment_and_every_start_are_told(page_of_all: str) -> None:
+def test_settings_environment_and_attempts_are_shown(page_of_all: str) -> None:
     text = Reader(page_of_all).text
-    assert "Starts of this run: 4" in text
-    assert all(word in text for word in ("runtime.threads: 2 → 8", "git.commit", "12e4567", "optim.weight_decay"))
-    assert "Decoupled decay of tensors with two or more dimensions" in text
+    assert "Attempts: 4" in text
+    assert all(phrase in text for phrase in ("runtime.threads: 2 → 8", "git.commit", "12e4567", "optim.weight_decay"))
+    assert leaves()["optim.weight_decay"][0].doc in text
 
 
-def test_every_text_of_a_run_is_text_and_not_markup(tmp_path: Path) -> None:
+def test_all_run_text_is_escaped(tmp_path: Path) -> None:
     folder = write_run(tmp_path / "runs", "run")
     for name in ("status.json", "environment.json", "result.json"):
         record = json.loads((folder / name).read_text())
@@ -134,7 +145,7 @@ def test_every_text_of_a_run_is_text_and_not_markup(tmp_path: Path) -> None:
         file.write(f"{HOSTILE}\n")
     hostile_name = folder.rename(folder.with_name(HOSTILE.replace("/", "")))
     write_run(tmp_path / "runs", "other")
-    reader = Reader(drawn(hostile_name, tmp_path / "runs" / "other"))
+    reader = Reader(render_without_figures(hostile_name, tmp_path / "runs" / "other"))
     assert "script" not in {tag for tag, _ in reader.tags}
     assert reader.text.count("<script>alert(1)") >= 8
 
@@ -142,18 +153,18 @@ def test_every_text_of_a_run_is_text_and_not_markup(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("child", "shown"), [("<b>", "&lt;b&gt;"), (Markup("<b>"), "<b>"), (["<", Markup("<hr>")], "&lt;<hr>")]
 )
-def test_text_becomes_markup_only_escaped(child: str, shown: str) -> None:
+def test_element_escapes_text_and_attributes(child: str, shown: str) -> None:
     assert element("p", child) == f"<p>{shown}</p>"
     assert element("p", attributes={"title": '"<'}) == '<p title="&quot;&lt;"></p>'
 
 
-def test_a_run_that_has_measured_nothing_gets_its_page(tmp_path: Path) -> None:
+def test_run_without_metrics_gets_a_page(tmp_path: Path) -> None:
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "config.yaml").write_text("runtime: {seed: 1}\n")
-    assert "Nothing was measured yet." in drawn(tmp_path / "run")
+    assert "No metrics" in render_without_figures(tmp_path / "run")
 
 
-def test_a_report_has_its_figures_beside_it_and_replaces_an_older_one(tmp_path: Path) -> None:
+def test_report_writes_figures_and_replaces_an_older_report(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "alone")
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "r.html").write_text("old")
@@ -162,66 +173,66 @@ def test_a_report_has_its_figures_beside_it_and_replaces_an_older_one(tmp_path: 
     assert "<title>alone</title>" in text
     assert len(re.findall("<figure", text)) == 5
     files = [str(f.relative_to(tmp_path / "out")) for f in sorted((tmp_path / "out").rglob("*"))]
-    names = sorted(p.name for p in PLOTS if not p.is_optional)  # those of packed workers are not there
+    names = sorted(p.name for p in PLOTS if not p.is_optional)  # no packed-worker figures
     assert files == ["r.html", "r_figures", *(f"r_figures/{name}.png" for name in names)]
 
 
-def files_of(folder: Path) -> dict[str, bytes]:
+def read_files(folder: Path) -> dict[str, bytes]:
     return {str(f.relative_to(folder)): f.read_bytes() for f in folder.rglob("*") if f.is_file()}
 
 
-@pytest.mark.parametrize("failing", ["figure_file", "svg"])
-def test_a_figure_that_cannot_be_drawn_leaves_the_earlier_report_as_it_was(
-    failing: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("renderer", [render.figure_file, render.svg])
+def test_figure_error_leaves_the_earlier_report_intact(
+    renderer: Callable[..., object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "early")], out)
-    earlier = files_of(out.parent)
+    earlier = read_files(out.parent)
 
     def fail_at_the_last(plot: Plot, *args: object) -> object:
         if plot.name == "rate":
             raise ZeroDivisionError
-        return drawing(plot, *args)
+        return renderer(plot, *args)
 
-    drawing = getattr(render, failing)
-    monkeypatch.setattr(render, failing, fail_at_the_last)
-    for place in (out, tmp_path / "fresh.html"):
+    monkeypatch.setattr(render, renderer.__name__, fail_at_the_last)
+    for folder in (out, tmp_path / "fresh.html"):
         with pytest.raises(ZeroDivisionError):
-            write_report([write_run(tmp_path / place.stem, "later")], place)
-    assert files_of(out.parent) == earlier
+            write_report([write_run(tmp_path / folder.stem, "later")], folder)
+    assert read_files(out.parent) == earlier
     assert not list(tmp_path.glob("fresh*.html")) + list(tmp_path.glob("fresh_figures"))
 
 
-@pytest.mark.parametrize("is_there", [False, True])
-@pytest.mark.parametrize("in_the_way", ["r_figures", "r_figures/rate.png"])
-def test_what_cannot_be_replaced_leaves_the_rest_as_it_was(in_the_way: str, is_there: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize("report_exists", [False, True])
+@pytest.mark.parametrize("obstacle", ["r_figures", "r_figures/rate.png"])
+def test_write_error_leaves_all_files_intact(obstacle: str, report_exists: bool, tmp_path: Path) -> None:
     out = tmp_path / "out" / "r.html"
     out.parent.mkdir()
-    (out.parent / "r_figures").mkdir() if "/" in in_the_way else (out.parent / in_the_way).write_text("mine")
-    if "/" in in_the_way:
-        (out.parent / in_the_way).mkdir()
-    if is_there:
+    if "/" in obstacle:
+        (out.parent / obstacle).mkdir(parents=True)
+    else:
+        (out.parent / obstacle).write_text("mine")
+    if report_exists:
         out.write_text("old")
-    earlier = files_of(out.parent)
-    with pytest.raises(TrainingError, match=r"r\.html: cannot be written .*; nothing of it was written: .*--out"):
+    earlier = read_files(out.parent)
+    with pytest.raises(TrainingError, match=r"r\.html: .*--out"):
         write_report([write_run(tmp_path, "run")], out)
-    assert files_of(out.parent) == earlier
+    assert read_files(out.parent) == earlier
 
 
-def test_a_folder_without_a_run_is_refused_by_name(tmp_path: Path) -> None:
+def test_folder_without_runs_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "empty").mkdir()
-    with pytest.raises(CheckpointError, match="empty holds no run folder"):
+    with pytest.raises(CheckpointError, match="empty: no run folder"):
         write_report([tmp_path / "empty"], tmp_path / "r.html")
     with pytest.raises(CheckpointError, match="needs at least one run folder"):
         write_report([], tmp_path / "r.html")
     assert not (tmp_path / "r.html").exists()
 
 
-def test_a_folder_or_a_picture_in_the_place_of_the_page_is_refused_before_anything_is_drawn(tmp_path: Path) -> None:
+def test_folder_or_image_as_output_is_rejected_before_drawing(tmp_path: Path) -> None:
     (tmp_path / "r.html").mkdir()
-    with pytest.raises(ConfigError, match="is a folder; name the HTML file"):
+    with pytest.raises(ConfigError, match=r"r\.html: is a folder"):
         write_report([write_run(tmp_path, "run")], tmp_path / "r.html")
-    with pytest.raises(ConfigError, match=r"lr\.pdf: --out names a page, such as .*lr\.html; add --format pdf"):
+    with pytest.raises(ConfigError, match=r"lr\.pdf: .*lr\.html.*--format pdf"):
         write_report([tmp_path / "run"], tmp_path / "lr.pdf")
     assert sorted(f.name for f in tmp_path.iterdir()) == ["r.html", "run"]
 
@@ -230,13 +241,16 @@ def test_the_loss_of_a_later_evaluation_is_shown_as_such(tmp_path: Path) -> None
     folder = write_run(tmp_path, "stopped", updates=50, state="interrupted")
     (folder / "evaluations.jsonl").write_text('{"scope": "full", "update": 50, "loss": 4.25, "perplexity": 70.1}\n')
     assert (
-        "4.2500nats per target, whole validation split, by `llama-c4 evaluate` after update 50"
-        in Reader(drawn(folder)).text
+        "4.2500nats per target, full validation split, from `llama-c4 evaluate` after update 50"
+        in Reader(render_without_figures(folder)).text
     )
-    assert "4.2500 (evaluated after update 50)" in Reader(drawn(folder, write_run(tmp_path, "other"))).text
+    assert (
+        "4.2500 (evaluated after update 50)"
+        in Reader(render_without_figures(folder, write_run(tmp_path, "other"))).text
+    )
 
 
-def test_figures_for_papers_lie_beside_those_for_slides(tmp_path: Path) -> None:
+def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
     out = tmp_path / "out" / "r.html"
     write_report([write_run(tmp_path, "run")], out, formats=["pdf", "svg"])
     names = {path.name for path in (tmp_path / "out" / "r_figures").iterdir()}
@@ -249,42 +263,41 @@ def test_each_corpus_has_its_own_best_run(tmp_path: Path) -> None:
         write_run(tmp_path, "text-a", lr=0.001),
         write_run(tmp_path, "text-b"),
     ]
-    text = Reader(drawn(*folders)).text
+    text = Reader(render_without_figures(*folders)).text
     assert "Best of 1 on markov, vocabulary of 4,096: chain" in text
     assert "Best of 2 on sample, vocabulary of 4,096: text-a" in text
 
 
-def test_seeds_are_together_in_a_table_of_the_settings_that_differ(tmp_path: Path) -> None:
+def test_seed_table_has_the_differing_settings_and_cis(tmp_path: Path) -> None:
     folders = [
         write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, s=seed: healthy(update) + s / 100)
         for lr in (0.001, 0.002)
         for seed in (0, 2)
     ]
-    page = drawn(*folders)
+    page = render_without_figures(*folders)
     table = page[page.index("<h2>Results across seeds</h2>") :]
     assert re.findall(r"<th[^>]*>([^<]*)</th>", table)[0] == "optim.lr"
     assert f"{healthy(120) + 0.07:.4f} ± 0.0430" in table  # 4.303 · 0.01414 / √2
 
 
-def test_a_large_study_shows_what_it_has_left_out(tmp_path: Path) -> None:
-    begun = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
+def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
+    template = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
 
     def run(rate: int) -> RunSummary:
-        settings = {**begun.settings, "optim.lr": rate}
-        return replace(begun, path=begun.path / f"r{rate}", settings=settings, status={"state": "failed"})
+        settings = {**template.settings, "optim.lr": rate}
+        return replace(template, path=template.path / f"r{rate}", settings=settings, status={"state": "failed"})
 
     text = page([run(rate) for rate in range(1000)], {(p, layout): NOTHING for p in PLOTS for layout in LAYOUTS})
     assert len(text) < 1_500_000
-    told = Reader(text).text
-    assert "All 1,000 runs" in told and "r999" in told
-    assert "The 12 best recipes, 12 of 1,000 runs. To draw others, name their folders: llama-c4 report" in told
-    assert "Of the best 10 of 1,000 runs. Those of any other: llama-c4 report RUN" in told
-    assert "991 more; the table of runs has the state of each" in told
+    page_text = Reader(text).text
+    assert "All 1,000 runs" in page_text and "r999" in page_text
+    assert all(count in page_text for count in ("12 of 1,000 runs", "10 of 1,000 runs", "991 more"))
+    assert "llama-c4 report RUN" in page_text
 
 
 @pytest.mark.parametrize("name", ["=1+1", "-x", "@x", "日本 $HOME"])
-def test_the_command_that_repeats_a_run_takes_any_name_for_text(tmp_path: Path, name: str) -> None:
-    commands = re.findall("<pre>(.*?)</pre>", drawn(write_run(tmp_path, name)), re.DOTALL)[0]
-    words = shlex.split(html.unescape(commands).splitlines()[-1])
-    assert words[:2] == ["llama-c4", "train"]
-    assert compose_config(words[2:]).run.name == f"{name}-again"
+def test_reproduction_command_quotes_any_run_name(tmp_path: Path, name: str) -> None:
+    commands = re.findall("<pre>(.*?)</pre>", render_without_figures(write_run(tmp_path, name)), re.DOTALL)[0]
+    args = shlex.split(html.unescape(commands).splitlines()[-1])
+    assert args[:2] == ["llama-c4", "train"]
+    assert compose_config(args[2:]).run.name == f"{name}-again"

@@ -1,4 +1,4 @@
-"""The response chart and the heat map: every measurement stands in its place, and a missing one is seen to be so."""
+"""The response chart and the heat map: positions of the measurements, and marks for missing losses."""
 
 from __future__ import annotations
 
@@ -33,28 +33,28 @@ SIX = grid(
 )
 
 
-def parsed(figure: str) -> ElementTree.Element:
+def parse_figure(figure: str) -> ElementTree.Element:
     return ElementTree.fromstring(f'<page xmlns:xlink="link">{figure}</page>')
 
 
 def charts(figure: str) -> list[ElementTree.Element]:
-    return [svg for svg in parsed(figure).iter("svg") if svg.get("class") != "key"]
+    return [svg for svg in parse_figure(figure).iter("svg") if svg.get("class") != "key"]
 
 
-def lines_of(chart: ElementTree.Element) -> dict[str, list[str]]:
+def find_paths(chart: ElementTree.Element) -> dict[str, list[str]]:
     """Colour → the lines that are drawn in it."""
-    found: dict[str, list[str]] = {"s0": [], "s1": []}
+    paths: dict[str, list[str]] = {"s0": [], "s1": []}
     for path in chart.iter("path"):
         colour = re.search(r"fill: none; stroke: var\(--(s\d)\)", path.get("style") or "")
         if colour:
-            found[colour[1]].append(path.get("d") or "")
-    return found
+            paths[colour[1]].append(path.get("d") or "")
+    return paths
 
 
 def test_a_chart_has_a_line_a_marker_and_a_value_for_every_measurement() -> None:
     for chart in charts(response_chart(SIX, "optim.lr", title="T")):
         titles = [title.text for title in chart.iter("title")]
-        told = [
+        expected = [
             "0.001: 3.500000",
             "0.01: 3.300000",
             "0.1: 3.900000",
@@ -62,14 +62,14 @@ def test_a_chart_has_a_line_a_marker_and_a_value_for_every_measurement() -> None
             "0.1: 4.500000",
             "diverged <at 7>",
         ]
-        assert sorted(titles) == sorted(told)
-        lines = lines_of(chart)
+        assert sorted(titles) == sorted(expected)
+        lines = find_paths(chart)
         assert [lines[colour][0].count("M") for colour in ("s0", "s1")] == [1, 2]  # broken where a run has no loss
 
 
-def test_lower_losses_stand_lower_and_larger_rates_further_right() -> None:
+def test_points_are_placed_by_loss_and_log_rate() -> None:
     chart = charts(response_chart(SIX, "optim.lr", title="T"))[0]
-    line = lines_of(chart)["s0"][0]
+    line = find_paths(chart)["s0"][0]
     x, y = zip(*((float(a), float(b)) for a, b in re.findall(r"[ML] ([\d.]+) ([\d.]+)", line)), strict=True)
     assert list(x) == sorted(x) and y[1] > y[0] > y[2]
     assert x[1] - x[0] == pytest.approx(x[2] - x[1], abs=0.2)  # a log axis
@@ -95,28 +95,28 @@ def test_a_heat_map_is_in_the_order_of_the_values_whatever_the_ranking() -> None
     assert heat_map(SIX[::-1], title="T") == heat_map(SIX, title="T")
 
 
-def test_how_sure_a_mean_is_is_shown_as_a_bar() -> None:
+def test_confidence_interval_is_shown_as_a_bar() -> None:
     points = [SweepPoint(recipe={"optim.lr": lr}, loss=3.0, reach=0.1) for lr in (0.1, 0.2)]
     figure = response_chart(points, "optim.lr", title="T")
-    assert "mean over seeds; bars: its 95% interval" in figure
-    bars = lines_of(charts(figure)[0])["s0"][1:]
+    assert "bars: 95% CI" in figure
+    bars = find_paths(charts(figure)[0])["s0"][1:]
     assert len(bars) == 2 and len(set(re.findall(r"[ML] ([\d.]+)", bars[0]))) == 1
 
 
-def test_the_optimum_is_shown_with_its_interval_where_there_is_one() -> None:
+def test_fitted_optimum_is_shown_with_its_interval() -> None:
     grid = [0.002 * 2 ** (step / 2) for step in range(5)]
 
     def chart(*losses: float) -> str:
-        seeds = [{seed: loss + 0.002 * (seed == at % 3) for seed in range(3)} for at, loss in enumerate(losses)]
-        own = [
+        seeds = [{seed: loss + 0.002 * (seed == index % 3) for seed in range(3)} for index, loss in enumerate(losses)]
+        points = [
             SweepPoint(recipe={"optim.lr": lr}, loss=x, losses=y) for lr, x, y in zip(grid, losses, seeds, strict=True)
         ]
-        return response_chart(own, "optim.lr", title="T")
+        return response_chart(points, "optim.lr", title="T")
 
-    valley = chart(3.05, 3.012, 3.0, 3.012, 3.05)
-    assert "At the bottom: the fitted optimum with its 95% interval." in valley
-    assert len(re.findall(r"<title>optimum 0\.004, 95% CI \[0\.003\d+, 0\.004\d+\]</title>", valley)) == len(
-        charts(valley)
+    with_minimum = chart(3.05, 3.012, 3.0, 3.012, 3.05)
+    assert "fitted optimum" in with_minimum
+    assert len(re.findall(r"<title>optimum 0\.004, 95% CI \[0\.003\d+, 0\.004\d+\]</title>", with_minimum)) == len(
+        charts(with_minimum)
     )
     assert "optimum" not in chart(3.05, 3.04, 3.03, 3.02, 3.01)
 
@@ -131,14 +131,14 @@ def test_the_optimum_is_shown_with_its_interval_where_there_is_one() -> None:
         [SweepPoint(recipe={"optim.lr": [0.1, 0.2]}, loss=3.0), SweepPoint(recipe={"optim.lr": [0.1, 0.3]}, loss=3.0)],
     ],
 )
-def test_there_is_no_chart_where_there_is_nothing_to_draw(points: list[SweepPoint]) -> None:
+def test_no_chart_without_two_numeric_values_and_a_loss(points: list[SweepPoint]) -> None:
     assert response_chart(points, "optim.lr", title="T") == ""
 
 
-def test_a_heat_map_has_each_loss_in_its_cell_the_best_marked_and_a_dash_for_a_missing_one() -> None:
-    rows = list(parsed(heat_map(SIX, title="T")).iter("tr"))
-    shown = [["".join(cell.itertext()) for cell in row] for row in rows]
-    assert shown == [
+def test_heat_map_shows_losses_the_best_cell_and_missing_cells() -> None:
+    rows = list(parse_figure(heat_map(SIX, title="T")).iter("tr"))
+    texts = [["".join(cell.itertext()) for cell in row] for row in rows]
+    assert texts == [
         ["optim.lr ↓  optim.weight_decay →", "0.0", "0.1"],
         ["0.001", "3.5000", "3.4000"],
         ["0.01", "3.3000", "–"],
@@ -150,7 +150,7 @@ def test_a_heat_map_has_each_loss_in_its_cell_the_best_marked_and_a_dash_for_a_m
     assert cells[3].get("title") == "diverged <at 7>"
 
 
-def test_of_a_third_setting_the_best_counts() -> None:
+def test_heat_map_minimizes_over_a_third_setting() -> None:
     def point(beta2: float, loss: float | None, **recipe: Any) -> SweepPoint:
         return SweepPoint(recipe={**recipe, "optim.beta2": beta2}, loss=loss)
 

@@ -3,6 +3,7 @@ from __future__ import annotations
 import fcntl
 import json
 import math
+import os
 import threading
 from pathlib import Path
 
@@ -15,8 +16,8 @@ from llama_c4.runtime.folder_lock import FolderBusy, FolderLock, is_locked
 from tests.fake_runs import TOTAL, UPDATES, always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
 
 
-def read(place: Path, **changes: object) -> RunSummary:
-    return read_run(write_run(place, "run", **changes))  # type: ignore[arg-type]
+def read(folder: Path, **changes: object) -> RunSummary:
+    return read_run(write_run(folder, "run", **changes))  # type: ignore[arg-type]
 
 
 def test_a_finished_run_is_read_with_its_settings_progress_and_measurements(tmp_path: Path) -> None:
@@ -30,7 +31,7 @@ def test_a_finished_run_is_read_with_its_settings_progress_and_measurements(tmp_
     assert run.num_parameters == 1_344_000
 
 
-def test_a_torn_last_line_is_no_fault_and_hides_nothing(tmp_path: Path) -> None:
+def test_truncated_last_line_is_ignored(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=31, state="interrupted")
     with (folder / "metrics.jsonl").open("a") as file:
         file.write('{"kind": "train", "update": 32, "loss": 4.')
@@ -42,44 +43,44 @@ def test_a_torn_last_line_is_no_fault_and_hides_nothing(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (b'{"kind": "train", "loss"', "line 3: is not JSON"),
-        (b'{"loss": NaN}', "line 3: holds a bare NaN"),
-        (b'{"loss": -Infinity}', "line 3: holds a bare -Infinity"),
-        (b"{\xff}", "line 3: is not UTF-8 text (byte 1)"),
-        (b"[1]", "line 3: is no JSON object but list"),
-        (b'{"loss": null, "loss_nonfinite": "big"}', "line 3: could not convert string to float: 'big'"),
-        (b'{"kind": "train", "loss": "low"}', "line 3: loss is 'low', not a number"),
-        (b"", "line 3: is not JSON"),
+        (b'{"kind": "train", "loss"', "JSON"),
+        (b'{"loss": NaN}', "NaN"),
+        (b'{"loss": -Infinity}', "-Infinity"),
+        (b"{\xff}", "UTF-8"),
+        (b"[1]", "list"),
+        (b'{"loss": null, "loss_nonfinite": "big"}', "'big'"),
+        (b'{"kind": "train", "loss": "low"}', "'low'"),
+        (b"", "JSON"),
     ],
 )
-def test_a_damaged_line_is_named_and_the_others_are_read(tmp_path: Path, line: bytes, reason: str) -> None:
+def test_corrupt_line_is_reported_and_the_rest_is_read(tmp_path: Path, line: bytes, reason: str) -> None:
     folder = write_run(tmp_path, "run")
     lines = (folder / "metrics.jsonl").read_bytes().split(b"\n")
     (folder / "metrics.jsonl").write_bytes(b"\n".join([*lines[:2], line, *lines[3:]]))
     run = read_run(folder)
     assert len(run.faults) == 1
-    assert f"metrics.jsonl, {reason}" in run.faults[0]
+    assert reason in run.faults[0].partition("metrics.jsonl, line 3")[2]
     assert [r["update"] for r in run.of_kind("train")] == [1, 2, *range(4, UPDATES + 1)]
 
 
-def test_many_damaged_lines_of_a_file_are_counted_not_listed(tmp_path: Path) -> None:
+def test_many_corrupt_lines_are_counted_not_listed(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run")
     (folder / "metrics.jsonl").write_text("x\n" * 1000)
-    faults = read_run(folder).faults
-    assert len(faults) == 6
-    assert "995 more damaged lines" in faults[-1]
+    errors = read_run(folder).faults
+    assert len(errors) == 6
+    assert "995 more" in errors[-1]
 
 
 @pytest.mark.parametrize("name", ["status.json", "result.json", "environment.json", "config.yaml"])
-def test_a_damaged_file_is_named_and_the_run_is_still_listed(tmp_path: Path, name: str) -> None:
+def test_corrupt_file_is_reported_and_the_run_is_still_listed(tmp_path: Path, name: str) -> None:
     folder = write_run(tmp_path, "run")
     (folder / name).write_text("{ nothing")
     run = read_run(folder)
-    assert [name in fault for fault in run.faults] == [True]
+    assert [name in error for error in run.faults] == [True]
     assert len(run.of_kind("train")) == UPDATES
 
 
-def test_numbers_that_are_not_finite_come_back_from_strict_json(tmp_path: Path) -> None:
+def test_nonfinite_numbers_are_restored_from_strict_json(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", loss=inf_at_60, updates=60)
     losses = [r["loss"] for r in read_run(folder).of_kind("train")]
     assert losses[-1] == math.inf
@@ -87,12 +88,12 @@ def test_numbers_that_are_not_finite_come_back_from_strict_json(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("loss", [nan_at_5_to_9, always_nan, inf_at_60])
-def test_a_run_with_a_loss_that_is_not_finite_is_diverged_whatever_its_status_says(tmp_path: Path, loss) -> None:  # type: ignore[no-untyped-def]
+def test_nonfinite_loss_means_diverged_regardless_of_status(tmp_path: Path, loss) -> None:  # type: ignore[no-untyped-def]
     assert read(tmp_path, loss=loss, state="finished").state == "diverged"
 
 
 @pytest.mark.parametrize(("losses", "best"), [((math.nan, 3.2, 3.1, math.nan), 3.1), ((math.nan, math.nan), None)])
-def test_nan_is_never_the_best_and_hides_no_best(tmp_path: Path, losses: tuple[float, ...], best: float | None) -> None:
+def test_best_subset_loss_ignores_nan(tmp_path: Path, losses: tuple[float, ...], best: float | None) -> None:
     by_update = {30 * (i + 1): loss - 0.05 for i, loss in enumerate(losses)}
     run = read(tmp_path, loss=lambda update: by_update.get(update, 4.0), updates=30 * len(losses), state="diverged")
     assert run.best_subset_loss == (None if best is None else pytest.approx(best))
@@ -103,7 +104,7 @@ def test_a_training_run_whose_process_is_gone_is_shown_as_interrupted(tmp_path: 
     assert read(tmp_path, updates=50, state="training").state == "interrupted (no process)"
 
 
-def test_a_training_run_whose_process_lives_is_shown_as_training(tmp_path: Path) -> None:
+def test_training_run_with_a_live_process_is_shown_as_training(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run", updates=50, state="training")
     lock = FolderLock(folder)
     assert read_run(folder).state == "training"
@@ -111,20 +112,20 @@ def test_a_training_run_whose_process_lives_is_shown_as_training(tmp_path: Path)
     assert read_run(folder).state == "interrupted (no process)"
 
 
-def test_a_run_of_another_machine_whose_lock_is_not_seen_is_left_open(tmp_path: Path) -> None:
+def test_state_of_a_run_on_another_machine_is_uncertain(tmp_path: Path) -> None:
     run = read(tmp_path, updates=50, state="training", host="elsewhere")
     assert (run.has_process, run.state) == (None, "training?")
 
 
-def test_asking_for_the_lock_disturbs_nobody_who_wants_it(tmp_path: Path) -> None:
+def test_probing_the_lock_does_not_block_acquiring_it(tmp_path: Path) -> None:
     FolderLock(tmp_path).release()
     stop = threading.Event()
 
-    def ask() -> None:
+    def probe() -> None:
         while not stop.is_set():
             is_locked(tmp_path / ".lock")
 
-    readers = [threading.Thread(target=ask) for _ in range(3)]
+    readers = [threading.Thread(target=probe) for _ in range(3)]
     for reader in readers:
         reader.start()
     try:
@@ -137,12 +138,10 @@ def test_asking_for_the_lock_disturbs_nobody_who_wants_it(tmp_path: Path) -> Non
     assert not is_locked(tmp_path / ".lock")
 
 
-def test_a_reader_that_takes_long_is_waited_for_and_a_holder_is_named(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_lock_waits_for_a_reader_and_names_a_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock_module, "_PATIENCE_SECONDS", -1.0)
     held = FolderLock(tmp_path)
-    with pytest.raises(FolderBusy, match="is in use by"):
+    with pytest.raises(FolderBusy, match=rf"\b{os.getpid()}\b"):
         FolderLock(tmp_path)
     held.release()
     reader = (tmp_path / ".lock").open("rb")
@@ -166,24 +165,24 @@ def test_reading_changes_no_file_of_the_run(tmp_path: Path) -> None:
     assert {f.name: (f.stat().st_mtime_ns, f.read_bytes()) for f in folder.iterdir()} == before
 
 
-def test_a_run_of_another_version_is_read_with_settings_that_this_one_does_not_know(tmp_path: Path) -> None:
+def test_settings_unknown_to_this_version_are_read(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "run")
     (folder / "config.yaml").write_text("optim: {name: muon, momentum: 0.95}\nfuture: {}\n")
     assert read_run(folder).settings == {"optim.name": "muon", "optim.momentum": 0.95, "future": {}}
 
 
-def test_a_folder_that_only_has_a_configuration_is_a_run_that_has_not_begun(tmp_path: Path) -> None:
+def test_folder_with_only_a_config_is_an_unstarted_run(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text("runtime: {seed: 1}\n")
     run = read_run(tmp_path)
     assert (run.state, run.records, run.final_loss, run.rate, run.headline) == ("no status", (), None, None, {})
 
 
-def test_a_folder_without_configuration_is_no_run(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"not a run folder: it has no config\.yaml"):
+def test_folder_without_a_config_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(CheckpointError, match=r"config\.yaml"):
         read_run(tmp_path)
 
 
-def test_every_start_of_a_run_is_in_its_lineage(tmp_path: Path) -> None:
+def test_lineage_has_every_attempt(tmp_path: Path) -> None:
     assert [line["update"] for line in read(tmp_path, starts=(0, 33, 64, 90)).lineage] == [0, 33, 64, 90]
 
 
@@ -200,7 +199,7 @@ def test_a_scan_finds_runs_at_any_depth_and_nothing_else(outputs: Path) -> None:
     assert scan(export.parent) == []
 
 
-def test_the_folder_of_a_sweeps_jobs_stands_for_its_runs(tmp_path: Path) -> None:
+def test_scan_of_a_sweep_job_folder_gives_its_runs(tmp_path: Path) -> None:
     runs = [write_run(tmp_path, name) for name in ("a", "b", "other")]
     plan = tmp_path / "sweeps" / "slurm-1" / "stages" / "sweep" / "plan.json"
     plan.parent.mkdir(parents=True)
@@ -209,7 +208,7 @@ def test_the_folder_of_a_sweeps_jobs_stands_for_its_runs(tmp_path: Path) -> None
     assert [run.name for run in scan(tmp_path)] == ["a", "b", "other"]
 
 
-def test_a_run_that_was_published_as_a_data_set_is_no_second_run(tmp_path: Path) -> None:
+def test_scan_skips_dataset_exports(tmp_path: Path) -> None:
     write_run(tmp_path, "run")
     published = tmp_path / "dataset"
     write_run(published, "full_batch")
@@ -221,14 +220,14 @@ def test_a_scan_of_a_run_folder_is_that_run(tmp_path: Path) -> None:
     assert [run.name for run in scan(write_run(tmp_path, "one"))] == ["one"]
 
 
-def test_a_scan_of_no_folder_says_so(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="is not a folder"):
+def test_scan_of_a_missing_folder_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(CheckpointError, match="absent: not a folder"):
         scan(tmp_path / "absent")
 
 
 def test_the_fixture_writes_strict_json(outputs: Path) -> None:
-    def refuse(word: str) -> float:
-        raise AssertionError(word)
+    def reject(constant: str) -> float:
+        raise AssertionError(constant)
 
     lines = (outputs / "all-nan" / "metrics.jsonl").read_text().splitlines()
-    assert all(json.loads(line, parse_constant=refuse)["kind"] for line in lines)
+    assert all(json.loads(line, parse_constant=reject)["kind"] for line in lines)

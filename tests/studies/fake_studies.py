@@ -1,4 +1,4 @@
-"""Run folders of a study that has ended, with their settings and final losses alone."""
+"""Fake run folders of a finished study, with only settings and final losses."""
 
 import json
 from collections.abc import Mapping
@@ -14,12 +14,11 @@ def write_study(folder: Path, cells: Mapping[tuple[tuple[str, Any], ...], Mappin
     """Write a run for every loss.
 
     Args:
-        cells: What a recipe varies, as pairs of key and value → seed → final loss; NaN where the run diverged, None
-            where it has not ended.
+        cells: A recipe's (key, value) pairs → seed → final loss; NaN if the run diverged, None if it is unfinished.
     """
-    for at, (recipe, losses) in enumerate(cells.items()):
+    for index, (recipe, losses) in enumerate(cells.items()):
         for seed, loss in losses.items():
-            run = folder / f"run-{at}-{seed}"
+            run = folder / f"run-{index}-{seed}"
             run.mkdir(parents=True)
             tree: dict[str, dict[str, Any]] = {}
             for key, value in (SETTINGS | dict(recipe) | {"runtime.seed": seed}).items():

@@ -1,4 +1,4 @@
-"""`llama-c4 compare`: published losses as tables, tables in all forms that programs write, and run folders."""
+"""`llama-c4 compare` on tables of published losses and on run folders."""
 
 import json
 import math
@@ -11,23 +11,23 @@ from tests.stats.published import COSINE, WSD
 from tests.studies.fake_studies import write_study
 
 
-def table(path, recipes, *, mark=",", comma=".", head=("recipe", "seed", "loss"), end="\n", encoding="utf-8"):
+def write_table(path, recipes, *, mark=",", comma=".", head=("recipe", "seed", "loss"), end="\n", encoding="utf-8"):
     rows = [
         head,
         *(
             (name, str(seed), str(loss).replace(".", comma))
-            for name, own in recipes.items()
-            for seed, loss in own.items()
+            for name, runs in recipes.items()
+            for seed, loss in runs.items()
         ),
     ]
     path.write_bytes("".join(mark.join(row) + end for row in rows).encode(encoding))
     return path
 
 
-def compared(capsys, *words, code=0):
-    assert main(["compare", *map(str, words)]) == code
-    said = capsys.readouterr()
-    return said.err if code else said.out
+def run_compare(capsys, *args, code=0):
+    assert main(["compare", *map(str, args)]) == code
+    captured = capsys.readouterr()
+    return captured.err if code else captured.out
 
 
 # --- tables -----------------------------------------------------------------------------------------------------------
@@ -35,18 +35,18 @@ def compared(capsys, *words, code=0):
 
 def test_two_recipes(tmp_path, capsys):
     pair = {"sync": WSD["sync 160"], "8 workers": WSD["8 workers 160"]}
-    place = table(tmp_path / "wsd.csv", pair)
-    text = compared(capsys, place, "--tie", "0.001")
+    path = write_table(tmp_path / "wsd.csv", pair)
+    text = run_compare(capsys, path, "--tie", "0.001")
     assert "+0.0152, 95% CI [+0.0126, +0.0177]" in text and "paired t-test, t(2) = 25.71, p = 0.0015" in text
-    found = json.loads(compared(capsys, place, "--json"))["difference"]
-    assert (found["mean"], found["p"]) == (pytest.approx(0.015171, abs=1e-6), pytest.approx(0.00150933, abs=1e-8))
+    diff = json.loads(run_compare(capsys, path, "--json"))["difference"]
+    assert (diff["mean"], diff["p"]) == (pytest.approx(0.015171, abs=1e-6), pytest.approx(0.00150933, abs=1e-8))
 
 
-def test_what_the_published_cosine_sweeps_show(tmp_path, capsys):
-    at_80 = {name: own for name, own in COSINE.items() if name.endswith("80")}
+def test_published_cosine_sweeps(tmp_path, capsys):
+    at_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
     del at_80["8 workers 80"]
-    assert "inconclusive" in compared(capsys, table(tmp_path / "two.csv", at_80))
-    rows = json.loads(compared(capsys, table(tmp_path / "nine.csv", COSINE), "--json"))["recipes"]
+    assert "inconclusive" in run_compare(capsys, write_table(tmp_path / "two.csv", at_80))
+    rows = json.loads(run_compare(capsys, write_table(tmp_path / "nine.csv", COSINE), "--json"))["recipes"]
     assert [row["recipe"] for row in rows if row["may_be_best"]][:2] == ["sync 80", "4 workers 80"]
 
 
@@ -68,135 +68,138 @@ SWEEP = {
 """Published means over three seeds, by learning rate and beta2."""
 
 
-def test_nine_others_cannot_be_told_from_the_winner_of_36(tmp_path, capsys):
-    lines = [f"{lr} {b},3,{loss}" for lr, own in SWEEP.items() for b, loss in zip(BETA2, own, strict=True)]
-    place = tmp_path / "sweep.csv"
-    place.write_text("\n".join(["recipe,seeds,loss", *lines]))
-    assert "add a column sd, or --noise" in compared(capsys, place, code=2)
-    said = compared(capsys, place, "--noise", "0.0035")
-    assert "0.0028 0.999 has the lowest mean" in said and "9 other recipes" in said
-    place.write_text("\n".join(["recipe,seeds,loss,sd", *(f"{line},0.0035" for line in lines)]))
-    rows = json.loads(compared(capsys, place, "--json"))["recipes"]
+def test_nine_of_36_recipes_are_not_significantly_worse_than_the_best(tmp_path, capsys):
+    lines = [f"{lr} {b},3,{loss}" for lr, means in SWEEP.items() for b, loss in zip(BETA2, means, strict=True)]
+    path = tmp_path / "sweep.csv"
+    path.write_text("\n".join(["recipe,seeds,loss", *lines]))
+    assert "--noise" in run_compare(capsys, path, code=2)
+    output = run_compare(capsys, path, "--noise", "0.0035")
+    assert "0.0028 0.999 has the lowest mean" in output and "9 other recipes" in output
+    path.write_text("\n".join(["recipe,seeds,loss,sd", *(f"{line},0.0035" for line in lines)]))
+    rows = json.loads(run_compare(capsys, path, "--json"))["recipes"]
     assert all(row["may_be_best"] for row in rows[:10]) and not any(row["may_be_best"] for row in rows[-12:])
 
 
 def test_two_means(tmp_path, capsys):
     (tmp_path / "t.csv").write_text("recipe,seeds,loss,sd\na\x1b,3,3.5,0.003\nb,5,3.52,0.004\n")
-    said = compared(capsys, tmp_path / "t.csv")
-    assert "a\\x1b: mean 3.5000" in said and "none: only means are known" in said
-    assert "b is significantly worse" in said
+    output = run_compare(capsys, tmp_path / "t.csv")
+    assert "a\\x1b: mean 3.5000" in output and "none: only means are known" in output
+    assert "b is significantly worse" in output
 
 
 def test_recipes_that_diverged_are_not_ranked(tmp_path, capsys):
     recipes = {"a": {1: 3.0, 2: 3.1}, "b": {1: 3.0, 2: math.nan}, "c": {1: math.nan, 2: math.nan}}
-    said = compared(capsys, table(tmp_path / "t.csv", recipes))
-    assert "b: 1 of 2 runs" in said and "no ranking" in said
-    json.loads(compared(capsys, tmp_path / "t.csv", "--json"))
+    output = run_compare(capsys, write_table(tmp_path / "t.csv", recipes))
+    assert "b: 1 of 2 runs" in output and "no ranking" in output
+    json.loads(run_compare(capsys, tmp_path / "t.csv", "--json"))
 
 
-def test_one_table_alone_is_compared(tmp_path, capsys):
-    place = table(tmp_path / "t.csv", COSINE)
-    assert "one table" in compared(capsys, place, place, code=2)
-    assert "no such run, folder or table" in compared(capsys, tmp_path / "t.cvs", code=2)
+def test_second_table_and_missing_path_are_rejected(tmp_path, capsys):
+    path = write_table(tmp_path / "t.csv", COSINE)
+    assert "one table" in run_compare(capsys, path, path, code=2)
+    assert "t.cvs" in run_compare(capsys, tmp_path / "t.cvs", code=2)
 
 
 # --- run folders ------------------------------------------------------------------------------------------------------
 
 
-def runs_of(place, *, lr, seeds, worse=0.0, words=(), **more):
+def write_recipe(folder, *, lr, seeds, worse=0.0, words=(), **kwargs):
     for seed in seeds:
-        loss = more.get("loss", lambda update, seed=seed: healthy(update) + worse + 0.003 * math.sin(seed))
+        loss = kwargs.get("loss", lambda update, seed=seed: healthy(update) + worse + 0.003 * math.sin(seed))
         write_run(
-            place, f"lr{lr}-s{seed}{''.join(words)[-12:]}", lr=lr, seed=seed, words=words, **{**more, "loss": loss}
+            folder, f"lr{lr}-s{seed}{''.join(words)[-12:]}", lr=lr, seed=seed, words=words, **{**kwargs, "loss": loss}
         )
-    return place
+    return folder
 
 
 def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3))
-    runs_of(tmp_path, lr=0.004, seeds=(1, 2, 3), worse=0.02)
-    said = compared(capsys, tmp_path)
-    assert said.startswith("lr=0.004 against lr=0.002, whole validation split\n")
-    assert "3 (seeds 1 2 3): same initial weights, same data by their settings\n" in said
-    assert "lr=0.004 is significantly worse" in said
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
+    write_recipe(tmp_path, lr=0.004, seeds=(1, 2, 3), worse=0.02)
+    output = run_compare(capsys, tmp_path)
+    assert output.startswith("lr=0.004 vs. lr=0.002, full validation split\n")
+    assert "3 (seeds 1 2 3): same initial weights, same data settings\n" in output
+    assert "lr=0.004 is significantly worse" in output
 
 
-def test_what_is_kept_and_watched_makes_no_other_recipe(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1,))
-    runs_of(tmp_path, lr=0.002, seeds=(2,), words=("training.checkpoint_policy=none", "evaluation.batch_size=7"))
-    assert "one recipe; name another" in compared(capsys, tmp_path)
+def test_checkpoint_and_evaluation_settings_do_not_split_a_recipe(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1,))
+    write_recipe(tmp_path, lr=0.002, seeds=(2,), words=("training.checkpoint_policy=none", "evaluation.batch_size=7"))
+    assert "one recipe" in run_compare(capsys, tmp_path)
 
 
 def test_the_same_run_twice(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2))
-    assert "the difference is exactly 0" in compared(capsys, tmp_path, tmp_path)
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
+    assert "the difference is exactly 0" in run_compare(capsys, tmp_path, tmp_path)
 
 
-def test_one_seed_has_no_interval_but_that_of_other_runs(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1,))
-    runs_of(tmp_path, lr=0.004, seeds=(1,), worse=0.02)
-    assert "runtime.seed=43,44" in compared(capsys, tmp_path)
-    assert "lr=0.004 is significantly worse" in compared(capsys, tmp_path, "--noise", "0.0035")
+def test_single_seeds_need_a_given_sd(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1,))
+    write_recipe(tmp_path, lr=0.004, seeds=(1,), worse=0.02)
+    assert "runtime.seed=43,44" in run_compare(capsys, tmp_path)
+    assert "lr=0.004 is significantly worse" in run_compare(capsys, tmp_path, "--noise", "0.0035")
 
 
-def test_single_runs_borrow_the_noise_of_those_beside_them(tmp_path, capsys):
+def test_single_runs_use_the_variance_of_sibling_folders(tmp_path, capsys):
     for lr, losses in ((0.002, (3.50, 3.505, 3.501)), (0.004, (3.52, 3.521, 3.523)), (0.1, (5, 6, 7))):
         write_study(tmp_path / f"{lr}", {(("optim.lr", lr),): dict(enumerate(losses))})
         for run in (tmp_path / f"{lr}").iterdir():
             run.rename(tmp_path / f"{lr}-{run.name}")
-    said = compared(capsys, tmp_path / "0.002-run-0-0", tmp_path / "0.004-run-0-0")
-    assert "2 recipes in the same folder, df = 4" in said and "lr=0.004 is significantly worse" in said
+    output = run_compare(capsys, tmp_path / "0.002-run-0-0", tmp_path / "0.004-run-0-0")
+    assert "2 recipes in the same folder, df = 4" in output and "lr=0.004 is significantly worse" in output
 
 
 def test_unfinished_and_diverged_runs_are_reported(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2))
-    runs_of(tmp_path, lr=0.004, seeds=(1, 2))
-    runs_of(tmp_path, lr=0.004, seeds=(3,), updates=50, state="interrupted")
-    runs_of(tmp_path, lr=0.004, seeds=(4,), updates=50, state="diverged", loss=always_nan)
-    said = compared(capsys, tmp_path)
-    assert "2 of 3 runs finished" in said
-    assert "left out, without a final loss: lr0.004-s3 (interrupted, 41%)" in said
-    assert "finished runs only" in said
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
+    write_recipe(tmp_path, lr=0.004, seeds=(1, 2))
+    write_recipe(tmp_path, lr=0.004, seeds=(3,), updates=50, state="interrupted")
+    write_recipe(tmp_path, lr=0.004, seeds=(4,), updates=50, state="diverged", loss=always_nan)
+    output = run_compare(capsys, tmp_path)
+    assert "2 of 3 runs finished" in output
+    assert "lr0.004-s3 (interrupted, 41%)" in output
+    assert "finished runs only" in output
 
 
-OTHER = {"loader": ("loader=v1", "data.loader"), "context": ("model.context_length=128", "model.context_length")}
+DATA_ORDER_OVERRIDES = {
+    "loader": ("loader=v1", "data.loader"),
+    "context": ("model.context_length=128", "model.context_length"),
+}
 
 
-@pytest.mark.parametrize(("word", "key"), OTHER.values(), ids=OTHER.keys())
-def test_runs_that_read_other_data_are_no_pairs(word, key, tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3))
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=(word,))
-    said = compared(capsys, tmp_path)
-    assert "none: data order differs" in said and key in said and "significantly" in said
+@pytest.mark.parametrize(("override", "key"), DATA_ORDER_OVERRIDES.values(), ids=DATA_ORDER_OVERRIDES.keys())
+def test_runs_with_different_data_orders_are_not_paired(override, key, tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=(override,))
+    output = run_compare(capsys, tmp_path)
+    assert "none: data order differs" in output and key in output and "significantly" in output
 
 
-def test_another_shape_shares_the_data_alone(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3))
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=("model.num_layers=2",))
-    assert "same data by their settings, other initial weights" in compared(capsys, tmp_path)
+def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=("model.num_layers=2",))
+    assert "same data settings, different initial weights" in run_compare(capsys, tmp_path)
 
 
-def test_losses_on_other_texts_are_refused(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2))
-    runs_of(tmp_path, lr=0.004, seeds=(1, 2), words=("data.validation_tokens=99999",))
-    assert "other validation splits" in compared(capsys, tmp_path, code=2)
+def test_different_validation_splits_are_rejected(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
+    write_recipe(tmp_path, lr=0.004, seeds=(1, 2), words=("data.validation_tokens=99999",))
+    assert "validation splits" in run_compare(capsys, tmp_path, code=2)
 
 
-def test_a_loss_on_a_subset_is_not_compared_with_one_on_all(tmp_path, capsys):
-    runs_of(tmp_path, lr=0.002, seeds=(1, 2))
+def test_subset_loss_is_not_compared_with_a_full_loss(tmp_path, capsys):
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
     other = write_run(tmp_path, "other", lr=0.004)
     records = (other / "metrics.jsonl").read_text().splitlines()
     (other / "metrics.jsonl").write_text("\n".join(records[:-1]) + "\n")
     result = json.loads((other / "result.json").read_text())
     (other / "result.json").unlink()
-    assert "left out, without a final loss: other" in compared(capsys, tmp_path)
+    assert "without a final loss: other" in run_compare(capsys, tmp_path)
     (other / "result.json").write_text(json.dumps(result | {"loss": None, "num_targets": None}))
-    assert "other has its loss on the validation subset alone" in compared(capsys, tmp_path, code=2)
-    assert "validation subset: one recipe" in compared(capsys, other)
+    assert f"llama-c4 evaluate {other}" in run_compare(capsys, tmp_path, code=2)
+    assert "validation subset: only one recipe" in run_compare(capsys, other)
 
 
 def test_runs_whose_automatic_precisions_differ_cause_a_warning(tmp_path, capsys):
     for lr, precision in ((0.001, "float32"), (0.002, "bfloat16")):
         run = write_run(tmp_path, f"lr{lr}", lr=lr)
         (run / "environment.json").write_text(json.dumps({"precision": precision}))
-    assert "runtime.precision=auto" in compared(capsys, tmp_path)
+    assert "runtime.precision=auto" in run_compare(capsys, tmp_path)

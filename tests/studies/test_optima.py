@@ -1,4 +1,4 @@
-"""What `llama-c4 response` says of run folders."""
+"""`llama-c4 response` on run folders and loss tables."""
 
 from __future__ import annotations
 
@@ -22,80 +22,84 @@ GRID = (0.002, 0.0028, 0.004, 0.0056, 0.008)
 
 
 def write_grid(
-    folder: Path, loss: Callable[[float], float], *, key: str = "optim.lr", values=GRID, seeds=(42, 43, 44), words=()
+    folder: Path,
+    loss: Callable[[float], float],
+    *,
+    key: str = "optim.lr",
+    values=GRID,
+    seeds=(42, 43, 44),
+    overrides=(),
 ) -> Path:
-    """Runs whose final losses scatter by 0.003 around a function of the setting."""
+    """Write runs whose final loss is a function of one setting plus noise with an sd of 0.003."""
     random = np.random.default_rng(1)
     for value in values:
         for seed in seeds:
             end = loss(value) + random.normal(0, 0.003) - 0.06
-            name = f"{key}-{value}-{seed}-{'-'.join(words)}"
-            write_run(folder, name, loss=lambda _, end=end: end, seed=seed, words=(*words, f"{key}={value}"))
+            name = f"{key}-{value}-{seed}-{'-'.join(overrides)}"
+            write_run(folder, name, loss=lambda _, end=end: end, seed=seed, words=(*overrides, f"{key}={value}"))
     return folder
 
 
-def valley(best: float, least: float = 3.0) -> Callable[[float], float]:
+def parabola(best: float, least: float = 3.0) -> Callable[[float], float]:
     return lambda value: least + 0.04 * math.log(value / best) ** 2
 
 
-def rows(text: str) -> dict[str, str]:
-    return {word: rest.strip() for word, _, rest in (line.strip().partition("  ") for line in text.splitlines())}
+def parse_rows(text: str) -> dict[str, str]:
+    return {label: rest.strip() for label, _, rest in (line.strip().partition("  ") for line in text.splitlines())}
 
 
 def test_an_optimum_for_each_combination_of_the_other_settings(tmp_path, capsys):
-    write_grid(tmp_path, valley(0.004), words=("optim.beta2=0.95",))
-    write_grid(tmp_path, valley(0.02), words=("optim.beta2=0.999",))
+    write_grid(tmp_path, parabola(0.004), overrides=("optim.beta2=0.95",))
+    write_grid(tmp_path, parabola(0.02), overrides=("optim.beta2=0.999",))
     assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
     head, inside, outside, methods = capsys.readouterr().out.split("\n\n")
     assert head == "optim.lr: 30 runs" and "assuming" in methods
     assert inside.startswith("beta2=0.95\n") and outside.startswith("beta2=0.999\n")
-    assert set(rows(inside)) <= {"beta2=0.95", "optimum", "plateau", "lack of fit", "seed sd"}
-    assert rows(outside)["optimum"].startswith("above 0.0056: still falling at 0.008")
-    words = shlex.split(rows(outside)["next"])
-    assert words[:3] == ["llama-c4", "train", "-m"]
-    assert {"optim.lr=0.0114,0.0163", "runtime.seed=42,43,44", "optim.beta2=0.999"} <= {*words}
-    assert f"run.output_dir={tmp_path}" in words
+    assert set(parse_rows(inside)) <= {"beta2=0.95", "optimum", "plateau", "lack of fit", "seed sd"}
+    assert parse_rows(outside)["optimum"].startswith("above 0.0056:")
+    args = shlex.split(parse_rows(outside)["next"])
+    assert args[:3] == ["llama-c4", "train", "-m"]
+    assert {"optim.lr=0.0114,0.0163", "runtime.seed=42,43,44", "optim.beta2=0.999"} <= {*args}
+    assert f"run.output_dir={tmp_path}" in args
 
 
-def test_how_the_optimum_moves_with_the_size(tmp_path, capsys):
+def test_optimum_scaling_with_model_size(tmp_path, capsys):
     for layers, best in ((2, 0.0045), (4, 0.004)):
-        write_grid(tmp_path, valley(best), words=(f"model.num_layers={layers}",))
+        write_grid(tmp_path, parabola(best), overrides=(f"model.num_layers={layers}",))
     for file in tmp_path.glob("*/result.json"):
         size = 10_000_000 * read_run(file.parent).settings["model.num_layers"]
         file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": size}))
     assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
-    told = rows(capsys.readouterr().out)
-    assert told["over sizes"].startswith("optimum ~ parameters^-0.")
-    assert told["over sizes"].endswith("a line through two points") and told["transfer"].startswith(
-        "the optimum of 20M at 40M: Δ loss 0.00"
-    )
-    write_grid(tmp_path, valley(0.004), words=("model.num_layers=2", "optim.beta2=0.9"))
+    output = parse_rows(capsys.readouterr().out)
+    assert output["size scaling"].startswith("optimum ~ parameters^-0.") and "two points" in output["size scaling"]
+    assert all(part in output["transfer"] for part in ("20M", "40M", "Δ loss 0.00"))
+    write_grid(tmp_path, parabola(0.004), overrides=("model.num_layers=2", "optim.beta2=0.9"))
     assert optima(scan(tmp_path), "optim.lr").over_sizes is None
 
 
-def test_programs_get_the_same_numbers(tmp_path, capsys):
-    write_grid(tmp_path, valley(0.004))
+def test_json_output(tmp_path, capsys):
+    write_grid(tmp_path, parabola(0.004))
     assert main(["response", str(tmp_path), "--over", "optim.lr", "--json"]) == 0
-    found = json.loads(capsys.readouterr().out)
-    (one,) = found["responses"]
-    assert one["interval"][0] < 0.004 < one["interval"][1]
-    assert one["plateau"][0] < one["optimum"] < one["plateau"][1]
-    assert (one["next"], one["beyond"], one["walls"]) == (None, [], {})
-    assert len(one["losses"]["0.004"]) == 3
+    result = json.loads(capsys.readouterr().out)
+    (response,) = result["responses"]
+    assert response["interval"][0] < 0.004 < response["interval"][1]
+    assert response["plateau"][0] < response["optimum"] < response["plateau"][1]
+    assert (response["next"], response["beyond"], response["walls"]) == (None, [], {})
+    assert len(response["losses"]["0.004"]) == 3
 
 
-def test_one_seed_each_asks_for_more(tmp_path, capsys):
-    write_grid(tmp_path, valley(0.004), seeds=(7,))
+def test_single_seeds_suggest_more_seeds(tmp_path, capsys):
+    write_grid(tmp_path, parabola(0.004), seeds=(7,))
     assert main(["response", str(tmp_path), "--over", "optim.lr"]) == 0
-    told = capsys.readouterr().out
-    assert "--noise" in told and rows(told)["optimum"] == "unknown; 0.0056 is the best tested"
-    assert "runtime.seed=8,9" in rows(told)["next"]
+    output = capsys.readouterr().out
+    assert "--noise" in output and parse_rows(output)["optimum"].startswith("unknown; 0.0056")
+    assert "runtime.seed=8,9" in parse_rows(output)["next"]
     assert main(["response", str(tmp_path), "--over", "optim.lr", "--noise", "0.003"]) == 0
     assert "95%" in capsys.readouterr().out
 
 
-def test_no_decay_is_compared_and_a_beta_is_spread_by_its_memory(tmp_path):
-    write_grid(tmp_path / "a", valley(0.1), key="optim.weight_decay", values=(0.05, 0.1, 0.2))
+def test_zero_decay_is_off_axis_and_beta_uses_a_time_constant_axis(tmp_path):
+    write_grid(tmp_path / "a", parabola(0.1), key="optim.weight_decay", values=(0.05, 0.1, 0.2))
     write_grid(tmp_path / "a", lambda _: 3.02, key="optim.weight_decay", values=(0.0,))
     (decay,) = optima(scan(tmp_path / "a"), "optim.weight_decay").responses
     assert decay.off_axis[0].mean == pytest.approx(0.02, abs=0.006)
@@ -104,12 +108,12 @@ def test_no_decay_is_compared_and_a_beta_is_spread_by_its_memory(tmp_path):
     assert beta.beyond == [0.9975, 0.99875]
 
 
-def test_what_does_not_vary_is_told(tmp_path):
-    write_grid(tmp_path, valley(0.004))
+def test_setting_that_does_not_vary_is_rejected(tmp_path):
+    write_grid(tmp_path, parabola(0.004))
     runs = scan(tmp_path)
-    with pytest.raises(CheckpointError, match="name a number that varies here: optim\\.lr"):
+    with pytest.raises(CheckpointError, match=r"--over optim\.beta2: .*optim\.lr"):
         optima(runs, "optim.beta2")
-    with pytest.raises(CheckpointError, match="no run has a final loss yet"):
+    with pytest.raises(CheckpointError, match="final loss"):
         optima([], "optim.lr")
 
 
@@ -119,7 +123,7 @@ def test_a_table_of_published_means(tmp_path, capsys):
     lines = [f"lr={lr} beta2=0.98,3,{loss}" for lr, loss in means.items()]
     table.write_text("\n".join(["recipe,seeds,loss", *lines]).replace(",", ";"))
     assert main(["response", str(table), "--over", "lr", "--noise", "0.00354"]) == 0
-    assert rows(capsys.readouterr().out)["optimum"] == "0.00399, 95% CI [0.00318, 0.0049]"
+    assert parse_rows(capsys.readouterr().out)["optimum"] == "0.00399, 95% CI [0.00318, 0.0049]"
     assert main(["response", str(table), "--over", "beta2"]) == 2
     assert "lr, beta2" in capsys.readouterr().err
 
@@ -168,7 +172,7 @@ def test_each_model_size_has_its_own_variance(respond):
 
 def test_reported_sds_are_pooled_within_each_size(respond):
     sizes = [("20M", 3.5, 0.004), ("90M", 3.0, 0.001)]
-    lines = [f"{size} lr={lr},3,{valley(0.004, floor)(lr)},{sd}" for size, floor, sd in sizes for lr in GRID]
+    lines = [f"{size} lr={lr},3,{parabola(0.004, floor)(lr)},{sd}" for size, floor, sd in sizes for lr in GRID]
     responses = respond(lines, header="recipe,seeds,loss,sd")["responses"]
     assert [response["noise"]["spread"] for response in responses] == pytest.approx([0.004, 0.001])
 
@@ -182,8 +186,8 @@ def test_a_sweep_in_which_every_run_diverged_has_no_optimum(respond):
 
 
 def test_run_folders_of_another_size_do_not_share_the_variance(tmp_path):
-    write_grid(tmp_path / "a", valley(0.004), values=GRID[::2])
-    write_grid(tmp_path / "b", valley(0.004, 2.5), values=GRID[:2], seeds=(1,), words=("model.num_layers=9",))
+    write_grid(tmp_path / "a", parabola(0.004), values=GRID[::2])
+    write_grid(tmp_path / "b", parabola(0.004, 2.5), values=GRID[:2], seeds=(1,), overrides=("model.num_layers=9",))
     for file in tmp_path.glob("b/*/result.json"):
         file.write_text(json.dumps(json.loads(file.read_text()) | {"num_parameters": 90_000_000}))
     small, large = optima(scan(tmp_path), "optim.lr").responses

@@ -1,4 +1,4 @@
-"""What is said of recipes in the order of their losses, with published losses."""
+"""Ranking recipes and summarizing the ranking, mostly on published losses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ AT_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
 ONE_SEED = {name: {42: runs[42]} for name, runs in AT_80.items()}
 
 
-def test_an_order_is_told_with_what_it_does_not_show() -> None:
+def test_summary_names_the_contenders() -> None:
     ranking = ranking_of(AT_80)
     assert ranking.rivals == ["4 workers 80", "8 workers 80"]
     assert "4 workers 80 and 8 workers 80" in verdicts(ranking)[0]
@@ -29,13 +29,13 @@ def test_an_order_is_told_with_what_it_does_not_show() -> None:
     assert with_reach(ranking.places[0]) == f"3.3474 ± {half_width:.4f}"
 
 
-def test_one_run_each_has_no_interval_but_the_way_to_one() -> None:
+def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
     ranking = ranking_of(ONE_SEED)
-    assert [place.recipe for place in ranking.places] == ["sync 80", "4 workers 80", "8 workers 80"]
+    assert [entry.recipe for entry in ranking.places] == ["sync 80", "4 workers 80", "8 workers 80"]
     assert (with_reach(ranking.places[1]), behind_words(ranking.places[1])) == ("3.3497", "+0.0042")
-    nothing, needed = verdicts(ranking)
-    assert nothing.startswith("No significance test") and nothing.endswith("runtime.seed=43,44.")
-    assert "0.0042 lower" in needed and "less than 0.0015" in needed  # 0.004156 / (1.96 √2)
+    no_test, sd_hint = verdicts(ranking)
+    assert no_test.startswith("No significance test") and no_test.endswith("runtime.seed=43,44.")
+    assert "0.0042 lower" in sd_hint and "less than 0.0015" in sd_hint  # 0.004156 / (1.96 √2)
 
 
 def test_borrowed_noise_is_marked() -> None:
@@ -47,36 +47,36 @@ def test_borrowed_noise_is_marked() -> None:
     assert ranking_of(AT_80, (noise, "stage 20m")).lender == ""
 
 
-def test_luck_that_a_seed_gives_to_all_recipes_picks_no_winner() -> None:
-    random, low, said = np.random.default_rng(1), [], []
+def test_selection_bias_excludes_the_shared_seed_effect() -> None:
+    random, actual_bias, predicted_bias = np.random.default_rng(1), [], []
     for _ in range(300):
         losses = 3 + random.normal(0, 0.02, 3) + random.normal(0, 0.003, (6, 3))
-        ranking = ranking_of({str(at): dict(enumerate(own.tolist())) for at, own in enumerate(losses)})
-        low.append(losses.mean() - ranking.places[0].loss)
-        said.append(ranking.luck)
-    assert np.mean(said) == pytest.approx(np.mean(low), rel=0.1)
+        ranking = ranking_of({str(index): dict(enumerate(runs.tolist())) for index, runs in enumerate(losses)})
+        actual_bias.append(losses.mean() - ranking.places[0].loss)
+        predicted_bias.append(ranking.luck)
+    assert np.mean(predicted_bias) == pytest.approx(np.mean(actual_bias), rel=0.1)
 
 
-def test_a_recipe_far_behind_has_its_own_variance() -> None:
+def test_distant_recipe_uses_its_own_variance() -> None:
     near = {"a": {1: 3.0, 2: 3.002}, "b": {1: 3.01, 2: 3.012}}
-    places = {place.recipe: place for place in ranking_of(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).places}
-    assert places["c"].reach == pytest.approx(4.3027 * 0.05, rel=1e-4)  # its own sd, the prior's 2 df
-    assert (places["d"].reach, places["d"].behind_low, places["d"].may_be_best) == (None, None, False)
+    entries = {entry.recipe: entry for entry in ranking_of(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).places}
+    assert entries["c"].reach == pytest.approx(4.3027 * 0.05, rel=1e-4)  # its own sd, the prior's 2 df
+    assert (entries["d"].reach, entries["d"].behind_low, entries["d"].may_be_best) == (None, None, False)
 
 
-def test_two_recipes_are_as_far_apart_as_their_pairs_say() -> None:
+def test_two_recipes_use_the_paired_test() -> None:
     ranking = ranking_of({"a": {1: 3.54, 2: 3.49}, "b": {1: 3.542, 2: 3.491}})
     assert behind_words(ranking.places[1]) == "+0.0015 [-0.0049, +0.0079], p = 0.20"  # 0.0015 ± 12.706 · 0.0005
     assert ranking.nearest is not None
     assert ranking.nearest.freedom == 1
 
 
-def test_a_clear_winner_is_said_to_be_one() -> None:
+def test_clear_winner_is_reported_as_significant() -> None:
     assert verdicts(ranking_of(AT_80 | {"new": {42: 3.2, 43: 3.201}}))[0].startswith("new is significantly")
     assert verdicts(ranking_of({"": {1: 3.0, 2: 3.1}})) == []
 
 
-def test_of_many_names_the_first_are_said() -> None:
+def test_long_name_lists_are_truncated() -> None:
     assert [listed(list("abcdefgh")[:n]) for n in (1, 2, 5, 8)] == [
         "a",
         "a and b",
@@ -85,7 +85,7 @@ def test_of_many_names_the_first_are_said() -> None:
     ]
 
 
-def test_a_page_says_who_has_diverged_or_goes_on(tmp_path: Path) -> None:
+def test_seed_table_counts_diverged_and_unfinished_runs(tmp_path: Path) -> None:
     for lr in (0.001, 0.002):
         for seed in (1, 2):
             write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda u, s=seed, r=lr: healthy(u) + s / 100 + r)
@@ -96,8 +96,8 @@ def test_a_page_says_who_has_diverged_or_goes_on(tmp_path: Path) -> None:
     assert page.count("±") == 2  # the mean of the other recipe, and the caption
 
 
-def test_runs_with_the_same_settings_but_other_folders_are_one_recipe(tmp_path: Path) -> None:
-    for place in ("a", "b"):
-        write_run(tmp_path / place, "run")
+def test_same_settings_in_different_folders_are_one_recipe(tmp_path: Path) -> None:
+    for parent in ("a", "b"):
+        write_run(tmp_path / parent, "run")
     (recipe,) = recipes_of(scan(tmp_path))
     assert len(recipe.runs) == 2 and len(recipe.losses) == 1 and not seeds_together(scan(tmp_path))

@@ -1,4 +1,4 @@
-"""The rows that programs get about the recipes of a study."""
+"""The rows of `llama_c4.recipes`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.fake_runs import UPDATES, healthy, write_run
 
 @pytest.fixture
 def study(tmp_path: Path) -> Path:
-    """Two recipes 0.001 apart, seeds 0.01 apart, and one of which a seed diverged."""
+    """Two recipes 0.001 apart with seeds 0.01 apart, and a third recipe with a diverged seed."""
     for lr in (0.002, 0.001):
         for seed in (1, 2):
             write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda u, s=seed, r=lr: healthy(u) + s / 100 + r)
@@ -26,7 +26,7 @@ def study(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_row_has_the_settings_the_mean_and_how_sure_it_is(study: Path) -> None:
+def test_row_has_settings_mean_and_interval(study: Path) -> None:
     best, second, diverged = llama_c4.recipes(study)
     assert [row["optim.lr"] for row in (best, second, diverged)] == [0.001, 0.002, 0.5]
     assert best["loss"] == pytest.approx(healthy(UPDATES) + 0.06 + 0.015 + 0.001)
@@ -36,14 +36,14 @@ def test_a_row_has_the_settings_the_mean_and_how_sure_it_is(study: Path) -> None
     assert (diverged["loss"], diverged["diverged"], diverged["seeds"]) == (None, 1, 1)
 
 
-def test_w_and_b_gets_what_the_study_says_of_the_recipe_of_a_run(study: Path) -> None:
+def test_wandb_records_have_the_statistics_of_each_runs_recipe(study: Path) -> None:
     records = study_records(scan(study))
     assert {path.name for path in records} == {"0.001-1", "0.001-2", "0.002-1", "0.002-2"}
     assert records[study / "0.002-1"]["behind"] == pytest.approx(0.001)
     assert study_records(scan(study / "0.002-1")) == {}
 
 
-def test_it_needs_no_torch(study: Path) -> None:
+def test_recipes_does_not_import_torch(study: Path) -> None:
     code = f"import sys, llama_c4; llama_c4.recipes({str(study)!r}); print('torch' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "False\n"

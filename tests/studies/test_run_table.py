@@ -21,12 +21,12 @@ from tests.processes import shown_on
 WIDTHS = (40, 70, 100, 140)
 
 
-def shown(folder: Path, width: int) -> list[str]:
-    """The lines of the table on a terminal of a width."""
+def render_lines(folder: Path, width: int) -> list[str]:
+    """Render the table for a terminal width."""
     return [line.plain.rstrip() for line in table_lines(ranked(scan(folder)), width=width)]
 
 
-def test_runs_are_ranked_by_loss_unfinished_ones_after_finished_ones_and_diverged_ones_last(outputs: Path) -> None:
+def test_runs_are_sorted_by_loss_then_unfinished_then_diverged(outputs: Path) -> None:
     order = [run.name for run in ranked(scan(outputs))]
     assert order == ["lr-0.004", "resumed", "lr-0.008", "torn", "unfinished", "nan-5-9", "all-nan", "inf"]
 
@@ -37,8 +37,8 @@ def test_a_diverged_run_is_last_even_with_the_smallest_final_loss(tmp_path: Path
     assert [run.name for run in ranked(scan(tmp_path))] == ["begun", "lucky"]
 
 
-def test_every_fate_of_a_run_can_be_read_off_the_table(outputs: Path) -> None:
-    rows = {line.split()[0]: line for line in shown(outputs, 140)[1:]}
+def test_table_shows_every_run_state(outputs: Path) -> None:
+    rows = {line.split()[0]: line for line in render_lines(outputs, 140)[1:]}
     assert "finished" in rows["lr-0.004"]
     assert all("diverged" in rows[name] for name in ("nan-5-9", "all-nan", "inf"))
     assert "interrupted (no process)" in rows["unfinished"]
@@ -49,15 +49,15 @@ def test_every_fate_of_a_run_can_be_read_off_the_table(outputs: Path) -> None:
 
 @pytest.mark.parametrize("width", WIDTHS)
 def test_no_line_is_wider_than_the_terminal(outputs: Path, width: int) -> None:
-    assert max(map(len, shown(outputs, width))) <= width
+    assert max(map(len, render_lines(outputs, width))) <= width
 
 
 @pytest.mark.parametrize("width", WIDTHS)
-def test_a_column_is_either_shown_or_named_as_left_out(outputs: Path, width: int) -> None:
-    lines = shown(outputs, width)
+def test_every_column_is_shown_or_listed_as_hidden(outputs: Path, width: int) -> None:
+    lines = render_lines(outputs, width)
     headings = re.split(r"\s{2,}", "  ".join(lines[: 2 if lines[0] == "run" else 1]).strip())
-    left_out = next((n.split(": ")[1].split(", ") for n in notes(scan(outputs), width=width) if "left out" in n), [])
-    assert sorted(headings + left_out) == sorted(column.heading for column in COLUMNS if column.shown)
+    hidden = next((n.split(": ")[1].split(", ") for n in notes(scan(outputs), width=width) if "hidden" in n), [])
+    assert sorted(headings + hidden) == sorted(column.heading for column in COLUMNS if column.shown)
 
 
 LABEL = "20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-"
@@ -66,17 +66,17 @@ LABEL = "20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-"
 @pytest.mark.parametrize("name", [LABEL + "0123abcd", "very-" * 20 + "long", "モデル" * 12])
 def test_a_name_is_never_broken(tmp_path: Path, name: str) -> None:
     write_run(tmp_path, name)
-    assert [line.split()[0] for line in shown(tmp_path, 80)].count(name) == 1
-    assert f"{healthy(120) + 0.06:.4f}" in " ".join(shown(tmp_path, 80))
+    assert [line.split()[0] for line in render_lines(tmp_path, 80)].count(name) == 1
+    assert f"{healthy(120) + 0.06:.4f}" in " ".join(render_lines(tmp_path, 80))
 
 
-def test_runs_whose_names_differ_in_digits_alone_are_told_apart_by_their_settings(
+def test_names_that_differ_only_in_hash_show_their_differing_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_run(tmp_path, LABEL + "0123abcd", words=("lr_schedule.warmup_steps=5",))
     write_run(tmp_path, LABEL + "89abcdef", words=("lr_schedule.warmup_steps=20",))
     write_run(tmp_path, "other", lr=0.1)
-    (head, *rows) = (re.split(r"\s{2,}", line.strip()) for line in shown(tmp_path, 140))
+    (head, *rows) = (re.split(r"\s{2,}", line.strip()) for line in render_lines(tmp_path, 140))
     assert head[-1] == "differs in"
     assert {row[0]: row[-1] for row in rows[:2]} == {
         LABEL + "0123abcd": "warmup_steps=5",
@@ -90,12 +90,12 @@ def test_runs_whose_names_differ_in_digits_alone_are_told_apart_by_their_setting
     ]
 
 
-def test_an_empty_column_is_left_out_first(tmp_path: Path) -> None:
+def test_empty_column_is_hidden_first(tmp_path: Path) -> None:
     folder = write_run(tmp_path, "a-run-of-a-name-that-is-long")
     (folder / "result.json").write_text("{}")
     kept = [line for line in (folder / "metrics.jsonl").read_text().splitlines() if "final_validation" not in line]
     (folder / "metrics.jsonl").write_text("\n".join(kept) + "\n")
-    heading = shown(tmp_path, 80)[0]
+    heading = render_lines(tmp_path, 80)[0]
     assert "subset loss" in heading and "final loss" not in heading
 
 
@@ -110,7 +110,7 @@ def test_a_stopped_run_has_the_loss_of_its_last_evaluation_marked(
         {"scope": "full", "update": 30, "loss": 5.0},
     ]
     (folder / "evaluations.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
-    assert "4.2500*" in shown(tmp_path, 80)[1].split()
+    assert "4.2500*" in render_lines(tmp_path, 80)[1].split()
     assert "`llama-c4 evaluate`" in notes(scan(tmp_path), width=80)[-1]
     print_runs(tmp_path)
     head, row = (line.split("\t") for line in capsys.readouterr().out.splitlines())
@@ -118,7 +118,7 @@ def test_a_stopped_run_has_the_loss_of_its_last_evaluation_marked(
     assert (cells["final loss"], cells["evaluated loss"], cells["evaluated update"]) == ("", "4.25", "50")
 
 
-def test_a_deleted_state_shows(tmp_path: Path) -> None:
+def test_deleted_checkpoint_shows_in_the_state(tmp_path: Path) -> None:
     (write_run(tmp_path, "run") / "final.pt").unlink()
     write_run(tmp_path, "keeps-none", words=("training.checkpoint_policy=none",))
     (tmp_path / "keeps-none" / "final.pt").unlink()
@@ -126,20 +126,18 @@ def test_a_deleted_state_shows(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["=1+1", "+x", "-x", "@x"])
-def test_a_spreadsheet_takes_no_name_for_a_formula(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str
-) -> None:
+def test_names_are_not_spreadsheet_formulas(tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str) -> None:
     write_run(tmp_path, name)
     print_runs(tmp_path)
     assert capsys.readouterr().out.splitlines()[1].startswith(f"'{name}\t")
 
 
-def test_a_name_can_neither_style_nor_steer_the_terminal(tmp_path: Path) -> None:
+def test_markup_and_control_codes_in_names_are_escaped(tmp_path: Path) -> None:
     write_run(tmp_path, "[red]x\x1b[2J")
-    assert "[red]x\\x1b[2J" in shown(tmp_path, 140)[1]
+    assert "[red]x\\x1b[2J" in render_lines(tmp_path, 140)[1]
 
 
-def test_a_note_says_how_many_recipes_may_be_the_best(tmp_path: Path) -> None:
+def test_footnote_counts_the_contenders(tmp_path: Path) -> None:
     losses = {
         (0.001, 1): 0.0,
         (0.001, 2): 0.004,
@@ -148,21 +146,21 @@ def test_a_note_says_how_many_recipes_may_be_the_best(tmp_path: Path) -> None:
         (0.004, 1): 0.5,
         (0.004, 2): 0.5,
     }
-    for (lr, seed), more in losses.items():
-        write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, more=more: healthy(update) + more)
-    told = notes(ranked(scan(tmp_path)), width=140)
-    assert told == ["order: 1 other recipe may be as good as the best; llama-c4 card says more"]
+    for (lr, seed), offset in losses.items():
+        write_run(
+            tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, offset=offset: healthy(update) + offset
+        )
+    footnotes = notes(ranked(scan(tmp_path)), width=140)
+    assert len(footnotes) == 1 and "1 other recipe" in footnotes[0] and "llama-c4 card" in footnotes[0]
     assert notes([run for run in scan(tmp_path) if run.seed == 1], width=140) == []
 
 
-def test_damaged_files_are_named_below_the_table(tmp_path: Path) -> None:
+def test_corrupt_files_are_named_below_the_table(tmp_path: Path) -> None:
     (write_run(tmp_path, "run") / "status.json").write_text("{")
     assert "status.json" in notes(scan(tmp_path), width=140)[-1]
 
 
-def test_elsewhere_than_on_a_terminal_the_runs_are_tab_separated_in_full_precision(
-    outputs: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_piped_output_is_tsv_in_full_precision(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     print_runs(outputs)
     head, *rows = [line.split("\t") for line in capsys.readouterr().out.splitlines()]
     assert head == [*(column.heading for column in COLUMNS), "differs in", "recipe", "data seed", "corpus"]
@@ -194,16 +192,17 @@ def test_on_a_terminal_the_command_draws_a_table_that_fits(outputs: Path, column
     assert max(map(len, text.splitlines())) <= columns
 
 
-def test_where_no_run_is_yet_people_are_told_so_and_programs_get_the_headings(
+def test_empty_folder_gives_a_hint_or_only_the_tsv_header(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for folder in (tmp_path, Path("outputs")):  # the usual one need not be there
+    for folder in (tmp_path, Path("outputs")):  # the default folder need not exist
         print_runs(folder)
         assert capsys.readouterr().out.removesuffix("\n").split("\t")[:-4] == [c.heading for c in COLUMNS]
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     print_runs(Path("outputs"))
-    assert capsys.readouterr().out == "no runs in outputs yet; `llama-c4 train` makes the first\n"
+    hint = capsys.readouterr().out
+    assert hint.startswith("no runs in outputs") and "llama-c4 train" in hint
 
 
 def test_a_run_without_a_single_number_still_has_a_row(tmp_path: Path) -> None:

@@ -74,8 +74,8 @@ def test_verdicts_intervals_and_p_values_agree_and_normal_runs_are_not_outliers(
     for _ in range(150):
         sizes = [4, *random.integers(1, 7, random.integers(1, 5))]
         losses = {str(i): dict(enumerate(random.normal(3 + 0.003 * i, 0.003, n))) for i, n in enumerate(sizes)}
-        for place in ranking_of(losses).places[1:]:
-            assert place.may_be_best == (place.behind_low <= 0) == (place.p >= 0.05)
+        for entry in ranking_of(losses).places[1:]:
+            assert entry.may_be_best == (entry.behind_low <= 0) == (entry.p >= 0.05)
         flagged += bool(find_outliers(losses, moderated(losses)))
     assert flagged <= 5
 

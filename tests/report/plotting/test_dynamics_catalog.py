@@ -1,4 +1,4 @@
-"""Figures of the dynamics: of a run that has measured them, beside others, and from damaged files."""
+"""Training dynamics figures: for one run, with other runs, and from corrupt files."""
 
 from __future__ import annotations
 
@@ -28,50 +28,48 @@ def run(tmp_path: Path) -> RunSummary:
     return with_dynamics(read_run(folder))
 
 
-def test_a_run_without_such_files_has_none_of_these_figures(tmp_path: Path, run: RunSummary) -> None:
+def test_run_without_measurements_has_no_dynamics_figures(tmp_path: Path, run: RunSummary) -> None:
     plain = with_dynamics(read_run(write_run(tmp_path, "plain")))
     assert not set(wanted_plots([plain])) & set(DYNAMICS_PLOTS)
     assert set(DYNAMICS_PLOTS) <= set(wanted_plots([plain, run]))
 
 
 @pytest.mark.parametrize("plot", DYNAMICS_PLOTS, ids=lambda plot: plot.name)
-def test_quantities_of_one_run_have_looks_of_their_own_and_runs_theirs(
-    tmp_path: Path, run: RunSummary, plot: Plot
-) -> None:
-    looks = [one.look for one in plot.drawn(lines_of([run]))]
-    assert looks == sorted(set(looks)) and [look for look, _ in plot.keys(lines_of([run]))] == looks
+def test_styles_distinguish_quantities_of_one_run_or_several_runs(tmp_path: Path, run: RunSummary, plot: Plot) -> None:
+    styles = [series.look for series in plot.drawn(lines_of([run]))]
+    assert styles == sorted(set(styles)) and [style for style, _ in plot.keys(lines_of([run]))] == styles
     other = with_dynamics(read_run(write_run(tmp_path, "plain")))
     assert plot.keys(lines_of([other, run])) == [(1, "full-batch")]
-    assert {one.look for one in plot.drawn(lines_of([other, run]))} == {1}
+    assert {series.look for series in plot.drawn(lines_of([other, run]))} == {1}
     assert figure_file(plot, [run], "png").startswith(b"\x89PNG") and f">{plot.x_label}</text>" in svg(
         plot, [run, other], NARROW
     )
 
 
-def test_line_probes_are_spread_over_the_run_and_of_several_runs_the_latest(run: RunSummary) -> None:
+def test_line_probes_are_subsampled_for_one_run_and_latest_only_for_several(run: RunSummary) -> None:
     plot = BY_NAME["line_probe"]
     assert [name for _, name in plot.keys(lines_of([run]))] == [f"update {k}" for k in (1, 31, 61, 81, 111)]
     latest = plot.drawn(lines_of([run, run]))
-    assert [one.layer.label for one in latest] == ["update 111"] * 2
+    assert [series.layer.label for series in latest] == ["update 111"] * 2
     assert latest[0].curve.y == pytest.approx([0, -0.5 + 1.11 / 4, -1 + 1.11, -2 + 4 * 1.11])
 
 
 def test_a_secant_is_drawn_at_the_update_that_it_belongs_to(run: RunSummary) -> None:
-    secants, probes = (one.curve for one in BY_NAME["stability"].drawn(lines_of([run]))[:2])
-    # Rows 11, 21, … tell the secants of updates 10, 20, …; x is what was consumed before an update.
+    secants, probes = (series.curve for series in BY_NAME["stability"].drawn(lines_of([run]))[:2])
+    # Rows 11, 21, … hold the secants of updates 10, 20, …; x is the targets consumed before an update.
     assert secants.x.tolist() == [(update - 2) * BATCH_TOKENS for update in range(11, UPDATES + 1, 10)]
     assert probes.x.tolist() == [(update - 1) * BATCH_TOKENS for update in range(1, UPDATES + 1, 10)]
 
 
-def test_of_several_analyses_of_one_state_the_latest_is_drawn(run: RunSummary) -> None:
-    place = run.path / "dynamics" / "analysis" / "update_00000060" / "alignment_seen_ffff0000.json"
+def test_newest_analysis_of_a_checkpoint_is_drawn(run: RunSummary) -> None:
+    path = run.path / "dynamics" / "analysis" / "update_00000060" / "alignment_seen_ffff0000.json"
     record = {"kind": "alignment_seen", "update": 60, "targets": 60 * 8192, "noise/curvature": 0.7}
-    place.write_text(json.dumps(record))
+    path.write_text(json.dumps(record))
     (noise,) = BY_NAME["alignment"].drawn(lines_of([with_dynamics(read_run(run.path))]))[:1]
     assert noise.curve.y.tolist() == [0.7, 0.5]
 
 
-def test_a_density_that_a_run_has_measured_itself_stands_beside_those_that_were_analysed(run: RunSummary) -> None:
+def test_online_and_posthoc_densities_share_a_figure(run: RunSummary) -> None:
     with (run.path / "dynamics" / "scalars.jsonl").open("a") as file:
         file.write(json.dumps({"kind": "dynamics", "update": 115, "targets": 9, "spectrum/trace": 3.0}) + "\n")
     grid = np.linspace(-1, 1, 5)
@@ -81,12 +79,12 @@ def test_a_density_that_a_run_has_measured_itself_stands_beside_those_that_were_
     assert [name for _, name in keys] == ["update 115", "update 60", "update 120"]
 
 
-def test_damage_is_told_and_hides_nothing_else(run: RunSummary, tmp_path: Path) -> None:
+def test_corrupt_arrays_are_reported_and_the_rest_is_drawn(run: RunSummary, tmp_path: Path) -> None:
     (run.path / "dynamics" / "arrays" / "update_00000031.npz").write_bytes(b"no archive")
     np.savez(run.path / "dynamics" / "arrays" / "update_00000061.npz", other=np.zeros(1))
-    found = with_dynamics(read_run(run.path))
-    assert [Path(fault.split(":")[0]).name for fault in found.faults] == [f"update_{k:08d}.npz" for k in (31, 61)]
-    assert len(BY_NAME["line_probe"].drawn(lines_of([found]))) == 3
+    reloaded = with_dynamics(read_run(run.path))
+    assert [Path(error.split(":")[0]).name for error in reloaded.faults] == [f"update_{k:08d}.npz" for k in (31, 61)]
+    assert len(BY_NAME["line_probe"].drawn(lines_of([reloaded]))) == 3
     write_report([run.path], tmp_path / "page.html")
     page = (tmp_path / "page.html").read_text()
     assert "update_00000031.npz" in page and "moving average" in page and 'id="stability"' in page

@@ -1,4 +1,4 @@
-"""Which runs a figure shows as one, and what a legend calls them."""
+"""Grouping runs into the lines of a figure, and labelling them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from llama_c4.studies.run_table import ranked
 from tests.fake_runs import BATCH_TOKENS, healthy, write_run
 
 
-def test_seeds_of_a_recipe_are_one_line_of_their_mean_with_their_range(tmp_path: Path) -> None:
+def test_seeds_form_one_line_with_mean_and_range(tmp_path: Path) -> None:
     for seed in (0, 1, 5):
         write_run(tmp_path, f"seed-{seed}", seed=seed, loss=lambda update, s=seed: healthy(update) + s)
     (line,) = lines_of(scan(tmp_path))
@@ -32,7 +32,7 @@ def test_seeds_of_a_recipe_are_one_line_of_their_mean_with_their_range(tmp_path:
     np.testing.assert_allclose(train.spread.high, expected + 5)
 
 
-def test_where_enough_seeds_say_the_noise_a_band_is_the_interval_of_the_mean(tmp_path: Path) -> None:
+def test_band_is_a_ci_given_enough_seeds(tmp_path: Path) -> None:
     gaps = {0.001: 0.0, 0.002: 0.01, 0.5: 1.0}
     for lr, gap in gaps.items():
         for seed in (0, 1, 5):
@@ -46,7 +46,7 @@ def test_where_enough_seeds_say_the_noise_a_band_is_the_interval_of_the_mean(tmp
             )
     lines = lines_of(scan(tmp_path))
     assert PLOTS[0].spread(lines) == "95% CI, assuming similar sds"
-    near, _, far = [one for one in PLOTS[0].drawn(lines) if one.layer.kind == "final_validation"]
+    near, _, far = [series for series in PLOTS[0].drawn(lines) if series.layer.kind == "final_validation"]
     assert near.spread is not None and far.spread is not None
     deviation = np.std([0, 1, 5], ddof=1) / 3**0.5
     assert (near.spread.high - near.curve.y)[0] == pytest.approx(
@@ -54,10 +54,10 @@ def test_where_enough_seeds_say_the_noise_a_band_is_the_interval_of_the_mean(tmp
     )  # 4 degrees of freedom
     assert (far.spread.high - far.curve.y)[0] == pytest.approx(4.30265 * 0.1 * deviation, rel=1e-4)  # its own 2
     (rate,) = [plot for plot in PLOTS if plot.name == "rate"]
-    assert rate.spread(lines) == "range over the seeds"
+    assert rate.spread(lines) == "range across seeds"
 
 
-def test_a_diverged_an_unfinished_and_a_repeated_run_are_no_part_of_a_mean(tmp_path: Path) -> None:
+def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path) -> None:
     write_run(tmp_path, "a", seed=0)
     write_run(tmp_path, "b", seed=1)
     write_run(tmp_path, "b-again", seed=1)
@@ -70,7 +70,7 @@ def test_a_diverged_an_unfinished_and_a_repeated_run_are_no_part_of_a_mean(tmp_p
 
 def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
     (line,) = lines_of([read_run(write_run(tmp_path, "run"))])
-    assert all(one.spread is None for one in PLOTS[0].drawn([line]))
+    assert all(series.spread is None for series in PLOTS[0].drawn([line]))
 
 
 @pytest.mark.parametrize(
@@ -83,14 +83,14 @@ def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
         ([{"runtime.threads": 1}, {"runtime.threads": 2}], ["threads=1", "threads=2"]),
         ([{"optim.lr": 1, "runtime.seed": 1}, {"optim.lr": 1, "runtime.seed": 2}], ["seed=1", "seed=2"]),
         ([{"run.name": "a"}, {"run.name": "b"}], ["", ""]),
-        ([{"data.passes": 1}, {}], ["", ""]),  # from before there was this setting
+        ([{"data.passes": 1}, {}], ["", ""]),  # the second run predates this setting
     ],
 )  # fmt: skip
-def test_a_label_has_the_settings_that_tell_runs_apart(settings: list[dict[str, object]], expected: list[str]) -> None:
+def test_label_has_the_differing_settings(settings: list[dict[str, object]], expected: list[str]) -> None:
     assert labels(settings) == expected
 
 
-def test_a_published_size_has_its_name(tmp_path: Path) -> None:
+def test_preset_model_is_labelled_by_name(tmp_path: Path) -> None:
     sizes = [write_run(tmp_path, size, words=(f"model={size}",)) for size in ("20m", "50m")]
     assert [label.split()[0] for label in labels([read_run(folder).settings for folder in sizes])] == ["20m", "50m"]
 
@@ -101,8 +101,8 @@ def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -
     write_run(tmp_path, "small", words=("model.vocab_size=1024",))
     write_run(tmp_path, "chain", words=("data=markov",))
     write_run(tmp_path, "other-chain", words=("data=markov", "data.successors=2"))
-    found = {name: [run.name for run in runs] for name, runs in by_corpus(scan(tmp_path)).items()}
-    assert found == {
+    groups = {name: [run.name for run in runs] for name, runs in by_corpus(scan(tmp_path)).items()}
+    assert groups == {
         "markov, vocabulary of 4,096 successors=8": ["chain"],
         "markov, vocabulary of 4,096 successors=2": ["other-chain"],
         "sample, vocabulary of 1,024": ["small"],
@@ -110,12 +110,12 @@ def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -
     }
 
 
-def test_of_too_many_recipes_the_best_are_drawn_with_all_their_seeds(tmp_path: Path) -> None:
-    begun = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
+def test_only_the_best_recipes_of_a_large_study_are_plotted(tmp_path: Path) -> None:
+    template = read_run(write_run(tmp_path, "run", updates=1, state="interrupted"))
 
     def run(rate: int, seed: int) -> RunSummary:
-        settings = {**begun.settings, "optim.lr": rate, "runtime.seed": seed}
-        return replace(begun, path=Path(f"{rate}-{seed}"), settings=settings, result={"loss": rate + seed / 100})
+        settings = {**template.settings, "optim.lr": rate, "runtime.seed": seed}
+        return replace(template, path=Path(f"{rate}-{seed}"), settings=settings, result={"loss": rate + seed / 100})
 
-    shown = shown_runs(ranked([run(rate, seed) for rate in range(25) for seed in (0, 1)]))
-    assert [run.name for run in shown] == [f"{rate}-{seed}" for rate in range(MAX_LINES) for seed in (0, 1)]
+    plotted = shown_runs(ranked([run(rate, seed) for rate in range(25) for seed in (0, 1)]))
+    assert [run.name for run in plotted] == [f"{rate}-{seed}" for rate in range(MAX_LINES) for seed in (0, 1)]

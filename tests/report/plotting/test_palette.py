@@ -47,7 +47,7 @@ def lab(rgb: Vector) -> Vector:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_texts_and_curves_stand_out_from_their_page(page: str) -> None:
+def test_text_and_curves_have_enough_contrast(page: str) -> None:
     colours = PAGES[page]
     assert min(contrast(colours[text], colours["page"]) for text in ("ink", "muted", "alarm")) >= 4.5
     assert min(contrast(colours[f"s{hue}"], colours["page"]) for hue in range(NUM_HUES)) >= 3.0
@@ -55,7 +55,7 @@ def test_texts_and_curves_stand_out_from_their_page(page: str) -> None:
 
 @pytest.mark.parametrize("vision", VISION)
 @pytest.mark.parametrize("page", PAGES)
-def test_the_colours_of_runs_are_told_apart_with_every_kind_of_colour_vision(page: str, vision: str) -> None:
+def test_colours_are_distinct_for_colour_blind_readers(page: str, vision: str) -> None:
     seen = [lab(VISION[vision] @ linear(PAGES[page][f"s{hue}"])) for hue in range(NUM_HUES)]
     assert min(np.linalg.norm(a - b) for a, b in combinations(seen, 2)) >= 25
 

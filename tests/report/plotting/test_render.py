@@ -21,22 +21,22 @@ from tests.fake_runs import always_nan, healthy, inf_at_60, nan_at_5_to_9, write
 
 BY_NAME = {plot.name: plot for plot in PLOTS}
 CROSS = "M -4 4 \nL 4 -4 \nM -4 -4 \nL 4 4"
-"""Outline of the mark at a value that is not finite."""
+"""SVG path of the marker for a non-finite value."""
 
 
 @pytest.fixture(autouse=True)
 def _no_warnings() -> object:
-    """An axis that cannot take its data warns; that must not happen."""
+    """Fail on warnings, which matplotlib emits if an axis cannot show its data."""
     with warnings.catch_warnings():
         warnings.simplefilter("error")
         yield
 
 
-def read(place: Path, loss: Callable[[int], float], **changes: object) -> RunSummary:
-    return read_run(write_run(place, "run", loss=loss, **changes))  # type: ignore[arg-type]
+def read(folder: Path, loss: Callable[[int], float], **changes: object) -> RunSummary:
+    return read_run(write_run(folder, "run", loss=loss, **changes))  # type: ignore[arg-type]
 
 
-def test_figures_of_runs_of_every_fate_are_whole_png_files_of_1200_pixels(outputs: Path) -> None:
+def test_runs_in_every_state_give_valid_pngs_1200_pixels_wide(outputs: Path) -> None:
     runs = scan(outputs)
     assert [plot.name for plot in wanted_plots(runs)] == ["loss", "loss_last_half", "lr", "grad_norm", "rate"]
     for plot in wanted_plots(runs):
@@ -53,11 +53,11 @@ def test_values_that_are_not_finite_are_marked_on_log_axes(
 ) -> None:
     run = read(tmp_path, loss)
     assert CROSS in svg(plot, [run], WIDE)
-    assert ("x", "not a finite number") in plot.marks(lines_of([run]))
+    assert ("x", "NaN or infinite") in plot.marks(lines_of([run]))
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
-def test_a_healthy_run_has_no_such_mark(tmp_path: Path, plot: Plot) -> None:
+def test_healthy_run_has_no_nonfinite_marker(tmp_path: Path, plot: Plot) -> None:
     run = read(tmp_path, healthy)
     assert CROSS not in svg(plot, [run], WIDE)
     assert plot.marks(lines_of([run])) == []
@@ -67,19 +67,19 @@ def test_a_gradient_norm_of_zero_is_marked_below_the_log_axis(tmp_path: Path) ->
     folder = write_run(tmp_path, "run", updates=2, state="interrupted")
     record = json.loads((folder / "metrics.jsonl").read_text().splitlines()[0]) | {"grad_norm": 0.0}
     (folder / "metrics.jsonl").write_text(json.dumps(record) + "\n")
-    assert BY_NAME["grad_norm"].marks(lines_of([read_run(folder)])) == [("v", "not above zero")]
+    assert BY_NAME["grad_norm"].marks(lines_of([read_run(folder)])) == [("v", "zero or negative")]
     assert svg(BY_NAME["grad_norm"], [read_run(folder)], WIDE)
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
 @pytest.mark.parametrize("updates", [0, 1, 2])
-def test_a_run_that_has_hardly_begun_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
+def test_run_with_few_or_no_updates_can_be_drawn(tmp_path: Path, plot: Plot, updates: int) -> None:
     run = read(tmp_path, healthy, updates=updates, state="training")
     assert "prediction targets consumed" in svg(plot, [run], NARROW)
 
 
 @pytest.mark.parametrize("plot", PLOTS, ids=lambda plot: plot.name)
-def test_every_axis_has_its_quantity_and_texts_stay_texts(tmp_path: Path, plot: Plot) -> None:
+def test_y_label_is_svg_text(tmp_path: Path, plot: Plot) -> None:
     drawing = svg(plot, [read(tmp_path, healthy)], WIDE)
     assert f">{plot.y_label}</text>" in drawing
 
@@ -108,7 +108,7 @@ def test_the_entropy_floor_is_not_drawn_below_runs_on_other_data(tmp_path: Path)
 
 
 @pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
-def test_colours_of_a_page_figure_are_the_page_s_own(outputs: Path, layout) -> None:  # type: ignore[no-untyped-def]
+def test_inline_svg_uses_css_colour_variables(outputs: Path, layout) -> None:  # type: ignore[no-untyped-def]
     drawing = svg(BY_NAME["loss"], scan(outputs), layout)
     assert all(f"var(--{name})" in drawing for name in ("ink", "muted", "grid", "s0", "s5"))
     assert not any(f"{kind}: #" in drawing for kind in ("fill", "stroke"))
@@ -119,20 +119,20 @@ def test_the_same_runs_give_the_same_drawing(tmp_path: Path) -> None:
     assert svg(BY_NAME["loss"], [run], WIDE) == svg(BY_NAME["loss"], [run], WIDE)
 
 
-def test_identifiers_of_two_figures_of_a_page_never_meet(tmp_path: Path) -> None:
+def test_svg_ids_are_unique_across_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
     pieces = [svg(plot, [run], layout).split('id="')[1:] for plot in PLOTS for layout in LAYOUTS]
     identifiers = [{piece.split('"')[0] for piece in drawing} for drawing in pieces]
     assert len(set.union(*identifiers)) == sum(map(len, identifiers))
 
 
-def test_drawing_leaves_the_global_state_of_matplotlib_alone(tmp_path: Path) -> None:
+def test_drawing_preserves_rc_params(tmp_path: Path) -> None:
     before = dict(matplotlib.rcParams)
     figure_file(BY_NAME["loss"], [read(tmp_path, healthy)], "png")
     assert dict(matplotlib.rcParams) == before
 
 
-def test_settings_of_the_user_s_matplotlib_change_nothing(tmp_path: Path) -> None:
+def test_user_rc_params_do_not_affect_figures(tmp_path: Path) -> None:
     run = read(tmp_path, healthy)
     with matplotlib.rc_context({"axes.facecolor": "red", "font.size": 40, "text.usetex": True}):
         drawing = svg(BY_NAME["loss"], [run], WIDE)
@@ -162,13 +162,13 @@ def test_a_long_run_makes_a_small_drawing(tmp_path: Path) -> None:
         (["x" * 200, "y"], ["x" * 37 + "…" + "x" * 37, "y"]),
     ],
 )  # fmt: skip
-def test_a_legend_says_what_tells_the_runs_apart_and_fits(names: list[str], shown: list[str]) -> None:
+def test_shortened_names_stay_distinct_and_fit(names: list[str], shown: list[str]) -> None:
     assert short_names(names) == shown
 
 
-def test_a_legend_tells_what_the_markers_of_the_losses_are(tmp_path: Path) -> None:
-    named = [layer.marked for layer in BY_NAME["loss"].markers(lines_of([read(tmp_path, healthy)]))]
-    assert named == ["a subset of the validation split", "the whole validation split"]
+def test_legend_explains_the_loss_markers(tmp_path: Path) -> None:
+    marker_labels = [layer.marked for layer in BY_NAME["loss"].markers(lines_of([read(tmp_path, healthy)]))]
+    assert marker_labels == ["validation subset", "full validation split"]
     assert BY_NAME["lr"].markers(lines_of([read_run(tmp_path / "run")])) == []
 
 
@@ -185,11 +185,11 @@ def sweep(tmp_path: Path) -> list[RunSummary]:
     ]
 
 
-def test_an_svg_file_has_a_column_s_width_and_the_settings_that_differ_as_text(sweep: list[RunSummary]) -> None:
+def test_svg_file_is_one_column_wide_with_legend_text(sweep: list[RunSummary]) -> None:
     text = figure_file(BY_NAME["loss"], sweep, "svg").decode()
     assert 'width="252pt"' in text
     assert re.findall(r">(lr=[^<]*)</text>", text) == ["lr=0.001", "lr=0.004"]
-    assert ">range over the seeds</text>" in text
+    assert ">range across seeds</text>" in text
 
 
 def test_a_pdf_file_embeds_its_fonts_as_truetype(sweep: list[RunSummary]) -> None:
@@ -199,10 +199,10 @@ def test_a_pdf_file_embeds_its_fonts_as_truetype(sweep: list[RunSummary]) -> Non
     assert data == figure_file(BY_NAME["loss"], sweep, "pdf")
 
 
-def test_a_name_in_any_script_is_drawn_or_spelled_and_never_a_box(tmp_path: Path) -> None:
-    """Mathematical letters are in a font that matplotlib brings, the private ones in none."""
+def test_missing_glyphs_use_a_fallback_font_or_an_escape(tmp_path: Path) -> None:
+    """matplotlib bundles a font with mathematical letters; no font has private-use characters."""
     runs = [read_run(write_run(tmp_path, name)) for name in ("𝓐𝓑", "\U000f0000")]
     assert families_for(["𝓐𝓑"])[1] == set() and len(families_for(["𝓐𝓑"])[0]) > 1
     assert families_for(["a\U000f0000"]) == (["DejaVu Sans"], {"\U000f0000"})
-    for form in ("png", "svg", "pdf"):
-        assert figure_file(BY_NAME["lr"], runs, form)
+    for file_format in ("png", "svg", "pdf"):
+        assert figure_file(BY_NAME["lr"], runs, file_format)

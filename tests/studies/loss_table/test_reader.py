@@ -273,7 +273,7 @@ def export(folder):
 
 
 @pytest.mark.parametrize("write", [lambda folder: tab_separated(scan(folder)), export], ids=["runs", "export"])
-def test_own_tables_match_their_folder(read, study, write):
+def test_native_tables_match_their_folder(read, study, write):
     text = write(study)
     assert sorted(map(str, losses(read(text)).items())) == sorted(map(str, losses(study_of([study])).items()))
     assert len(read(text).warnings) == 1 and "interrupted" in read(text).warnings[0]
@@ -289,7 +289,7 @@ def test_terminal_listing_groups_runs_like_its_folder(read, study, width):
 
 
 @pytest.mark.parametrize("write", [lambda folder: tab_separated(scan(folder)), export], ids=["runs", "export"])
-def test_own_tables_keep_data_seeds_and_reject_mixed_corpora(read, tmp_path, write):
+def test_native_tables_keep_data_seeds_and_reject_mixed_corpora(read, tmp_path, write):
     write_study(tmp_path / "a/runs", {(("runtime.data_seed", seed),): {1: 3.0, 2: 3.1} for seed in (None, 7)})
     assert [set(runs) for runs in losses(read(write(tmp_path / "a/runs"))).values()] == [{"1", "2", "1/7", "2/7"}]
     write_study(tmp_path / "b/runs", {(("data.name", name),): {1: 3.0} for name in ("c4", "markov")})
