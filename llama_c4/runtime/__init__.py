@@ -1,1 +1,1 @@
-"""The process: device, precision, threads, determinism, random numbers, signals."""
+"""Process-level setup: device, precision, threads, determinism, RNG state, signals, locks and atomic file writes."""

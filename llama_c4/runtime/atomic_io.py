@@ -1,8 +1,8 @@
-"""Files that are there whole or not at all: a side name in the same folder, fsync, rename, fsync of the folder.
+"""Atomic file writes: write a temporary file in the same folder, fsync it, rename it, then fsync the folder.
 
-A process may be killed at any line. What it leaves behind is then the old file (or none) and perhaps a side file, which
-the next owner of the folder removes. Everything that writes files that must last goes through here: states, exports,
-records of runs, token caches, reports.
+A process that is killed at any point leaves the old file (or no file) and possibly a temporary file, which the next
+owner of the folder removes. All persistent output goes through this module: checkpoints, exports, run records, token
+caches and reports.
 """
 
 from __future__ import annotations
@@ -19,70 +19,71 @@ from typing import IO, Any, BinaryIO
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 
-SIDE_SUFFIX = ".partial"
+TEMP_SUFFIX = ".partial"
 FULL = (errno.ENOSPC, errno.EDQUOT)
 UNWRITABLE = (*FULL, errno.EROFS, errno.EACCES)
-"""Errors that say that a disk is full, its quota used up, or a place not ours to write."""
+"""Error numbers for a full disk, an exceeded quota, a read-only file system and a missing permission."""
 
 
 def side_path(path: Path) -> Path:
-    """The hidden name beside `path` under which it is written. One writer a folder, so the name may be fixed."""
-    return path.with_name(f".{path.name}{SIDE_SUFFIX}")
+    """Return the hidden temporary path next to `path`. The name can be fixed because a folder has only one writer."""
+    return path.with_name(f".{path.name}{TEMP_SUFFIX}")
 
 
 @contextmanager
 def replace_file(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
-    """Open the side file of `path` for writing; it takes the place of `path` when the block ends without an error.
+    """Open a temporary file that replaces `path` when the block exits without an exception.
 
     Args:
-        durable: fsync file and folder, so that the file survives a loss of power and not only a kill.
+        durable: fsync the file and its folder, so that the file survives a power failure as well as a killed process.
     Raises:
-        OSError: As the system reports it. The side file is gone then, and `path` is what it was.
+        OSError: The write failed. The temporary file is removed and `path` is unchanged.
     """
-    side = side_path(path)
+    temp_path = side_path(path)
     try:
-        with side.open("wb") as file:
+        with temp_path.open("wb") as file:
             yield file
             if durable:
                 flush_to_disk(file)
-        side.replace(path)
+        temp_path.replace(path)
     except BaseException:
-        side.unlink(missing_ok=True)
+        temp_path.unlink(missing_ok=True)
         raise
     if durable:
         sync_folder(path.parent)
 
 
 def replace_files(contents: Mapping[Path, bytes]) -> None:
-    """Write files that belong together: all of them, or on an error none.
+    """Write a group of related files, replacing none of them if a write fails.
 
-    Each is written under its side name first, so what can fail, a full disk above all, fails before any is replaced.
-    A process killed in the middle of the renames leaves every file whole, some new and some old, the last one old.
+    All temporary files are written first, so errors such as a full disk occur before any file is replaced. If the
+    process
+    is killed between the renames, every file is complete, but the later files keep their old content.
 
     Args:
-        contents: File → what it is to hold; the one that refers to the others comes last. A folder that is missing is
-            made, in one that is there.
+        contents: Path → content. Put the file that refers to the others last. A missing folder is created if its parent
+            exists.
     Raises:
-        OSError: As the system reports it. The files are what they were, and a folder that was made is gone.
+        OSError: A write failed. The files are unchanged, and newly created folders are removed.
     """
-    made = [folder for folder in dict.fromkeys(path.parent for path in contents) if not folder.exists()]
-    sides = {path: side_path(path) for path in contents}
+    new_folders = [folder for folder in dict.fromkeys(path.parent for path in contents) if not folder.exists()]
+    temp_paths = {path: side_path(path) for path in contents}
     try:
-        for folder in made:
+        for folder in new_folders:
             folder.mkdir()
         for path, content in contents.items():
             if path.is_dir():
                 raise IsADirectoryError(errno.EISDIR, os.strerror(errno.EISDIR), str(path))
-            with sides[path].open("wb") as file:
+            with temp_paths[path].open("wb") as file:
                 file.write(content)
                 flush_to_disk(file)
-        for path, side in sides.items():
-            side.replace(path)
+        for path, temp_path in temp_paths.items():
+            temp_path.replace(path)
     except BaseException:
-        for side in sides.values():
+        for temp_path in temp_paths.values():
             with suppress(OSError):
-                side.unlink()
-        for folder in made:
+                temp_path.unlink()
+        for folder in new_folders:
             with suppress(OSError):
                 folder.rmdir()
         raise
@@ -92,42 +93,42 @@ def replace_files(contents: Mapping[Path, bytes]) -> None:
 
 @contextmanager
 def new_folder(path: Path) -> Iterator[Path]:
-    """Make the side folder of `path`; it becomes `path` when the block ends without an error.
+    """Create a temporary folder that is renamed to `path` when the block exits without an exception.
 
     Raises:
-        FileExistsError: `path` is there already: a committed folder is never replaced.
-        OSError: As the system reports it; the side folder is gone then.
+        FileExistsError: `path` already exists. A committed folder is never replaced.
+        OSError: A write failed. The temporary folder is removed.
     """
     if path.exists():
-        raise FileExistsError(f"{path} exists; a committed folder is never replaced")
-    side = side_path(path)
-    shutil.rmtree(side, ignore_errors=True)
+        raise FileExistsError(f"{path} already exists and will not be overwritten")
+    temp_path = side_path(path)
+    shutil.rmtree(temp_path, ignore_errors=True)
     try:
-        side.mkdir(parents=True)
-        yield side
-        sync_folder(side)
-        side.rename(path)
+        temp_path.mkdir(parents=True)
+        yield temp_path
+        sync_folder(temp_path)
+        temp_path.rename(path)
     except BaseException:
-        shutil.rmtree(side, ignore_errors=True)
+        shutil.rmtree(temp_path, ignore_errors=True)
         raise
     sync_folder(path.parent)
 
 
 def make_folder(path: Path) -> None:
-    """Make a folder in an existing one, durably; nothing happens when it is there."""
+    """Create a folder, unless it exists, and fsync its parent. The parent must exist."""
     if not path.is_dir():
         path.mkdir(exist_ok=True)
         sync_folder(path.parent)
 
 
 def move(path: Path, target: Path) -> None:
-    """Rename a file or folder that is on the disk already, durably; both names lie in one folder."""
+    """Durably rename an already synced file or folder within its parent folder."""
     path.rename(target)
     sync_folder(target.parent)
 
 
 def flush_to_disk(file: IO[bytes]) -> None:
-    """Hand over what is buffered and fsync it."""
+    """Flush an open file's buffer and fsync the file."""
     file.flush()
     os.fsync(file.fileno())
 
@@ -142,17 +143,17 @@ def sync_file(path: Path) -> None:
 
 
 def sync_folder(path: Path) -> None:
-    """fsync a folder, so that a rename in it survives a loss of power."""
+    """fsync a folder, so that a rename in it survives a power failure."""
     sync_file(path)
 
 
 def remove_side_files(folder: Path) -> list[Path]:
-    """Remove what writers that were killed have left in a folder (not below it).
+    """Remove the temporary files and folders that killed writers left in a folder (not recursively).
 
     Returns:
-        The side files and side folders removed.
+        The removed paths.
     """
-    leftovers = sorted(folder.glob(f".*{SIDE_SUFFIX}")) if folder.is_dir() else []
+    leftovers = sorted(folder.glob(f".*{TEMP_SUFFIX}")) if folder.is_dir() else []
     for leftover in leftovers:
         if leftover.is_dir() and not leftover.is_symlink():
             shutil.rmtree(leftover)
@@ -162,11 +163,7 @@ def remove_side_files(folder: Path) -> list[Path]:
 
 
 def set_aside(path: Path, *, label: str) -> Path:
-    """Rename a file or folder to the first free `NAME.LABEL-1`, `NAME.LABEL-2`, …; nothing is lost.
-
-    Returns:
-        The new path.
-    """
+    """Rename a file or folder to the first unused name of `NAME.LABEL-1`, `NAME.LABEL-2`, … and return the new path."""
     number = 1
     while (target := path.with_name(f"{path.name}.{label}-{number}")).exists():
         number += 1
@@ -175,17 +172,17 @@ def set_aside(path: Path, *, label: str) -> Path:
 
 
 def write_json(path: Path, value: Any, *, durable: bool = True) -> None:
-    """Write strict JSON (no bare NaN), one atomic file.
+    """Atomically write strict JSON (no NaN or Infinity).
 
     Raises:
-        ValueError: A number is not finite; records.to_strict turns it into null and a sibling.
+        ValueError: A number is not finite. Convert such values with `records.to_strict` first.
         TrainingError: The file cannot be written.
     """
     write_text(path, json_text(value), durable=durable)
 
 
 def json_text(value: Any, *, sort_keys: bool = False) -> str:
-    """Strict JSON for a file. Raises ValueError where a number is not finite."""
+    """Serialize a value as indented, strict JSON. Raises ValueError if a number is not finite."""
     return json.dumps(value, indent=2, allow_nan=False, ensure_ascii=False, sort_keys=sort_keys) + "\n"
 
 
@@ -200,13 +197,15 @@ def write_text(path: Path, text: str, *, durable: bool = True) -> None:
         with replace_file(path, durable=durable) as file:
             file.write(data)
     except OSError as error:
-        raise TrainingError(write_failure(path, error, needed_bytes=len(data)) + _way_out(error)) from error
+        raise TrainingError(
+            write_failure(path, error, needed_bytes=len(data)) + _format_disk_full_hint(error)
+        ) from error
 
 
 def append_json_line(path: Path, line: Mapping[str, Any]) -> None:
-    """Append one line of strict JSON, durably; what a killed writer left after the last line break is cut first.
+    """Durably append one line of strict JSON, after truncating any incomplete line that a killed writer left.
 
-    Writers side by side wait for one another, where the file system has locks.
+    Concurrent writers are serialized if the file system supports locks.
 
     Raises:
         TrainingError: The file cannot be written.
@@ -217,19 +216,21 @@ def append_json_line(path: Path, line: Mapping[str, Any]) -> None:
             with suppress(OSError):
                 fcntl.flock(file, fcntl.LOCK_EX)  # closing the file releases it
             file.seek(0)
-            whole = file.read().rfind(b"\n") + 1
-            file.truncate(whole)
+            complete_bytes = file.read().rfind(b"\n") + 1
+            file.truncate(complete_bytes)
             file.write(data)
             flush_to_disk(file)
     except OSError as error:
-        raise TrainingError(write_failure(path, error, needed_bytes=len(data)) + _way_out(error)) from error
+        raise TrainingError(
+            write_failure(path, error, needed_bytes=len(data)) + _format_disk_full_hint(error)
+        ) from error
 
 
 def read_json(path: Path) -> Any:
-    """Read a JSON file that `write_json` has written.
+    """Read a JSON file written by `write_json`.
 
     Raises:
-        CheckpointError: It is missing or is not JSON.
+        CheckpointError: The file is missing or is not valid JSON.
     """
     try:
         return json.loads(path.read_bytes())
@@ -237,38 +238,37 @@ def read_json(path: Path) -> Any:
         raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
     except ValueError as error:
         raise CheckpointError(
-            f"{path}: is not JSON ({error}); put it back as it was: it is never written in part"
+            f"{path}: not valid JSON ({error}). It was modified after llama_c4 wrote it; restore the original."
         ) from error
 
 
 def write_failure(path: Path, error: OSError, *, needed_bytes: int) -> str:
-    """What went wrong when a file could not be written; on a full disk the space that is there and, where known,
-    needed."""
+    """Format a write error. For a full disk, include the free space and, if known, the required space."""
     reason = f"{path}: cannot be written ({error.strerror or error})"
-    if error.errno != errno.ENOSPC:  # space that is free is no help
+    if error.errno != errno.ENOSPC:  # the free space is irrelevant to other errors
         return reason
     try:
         free = format_bytes(shutil.disk_usage(path.parent).free)
-    except OSError:  # its folder is not there either
+    except OSError:  # the parent folder is missing too
         return reason
-    needed = f"about {format_bytes(needed_bytes)} are needed, " if needed_bytes else ""
-    return f"{reason}; {needed}{free} are free"
+    needed = f"about {format_bytes(needed_bytes)} needed, " if needed_bytes else ""
+    return f"{reason}; {needed}{free} free"
 
 
-def _way_out(error: OSError) -> str:
-    return "; free some space and give the same command again" if error.errno in FULL else ""
+def _format_disk_full_hint(error: OSError) -> str:
+    return "; free some space and run the same command again" if error.errno in FULL else ""
 
 
 def disk_fault(error: OSError) -> str:
-    """What an error among `UNWRITABLE` means to a user, wherever it came up, and what to do."""
-    place = f"{error.filename}: " if error.filename else ""
+    """Format an error whose number is in `UNWRITABLE`, with a hint on how to fix it."""
+    prefix = f"{error.filename}: " if error.filename else ""
     if error.errno in FULL:
-        return f"{place}cannot be written ({error.strerror}){_way_out(error)}"
-    return f"{place}cannot be used ({error.strerror}); name another place, or change its permissions"
+        return f"{prefix}cannot be written ({error.strerror}){_format_disk_full_hint(error)}"
+    return f"{prefix}cannot be accessed ({error.strerror}); choose another path or change its permissions"
 
 
 def format_bytes(count: int) -> str:
-    """A number of bytes for people, in powers of 1024."""
+    """Format a byte count in human-readable binary units (KiB, MiB, …)."""
     if count < 1024:
         return f"{count} bytes"
     value = float(count)

@@ -1,4 +1,4 @@
-"""Work in a process of its own, which ends with all that it has started, and never outlives this one. No torch."""
+"""Run a function in a child process group that never outlives its parent. Does not import torch."""
 
 from __future__ import annotations
 
@@ -18,21 +18,24 @@ T = TypeVar("T")
 
 
 def in_own_process(function: Callable[..., T], *arguments: Any) -> T | None:
-    """What a module's function returns or raises there; None too where it was killed, as for lack of memory it is."""
-    process = OwnProcess(partial(_answer, function, arguments))
+    """Call a module-level function in a child process and return its result, or re-raise its exception.
+
+    Returns None if the child was killed, for example by the out-of-memory killer.
+    """
+    process = OwnProcess(partial(_send_result, function, arguments))
     try:
-        answer = process.receive()
+        result = process.receive()
         process.join()
     except EOFError:
         return None
     finally:
         process.end()
-    if isinstance(answer, Exception):
-        raise answer
-    return answer
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
-def _answer(function: Callable[..., Any], arguments: tuple[Any, ...], pipe: Connection) -> None:
+def _send_result(function: Callable[..., Any], arguments: tuple[Any, ...], pipe: Connection) -> None:
     try:
         pipe.send(function(*arguments))
     except Exception as error:
@@ -40,68 +43,74 @@ def _answer(function: Callable[..., Any], arguments: tuple[Any, ...], pipe: Conn
 
 
 class OwnProcess:
-    """A process and the pipe to it; Ctrl-C does not reach it."""
+    """A child process with a pipe to it. The child ignores Ctrl-C."""
 
-    def __init__(self, work: Callable[[Connection], None], *, limit: float = 86_400, forks: bool = False) -> None:
-        """
+    def __init__(self, target: Callable[[Connection], None], *, limit: float = 86_400, forks: bool = False) -> None:
+        """Start the child process.
+
         Args:
-            work: A module's function or a partial of one; gets the other end of the pipe.
-            limit: Seconds that it may be waited for in all.
-            forks: Whether it is a fork of a process that has imported torch, which takes seconds.
+            target: A module-level function, or a partial of one, that receives the child's end of the pipe.
+            limit: Limit on the total time that `receive` waits, summed over all calls.
+            forks: Fork from a server that has already imported torch, which saves seconds per child.
         """
         context: ForkServerContext | SpawnContext = multiprocessing.get_context("spawn")
         if forks:
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload(["torch._dynamo"])
-        self._left = self._limit = limit
-        self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_serve, args=(work, theirs))
-        handler = signal.signal(signal.SIGINT, signal.SIG_IGN)  # which is inherited: Ctrl-C is for this process alone
+        self._remaining_seconds = self._timeout_seconds = limit
+        self._pipe, child_pipe = context.Pipe()
+        self._process = context.Process(target=_child_main, args=(target, child_pipe))
+        handler = signal.signal(signal.SIGINT, signal.SIG_IGN)  # inherited, so only the parent handles Ctrl-C
         try:
             self._process.start()
         finally:
             signal.signal(signal.SIGINT, handler)
-        theirs.close()
+        child_pipe.close()
 
     def send(self, value: object) -> None:
-        """Tell it something; where it is gone, `receive` says so."""
+        """Send a value to the child. If the child has exited, the next `receive` raises."""
         with suppress(OSError):
             self._pipe.send(value)
 
     def receive(self) -> Any:
-        """What it sends next. Raises TimeoutError at its limit, and EOFError where it has ended, which say so."""
+        """Return the next value that the child sends.
+
+        Raises:
+            TimeoutError: The time limit was reached.
+            EOFError: The child has exited.
+        """
         start = time.monotonic()
-        if not wait([self._pipe, self._process.sentinel], max(0.0, self._left)):
-            raise TimeoutError(f"longer than {self._limit:g} seconds")
-        self._left -= time.monotonic() - start
-        with suppress(EOFError, OSError):  # no answer, or half of one
+        if not wait([self._pipe, self._process.sentinel], max(0.0, self._remaining_seconds)):
+            raise TimeoutError(f"timed out after {self._timeout_seconds:g} seconds")
+        self._remaining_seconds -= time.monotonic() - start
+        with suppress(EOFError, OSError):  # the message is missing or truncated
             if self._pipe.poll():
                 return self._pipe.recv()
         self._process.join()
-        raise EOFError(f"its process ended with {self._process.exitcode}")
+        raise EOFError(f"the child process exited with code {self._process.exitcode}")
 
     def join(self) -> None:
-        """Give it ten seconds to clean up behind itself."""
+        """Wait up to ten seconds for the child to exit cleanly."""
         self._process.join(10)
 
     def end(self) -> None:
-        """End it and all that it has started."""
+        """Kill the child's whole process group."""
         assert self._process.pid is not None
         try:
             os.killpg(self._process.pid, signal.SIGKILL)
         except ProcessLookupError:
-            self._process.kill()  # where it is so young that it has no group yet
+            self._process.kill()  # the child has not created its process group yet
         self._process.join()
 
 
-def _serve(work: Callable[[Connection], None], pipe: Connection) -> None:
+def _child_main(target: Callable[[Connection], None], pipe: Connection) -> None:
     os.setsid()
-    threading.Thread(target=_end_with_parent, daemon=True).start()
-    work(pipe)
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    target(pipe)
 
 
-def _end_with_parent() -> None:
-    """The process that has started this one was ended, and could not end this group any more."""
+def _exit_with_parent() -> None:
+    """Kill this process group once the parent exits, because a killed parent cannot clean it up."""
     parent = multiprocessing.parent_process()
     assert parent is not None
     parent.join()

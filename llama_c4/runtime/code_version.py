@@ -38,8 +38,8 @@ def git_state(folder: Path) -> dict[str, Any] | None:
     """
     if not (folder / ".git").exists():
         return _read_installed_commit(folder)
-    commit = _git(folder, "rev-parse", "HEAD")
-    changed = _git(folder, "status", "--porcelain")
+    commit = _run_git(folder, "rev-parse", "HEAD")
+    changed = _run_git(folder, "status", "--porcelain")
     return None if commit is None else {"commit": commit, "dirty": None if changed is None else bool(changed)}
 
 
@@ -61,12 +61,14 @@ def _is_modified(file: metadata.PackagePath) -> bool:
     return base64.urlsafe_b64encode(digest).decode().rstrip("=") != file.hash.value
 
 
-def _git(folder: Path, *arguments: str) -> str | None:
-    """Output of a git command; None where git is missing, slow or unwilling (a foreign owner of the checkout)."""
+def _run_git(folder: Path, *arguments: str) -> str | None:
+    """Return the output of a git command, or None if git is missing, times out or fails (e.g. on another user's
+    checkout).
+    """
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             ["git", "-C", str(folder), *arguments], capture_output=True, text=True, timeout=10, errors="replace"
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return done.stdout.strip() if done.returncode == 0 else None
+    return result.stdout.strip() if result.returncode == 0 else None

@@ -1,8 +1,7 @@
-"""torch.compile for one shape; every other shape runs eagerly.
+"""Apply torch.compile to a single input shape and run all other shapes eagerly.
 
-A compiled graph is good for one shape. Compiling each shortened batch as well costs tens of seconds a shape, and a
-graph for many shapes is slower in the one that matters. So the full shape alone is compiled, and the number of
-recompilations after warm-up is zero.
+Compiling each shortened batch would cost tens of seconds per shape, and a dynamic-shape graph is slower on the full
+micro-batch. Compiling only the full shape means that nothing is recompiled after warm-up.
 """
 
 from __future__ import annotations
@@ -16,8 +15,11 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.log import get_logger
 from llama_c4.runtime.compile_cache import VARIABLE, forget_compiled, keep_compiled
 from llama_c4.runtime.stop_signals import Stopped
+
+logger = get_logger(__name__)
 
 LossFunction = Callable[[Tensor, Tensor], Tensor]
 
@@ -29,19 +31,20 @@ class CompilationError(ConfigError):
 
 
 def is_of_compiler(error: BaseException) -> bool:
-    """Whether an error comes from torch.compile: told by `compile_for_shape`, or bare, out of a backward pass."""
+    """Check whether an error comes from torch.compile, either wrapped by `compile_for_shape` or raised in backward."""
     return isinstance(error, CompilationError | torch._dynamo.exc.TorchDynamoException)
 
 
 @contextmanager
 def stopped_compilers(stop_requested: Callable[[], bool]) -> Iterator[None]:
-    """A signal to the whole process group, Ctrl-C on a terminal above all, ends a compiler at work as well: then it is
-    the request to stop that counts.
+    """Convert a compiler error to `Stopped` if a stop was requested.
+
+    A signal to the whole process group, such as Ctrl-C in a terminal, also kills a running compiler.
 
     Args:
-        stop_requested: Asked after an error of the compiler alone; where ranks agree on it, the others ask too.
+        stop_requested: Called only after a compiler error. If it is a collective, the other ranks call it too.
     Raises:
-        Stopped: Nothing was computed since the last micro-step.
+        Stopped: The compiler was interrupted. Nothing has been computed since the last micro-step.
     """
     try:
         yield
@@ -74,15 +77,14 @@ def compile_static(function: Callable[..., Tensor], *, mode: str = "default") ->
 
 @cache
 def can_compile(device: torch.device) -> bool:
-    """Compile a small kernel to resolve `runtime.compile=auto`, and print a warning if that fails."""
+    """Compile a small kernel to resolve `runtime.compile=auto`, and log a warning if that fails."""
     try:
         compile_static(lambda x: x + 1)(torch.zeros(8, device=device))
     except RuntimeError as error:
         forget_compiled()
-        print(
-            f"warning: runtime.compile=auto: using eager mode, which is slower, because torch.compile failed "
-            f"({_describe_failure(error)}). It needs {REQUIREMENTS}.",
-            file=sys.stderr,
+        logger.warning(
+            f"runtime.compile=auto: using eager mode, which is slower, because torch.compile failed "
+            f"({_describe_failure(error)}). It needs {REQUIREMENTS}."
         )
         return False
     return True
@@ -95,49 +97,49 @@ def compile_for_shape(
     mode: str | None,
     otherwise: Callable[..., Tensor] | None = None,
 ) -> Callable[..., Tensor]:
-    """Compile a function of tokens, and of what belongs to them, for one shape of tokens.
+    """Compile a function for one shape of its first argument, the tokens.
 
-    The function is compiled, not the module it belongs to, so names in the state never gain a prefix.
+    Compiling the function instead of its module keeps the `_orig_mod` prefix out of the `state_dict` keys.
 
     Args:
         function: (tokens [..., B, T], ...) → tensor.
-        shape: The shape of tokens that gets the compiled function.
-        mode: A mode of torch.compile; None compiles nothing.
-        otherwise: What is taken for other shapes; the function itself, if nothing is given.
+        shape: The token shape to compile for.
+        mode: A torch.compile mode; None disables compilation.
+        otherwise: The function for other shapes. Defaults to `function` in eager mode.
     Returns:
-        A function that chooses by the shape of its tokens.
+        A function that dispatches on the token shape.
     Raises:
-        CompilationError: at the first call, where this machine cannot compile.
+        CompilationError: Raised by the first call if this machine cannot compile.
     """
     if mode is None:
         return function
     compiled = compile_static(function, mode=mode)
     eager = otherwise or function
-    full = torch.Size(shape)
-    calls = 0
+    compiled_shape = torch.Size(shape)
+    num_calls = 0
 
-    def dispatch(tokens: Tensor, *others: Tensor) -> Tensor:
-        nonlocal calls
-        if tokens.shape != full:
-            return eager(tokens, *others)
-        if calls == 2:
-            return compiled(tokens, *others)
-        if calls == 1:  # the backward pass has worked too
+    def dispatch(tokens: Tensor, *extra_inputs: Tensor) -> Tensor:
+        nonlocal num_calls
+        if tokens.shape != compiled_shape:
+            return eager(tokens, *extra_inputs)
+        if num_calls == 2:
+            return compiled(tokens, *extra_inputs)
+        if num_calls == 1:  # by now the backward pass has compiled and run too
             keep_compiled()
-        result = _first_call(compiled, tokens, *others)
-        calls += 1
+        result = _call_with_error_handling(compiled, tokens, *extra_inputs)
+        num_calls += 1
         return result
 
     return dispatch
 
 
-def _first_call(compiled: Callable[..., Tensor], *operands: Tensor) -> Tensor:
-    """The call that compiles: a missing compiler is the user's to put right."""
+def _call_with_error_handling(compiled: Callable[..., Tensor], *operands: Tensor) -> Tensor:
+    """Make a call that may compile, and report a compiler failure as an error that the user can fix."""
     try:
         return compiled(*operands)
     except torch._dynamo.exc.TorchDynamoException as error:
         inner = getattr(error, "inner_exception", None)
-        if isinstance(inner, torch.OutOfMemoryError):  # no fault of the compiler, which tries kernels on the device
+        if isinstance(inner, torch.OutOfMemoryError):  # autotuning ran out of memory; not a compiler error
             raise inner from None
         user_cache = forget_compiled()
         cache_hint = f" If a killed compiler left a corrupt file, remove {VARIABLE}={user_cache}" if user_cache else ""

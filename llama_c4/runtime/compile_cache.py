@@ -1,10 +1,11 @@
-"""Compiled code: a process has a cache of its own, filled with what earlier ones of this user compiled on this machine.
+"""A crash-safe torch.compile cache: each process works on a private copy of a cache shared per user and machine.
 
-torch takes whatever lies in its cache, also half a library that a killed compiler left, and processes that share one
-race for its files. So only whole files come into the common folder, by a rename, once the code has worked.
+torch loads whatever is in its cache, including a truncated library that a killed compiler left, and processes that
+share a cache race for its files. Files therefore enter the shared cache only by an atomic rename, after the compiled
+code has run successfully.
 
-    /tmp/llama_c4-compiled-UID/kept-…/       for one installation of torch on one kind of processor
-    /tmp/llama_c4-compiled-UID/process-…/    of a process that holds its lock
+    /tmp/llama_c4-compiled-UID/kept-…/       shared cache for one torch installation and CPU type
+    /tmp/llama_c4-compiled-UID/process-…/    private cache, locked by its process
 """
 
 from __future__ import annotations
@@ -27,115 +28,120 @@ import torch
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
 
-VARIABLE, OF_TRITON = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
+VARIABLE, TRITON_CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
 COMMON = "llama_c4-compiled-"
 MOST_BYTES = 256 << 20
-"""Of what is kept for all installations; what comes next takes the place of all that."""
-OF_A_PROCESS = ("triton", "locks")
-"""Not kept: files of Triton name their folder, and torch has them in its own entries as well."""
-CPU_FACTS = ("vendor_id", "cpu family", "model", "flags", "CPU implementer", "CPU part", "Features")
+"""Size limit for all shared caches together. Above it, they are cleared before new files are added."""
+UNSHARED_FOLDERS = ("triton", "locks")
+"""Never shared: Triton's files contain their absolute path, and torch's own cache entries include them anyway."""
+CPUINFO_FIELDS = ("vendor_id", "cpu family", "model", "flags", "CPU implementer", "CPU part", "Features")
 
 
 def use_own_cache() -> None:
-    """Give this process its cache, unless the user has named one; it is removed at the end."""
-    # torch names its shared folder when it is imported, and whoever started this process may have passed on its own.
-    foreign = tuple(str(Path(tempfile.gettempdir(), name)) for name in ("torchinductor_", COMMON))
-    if not os.environ.get(VARIABLE, foreign[0]).startswith(foreign):
+    """Point torch to a private cache that is removed at exit, unless the user has set a cache folder."""
+    # torch sets its default folder on import, and this process may have inherited its parent's private cache.
+    replaceable_prefixes = tuple(str(Path(tempfile.gettempdir(), name)) for name in ("torchinductor_", COMMON))
+    if not os.environ.get(VARIABLE, replaceable_prefixes[0]).startswith(replaceable_prefixes):
         return
-    os.environ[VARIABLE] = str(_new_cache())
-    if os.environ.get(OF_TRITON, "").startswith(foreign):
-        del os.environ[OF_TRITON]  # torch sets it anew, below the other
+    os.environ[VARIABLE] = str(_create_private_cache())
+    if os.environ.get(TRITON_CACHE_VARIABLE, "").startswith(replaceable_prefixes):
+        del os.environ[TRITON_CACHE_VARIABLE]  # torch resets it to a subfolder of the Inductor cache
 
 
 @cache
-def _new_cache() -> Path:
-    common = _common_folder()
-    for left in common.glob("process-*"):  # by one that was killed
-        if is_locked(left / LOCK_FILE) is False:
-            with suppress(CheckpointError), FolderLock(left):
-                shutil.rmtree(left, ignore_errors=True)
-    own = common / f"process-{secrets.token_hex(8)}"
+def _create_private_cache() -> Path:
+    root = _make_root()
+    for stale in root.glob("process-*"):  # left by killed processes
+        if is_locked(stale / LOCK_FILE) is False:
+            with suppress(CheckpointError), FolderLock(stale):
+                shutil.rmtree(stale, ignore_errors=True)
+    private = root / f"process-{secrets.token_hex(8)}"
     try:
-        lock = FolderLock(own)
-    except CheckpointError:  # without locks nobody could tell what is in use, so nothing is shared
-        return _folder_alone() / "process" / "torch"
-    atexit.register(_end, own, lock)
+        lock = FolderLock(private)
+    except CheckpointError:  # without locks, stale caches cannot be detected, so share nothing
+        return _make_temporary_root() / "process" / "torch"
+    atexit.register(_remove_private_cache, private, lock)
     try:
-        shutil.copytree(_kept(common), own / "torch")
-    except OSError:  # nothing is kept, it is being replaced, or the disk is full: half a copy is worse than none
-        shutil.rmtree(own / "torch", ignore_errors=True)
-    return own / "torch"
+        shutil.copytree(_get_shared_cache(root), private / "torch")
+    except OSError:  # the shared cache is missing or being cleared, or the disk is full; discard the partial copy
+        shutil.rmtree(private / "torch", ignore_errors=True)
+    return private / "torch"
 
 
 def keep_compiled() -> None:
-    """Let later processes have what this one has compiled; to be called when that has worked and no compiler runs."""
-    own = _own_cache()
-    if own is None:
+    """Copy new files to the shared cache. Call this after the compiled code has run, while no compiler is running."""
+    private = _get_private_cache()
+    if private is None:
         return
-    common = own.parent.parent
-    kept = _kept(common)
-    with suppress(OSError):  # a full disk, or another process that makes room: then less is kept
-        if sum(file.stat().st_size for file in common.glob("kept-*/**/*")) > MOST_BYTES:
-            _forget(common)
-        loaded = Path("/proc/self/maps").read_text()
-        for file in own.rglob("*"):
-            place = file.relative_to(own)
-            is_ready = file.is_file() and file.name[0] != "." and (file.suffix != ".so" or str(file) in loaded)
-            if is_ready and place.parts[0] not in OF_A_PROCESS and not (kept / place).exists():
-                (kept / place).parent.mkdir(parents=True, exist_ok=True)
-                side = shutil.copyfile(file, own.with_name("side"))
-                side.rename(kept / place)
+    root = private.parent.parent
+    shared = _get_shared_cache(root)
+    with suppress(OSError):  # best effort: the disk may be full, or another process may be clearing the cache
+        if sum(file.stat().st_size for file in root.glob("kept-*/**/*")) > MOST_BYTES:
+            _remove_shared_caches(root)
+        memory_maps = Path("/proc/self/maps").read_text()
+        for file in private.rglob("*"):
+            relative = file.relative_to(private)
+            is_ready = file.is_file() and file.name[0] != "." and (file.suffix != ".so" or str(file) in memory_maps)
+            if is_ready and relative.parts[0] not in UNSHARED_FOLDERS and not (shared / relative).exists():
+                (shared / relative).parent.mkdir(parents=True, exist_ok=True)
+                temp_path = shutil.copyfile(file, private.with_name("side"))
+                temp_path.rename(shared / relative)
 
 
 def forget_compiled() -> str | None:
-    """After a fault of the compiler: what is kept could be its reason, so the next process starts without.
+    """Clear the shared cache after a compiler error, which a cached file may have caused.
 
     Returns:
-        The cache that the user has named, which is left as it is; None where this process has its own.
+        The user's cache folder, which is never cleared, or None if this process uses a private cache.
     """
-    own = _own_cache()
-    if own is None:
+    private = _get_private_cache()
+    if private is None:
         return os.environ.get(VARIABLE)
-    _forget(own.parent.parent)
+    _remove_shared_caches(private.parent.parent)
     return None
 
 
-def _own_cache() -> Path | None:
+def _get_private_cache() -> Path | None:
     folder = Path(os.environ.get(VARIABLE, ""))
     return folder if folder.parent.parent.name.startswith(COMMON) else None
 
 
-def _common_folder() -> Path:
-    """Of this user alone: what lies there is run. Where somebody else has taken its name, this process has its own."""
+def _make_root() -> Path:
+    """Create the root folder of the caches, accessible only to this user because it holds executable code.
+
+    Fall back to a temporary folder if the path belongs to another user or is accessible to others.
+    """
     folder = Path(tempfile.gettempdir()) / f"{COMMON}{os.getuid()}"
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700)
-    found = folder.lstat()
-    is_ours = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid() and not found.st_mode & 0o077
-    return folder if is_ours else _folder_alone()
+    info = folder.lstat()
+    is_private = stat.S_ISDIR(info.st_mode) and info.st_uid == os.getuid() and not info.st_mode & 0o077
+    return folder if is_private else _make_temporary_root()
 
 
-def _folder_alone() -> Path:
-    """One that goes with this process."""
+def _make_temporary_root() -> Path:
+    """Create a root folder that is removed when this process exits."""
     folder = Path(tempfile.mkdtemp(prefix=COMMON))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return folder
 
 
-def _kept(common: Path) -> Path:
-    """Libraries are good for one processor, and for the torch, python and C library that they were linked with."""
+def _get_shared_cache(root: Path) -> Path:
+    """Return the shared cache's path. Compiled libraries are specific to the CPU, torch, Python and the C library."""
     cpu = Path("/proc/cpuinfo")
     lines = cpu.read_text(errors="replace").splitlines() if cpu.exists() else [platform.processor()]
-    facts = sorted({line for line in lines if line.partition(":")[0].strip() in CPU_FACTS})
-    kind = repr([torch.__version__, torch.__file__, sys.version, platform.libc_ver(), platform.machine(), facts])
-    return common / f"kept-{hashlib.sha256(kind.encode()).hexdigest()[:16]}"
+    cpu_fields = sorted({line for line in lines if line.partition(":")[0].strip() in CPUINFO_FIELDS})
+    fingerprint = repr(
+        [torch.__version__, torch.__file__, sys.version, platform.libc_ver(), platform.machine(), cpu_fields]
+    )
+    return root / f"kept-{hashlib.sha256(fingerprint.encode()).hexdigest()[:16]}"
 
 
-def _forget(common: Path) -> None:
-    for kept in common.glob("kept-*"):
-        shutil.rmtree(kept, ignore_errors=True)
+def _remove_shared_caches(root: Path) -> None:
+    for shared in root.glob("kept-*"):
+        shutil.rmtree(shared, ignore_errors=True)
 
 
-def _end(own: Path, lock: FolderLock) -> None:
-    shutil.rmtree(own, ignore_errors=True)
+def _remove_private_cache(private: Path, lock: FolderLock) -> None:
+    shutil.rmtree(private, ignore_errors=True)
     lock.release()

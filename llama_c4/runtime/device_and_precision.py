@@ -1,6 +1,6 @@
-"""Where a run computes: ranks, device, precision, determinism, threads.
+"""Resolve the `runtime` settings and configure the process: ranks, device, precision, determinism and threads.
 
-In a run, only this file, `compile_cache`, `process_state` and `launched` read environment variables.
+In a run, only this module, `compile_cache`, `process_state` and `torchrun_env` read environment variables.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _has_set_workspace = False
 
 @dataclass(frozen=True, kw_only=True)
 class Runtime:
-    """Everything the parts need to know about the machine; `auto` is resolved."""
+    """The resolved runtime settings that the components of a run share."""
 
     device: torch.device
     precision: Precision
@@ -56,61 +56,62 @@ class Runtime:
     compile_mode: str | None
     """Mode of torch.compile for the full micro-batch shape; None runs eagerly."""
     optimizer_kernel: str
-    """`auto`, `fused`, `foreach` or `plain`; `auto` is `plain` already where the run is deterministic."""
+    """`auto`, `fused`, `foreach` or `plain`. In a deterministic run, `auto` is already resolved to `plain`."""
     allocator: Literal["retain", "default"]
     mkl: Kernels
     batch_workers: bool
-    """Whether packed workers are multiplied in one product; else they take turns."""
+    """Run packed workers in one batched matmul instead of sequentially."""
     ranks: Ranks = ALONE
-    """This process among those that train one model."""
+    """The data-parallel process group and this process's rank in it."""
     is_asynchronous: bool = False
-    """Whether the host runs ahead of the device, so that to read a number means to wait for it."""
+    """True if kernels run asynchronously, so that reading a value synchronizes the host with the device."""
     cuda_graph: bool = False
-    """Whether updates are replayed as CUDA graphs; what `auto` comes to depends on the run, see `run.build`."""
+    """Replay updates as CUDA graphs. `run.build` resolves `auto`, which depends on the run."""
     notes: tuple[str, ...] = ()
     """Explanations of automatic choices, for the run's log."""
 
     @property
     def param_dtype(self) -> torch.dtype:
-        """Of parameters, gradients and moments: float64 in float64 runs, else float32 (under bfloat16 too)."""
+        """The dtype of parameters, gradients and optimizer state: float64 in float64 runs, otherwise float32."""
         return torch.float64 if self.precision == "float64" else torch.float32
 
     def autocast(self) -> AbstractContextManager[object]:
-        """A context in which matrix products run in the run's precision."""
+        """Return the mixed-precision context: bfloat16 autocast in bfloat16 runs, otherwise a no-op."""
         if self.precision != "bfloat16":
             return nullcontext()
         return torch.autocast(self.device.type, dtype=torch.bfloat16)
 
     def synchronize(self) -> None:
-        """Wait until the device has done what it was given; a CPU always has."""
+        """Wait for all queued kernels to finish. Does nothing on CPU."""
         if self.device.type == "cuda":
             torch.cuda.synchronize(self.device)
 
     def peak_memory_bytes(self) -> int | None:
-        """Largest memory since `reset_peak_memory`: of tensors on CUDA, of the whole process on CPU."""
+        """Return the peak memory since `reset_peak_memory`: allocated tensors on CUDA, resident memory on CPU."""
         return peak_memory_bytes(self.device)
 
     def reset_peak_memory(self) -> bool:
-        """Let the peak start again; False where the system does not allow it."""
+        """Reset the peak memory counter. Return False if the system does not allow it."""
         return reset_peak_memory(self.device)
 
 
 def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
-    """Resolve every `auto` and set the process up: heap, kernels, threads, deterministic mode, compile cache.
+    """Resolve every `auto` setting and configure the heap, MKL kernels, threads, determinism and compile cache.
 
-    To be called once, before tensors of any size exist. It changes state of the whole process; a later call for another
-    run in the same process sets threads and determinism again. An enclosing `library_call` restores the state.
+    Call this once per run, before allocating tensors. It changes process-wide state; a later call for another run sets
+    the
+    threads and determinism again. An enclosing `library_call` restores the state.
 
     Args:
-        ranks: The processes that train one model; those of one machine share its cores, and each has a GPU of its own.
+        ranks: The data-parallel group. Ranks on the same machine split its cores and use one GPU each.
     Raises:
-        ConfigError: the machine cannot do what is asked for.
+        ConfigError: This machine does not support a requested setting.
     """
-    _configure_determinism(config.deterministic)  # first: what asks for devices and what they can do starts CUDA
+    _configure_determinism(config.deterministic)  # must come first: device queries initialize CUDA
     device = _resolve_device(config.device, ranks)
     if config.cuda_graph is True and (device.type != "cuda" or ranks.size > 1):
-        found = f"{ranks.size} processes train together" if ranks.size > 1 else "there is no CUDA device"
-        raise ConfigError(f"runtime.cuda_graph=true, but {found}; set runtime.cuda_graph=false")
+        reason = f"the run uses {ranks.size} data-parallel processes" if ranks.size > 1 else "there is no CUDA device"
+        raise ConfigError(f"runtime.cuda_graph=true, but {reason}; set runtime.cuda_graph=false")
     precision = _resolve_precision(config.precision, device, ranks)
     if device.type == "cuda":
         _check_architecture(config.device, device)
@@ -152,15 +153,15 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
 
 
 def usable_threads() -> int:
-    """Threads that use the cores of this process, or fewer where OMP_NUM_THREADS asks for fewer."""
+    """Return the number of usable cores, capped by OMP_NUM_THREADS."""
     cores = usable_cores()
     # OMP_NUM_THREADS may be a list, one number for each nesting level.
-    asked = os.environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
-    return max(1, min(cores, int(asked)) if asked.isdigit() else cores)
+    requested = os.environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
+    return max(1, min(cores, int(requested)) if requested.isdigit() else cores)
 
 
 def scheduler_ids() -> dict[str, str]:
-    """The SLURM variables that say which job this is; nothing else of the environment leaves this file."""
+    """Return the SLURM variables that identify this job. No other environment variables are recorded."""
     return {name: os.environ[name] for name in SLURM_VARIABLES if name in os.environ}
 
 
@@ -168,11 +169,11 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
     device = kind_of_device(choice)
     if device.type != "cuda" or ranks.size == 1:
         return device
-    wanted, there = ranks.local_size, torch.cuda.device_count()
-    if wanted > there:
+    num_needed, num_gpus = ranks.local_size, torch.cuda.device_count()
+    if num_needed > num_gpus:
         raise ConfigError(
-            f"runtime.processes: {wanted} processes of this machine need a GPU each, and there are {there}; start at "
-            f"most {there} here, or set runtime.device=cpu"
+            f"runtime.processes: the {num_needed} processes on this machine need one GPU each, but the GPU count is "
+            f"{num_gpus}. Start at most {num_gpus} per machine, or set runtime.device=cpu."
         )
     if is_library_call():
         undo_after_call(torch.cuda.set_device, torch.cuda.current_device())
@@ -181,26 +182,26 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
 
 
 def kind_of_device(choice: str) -> torch.device:
-    """What `runtime.device` comes to here, without an index. Raises ConfigError where there is no such device."""
+    """Resolve `runtime.device` to a device without an index. Raises ConfigError if the device is unavailable."""
     if choice == "cpu":
         return torch.device("cpu")
-    if (fault := driver_fault()) and (choice == "cuda" or _is_left_a_gpu()):
-        raise ConfigError(f"runtime.device={choice}: {fault}, or set runtime.device=cpu")
+    if (driver_error := driver_fault()) and (choice == "cuda" or _has_gpu_access()):
+        raise ConfigError(f"runtime.device={choice}: {driver_error}, or set runtime.device=cpu")
     if torch.cuda.is_available():
         return torch.device("cuda")
     if choice == "cuda":
-        built, way = "was built without CUDA", "install a CUDA build of torch on a machine with a GPU"
+        reason, hint = "was built without CUDA", "install a CUDA build of torch on a machine with a GPU"
         if torch.version.cuda:
-            built, way = "sees no CUDA device", "start it where there is a GPU that CUDA_VISIBLE_DEVICES does not hide"
+            reason, hint = "sees no CUDA device", "run on a machine with a GPU that CUDA_VISIBLE_DEVICES does not hide"
         raise ConfigError(
-            f"runtime.device=cuda, but torch {torch.__version__} {built}; set runtime.device=cpu (or auto), or {way}"
+            f"runtime.device=cuda, but torch {torch.__version__} {reason}; set runtime.device=cpu (or auto), or {hint}"
         )
     return torch.device("cpu")
 
 
-def _is_left_a_gpu() -> bool:
-    """Whether neither the user nor a scheduler keeps this process from all GPUs."""
-    # SLURM names a job's GPUs there, and leaves the variable out where the job asked for none.
+def _has_gpu_access() -> bool:
+    """Check that neither the user nor a scheduler has hidden all GPUs from this process."""
+    # SLURM lists a job's GPUs in this variable, and leaves it unset if the job requested none.
     chosen = os.environ.get("CUDA_VISIBLE_DEVICES", "" if "SLURM_JOB_ID" in os.environ else "0")
     return bool(named_gpus(chosen)) and may_open_a_gpu()
 
@@ -209,12 +210,12 @@ def _check_architecture(choice: str, device: torch.device) -> None:
     """Reject a GPU for which this torch build has no kernels: torch only warns, and the first kernel fails."""
     if torch.version.cuda is None:  # ROCm
         return
-    (major, minor), built = torch.cuda.get_device_capability(device), torch.cuda.get_arch_list()
-    if not has_kernels_for((major, minor), built):
+    (major, minor), architectures = torch.cuda.get_device_capability(device), torch.cuda.get_arch_list()
+    if not has_kernels_for((major, minor), architectures):
         build = "torch's cu126 build" if major < 10 else "torch for a newer CUDA version"
         raise ConfigError(
             f"runtime.device={choice}: {torch.cuda.get_device_name(device)} is sm_{major}{minor}, but torch "
-            f"{torch.__version__} supports only {', '.join(built)}. Install {build} "
+            f"{torch.__version__} supports only {', '.join(architectures)}. Install {build} "
             "(https://pytorch.org/get-started), or set runtime.device=cpu."
         )
 
@@ -227,26 +228,26 @@ def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Preci
     if resolved == "bfloat16" and device.type == "cuda" and not has_bfloat16:
         name = torch.cuda.get_device_name(device)
         raise ConfigError(
-            f"runtime.precision={choice}: {name} has no bfloat16 arithmetic; set runtime.precision=float32"
+            f"runtime.precision={choice}: {name} does not support bfloat16; set runtime.precision=float32"
         )
-    return resolved  # type: ignore[return-value]  # the schema allows these words only
+    return resolved  # type: ignore[return-value]  # the schema allows only these values
 
 
 def _configure_determinism(deterministic: bool) -> None:
-    """Strict deterministic algorithms, and the cuBLAS workspace they need before CUDA starts."""
+    """Switch torch's deterministic mode, and set the cuBLAS workspace that it requires before CUDA is initialized."""
     global _has_set_workspace
     undo_after_call(setattr, torch.backends.cudnn, "benchmark", torch.backends.cudnn.benchmark)
     torch.backends.cudnn.benchmark = False
     if deterministic:
-        found = os.environ.get(CUBLAS_WORKSPACE)
-        if found is None and torch.cuda.is_initialized() and not _has_set_workspace:
+        workspace = os.environ.get(CUBLAS_WORKSPACE)
+        if workspace is None and torch.cuda.is_initialized() and not _has_set_workspace:
             raise ConfigError(
-                f"runtime.deterministic=true needs {CUBLAS_WORKSPACE} before CUDA starts, and CUDA runs already; "
+                f"runtime.deterministic=true: CUDA was initialized before {CUBLAS_WORKSPACE} could be set; "
                 f"set {CUBLAS_WORKSPACE}={DETERMINISTIC_WORKSPACES[0]} in the environment"
             )
-        if found is not None and found not in DETERMINISTIC_WORKSPACES:
+        if workspace is not None and workspace not in DETERMINISTIC_WORKSPACES:
             raise ConfigError(
-                f"{CUBLAS_WORKSPACE}={found!r} in the environment is not deterministic; "
+                f"{CUBLAS_WORKSPACE}={workspace!r} in the environment is not deterministic; "
                 f"unset it or set one of {', '.join(DETERMINISTIC_WORKSPACES)}"
             )
         os.environ.setdefault(CUBLAS_WORKSPACE, DETERMINISTIC_WORKSPACES[0])
@@ -255,6 +256,6 @@ def _configure_determinism(deterministic: bool) -> None:
         torch.are_deterministic_algorithms_enabled(),
         torch.is_deterministic_algorithms_warn_only_enabled(),
     )
-    if (enabled, warn_only) != (deterministic, False):  # the call imports the compiler: two seconds
+    if (enabled, warn_only) != (deterministic, False):  # the call imports the compiler, which takes 2 s
         undo_after_call(torch.use_deterministic_algorithms, enabled, warn_only=warn_only)
         torch.use_deterministic_algorithms(deterministic)

@@ -1,10 +1,10 @@
-"""The processes that train one model together: ranks 0 … R - 1, and what they tell one another.
+"""Data parallelism: the process group of ranks 0 … R - 1 that train one model, and its collectives.
 
-All ranks do the same things in the same order. What depends on one of them alone (a signal, a clock, a file) is agreed
-on here before anybody acts on it. Tensors travel by the back end of the device; questions and words by gloo, in a group
-of their own, so that a tensor is never taken for an answer.
+All ranks run the same operations in the same order. Rank-local events (a signal, a clock, a file) are synchronized
+here before any rank acts on them. Tensors use the device's backend. Control messages use a separate gloo group, so
+that they can never be matched with a tensor collective.
 
-Letters: R ranks.
+Notation: R is the number of ranks.
 """
 
 from __future__ import annotations
@@ -22,77 +22,81 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop
 from llama_c4.runtime.torchrun_env import own_place
 
-PATIENCE = timedelta(minutes=30)
-"""How long a rank waits for the others to join, or for a tensor of one that is at the same place."""
-PATIENCE_FOR_WORDS = timedelta(days=7)
-"""How long it waits for a word of one that lives: rank 0 may compile, write a large state, or measure curvature for
-hours. One that has ended is noticed at once by gloo, whose connections close with it."""
+TENSOR_TIMEOUT = timedelta(minutes=30)
+"""Timeout for the rendezvous and for tensor collectives, which all ranks reach at about the same time."""
+CONTROL_TIMEOUT = timedelta(days=7)
+"""Timeout for control messages. Rank 0 may spend hours compiling, writing a large checkpoint or measuring curvature.
+A rank that exits is detected immediately, because its gloo connections close.
+"""
 
 
 class Ranks:
-    """This process among those that train with it.
+    """The data-parallel process group, as seen from one rank.
+
+    Collectives raise TrainingError if another rank has exited.
 
     Attributes:
-        rank: Its number.
-        size: R; 1 for a process that trains alone, for which nothing here does anything.
-        local_rank, local_size: The same among those on this machine.
+        rank: The global rank of this process.
+        size: The world size R. With a single process, all collectives are no-ops.
+        local_rank: The rank among the processes on this machine.
+        local_size: The number of processes on this machine.
     """
 
     def __init__(self, rank: int = 0, size: int = 1, *, local_rank: int = 0, local_size: int = 1) -> None:
-        """Join the other R - 1 processes where the variables of torchrun say; waits for them."""
+        """Initialize the process group from torchrun's environment variables, and block until all ranks have joined."""
         self.rank, self.size, self.local_rank, self.local_size = rank, size, local_rank, local_size
         if size > 1:
-            with _told():
+            with _translate_connection_errors():
                 backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
-                dist.init_process_group(backend, rank=rank, world_size=size, timeout=PATIENCE)
-                self._words = dist.new_group(backend="gloo", timeout=PATIENCE_FOR_WORDS)
+                dist.init_process_group(backend, rank=rank, world_size=size, timeout=TENSOR_TIMEOUT)
+                self._control_group = dist.new_group(backend="gloo", timeout=CONTROL_TIMEOUT)
 
     @property
     def is_first(self) -> bool:
-        """Whether this is the rank that writes and speaks."""
+        """True on rank 0, which writes all files and console output."""
         return self.rank == 0
 
     def add_up(self, tensors: Sequence[Tensor]) -> None:
-        """Replace every tensor by its sum over the ranks, in place; those of one dtype travel as one message."""
+        """Sum each tensor across ranks, in place, with one all-reduce per dtype."""
         if self.size == 1:
             return
-        with _told(), torch.no_grad():
+        with _translate_connection_errors(), torch.no_grad():
             for dtype in dict.fromkeys(t.dtype for t in tensors):
-                own = [t for t in tensors if t.dtype == dtype]
-                message = torch.cat([t.reshape(-1) for t in own])
-                dist.all_reduce(message)
-                for tensor, part in zip(own, message.split([t.numel() for t in own]), strict=True):
-                    tensor.copy_(part.view_as(tensor))
+                bucket = [t for t in tensors if t.dtype == dtype]
+                flat = torch.cat([t.reshape(-1) for t in bucket])
+                dist.all_reduce(flat)
+                for tensor, chunk in zip(bucket, flat.split([t.numel() for t in bucket]), strict=True):
+                    tensor.copy_(chunk.view_as(tensor))
 
     def any(self, flag: bool) -> bool:
-        """Whether the flag is set on a rank. Raises TrainingError where one has ended."""
+        """Check whether the flag is set on any rank."""
         if self.size == 1:
             return flag
-        with _told():
+        with _translate_connection_errors():
             flags = torch.tensor(int(flag))
-            dist.all_reduce(flags, dist.ReduceOp.MAX, group=self._words)
+            dist.all_reduce(flags, dist.ReduceOp.MAX, group=self._control_group)
         return bool(flags)
 
     def agree(self, number: int) -> bool:
-        """Whether a number is the same on every rank. Raises TrainingError where one has ended."""
+        """Check whether an integer is equal on all ranks."""
         if self.size == 1:
             return True
-        with _told():
-            ends = torch.tensor([number, -number])
-            dist.all_reduce(ends, dist.ReduceOp.MAX, group=self._words)
-        return int(ends[0]) == -int(ends[1])
+        with _translate_connection_errors():
+            extremes = torch.tensor([number, -number])
+            dist.all_reduce(extremes, dist.ReduceOp.MAX, group=self._control_group)
+        return int(extremes[0]) == -int(extremes[1])
 
-    def from_first(self, word: Any) -> Any:
-        """What rank 0 says; the others' words are not heard. Raises TrainingError where a rank has ended."""
+    def from_first(self, value: Any) -> Any:
+        """Broadcast a picklable value from rank 0 and return it on every rank."""
         if self.size == 1:
-            return word
-        words = [word]
-        with _told():
-            dist.broadcast_object_list(words, src=0, group=self._words)
-        return words[0]
+            return value
+        values = [value]
+        with _translate_connection_errors():
+            dist.broadcast_object_list(values, src=0, group=self._control_group)
+        return values[0]
 
     def close(self) -> None:
-        """Leave the others; harmless where there are none."""
+        """Destroy the process group, if there is one."""
         if self.size > 1 and dist.is_initialized():
             dist.destroy_process_group()
 
@@ -101,47 +105,47 @@ ALONE = Ranks()
 
 
 def join_ranks() -> Ranks:
-    """Join the processes that were started together; alone where there are none."""
-    place = own_place()
-    if place.size == 1:
+    """Join the process group that the environment describes, or return the single-process group."""
+    info = own_place()
+    if info.size == 1:
         return ALONE
-    return Ranks(place.rank, place.size, local_rank=place.local_rank, local_size=place.local_size)
+    return Ranks(info.rank, info.size, local_rank=info.local_rank, local_size=info.local_size)
 
 
 class AgreedStop:
-    """A request to stop that all ranks hear at the same place of their work, whichever of them it reached.
+    """A stop request that all ranks see at the same step, whichever rank received it.
 
-    To be asked by all ranks in the same order; once it says yes it says nothing else.
+    Reading `requested` is a collective, so all ranks must read it in the same order. Once true, it stays true.
     """
 
-    def __init__(self, own: Stop, ranks: Ranks) -> None:
-        self._own, self._ranks, self._is_agreed = own, ranks, False
+    def __init__(self, local_stop: Stop, ranks: Ranks) -> None:
+        self._local_stop, self._ranks, self._is_requested = local_stop, ranks, False
 
     @property
     def requested(self) -> bool:
-        """Whether a rank was asked to stop."""
-        self._is_agreed = self._is_agreed or self._ranks.any(self._own.requested)
-        return self._is_agreed
+        """True if any rank was asked to stop."""
+        self._is_requested = self._is_requested or self._ranks.any(self._local_stop.requested)
+        return self._is_requested
 
     @property
     def reason(self) -> str | None:
-        """Who asked; None while nobody did."""
-        return self._own.reason or ("a signal to another process of the run" if self._is_agreed else None)
+        """The cause of the stop, or None if no stop was requested."""
+        return self._local_stop.reason or ("a signal to another rank" if self._is_requested else None)
 
     @property
     def exit_code(self) -> int:
-        """0 while nobody asked, then that of this process, or 75."""
-        return self._own.exit_code or (EXIT_STOPPED if self._is_agreed else 0)
+        """This rank's exit code if it was asked to stop, 75 if only another rank was, and 0 otherwise."""
+        return self._local_stop.exit_code or (EXIT_STOPPED if self._is_requested else 0)
 
 
 @contextmanager
-def _told() -> Iterator[None]:
-    """A lost connection is the end of the run, in words."""
+def _translate_connection_errors() -> Iterator[None]:
+    """Convert a lost connection to a TrainingError that explains how to resume."""
     try:
         yield
-    except RuntimeError as error:  # torch.distributed has no narrower kind for a connection that was closed
+    except RuntimeError as error:  # torch.distributed has no specific exception for a closed connection
         reason = str(error).strip().splitlines()[0].split(". This is")[0]
         raise TrainingError(
-            f"another process of this run has ended or cannot be reached ({reason}); the same command continues from "
-            "the last state, with any number of processes"
+            f"another process of this run has exited or is unreachable ({reason}). Run the same command to resume "
+            "from the latest checkpoint, with any number of processes."
         ) from error

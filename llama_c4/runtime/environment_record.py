@@ -1,4 +1,4 @@
-"""What environment.json says about where a run was computed: enough to explain a number, no secrets."""
+"""Build environment.json: the software and hardware needed to explain a run's results, without any secrets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def environment(runtime: Runtime) -> dict[str, Any]:
         Plain values: versions, hardware, git (None if unknown), source_sha256, threads, precision, slurm, host.
     """
     return {
-        **_software(),
+        **_describe_software(),
         "hardware": hardware(runtime.device),
         "device": str(runtime.device),
         "precision": runtime.precision,
@@ -45,22 +45,22 @@ def environment(runtime: Runtime) -> dict[str, Any]:
 
 
 @cache
-def _software() -> dict[str, Any]:
-    """Looked up once in a process: what it has imported does not change when the files do."""
-    return {"versions": _versions(), "git": git_state(PACKAGE.parent), "source_sha256": source_sha256()}
+def _describe_software() -> dict[str, Any]:
+    """Describe the software. Cached, because editing the files does not change the code that is already imported."""
+    return {"versions": _read_versions(), "git": git_state(PACKAGE.parent), "source_sha256": source_sha256()}
 
 
-def _versions() -> dict[str, str | None]:
-    found = {"python": platform.python_version(), "system": platform.platform()}
+def _read_versions() -> dict[str, str | None]:
+    versions = {"python": platform.python_version(), "system": platform.platform()}
     try:
         cudnn = torch.backends.cudnn.version()
     except RuntimeError:  # an incompatible cuDNN is on the library path; recording versions must not fail the run
         cudnn = None
     cuda = {"cuda": torch.version.cuda, "cudnn": None if cudnn is None else str(cudnn)}
-    return found | {name: _version(name) for name in LIBRARIES} | cuda
+    return versions | {name: _read_package_version(name) for name in LIBRARIES} | cuda
 
 
-def _version(distribution: str) -> str | None:
+def _read_package_version(distribution: str) -> str | None:
     try:
         return metadata.version(distribution)
     except metadata.PackageNotFoundError:
@@ -68,30 +68,30 @@ def _version(distribution: str) -> str | None:
 
 
 def hardware(device: torch.device) -> dict[str, Any]:
-    """Processor, cores, memory, and the card where the device is one."""
-    found: dict[str, Any] = {
-        "cpu": _cpu_model(),
+    """Describe the CPU, its cores, the host memory and, for a CUDA device, the GPU."""
+    description: dict[str, Any] = {
+        "cpu": _read_cpu_model(),
         "cores": os.cpu_count(),
         "usable_cores": usable_threads(),
-        "memory_bytes": _memory_bytes(),
+        "memory_bytes": _read_memory_bytes(),
         "gpu": None,
     }
     if device.type == "cuda":
-        card = torch.cuda.get_device_properties(device)
-        capability = f"{card.major}.{card.minor}"
-        found["gpu"] = {
-            "name": card.name, "memory_bytes": card.total_memory, "capability": capability, "driver": driver_version(),
+        gpu = torch.cuda.get_device_properties(device)
+        capability = f"{gpu.major}.{gpu.minor}"
+        description["gpu"] = {
+            "name": gpu.name, "memory_bytes": gpu.total_memory, "capability": capability, "driver": driver_version(),
         }  # fmt: skip
-    return found
+    return description
 
 
-def _cpu_model() -> str:
-    """The model name that the kernel gives, else what python knows."""
+def _read_cpu_model() -> str:
+    """Read the CPU model from /proc/cpuinfo, falling back to `platform`."""
     cpuinfo = Path("/proc/cpuinfo")
     lines = cpuinfo.read_text(errors="replace").splitlines() if cpuinfo.exists() else []
     names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
     return names[0] if names else platform.processor() or platform.machine()
 
 
-def _memory_bytes() -> int:
+def _read_memory_bytes() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

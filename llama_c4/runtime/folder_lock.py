@@ -1,4 +1,4 @@
-"""An exclusive lock on a folder that a process gives back by dying."""
+"""An exclusive folder lock that the kernel releases when its process exits."""
 
 from __future__ import annotations
 
@@ -20,39 +20,39 @@ LOCK_FILE = ".lock"
 
 
 class FolderBusy(CheckpointError):
-    """Another process holds the folder.
+    """Another process holds the folder's lock.
 
     Attributes:
-        holder: Who, in words.
+        holder: A human-readable description of that process.
     """
 
     def __init__(self, folder: Path, holder: str) -> None:
         self.holder = holder
-        super().__init__(f"{folder} is in use by {holder}; wait for it, stop it, or choose another run.name")
+        super().__init__(f"{folder} is in use by {holder}; wait for it to finish, stop it, or choose another run.name")
 
 
-# A holder that is about to end gets so long. Readers who ask whether a folder is in use are always waited out: each
-# holds a shared lock for a moment.
+# Time to wait for a holder that is about to exit. The timeout does not apply to `is_locked` probes, which hold a shared
+# lock only briefly.
 _PATIENCE_SECONDS = 0.5
-_PAUSE_SECONDS = 0.02
+_POLL_SECONDS = 0.02
 
 
 class FolderLock:
-    """An exclusive `flock` on the file `.lock` of a folder, or another one in it; a context manager.
+    """A context manager that holds an exclusive `flock` on a file in a folder (`.lock` by default).
 
-    The kernel releases it when the last descriptor of this opening is closed: on `release`, or when the process ends in
-    whatever way. The file names the holder, for people and for the message of the second process. Children that are
-    forked close their copy, so that an orphan cannot keep a folder locked.
+    The kernel releases the lock when its last descriptor is closed: on `release`, or when the process exits for any
+    reason. The file records the holder for error messages. Forked children close their copy of the descriptor, so an
+    orphaned child cannot keep the folder locked.
     """
 
     def __init__(self, folder: Path, name: str = LOCK_FILE) -> None:
-        """Make the folder if it is missing, and take its lock.
+        """Create the folder if necessary and acquire its lock.
 
         Raises:
-            FolderBusy: Another process holds it.
-            CheckpointError: The file system knows no locks or lets nobody write.
+            FolderBusyError: Another process holds the lock.
+            CheckpointError: The file system does not support locks, or the folder is not writable.
         """
-        self._descriptor = _take(folder / name)
+        self._descriptor = _acquire(folder / name)
         _write_holder(self._descriptor)
         reference = weakref.ref(self)
         os.register_at_fork(after_in_child=lambda: _release_in_child(reference))
@@ -64,63 +64,63 @@ class FolderLock:
         self.release()
 
     def release(self) -> None:
-        """Give the lock back; a second time does nothing."""
+        """Release the lock. Idempotent."""
         if self._descriptor >= 0:
             descriptor, self._descriptor = self._descriptor, -1
             os.close(descriptor)
 
 
-def _take(path: Path) -> int:
+def _acquire(path: Path) -> int:
     deadline = time.monotonic() + _PATIENCE_SECONDS
     while True:
         try:
-            path.parent.mkdir(parents=True, exist_ok=True)  # whoever held it may have renamed it
+            path.parent.mkdir(parents=True, exist_ok=True)  # the previous holder may have renamed the folder
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         except OSError as error:
-            raise CheckpointError(_no_locks(path, error)) from error
+            raise CheckpointError(_describe_lock_error(path, error)) from error
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # The folder may have been renamed between open and lock: then this is the lock of another name.
+            # If the folder was renamed between open and flock, this descriptor locks a different path.
             if os.path.samestat(os.fstat(descriptor), path.stat()):
                 return descriptor
         except BlockingIOError:
             if time.monotonic() > deadline and is_locked(path):
                 os.close(descriptor)
-                raise FolderBusy(path.parent, _who(read_holder(path))) from None
+                raise FolderBusy(path.parent, _describe_holder(read_holder(path))) from None
         except FileNotFoundError:
             pass
         except OSError as error:
             os.close(descriptor)
-            raise CheckpointError(_no_locks(path, error)) from error
+            raise CheckpointError(_describe_lock_error(path, error)) from error
         os.close(descriptor)
-        time.sleep(_PAUSE_SECONDS)
+        time.sleep(_POLL_SECONDS)
 
 
 def _write_holder(descriptor: int) -> None:
-    """For people alone: where the disk is full the lock holds without it, and the next file tells."""
+    """Record the holder for error messages. The lock works without it, and the next write reports a full disk."""
     holder = {"pid": os.getpid(), "host": socket.gethostname(), "time": now()}
     os.ftruncate(descriptor, 0)
     with contextlib.suppress(OSError):
         os.pwrite(descriptor, json.dumps(holder).encode(), 0)
 
 
-def _who(holder: dict[str, Any]) -> str:
+def _describe_holder(holder: dict[str, Any]) -> str:
     if not holder:
         return "another process"
     return f"process {holder.get('pid')} on {holder.get('host')} since {holder.get('time')}"
 
 
-def _no_locks(path: Path, error: OSError) -> str:
+def _describe_lock_error(path: Path, error: OSError) -> str:
     if error.errno in (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS):
         return (
-            f"{path}: this file system has no locks ({error.strerror}); set run.output_dir, or for "
-            "a cache data.cache_dir, to a folder on one that has"
+            f"{path}: the file system does not support locks ({error.strerror}). Set run.output_dir "
+            "(or data.cache_dir for a cache) to a folder on a file system that does."
         )
-    return f"{path}: cannot be locked ({error.strerror}); make its folder one that you may write to, or name another"
+    return f"{path}: cannot be locked ({error.strerror}). Make the folder writable or choose another folder."
 
 
 def read_holder(path: Path) -> dict[str, Any]:
-    """Who holds, or last held, a lock file: pid, host, time; empty where it does not say."""
+    """Return the pid, host and time of a lock file's current or last holder, or an empty dict if unknown."""
     try:
         holder = json.loads(path.read_bytes())
     except (OSError, ValueError):
@@ -129,10 +129,10 @@ def read_holder(path: Path) -> dict[str, Any]:
 
 
 def is_locked(lock: Path) -> bool | None:
-    """Whether another process holds the lock file exclusively; None where the file system knows no locks.
+    """Check whether a lock file is held exclusively. Return None if the file system does not support locks.
 
-    A shared lock is asked for and given back at once: it never waits, writes nothing, and any number of readers may ask
-    at the same time. A lock file that is not there or may not be read is held by nobody that we could see.
+    The probe takes a shared lock and releases it immediately, so it never blocks, writes nothing and is safe to run
+    concurrently. A missing or unreadable lock file counts as unlocked.
     """
     try:
         file = lock.open("rb")
@@ -145,7 +145,7 @@ def is_locked(lock: Path) -> bool | None:
             return True
         except OSError:
             return None
-    return False  # closing has released it
+    return False  # closing the file released the shared lock
 
 
 def _release_in_child(reference: weakref.ref[FolderLock]) -> None:

@@ -29,11 +29,11 @@ def library_call() -> Iterator[None]:
     """Restore `random`, signal handlers, `VARIABLES`, `sys.path` and everything passed to `undo_after_call` on exit."""
     with ExitStack() as stack:
         stack.callback(_cleanup.reset, _cleanup.set(stack))
-        stack.callback(random.setstate, random.getstate())  # importing rich draws from it
+        stack.callback(random.setstate, random.getstate())  # importing rich consumes random numbers
         for name in VARIABLES:
             stack.callback(_restore_variable, name, os.environ.get(name))
         if "" not in sys.path:
-            stack.callback(remove_if_present, sys.path, "")  # added by `config.custom`
+            stack.callback(remove_if_present, sys.path, "")  # added by `config.class_path`
         if threading.current_thread() is threading.main_thread():
             for number in SIGNALS:
                 if (handler := signal.getsignal(number)) is not None:  # None: installed by C code

@@ -1,4 +1,4 @@
-"""How far work is, as a line at the bottom of a terminal."""
+"""A one-line progress bar at the bottom of a terminal."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ _GAP = "  "
 def live_line(
     console: Console, draw: Callable[[int], Text], *, descriptor: Callable[[], int], transient: bool = False
 ) -> Live:
-    """A line that is drawn again and again, below what is printed on the console.
+    """Build a line that is redrawn continuously below the console's output.
 
     Args:
-        draw: Gives the line for so many cells; see `progress_line`.
-        descriptor: The terminal's; may raise where it is gone.
+        draw: Renders the line for a given terminal width; see `progress_line`.
+        descriptor: Returns the terminal's file descriptor. May raise if the terminal is closed.
     """
 
     def render() -> Text:
-        # COLUMNS, which rich would believe, is what the terminal was once; a line that wraps is never erased again.
+        # rich trusts COLUMNS, which is stale after a resize, and a line that wraps is never erased.
         with contextlib.suppress(OSError, ValueError):
             console.width = os.get_terminal_size(descriptor()).columns or console.width
         return draw(console.width)
@@ -37,26 +37,26 @@ def live_line(
 def progress_line(
     fraction: float, fields: Sequence[tuple[int, str]], *, width: int, label: str = "", can_draw: bool = True
 ) -> Text:
-    """A bar and what stands behind it, at most `width` cells: the bar takes what the fields leave.
+    """Render a progress bar followed by text fields, in at most `width` cells. The bar takes the remaining space.
 
     Args:
-        fraction: What is done, in [0, 1].
-        fields: (Rank, text) from left to right; of what has no room the highest rank is left out first.
-        can_draw: Whether the terminal knows line-drawing characters.
+        fraction: Completed fraction, in [0, 1].
+        fields: (priority, text) pairs from left to right. If space is short, the largest numbers are dropped first.
+        can_draw: Draw the bar with box-drawing characters instead of ASCII.
     """
-    room = width - 1 - _BAR_CELLS[0] - (len(label) + len(_GAP) if label else 0)
-    shown: set[int] = set()
-    for place, (_, text) in sorted(enumerate(fields), key=lambda field: field[1]):
-        if len(_GAP) + len(text) <= room:
-            shown.add(place)
-            room -= len(_GAP) + len(text)
-    cells = max(1, min(_BAR_CELLS[1], _BAR_CELLS[0] + room))
+    free_cells = width - 1 - _BAR_CELLS[0] - (len(label) + len(_GAP) if label else 0)
+    visible: set[int] = set()
+    for index, (_, text) in sorted(enumerate(fields), key=lambda field: field[1]):
+        if len(_GAP) + len(text) <= free_cells:
+            visible.add(index)
+            free_cells -= len(_GAP) + len(text)
+    cells = max(1, min(_BAR_CELLS[1], _BAR_CELLS[0] + free_cells))
     line = Text(no_wrap=True, overflow="crop", end="")
     if label:
         line.append(label + _GAP, style="yellow")
     filled = int(fraction * cells)
     line.append(("━" if can_draw else "#") * filled, style="green")
     line.append(("━" if can_draw else "-") * (cells - filled), style="grey35")
-    line.append("".join(_GAP + text for place, (_, text) in enumerate(fields) if place in shown))
+    line.append("".join(_GAP + text for index, (_, text) in enumerate(fields) if index in visible))
     line.truncate(max(1, width - 1))
     return line

@@ -1,7 +1,7 @@
-"""Random numbers: a generator for each (seed, purpose, counters), and the state of the global ones.
+"""Seeded generators keyed by (seed, purpose, counters), and saving and restoring of the global RNG state.
 
-Nothing of ours draws from the global generators; their state is saved and restored all the same, so that a library
-that does draw from them continues as well.
+llama_c4 never draws from the global generators. Their state is checkpointed anyway, so that third-party code that uses
+them also resumes exactly.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from llama_c4.runtime.process_state import is_library_call, undo_after_call
 
 
 def generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
-    """Make a CPU generator that depends on nothing but its arguments.
+    """Create a CPU generator that depends only on the arguments.
 
-    Its seed is the first 63 bits of SHA-256 over "seed/purpose/counter/…": different purposes or counters give
-    unrelated streams, and the global generators are not touched.
+    Its seed is the first 63 bits of the SHA-256 of "seed/purpose/counter/…", so different purposes or counters give
+    independent streams. The global generators are not touched.
     """
     text = "/".join([str(seed), purpose, *map(str, counters)])
     digest = hashlib.sha256(text.encode()).digest()
@@ -29,27 +29,31 @@ def generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
 
 
 def seed_global_generators(seed: int) -> None:
-    """Start the global generators of python, numpy and torch (all devices) from a seed.
+    """Seed the global generators of Python, NumPy and torch (on all devices).
 
-    So a run does not depend on what its process did before, and a library that draws from them is repeatable.
+    This makes a run independent of earlier work in its process, and makes third-party code that uses them reproducible.
     """
     if is_library_call():
         undo_after_call(restore_rng_state, rng_state())
     random.seed(seed)
-    np.random.seed(seed % 2**32)  # noqa: NPY002 (the global one is what is meant)
+    np.random.seed(seed % 2**32)  # noqa: NPY002 (the global generator is intended)
     torch.manual_seed(seed)
 
 
 def rng_state() -> dict[str, Any]:
-    """State of the global generators of python, numpy and torch (CPU, every CUDA device).
+    """Return the global RNG state of Python, NumPy and torch (CPU and every CUDA device).
 
     Returns:
-        Tensors, numbers, strings, lists and None only, so `torch.load(weights_only=True)` reads it.
+        Only tensors and plain Python values, so that `torch.load(weights_only=True)` can read the state.
     """
-    version, words, gauss_next = random.getstate()
-    name, keys, position, has_gauss, cached = np.random.get_state()  # noqa: NPY002 (the global one is what is meant)
+    version, internal_state, gauss_next = random.getstate()
+    name, keys, position, has_gauss, cached = np.random.get_state()  # noqa: NPY002 (the global generator is intended)
     return {
-        "python": {"version": version, "words": torch.tensor(words, dtype=torch.int64), "gauss_next": gauss_next},
+        "python": {
+            "version": version,
+            "words": torch.tensor(internal_state, dtype=torch.int64),
+            "gauss_next": gauss_next,
+        },
         "numpy": {
             "name": str(name),
             "keys": torch.from_numpy(np.asarray(keys).astype(np.int64)),
@@ -63,13 +67,14 @@ def rng_state() -> dict[str, Any]:
 
 
 def restore_rng_state(state: dict[str, Any]) -> None:
-    """Put the global generators into a state that `rng_state` gave.
+    """Restore the global generators from a state returned by `rng_state`.
 
-    Tensors may have been moved by a loader's `map_location`: they are taken to the CPU first. CUDA states are restored
-    for the devices that exist here.
+    Tensors are moved to the CPU first, in case `map_location` placed them elsewhere. CUDA states are restored only for
+    the
+    devices that exist on this machine.
 
     Raises:
-        CheckpointError: the state lacks a generator or does not fit it.
+        CheckpointError: The state of a generator is missing or invalid.
     """
     try:
         python, numpy, cpu, cuda = state["python"], state["numpy"], state["torch"].cpu(), state["cuda"]
@@ -83,5 +88,5 @@ def restore_rng_state(state: dict[str, Any]) -> None:
             torch.cuda.set_rng_state(device_state.cpu(), index)
     except (KeyError, TypeError, ValueError, AttributeError, RuntimeError) as error:
         raise CheckpointError(
-            f"the saved state of the random number generators is damaged ({type(error).__name__}: {error})"
+            f"the saved state of the random number generators is corrupt ({type(error).__name__}: {error})"
         ) from error

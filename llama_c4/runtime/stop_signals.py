@@ -1,4 +1,4 @@
-"""One flag that asks the run to stop: a signal or a deadline. The handler only sets the flag."""
+"""Graceful stopping on a signal or a deadline. The signal handler only sets a flag, which the training loop polls."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from typing import Any, Protocol
 
 SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGUSR2") if hasattr(signal, name))
 EXIT_STOPPED = 75
-"""EX_TEMPFAIL: stopped with a state from which the same command continues."""
+"""EX_TEMPFAIL: the run stopped at a checkpoint, and the same command resumes it."""
 EXIT_INTERRUPTED = 130
-"""The same after SIGINT, as shells report it."""
+"""Exit code of a run stopped by SIGINT, following the shell convention."""
 EXITS_OF_STOPPED = (EXIT_STOPPED, EXIT_INTERRUPTED)
 
 
 class Stopped(Exception):
-    """Raised by work that was cut short because a stop was requested; what it was to measure is measured later."""
+    """Raised by work that a stop request interrupted. The interrupted measurement is repeated after resuming."""
 
 
 class Stop(Protocol):
-    """What the work asks between its steps; `StopRequest` is one."""
+    """A stop flag that is polled between steps, such as `StopRequest`."""
 
     @property
     def requested(self) -> bool: ...
@@ -34,45 +34,47 @@ class Stop(Protocol):
 
 
 class StopRequest:
-    """Whether somebody wants the run to stop, and who.
+    """A stop flag that is set by a signal or a deadline.
 
-    As a context manager it catches SIGTERM, SIGINT and SIGUSR2 and puts the former handlers back at the end. The first
-    signal is the reason; more of them change nothing, but a second SIGINT raises KeyboardInterrupt, for a user who does
-    not want to wait. What an enclosing request has caught before counts as well. Handlers can only be set in the main
-    thread: elsewhere the deadline alone counts.
+    As a context manager, it handles SIGTERM, SIGINT and SIGUSR2 and restores the previous handlers on exit. The first
+    signal becomes the reason. Later signals are ignored, except that a second SIGINT raises KeyboardInterrupt for an
+    immediate exit. A signal already caught by an enclosing request also counts. Outside the main thread no handlers can
+    be
+    installed, so only the deadline applies.
     """
 
     def __init__(self, *, deadline_seconds: float | None = None, clock: Callable[[], float] = time.monotonic) -> None:
-        """
+        """Start the deadline timer.
+
         Args:
-            deadline_seconds: Stop so many seconds after now; None never does.
-            clock: Seconds that never go back.
+            deadline_seconds: Request a stop this many seconds from now. None disables the deadline.
+            clock: A monotonic clock, in seconds.
         """
         self._clock = clock
         self._deadline = None if deadline_seconds is None else clock() + deadline_seconds
         self._deadline_seconds = deadline_seconds
         self._signal: signal.Signals | None = None
         self._interrupts = 0
-        self._former: dict[signal.Signals, Any] = {}
+        self._previous_handlers: dict[signal.Signals, Any] = {}
 
     def __enter__(self) -> StopRequest:
         if threading.current_thread() is threading.main_thread():
-            self._former = {number: signal.signal(number, self._handle) for number in SIGNALS}
-        for former in self._former.values():
-            outer = getattr(former, "__self__", None)
+            self._previous_handlers = {number: signal.signal(number, self._handle) for number in SIGNALS}
+        for previous in self._previous_handlers.values():
+            outer = getattr(previous, "__self__", None)
             if isinstance(outer, StopRequest) and self._signal is None:
                 self._signal = outer._signal
         return self
 
     def __exit__(self, *error: object) -> None:
-        for number, handler in self._former.items():
-            # None stands for a handler that C code installed; python cannot put that one back.
-            former = signal.SIG_DFL if handler is None else handler
-            # A scheduler sends its signal more than once. The answer is given, and the second one must not kill the
-            # process on its way out, which would hide the exit code.
-            is_repeated = self._signal == number and former == signal.SIG_DFL
-            signal.signal(number, signal.SIG_IGN if is_repeated else former)
-        self._former = {}
+        for number, handler in self._previous_handlers.items():
+            # None means that C code installed the handler, which Python cannot restore.
+            previous = signal.SIG_DFL if handler is None else handler
+            # Schedulers send their signal more than once. A repeat must not kill the process during shutdown, which
+            # would hide the exit code.
+            is_repeated = self._signal == number and previous == signal.SIG_DFL
+            signal.signal(number, signal.SIG_IGN if is_repeated else previous)
+        self._previous_handlers = {}
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self._signal is None:
@@ -89,14 +91,14 @@ class StopRequest:
 
     @property
     def reason(self) -> str | None:
-        """The name of the signal, or the deadline in words; None while nobody asked."""
+        """The signal's name or a description of the deadline; None if no stop was requested."""
         if self._signal is not None:
             return self._signal.name
         return f"deadline of {self._deadline_seconds:g} seconds" if self.requested else None
 
     @property
     def exit_code(self) -> int:
-        """0 while nobody asked, 130 after SIGINT, else 75."""
+        """0 if no stop was requested, 130 after SIGINT, and 75 otherwise."""
         if not self.requested:
             return 0
         return EXIT_INTERRUPTED if self._signal == signal.SIGINT else EXIT_STOPPED
@@ -104,24 +106,24 @@ class StopRequest:
 
 @contextmanager
 def ended_by_signals() -> Iterator[None]:
-    """SIGTERM and SIGUSR2 end what runs inside as Ctrl-C does, by SystemExit(75), with time to keep where it stands.
+    """Raise SystemExit(75) on SIGTERM or SIGUSR2, so that the block unwinds and can save its progress, as on Ctrl-C.
 
-    For work that has no steps between which it could ask. What an enclosing `StopRequest` has caught before counts as
-    well; more signals change nothing.
+    Use this for work that cannot poll a stop flag. A stop already requested on an enclosing `StopRequest` also counts.
+    Repeated signals are ignored.
     """
-    numbers = [number for number in SIGNALS if number != signal.SIGINT]
+    signal_numbers = [number for number in SIGNALS if number != signal.SIGINT]
 
-    def end(number: int, frame: FrameType | None) -> None:
-        for each in numbers:
-            signal.signal(each, signal.SIG_IGN)
+    def handle_signal(number: int, frame: FrameType | None) -> None:
+        for stop_signal in signal_numbers:
+            signal.signal(stop_signal, signal.SIG_IGN)
         raise SystemExit(EXIT_STOPPED)
 
-    former = {number: signal.signal(number, end) for number in numbers}
+    previous = {number: signal.signal(number, handle_signal) for number in signal_numbers}
     try:
-        outer = {getattr(handler, "__self__", None) for handler in former.values()}
-        if any(isinstance(one, StopRequest) and one.requested for one in outer):
+        outer = {getattr(handler, "__self__", None) for handler in previous.values()}
+        if any(isinstance(request, StopRequest) and request.requested for request in outer):
             raise SystemExit(EXIT_STOPPED)
         yield
     finally:
-        for number, handler in former.items():
+        for number, handler in previous.items():
             signal.signal(number, handler)

@@ -1,4 +1,4 @@
-"""To import torch without looking for garbage, with threads that wait politely, and whole."""
+"""Contexts for importing torch: without garbage collection, with less OpenMP spinning, and safe from Ctrl-C."""
 
 from __future__ import annotations
 
@@ -13,19 +13,21 @@ from contextlib import contextmanager
 from llama_c4.runtime.process_state import is_library_call
 
 SPINS = 3000
-"""How often a thread of OpenMP looks for work before it sleeps."""
+"""Number of busy-wait iterations before an idle OpenMP thread sleeps."""
 
 
 @contextmanager
 def importing_torch() -> Iterator[None]:
-    """Import inside what imports torch: it takes a quarter less of the time, and so does the end of the process.
+    """Disable garbage collection while torch is imported, which makes the import and process exit a quarter faster.
 
-    The import makes a million objects that stay until the end. The interpreter looks for garbage among them again and
-    again as they become more, and once more when it ends. Here it does not look, and afterwards they are set aside for
-    good (`gc.freeze`). Nothing changes if torch is already imported, or in a call of the Python API.
+    The import creates a million long-lived objects, which the collector would scan repeatedly and once more at exit.
+    Afterwards `gc.freeze` excludes them permanently. This does nothing if torch is already imported, or in a call of
+    the
+    Python API.
 
-    Between two operations the threads of GNU's OpenMP keep their cores busy for milliseconds. Where another program
-    wants them, all wait for one another. They sleep sooner here, unless the environment says how they wait.
+    GNU OpenMP threads spin for milliseconds between operations, which causes stalls when another program competes for
+    the
+    cores. The spin count is therefore lowered, unless the environment sets a wait policy.
     """
     if "torch" in sys.modules or not gc.isenabled() or is_library_call():
         yield
@@ -42,18 +44,18 @@ def importing_torch() -> Iterator[None]:
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Let Ctrl-C wait until the end, for imports in a process that lives on.
+    """Defer Ctrl-C until the block exits, to protect imports in a long-lived process.
 
-    A torch of which the import was interrupted can be imported no more, and a notebook would have to start anew.
+    After an interrupted import, torch cannot be imported again, and a notebook would have to restart its kernel.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     caught: list[int] = []
-    former = signal.signal(signal.SIGINT, lambda number, frame: caught.append(number))
+    previous = signal.signal(signal.SIGINT, lambda number, frame: caught.append(number))
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, former or signal.SIG_DFL)
+        signal.signal(signal.SIGINT, previous or signal.SIG_DFL)
     if caught:
         raise KeyboardInterrupt

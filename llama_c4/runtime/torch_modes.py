@@ -13,12 +13,12 @@ from llama_c4.runtime.seeding import restore_rng_state, rng_state
 
 @contextmanager
 def preserve_state(model: nn.Module) -> Iterator[None]:
-    """Evaluate inside: no gradients, evaluation mode; each module's mode and all random numbers are put back."""
+    """Run the block in eval mode without gradients, then restore each module's mode and the global RNG state."""
     modes = [(module, module.training) for module in model.modules()]
     state = rng_state()
     try:
         model.eval()
-        # Not inference mode: a table that a model caches during it could not take part in training afterwards.
+        # Not inference_mode: tensors that the model caches in that mode could not be used in training afterwards.
         with torch.no_grad():
             yield
     finally:
@@ -29,7 +29,7 @@ def preserve_state(model: nn.Module) -> Iterator[None]:
 
 @contextmanager
 def full_precision(device: torch.device) -> Iterator[None]:
-    """Matrix products in the precision of their operands: no autocast, and no TF32."""
+    """Disable autocast and TF32, so that matmuls run in the precision of their operands."""
     precision = torch.get_float32_matmul_precision()
     with torch.autocast(device.type, enabled=False):
         try:

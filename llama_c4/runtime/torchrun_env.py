@@ -1,4 +1,4 @@
-"""What the processes that train one model know before they meet, by the variables of torchrun. Without torch."""
+"""Read and build torchrun's environment variables, before the process group exists. Does not import torch."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from typing import NamedTuple
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 
 VARIABLES = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-"""What torchrun tells every process that it starts."""
-SECONDS_TO_TELL = 30.0
-"""Within which the first process meets a mistake that another one has met."""
+"""The variables that torchrun sets for each process."""
+ERROR_DELAY_SECONDS = 30.0
+"""Time that other ranks give rank 0 to reach and report the same error."""
 
 
 class RankInfo(NamedTuple):
-    """Of a process among those that were started together, and among those on its machine; else that of a lone one."""
+    """A process's global and local rank and world size. The defaults describe a single process."""
 
     rank: int = 0
     size: int = 1
@@ -27,40 +27,43 @@ class RankInfo(NamedTuple):
 
 
 def own_place() -> RankInfo:
-    """Where this process stands. Raises ConfigError where the variables are not torchrun's."""
+    """Read this process's rank from the environment. Raises ConfigError if the variables are invalid."""
     if not all(name in os.environ for name in VARIABLES):
         return RankInfo()
-    found = [os.environ[name] for name in VARIABLES[:4]]
-    if all(number.isdecimal() for number in found):
-        place = RankInfo(*map(int, found))
-        if place.rank < place.size and place.local_rank < place.local_size:
-            return place
-    told = " ".join(f"{name}={value}" for name, value in zip(VARIABLES, found, strict=False))
-    raise ConfigError(f"{told} in the environment is no place among processes; unset them, or let torchrun set them")
+    values = [os.environ[name] for name in VARIABLES[:4]]
+    if all(number.isdecimal() for number in values):
+        info = RankInfo(*map(int, values))
+        if info.rank < info.size and info.local_rank < info.local_size:
+            return info
+    assignments = " ".join(f"{name}={value}" for name, value in zip(VARIABLES, values, strict=False))
+    raise ConfigError(
+        f"{assignments} in the environment: expected integers with RANK < WORLD_SIZE and "
+        "LOCAL_RANK < LOCAL_WORLD_SIZE. Unset them, or let torchrun set them."
+    )
 
 
 def let_the_first_tell() -> None:
-    """To be called before an error is told, so that it is told once.
+    """Sleep on ranks other than 0 before reporting an error, so that an error common to all ranks is printed once.
 
-    What one process refuses, all do. The first one tells it, and whoever started them then ends the others, which wait
-    here. One that comes back from here was alone with its error.
+    Rank 0 reports the error and exits, and the launcher then terminates the sleeping ranks. If this function returns on
+    another rank, the error was specific to that rank.
     """
     if own_place().rank > 0:
-        time.sleep(SECONDS_TO_TELL)
+        time.sleep(ERROR_DELAY_SECONDS)
 
 
 def variables_of_ranks(size: int) -> list[dict[str, str]]:
-    """What torchrun would tell so many processes on this machine, with a port that is free now."""
+    """Build torchrun's variables for `size` processes on this machine, using a currently free port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     values = ((str(rank), str(size), str(rank), str(size), "127.0.0.1", str(port)) for rank in range(size))
-    return [dict(zip(VARIABLES, own, strict=True)) for own in values]
+    return [dict(zip(VARIABLES, rank_values, strict=True)) for rank_values in values]
 
 
 @contextmanager
 def told_once() -> Iterator[None]:
-    """Let the first process tell an error that all have met (see `let_the_first_tell`)."""
+    """Let rank 0 report an error that all ranks raise; see `let_the_first_tell`."""
     try:
         yield
     except (UserError, TrainingError):
@@ -70,16 +73,16 @@ def told_once() -> Iterator[None]:
 
 @contextmanager
 def environment_with(variables: Mapping[str, str | None]) -> Iterator[None]:
-    """Set variables of this process, or take away those that are None; at the end they are what they were."""
-    before = {name: os.environ.get(name) for name in variables}
-    _set(variables)
+    """Temporarily set environment variables. A value of None unsets the variable."""
+    previous = {name: os.environ.get(name) for name in variables}
+    _apply_variables(variables)
     try:
         yield
     finally:
-        _set(before)
+        _apply_variables(previous)
 
 
-def _set(variables: Mapping[str, str | None]) -> None:
+def _apply_variables(variables: Mapping[str, str | None]) -> None:
     for name, value in variables.items():
         if value is None:
             os.environ.pop(name, None)

@@ -1,4 +1,4 @@
-"""A file or folder is there whole or not at all, whatever happens while it is written."""
+"""Files and folders are written atomically, whatever interrupts the write."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from llama_c4.runtime import atomic_io
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_an_error_while_writing_leaves_the_old_file_and_no_side_file(tmp_path: Path) -> None:
+def test_error_keeps_old_file_and_removes_temporary_file(tmp_path: Path) -> None:
     path = tmp_path / "a.bin"
     path.write_bytes(b"old")
     with pytest.raises(RuntimeError), atomic_io.replace_file(path) as file:
@@ -26,47 +26,47 @@ def test_an_error_while_writing_leaves_the_old_file_and_no_side_file(tmp_path: P
     assert {p.name: p.read_bytes() for p in tmp_path.iterdir()} == {"a.bin": b"old"}
 
 
-def test_an_error_while_a_folder_is_filled_leaves_none(tmp_path: Path) -> None:
-    with pytest.raises(RuntimeError), atomic_io.new_folder(tmp_path / "export") as side:
-        (side / "half").write_bytes(b"x")
+def test_error_leaves_no_partial_folder(tmp_path: Path) -> None:
+    with pytest.raises(RuntimeError), atomic_io.new_folder(tmp_path / "export") as temp_folder:
+        (temp_folder / "half").write_bytes(b"x")
         raise RuntimeError
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_folder_that_is_there_is_never_replaced(tmp_path: Path) -> None:
+def test_existing_folder_is_never_replaced(tmp_path: Path) -> None:
     (tmp_path / "export").mkdir()
     with pytest.raises(FileExistsError), atomic_io.new_folder(tmp_path / "export"):
         raise AssertionError("the block must not be entered")
 
 
 @pytest.mark.parametrize("call", ["os.fsync", "os.replace", "os.rename"])
-def test_a_kill_at_any_call_of_the_system_leaves_a_whole_file(call: str, tmp_path: Path) -> None:
+def test_kill_at_any_system_call_leaves_a_complete_file(call: str, tmp_path: Path) -> None:
     path = tmp_path / "status.json"
     atomic_io.write_json(path, {"n": 0})
-    ends = []
+    exit_codes = []
     for kill_at in range(1, 4):
         code = f"""
 import os, signal, sys
 from pathlib import Path
-from llama_c4.runtime import durable
-true, calls = {call}, 0
+from llama_c4.runtime import atomic_io
+original, calls = {call}, 0
 def dying(*args, **kwargs):
     global calls
     calls += 1
     if calls == {kill_at}:
         os.kill(os.getpid(), signal.SIGKILL)
-    return true(*args, **kwargs)
+    return original(*args, **kwargs)
 {call} = dying
-durable.write_json(Path({str(path)!r}), {{"n": {kill_at}}})
+atomic_io.write_json(Path({str(path)!r}), {{"n": {kill_at}}})
 """
-        ends.append(subprocess.run([sys.executable, "-c", code], cwd=ROOT, env={**os.environ}).returncode)
+        exit_codes.append(subprocess.run([sys.executable, "-c", code], cwd=ROOT, env={**os.environ}).returncode)
         assert atomic_io.read_json(path)["n"] in range(kill_at + 1)
         atomic_io.remove_side_files(tmp_path)
         assert [p.name for p in tmp_path.iterdir()] == ["status.json"]
-    assert ends[-1] == 0 and (ends[0] == -signal.SIGKILL or call != "os.fsync")
+    assert exit_codes[-1] == 0 and (exit_codes[0] == -signal.SIGKILL or call != "os.fsync")
 
 
-def test_files_that_belong_together_are_all_replaced_or_none(tmp_path: Path) -> None:
+def test_file_group_is_replaced_completely_or_not_at_all(tmp_path: Path) -> None:
     page, figure = tmp_path / "page", tmp_path / "figures" / "one"
     atomic_io.replace_files({figure: b"1", page: b"2"})
     assert (figure.read_bytes(), page.read_bytes()) == (b"1", b"2")
@@ -77,25 +77,25 @@ def test_files_that_belong_together_are_all_replaced_or_none(tmp_path: Path) -> 
     assert {path.name for path in tmp_path.rglob("*")} == {"page", "figures", "one"}
 
 
-def test_a_torn_last_line_is_cut_before_the_next_is_added(tmp_path: Path) -> None:
+def test_append_truncates_an_incomplete_last_line(tmp_path: Path) -> None:
     path = tmp_path / "lineage.jsonl"
     path.write_bytes(b'{"n": 1}\n{"n": 2')
     atomic_io.append_json_line(path, {"n": 3})
     assert [json.loads(line) for line in path.read_text().splitlines()] == [{"n": 1}, {"n": 3}]
 
 
-def test_what_cannot_be_written_is_told_with_the_space_that_is_free(tmp_path: Path) -> None:
+def test_write_error_reports_path_and_free_space(tmp_path: Path) -> None:
     with pytest.raises(TrainingError, match=r"none/a\.json: cannot be written \(No such file or directory\)$"):
         atomic_io.write_json(tmp_path / "none" / "a.json", {})
     (tmp_path / ".b.json.partial").symlink_to("/dev/full")
-    with pytest.raises(TrainingError, match=r"No space left on device\); about 3 bytes are needed, .* are free"):
+    with pytest.raises(TrainingError, match=r"No space left on device\); about 3 bytes needed, .* free"):
         atomic_io.write_json(tmp_path / "b.json", {})
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_number_that_is_not_finite_is_no_json(tmp_path: Path) -> None:
+def test_nan_and_invalid_json_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError):
         atomic_io.write_json(tmp_path / "a.json", {"loss": float("nan")})
     (tmp_path / "a.json").write_text("{")
-    with pytest.raises(CheckpointError, match=r"a\.json: is not JSON"):
+    with pytest.raises(CheckpointError, match=r"a\.json: not valid JSON"):
         atomic_io.read_json(tmp_path / "a.json")

@@ -1,4 +1,4 @@
-"""Work in a process of its own: its answer, and its end."""
+"""Results, errors and lifetime of a child process."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.runtime.work import add, failing, killed
 
 
-def test_an_answer_comes_back_and_none_from_who_was_killed() -> None:
+def test_result_is_returned_or_none_if_killed() -> None:
     assert in_own_process(add, 2, 3) == 5
     assert in_own_process(killed) is None
 
 
-def test_a_fault_is_told_as_here() -> None:
+def test_child_exception_is_reraised() -> None:
     with pytest.raises(ConfigError, match="this machine has none"):
         in_own_process(failing)
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
-def test_it_ends_with_its_parent_and_so_does_what_it_has_started(how: signal.Signals, tmp_path: Path) -> None:
+def test_child_and_its_descendants_exit_with_the_parent(how: signal.Signals, tmp_path: Path) -> None:
     begun = tmp_path / "begun"
     code = f"""
 import signal
@@ -45,5 +45,5 @@ if __name__ == "__main__":
         assert parent.poll() is None
         time.sleep(0.01)
     parent.send_signal(how)
-    parent.communicate()  # all of them hold the pipe, so this ends with the last one
+    parent.communicate()  # all descendants inherit the pipe, so this waits for the last of them
     assert parent.returncode != 0

@@ -1,4 +1,4 @@
-"""Compiled code is taken over from earlier processes, whole, and from this user alone."""
+"""Compiled code is shared between a user's processes, and only as complete files."""
 
 from __future__ import annotations
 
@@ -13,13 +13,18 @@ from llama_c4.runtime import compile_cache
 from llama_c4.runtime.compile_cache import VARIABLE
 from tests.compiler import needs_compiler
 
-BEGIN = """
+STUB_TORCH = """
+import sys, types
+sys.modules["torch"] = types.SimpleNamespace(__version__="0", __file__="torch")
+"""
+"""The cache only reads torch's version and path, so scripts that compile nothing skip the slow import."""
+PREAMBLE = """
 import ctypes, os, shutil, sys
 from pathlib import Path
 from llama_c4.runtime.compile_cache import forget_compiled, keep_compiled, use_own_cache
 use_own_cache()
-own = Path(os.environ["TORCHINDUCTOR_CACHE_DIR"])
-print(own, flush=True)
+private = Path(os.environ["TORCHINDUCTOR_CACHE_DIR"])
+print(private, flush=True)
 """
 COMPILE = """
 import torch
@@ -32,97 +37,100 @@ for _ in range(3):
 
 
 def start(folder: Path, code: str, **variables: str) -> subprocess.Popen[str]:
-    other = common(folder) / "process-another" / "torch"  # of whoever started it
-    environment = os.environ | {"TMPDIR": str(folder), "OMP_NUM_THREADS": "1", VARIABLE: str(other), **variables}
+    parent_cache = get_root(folder) / "process-another" / "torch"  # as if inherited from a parent process
+    environment = os.environ | {"TMPDIR": str(folder), "OMP_NUM_THREADS": "1", VARIABLE: str(parent_cache), **variables}
+    script = ("" if code == COMPILE else STUB_TORCH) + PREAMBLE + code
     return subprocess.Popen(
-        [sys.executable, "-c", BEGIN + code], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [sys.executable, "-c", script], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
 
 
-def said(folder: Path, code: str, **variables: str) -> list[str]:
+def run_script(folder: Path, code: str, **variables: str) -> list[str]:
     process = start(folder, code, **variables)
     out, _ = process.communicate()
     assert process.returncode == 0
     return out.split("\n")
 
 
-def common(folder: Path) -> Path:
+def get_root(folder: Path) -> Path:
     return folder / f"{compile_cache.COMMON}{os.getuid()}"
 
 
 @pytest.mark.slow
 @needs_compiler
-def test_a_later_process_compiles_no_kernel_again(tmp_path: Path) -> None:
+def test_later_process_reuses_compiled_kernels(tmp_path: Path) -> None:
     compiler, log = tmp_path / "c++", tmp_path / "calls"
     compiler.write_text(f'#!/bin/sh\necho "$@" >> {log}\nexec g++ "$@"\n')
     compiler.chmod(0o755)
-    said(tmp_path, COMPILE, CXX=str(compiler))
+    run_script(tmp_path, COMPILE, CXX=str(compiler))
     assert ".main.cpp" in log.read_text()
     log.write_text("")
-    said(tmp_path, COMPILE, CXX=str(compiler))
+    run_script(tmp_path, COMPILE, CXX=str(compiler))
     assert ".main.cpp" not in log.read_text()
 
 
-def test_whole_files_are_kept_and_what_has_not_worked_or_is_of_a_process_is_not(tmp_path: Path) -> None:
+def test_only_complete_and_portable_files_are_shared(tmp_path: Path) -> None:
     write = """
 import _ctypes
 for name in ("ab/a.py", "ab/half.so", "ab/.b.tmp", "locks/c.lock", "triton/0/d.json"):
-    (own / name).parent.mkdir(parents=True, exist_ok=True)
-    (own / name).write_text(name)
-shutil.copy(_ctypes.__file__, own / "ab/whole.so")
-ctypes.CDLL(str(own / "ab/whole.so"))
+    (private / name).parent.mkdir(parents=True, exist_ok=True)
+    (private / name).write_text(name)
+shutil.copy(_ctypes.__file__, private / "ab/whole.so")
+ctypes.CDLL(str(private / "ab/whole.so"))
 keep_compiled()
 """
-    look = 'print(*sorted(str(f.relative_to(own)) for f in own.rglob("*") if f.is_file()))\n'
-    first = said(tmp_path, write)[0]
-    second, found = said(tmp_path, f"{look}forget_compiled()")[:2]
-    assert first != second and found == "ab/a.py ab/whole.so"
-    assert said(tmp_path, look)[1] == ""  # after a fault of the compiler
-    assert list(common(tmp_path).iterdir()) == []
+    list_files = 'print(*sorted(str(f.relative_to(private)) for f in private.rglob("*") if f.is_file()))\n'
+    first = run_script(tmp_path, write)[0]
+    second, listed = run_script(tmp_path, f"{list_files}forget_compiled()")[:2]
+    assert first != second and listed == "ab/a.py ab/whole.so"
+    assert run_script(tmp_path, list_files)[1] == ""  # cleared, as after a compiler error
+    assert list(get_root(tmp_path).iterdir()) == []
 
 
-def test_a_killed_process_leaves_nothing_for_long_and_a_living_one_keeps_its_cache(tmp_path: Path) -> None:
-    killed, living = (start(tmp_path, "own.mkdir(exist_ok=True); print(flush=True); input()") for _ in range(2))
-    places = []
+def test_cache_of_killed_process_is_removed_and_live_cache_is_kept(tmp_path: Path) -> None:
+    killed, living = (start(tmp_path, "private.mkdir(exist_ok=True); print(flush=True); input()") for _ in range(2))
+    caches = []
     for process in (killed, living):
         assert process.stdout is not None
-        places.append(Path(process.stdout.readline().strip()))
+        caches.append(Path(process.stdout.readline().strip()))
         process.stdout.readline()
     killed.kill()
     killed.communicate()
-    assert places[0].exists()
-    said(tmp_path, "")
-    assert [place.exists() for place in places] == [False, True]
+    assert caches[0].exists()
+    run_script(tmp_path, "")
+    assert [cache.exists() for cache in caches] == [False, True]
     living.communicate("\n")
-    assert not places[1].parent.exists()
+    assert not caches[1].parent.exists()
 
 
-def test_a_folder_that_others_may_write_to_is_not_used(tmp_path: Path) -> None:
-    common(tmp_path).mkdir()
-    common(tmp_path).chmod(0o777)
-    assert not said(tmp_path, "")[0].startswith(f"{common(tmp_path)}/")
-    assert list(tmp_path.iterdir()) == [common(tmp_path)]
+def test_world_writable_root_is_not_used(tmp_path: Path) -> None:
+    get_root(tmp_path).mkdir()
+    get_root(tmp_path).chmod(0o777)
+    assert not run_script(tmp_path, "")[0].startswith(f"{get_root(tmp_path)}/")
+    assert list(tmp_path.iterdir()) == [get_root(tmp_path)]
 
 
-def test_what_is_kept_does_not_grow_without_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    old = common(tmp_path) / "kept-of-another-torch" / "library"
-    own = common(tmp_path) / "process-1" / "torch"
-    for file in (old, own / "new"):
+def test_shared_cache_is_cleared_above_its_size_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old = get_root(tmp_path) / "kept-of-another-torch" / "library"
+    private = get_root(tmp_path) / "process-1" / "torch"
+    for file in (old, private / "new"):
         file.parent.mkdir(parents=True)
         file.write_bytes(b"0" * 1000)
-    monkeypatch.setenv(VARIABLE, str(own))
-    for most, is_there in ((1000, True), (1999, False)):
-        monkeypatch.setattr(compile_cache, "MOST_BYTES", most)
+    monkeypatch.setenv(VARIABLE, str(private))
+    for max_bytes, is_kept in ((1000, True), (1999, False)):
+        monkeypatch.setattr(compile_cache, "MOST_BYTES", max_bytes)
         compile_cache.keep_compiled()
-        assert old.exists() is is_there
+        assert old.exists() is is_kept
 
 
-def test_the_folder_that_torch_shares_among_all_processes_is_not_used(tmp_path: Path) -> None:
-    own = said(tmp_path, "use_own_cache(); print(own.parent.exists())", **{VARIABLE: f"{tmp_path}/torchinductor_me"})
-    assert own[0].startswith(f"{common(tmp_path)}/process-") and own[1] == "True"
+def test_default_torch_cache_is_not_used(tmp_path: Path) -> None:
+    lines = run_script(
+        tmp_path, "use_own_cache(); print(private.parent.exists())", **{VARIABLE: f"{tmp_path}/torchinductor_me"}
+    )
+    assert lines[0].startswith(f"{get_root(tmp_path)}/process-") and lines[1] == "True"
 
 
-def test_a_cache_that_the_user_has_named_is_taken_as_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_cache_is_left_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(VARIABLE, str(tmp_path))
     compile_cache.use_own_cache()
     compile_cache.keep_compiled()
@@ -130,7 +138,7 @@ def test_a_cache_that_the_user_has_named_is_taken_as_it_is(tmp_path: Path, monke
     assert list(tmp_path.iterdir()) == []
 
 
-def test_where_the_file_system_has_no_locks_a_process_keeps_its_cache_to_itself(tmp_path: Path) -> None:
+def test_cache_is_not_shared_without_file_locks(tmp_path: Path) -> None:
     no_locks = """
 import errno, fcntl
 def flock(*arguments):
@@ -139,7 +147,13 @@ fcntl.flock = flock
 """
     environment = os.environ | {"TMPDIR": str(tmp_path)}
     environment.pop(VARIABLE, None)
-    done = subprocess.run([sys.executable, "-c", no_locks + BEGIN], env=environment, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-c", STUB_TORCH + no_locks + PREAMBLE], env=environment, capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stderr
-    own = Path(done.stdout.strip())
-    assert own.is_relative_to(tmp_path) and not own.is_relative_to(common(tmp_path)) and not own.parent.parent.exists()
+    private = Path(done.stdout.strip())
+    assert (
+        private.is_relative_to(tmp_path)
+        and not private.is_relative_to(get_root(tmp_path))
+        and not private.parent.parent.exists()
+    )

@@ -1,4 +1,4 @@
-"""What build_runtime resolves, sets and refuses."""
+"""The settings that `build_runtime` resolves, applies and rejects."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def _environment_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         del os.environ[name]
 
 
-def test_on_a_cpu_auto_is_float32_eager_and_free_of_autocast() -> None:
+def test_auto_on_cpu_is_eager_float32_without_autocast() -> None:
     runtime = build_runtime(config())
     assert (runtime.device.type, runtime.precision, runtime.compile_mode) == ("cpu", "float32", None)
     assert (runtime.ranks.rank, runtime.ranks.size) == (0, 1)
@@ -58,7 +58,7 @@ def test_on_a_cpu_auto_is_float32_eager_and_free_of_autocast() -> None:
         ("float64", torch.float64, torch.float64),
     ],
 )
-def test_precision_is_of_products_and_parameters_are_never_half(
+def test_precision_sets_matmul_dtype_and_keeps_full_precision_parameters(
     precision: str, param_dtype: torch.dtype, product_dtype: torch.dtype
 ) -> None:
     runtime = build_runtime(config(precision=precision))
@@ -69,7 +69,7 @@ def test_precision_is_of_products_and_parameters_are_never_half(
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="needs a machine without CUDA")
-def test_cuda_where_there_is_none_is_refused_with_the_way_out() -> None:
+def test_missing_cuda_is_rejected_with_hint() -> None:
     with pytest.raises(ConfigError, match=r"runtime.device=cuda, but torch .* set runtime.device=cpu"):
         build_runtime(config(device="cuda"))
     with pytest.raises(ConfigError, match=r"there is no CUDA device; set runtime.cuda_graph=false"):
@@ -82,14 +82,14 @@ def test_threads_are_set_and_null_takes_the_usable_cores() -> None:
     assert build_runtime(config(threads=None)).threads == usable_threads() == torch.get_num_threads()
 
 
-def test_threads_are_what_omp_asks_for_and_no_more_than_the_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_threads_follow_omp_num_threads_up_to_the_core_count(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("llama_c4.runtime.device_and_precision.usable_cores", lambda: 8)
-    for text, found in (("2", 2), ("4,2", 4), ("99", 8), ("", 8), ("0", 1)):
+    for text, expected in (("2", 2), ("4,2", 4), ("99", 8), ("", 8), ("0", 1)):
         monkeypatch.setenv("OMP_NUM_THREADS", text)
-        assert usable_threads() == found
+        assert usable_threads() == expected
 
 
-def test_deterministic_switch_sets_the_frameworks_state_and_back() -> None:
+def test_deterministic_mode_is_enabled_and_disabled() -> None:
     runtime = build_runtime(config(deterministic=True))
     assert torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled()
     assert os.environ[CUBLAS_WORKSPACE] == ":4096:8" and not torch.backends.cudnn.benchmark
@@ -118,13 +118,13 @@ def test_deterministic_workspace_is_set_before_anything_starts_cuda(
         build_runtime(config(deterministic=True, device="cuda"), ranks=ranks)
 
 
-def test_deterministic_operations_without_such_a_form_raise() -> None:
+def test_nondeterministic_operation_raises_in_deterministic_mode() -> None:
     build_runtime(config(deterministic=True))
     with pytest.raises(RuntimeError, match="deterministic"):
         torch.zeros(4).put_(torch.tensor([0, 0]), torch.ones(2), accumulate=False)
 
 
-def test_users_cublas_workspace_is_kept_if_deterministic_and_refused_if_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_cublas_workspace_is_kept_only_if_deterministic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CUBLAS_WORKSPACE, ":16:8")
     build_runtime(config(deterministic=True))
     assert os.environ[CUBLAS_WORKSPACE] == ":16:8"
@@ -134,7 +134,7 @@ def test_users_cublas_workspace_is_kept_if_deterministic_and_refused_if_not(monk
     build_runtime(config(deterministic=False))
 
 
-def test_compile_is_on_when_asked_for_and_keeps_a_cache_that_the_user_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compile_is_enabled_and_keeps_the_user_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", "/somewhere/shared")
     runtime = build_runtime(config(compile=True, compile_mode="max-autotune-no-cudagraphs"))
     assert runtime.compile_mode == "max-autotune-no-cudagraphs"
@@ -143,7 +143,7 @@ def test_compile_is_on_when_asked_for_and_keeps_a_cache_that_the_user_shares(mon
 
 @pytest.mark.skipif(not Path("/proc/self/clear_refs").exists(), reason="Linux")
 def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset() -> None:
-    # A process of its own: where freed pages are retained, as after other tests, nothing falls.
+    # Use a subprocess: if an earlier test made the heap retain freed pages, the peak would not fall.
     code = (
         "import torch\n"
         "from llama_c4.runtime.hardware.memory import peak_memory_bytes as peak, reset_peak_memory as reset\n"
@@ -169,12 +169,12 @@ def test_environment_is_plain_json_with_versions_hardware_source_and_no_secret(m
     assert described["hardware"]["memory_bytes"] > 2**28 and described["source_sha256"] == source_sha256()
 
 
-def test_environment_knows_the_commit_only_in_a_checkout(tmp_path: Path) -> None:
+def test_git_state_is_known_only_in_a_checkout(tmp_path: Path) -> None:
     from llama_c4.runtime.code_version import git_state
 
     assert git_state(tmp_path) is None
-    own = ("user.name=n", "user.email=e@example.org", "commit.gpgsign=false")
-    git = ["git", "-C", str(tmp_path), *(word for setting in own for word in ("-c", setting))]
+    settings = ("user.name=n", "user.email=e@example.org", "commit.gpgsign=false")
+    git = ["git", "-C", str(tmp_path), *(arg for setting in settings for arg in ("-c", setting))]
     subprocess.run([*git, "init", "-q"], check=True)
     (tmp_path / "datei ü.py").write_text("1")
     subprocess.run([*git, "add", "."], check=True)

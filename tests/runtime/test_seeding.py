@@ -1,4 +1,4 @@
-"""Generators by purpose, and the global ones saved and restored."""
+"""Keyed generators, and saving and restoring the global RNG state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def draw(*key: Any) -> list[int]:
     return torch.randint(0, 2**62, (4,), generator=generator(*key)).tolist()
 
 
-def test_a_generator_depends_on_all_of_its_key_and_on_nothing_else() -> None:
+def test_generator_depends_only_on_its_key() -> None:
     keys = [
         (42, "initial weights"),
         (43, "initial weights"),
@@ -33,22 +33,22 @@ def test_a_generator_depends_on_all_of_its_key_and_on_nothing_else() -> None:
     assert [draw(*key) for key in keys] == streams
 
 
-def test_making_and_using_a_generator_leaves_the_global_ones_alone() -> None:
+def test_generator_does_not_touch_global_rng() -> None:
     before = rng_state()
     draw(1, "anything")
     assert torch.equal(rng_state()["torch"], before["torch"])
 
 
 def global_numbers() -> list[float]:
-    of_numpy = [float(np.random.rand()), float(np.random.randn())]  # noqa: NPY002
-    return [random.random(), random.gauss(0, 1), *of_numpy, float(torch.rand(()))]
+    numpy_values = [float(np.random.rand()), float(np.random.randn())]  # noqa: NPY002
+    return [random.random(), random.gauss(0, 1), *numpy_values, float(torch.rand(()))]
 
 
-def test_restored_state_continues_every_global_stream_also_through_a_file() -> None:
+def test_rng_state_round_trips_through_a_file() -> None:
     random.seed(3)
     np.random.seed(4)  # noqa: NPY002
     torch.manual_seed(5)
-    global_numbers()  # an odd number of normals, so that a cached one is part of the state
+    global_numbers()  # draw an odd number of normals, so that the state includes a cached value
     file = io.BytesIO()
     torch.save(rng_state(), file)
     expected = global_numbers()
@@ -58,8 +58,8 @@ def test_restored_state_continues_every_global_stream_also_through_a_file() -> N
     assert global_numbers() == expected
 
 
-def test_state_without_a_generator_or_of_a_wrong_size_is_refused() -> None:
-    with pytest.raises(CheckpointError, match="random number generators is damaged"):
+def test_incomplete_or_invalid_rng_state_is_rejected() -> None:
+    with pytest.raises(CheckpointError, match=r"random number generators .*KeyError"):
         restore_rng_state({key: value for key, value in rng_state().items() if key != "numpy"})
-    with pytest.raises(CheckpointError, match="damaged"):
+    with pytest.raises(CheckpointError, match="corrupt"):
         restore_rng_state(rng_state() | {"torch": torch.zeros(3, dtype=torch.uint8)})

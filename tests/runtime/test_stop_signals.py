@@ -1,4 +1,4 @@
-"""The request to stop: real signals to this very process."""
+"""Stop requests, tested with real signals to the test process."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from llama_c4.runtime.stop_signals import SIGNALS, StopRequest
 
 @pytest.fixture(autouse=True)
 def _handlers_as_before() -> Iterator[None]:
-    """What a test leaves ignored would be inherited by every process that later tests start."""
-    former = {number: signal.getsignal(number) for number in SIGNALS}
+    """Restore the signal handlers: subprocesses of later tests would inherit ignored signals."""
+    previous = {number: signal.getsignal(number) for number in SIGNALS}
     yield
-    for number, handler in former.items():
+    for number, handler in previous.items():
         signal.signal(number, handler)
 
 
@@ -37,7 +37,7 @@ def test_a_signal_sets_the_flag_and_nothing_else(number: signal.Signals, exit_co
         assert (stop.requested, stop.reason, stop.exit_code) == (True, number.name, exit_code)
 
 
-def test_a_second_sigterm_50_ms_later_is_harmless_and_the_first_signal_stays_the_reason() -> None:
+def test_later_signals_are_ignored_and_the_first_is_the_reason() -> None:
     with StopRequest() as stop:
         send(signal.SIGUSR2)
         time.sleep(0.05)
@@ -54,21 +54,21 @@ def test_a_second_sigint_is_a_keyboard_interrupt() -> None:
         send(signal.SIGINT)
 
 
-def test_former_handlers_are_back_afterwards_also_after_an_error() -> None:
-    heard = []
-    former = signal.signal(signal.SIGUSR2, lambda number, frame: heard.append(number))
+def test_previous_handlers_are_restored_after_an_error() -> None:
+    received = []
+    previous = signal.signal(signal.SIGUSR2, lambda number, frame: received.append(number))
     try:
         with pytest.raises(ValueError, match="inside"), StopRequest():
             send(signal.SIGUSR2)
             raise ValueError("inside")
-        assert heard == []
+        assert received == []
         send(signal.SIGUSR2)
-        assert heard == [signal.SIGUSR2]
+        assert received == [signal.SIGUSR2]
     finally:
-        signal.signal(signal.SIGUSR2, former)
+        signal.signal(signal.SIGUSR2, previous)
 
 
-def test_a_deadline_is_a_request_by_itself() -> None:
+def test_deadline_requests_a_stop() -> None:
     now = 100.0
     stop = StopRequest(deadline_seconds=60, clock=lambda: now)
     assert not stop.requested and stop.exit_code == 0
@@ -76,7 +76,7 @@ def test_a_deadline_is_a_request_by_itself() -> None:
     assert (stop.requested, stop.reason, stop.exit_code) == (True, "deadline of 60 seconds", 75)
 
 
-def test_a_signal_that_came_before_the_deadline_is_the_reason() -> None:
+def test_signal_takes_precedence_over_deadline_as_reason() -> None:
     with StopRequest(deadline_seconds=0) as stop:
         assert stop.reason == "deadline of 0 seconds"
         send(signal.SIGINT)
@@ -97,7 +97,7 @@ def test_outside_of_the_main_thread_only_the_deadline_counts() -> None:
     assert seen == [True] and signal.getsignal(signal.SIGTERM) is before
 
 
-def test_two_sigterms_from_outside_leave_the_process_in_command_of_its_exit() -> None:
+def test_repeated_sigterm_does_not_change_the_exit_code() -> None:
     code = (
         "import sys, time\nfrom llama_c4.runtime.stop_signals import StopRequest\n"
         "with StopRequest() as stop:\n    print('ready', flush=True)\n"

@@ -1,4 +1,4 @@
-"""What is set before torch is imported."""
+"""The environment that is set up before torch is imported."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 from llama_c4.runtime.torch_import import SPINS
 
-TOLD = """
+SCRIPT = """
 import os
 from llama_c4.runtime.torch_import import importing_torch
 with importing_torch():
@@ -17,9 +17,11 @@ with importing_torch():
 
 
 @pytest.mark.parametrize(
-    ("own", "spins"), [({}, str(SPINS)), ({"GOMP_SPINCOUNT": "7"}, "7"), ({"OMP_WAIT_POLICY": "active"}, "None")]
+    ("variables", "spins"), [({}, str(SPINS)), ({"GOMP_SPINCOUNT": "7"}, "7"), ({"OMP_WAIT_POLICY": "active"}, "None")]
 )
-def test_threads_sleep_soon_unless_the_environment_says_how_they_wait(own, spins):
+def test_spin_count_is_lowered_unless_the_environment_sets_a_policy(variables, spins):
     clean = {key: value for key, value in os.environ.items() if key not in ("GOMP_SPINCOUNT", "OMP_WAIT_POLICY")}
-    done = subprocess.run([sys.executable, "-c", TOLD], env=clean | own, capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", SCRIPT], env=clean | variables, capture_output=True, text=True, check=True
+    )
     assert done.stdout.strip() == spins

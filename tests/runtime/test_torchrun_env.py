@@ -1,4 +1,4 @@
-"""Where a process stands among those that were started together, by torchrun's variables."""
+"""Reading and setting torchrun's environment variables."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:
         monkeypatch.setenv(name, value)
 
 
-def test_a_process_knows_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rank_info_is_read_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     set_variables(monkeypatch, "5", "8", "1", "4")
     assert own_place() == RankInfo(rank=5, size=8, local_rank=1, local_size=4)
     monkeypatch.delenv("RANK")
@@ -25,13 +25,13 @@ def test_a_process_knows_its_place(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     "values", [("x", "2", "0", "2"), ("", "2", "0", "2"), ("0", "0", "0", "0"), ("2", "2", "0", "2")]
 )
-def test_variables_that_are_no_place_are_refused(values: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_rank_variables_are_rejected(values: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     set_variables(monkeypatch, *values)
-    with pytest.raises(ConfigError, match=f"RANK={values[0]} WORLD_SIZE={values[1]} .* unset them, or let torchrun"):
+    with pytest.raises(ConfigError, match=f"RANK={values[0]} WORLD_SIZE={values[1]} .* torchrun"):
         own_place()
 
 
-def test_variables_that_are_lent_are_what_they_were_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overridden_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MASTER_PORT", "29500")
     monkeypatch.delenv("RANK", raising=False)
     with environment_with({"MASTER_PORT": "1", "RANK": "0"}):

@@ -1,4 +1,4 @@
-"""What processes of their own do in tests: importing this imports no torch."""
+"""Functions for tests to run in child processes. Does not import torch."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def failing() -> None:
 
 
 def endless(file: Path) -> None:
-    """Say that it has begun, and wait for another process, as for a compiler."""
+    """Write a marker file, then wait for a subprocess, as a process waits for a compiler."""
     other = subprocess.Popen(["sleep", "600"])
     file.write_text("begun")
     other.wait()

@@ -1,7 +1,7 @@
-"""The C heap: keep freed pages, so that the large temporaries of every update are not faulted in anew.
+"""Configure the C heap to keep freed pages, so that the large temporaries of each update cause no new page faults.
 
-glibc gives blocks above 128 KiB back to the kernel when they are freed, and a training step on a CPU frees and takes
-hundreds of megabytes: most of the loss of eager PyTorch there is page faults (4 KiB a time) on fresh memory.
+glibc returns freed blocks above 128 KiB to the kernel, and a CPU training step frees and allocates hundreds of
+megabytes. Page faults on fresh memory (4 KiB each) are most of eager PyTorch's overhead on CPU.
 """
 
 from __future__ import annotations
@@ -21,17 +21,18 @@ TOP_PAD_BYTES = 64 * 2**20
 
 
 def configure_allocator(choice: Literal["auto", "retain", "default"], *, on_cpu: bool) -> Literal["retain", "default"]:
-    """Set the C heap up for the whole process; to be called before torch allocates much.
+    """Configure the C heap for the whole process. Call this before torch makes large allocations.
 
-    `retain` never uses mmap for a block, never trims the heap, and grows it by 64 MiB at a time. It cannot be undone
-    in a running process, so a later `default` finds the heap as it is.
+    `retain` disables mmap for large blocks, never trims the heap, and grows it in steps of 64 MiB. This is
+    irreversible, so
+    a later `default` leaves the heap unchanged.
 
     Args:
-        choice: `auto` retains on CPUs where the C library can, except in calls of the Python API.
+        choice: `auto` means `retain` on CPU if the C library supports it, except in calls of the Python API.
     Returns:
-        What was done.
+        The applied setting.
     Raises:
-        ConfigError: `retain` was asked for and the C library cannot.
+        ConfigError: `retain` was requested, but the C library does not support it.
     """
     if choice == "default" or (choice == "auto" and (not on_cpu or is_library_call())):
         return "default"
@@ -41,14 +42,14 @@ def configure_allocator(choice: Literal["auto", "retain", "default"], *, on_cpu:
         return "default"
     raise ConfigError(
         "runtime.allocator=retain needs glibc's mallopt, which this system's C library "
-        f"({platform.libc_ver()[0] or platform.system()}) does not offer; set runtime.allocator=auto"
+        f"({platform.libc_ver()[0] or platform.system()}) does not provide; set runtime.allocator=auto"
     )
 
 
 def _retain_pages() -> bool:
-    """Ask glibc to keep pages; False where the C library is another one or refuses."""
+    """Ask glibc to keep freed pages. Return False if the C library is not glibc or `mallopt` fails."""
     if platform.libc_ver()[0] != "glibc":
         return False
     mallopt = ctypes.CDLL(None).mallopt
-    wanted = ((M_MMAP_MAX, 0), (M_TRIM_THRESHOLD, -1), (M_TOP_PAD, TOP_PAD_BYTES))
-    return all(mallopt(parameter, value) == 1 for parameter, value in wanted)
+    settings = ((M_MMAP_MAX, 0), (M_TRIM_THRESHOLD, -1), (M_TOP_PAD, TOP_PAD_BYTES))
+    return all(mallopt(parameter, value) == 1 for parameter, value in settings)

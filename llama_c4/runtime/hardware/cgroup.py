@@ -1,4 +1,4 @@
-"""The control groups of this process, where Linux keeps the limits of a container or of a job. No torch."""
+"""Find this process's Linux cgroups, which hold the limits of a container or job. Does not import torch."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ PROCESS = Path("/proc/self")
 
 
 def control_groups(controller: str) -> list[Path]:
-    """Folders with the limits of this process: its own group and all above it that can be seen, own first.
+    """Return the folders of this process's cgroup and of its visible ancestors, innermost first.
 
     Args:
-        controller: `memory` or `cpu`. Version 2 has all controllers in one tree, version 1 a tree for each, and a
-            machine may have both; what a group does not limit, its folder has no file for.
+        controller: `memory` or `cpu`. cgroup v2 has one hierarchy for all controllers and v1 one per controller; a
+            machine may have both. A folder has no limit file for a resource that its cgroup does not control.
     """
     try:
-        own = [line.split(":", 2) for line in (PROCESS / "cgroup").read_text().splitlines()]
+        memberships = [line.split(":", 2) for line in (PROCESS / "cgroup").read_text().splitlines()]
         mounts = [line.split(" - ") for line in (PROCESS / "mountinfo").read_text().splitlines()]
     except OSError:  # not Linux
         return []
-    places: dict[str, str] = {}
-    for _, controllers, path in own:
+    paths: dict[str, str] = {}
+    for _, controllers, path in memberships:
         if not controllers:
-            places["cgroup2"] = path
+            paths["cgroup2"] = path
         elif controller in controllers.split(","):
-            places["cgroup"] = path
-    found: list[Path] = []
-    for mount, system in mounts:
-        kind, _, options = system.split(" ", 2)
-        if kind not in places or (kind == "cgroup" and controller not in options.split(",")):
+            paths["cgroup"] = path
+    groups: list[Path] = []
+    for mount, file_system in mounts:
+        fs_type, _, options = file_system.split(" ", 2)
+        if fs_type not in paths or (fs_type == "cgroup" and controller not in options.split(",")):
             continue
-        root, point = mount.split(" ")[3:5]
-        below = os.path.relpath(places[kind], root)  # a container sees a part of the tree, its root
-        group = Path(point) if below.startswith("..") else Path(point, below)
-        found += [group, *(parent for parent in group.parents if parent.is_relative_to(point))]
-    return found
+        root, mount_point = mount.split(" ")[3:5]
+        relative = os.path.relpath(paths[fs_type], root)  # a container sees only the subtree at `root`
+        group = Path(mount_point) if relative.startswith("..") else Path(mount_point, relative)
+        groups += [group, *(parent for parent in group.parents if parent.is_relative_to(mount_point))]
+    return groups

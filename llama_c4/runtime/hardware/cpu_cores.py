@@ -1,4 +1,4 @@
-"""How many processor cores this process may use. No torch."""
+"""Count the CPU cores that this process may use. Does not import torch."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from llama_c4.runtime.hardware.cgroup import control_groups
 
 
 def usable_cores() -> int:
-    """Cores of this process: its affinity or the quota of its container or job, whichever is less."""
+    """Return the smaller of the CPU affinity and the cgroup CPU quota, in cores."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     for group in control_groups("cpu"):
-        if (both := group / "cpu.max").exists():
-            quota, period = both.read_text().split()
-        elif (alone := group / "cpu.cfs_quota_us").exists():
-            quota, period = alone.read_text(), (group / "cpu.cfs_period_us").read_text()
+        if (v2_file := group / "cpu.max").exists():
+            quota, period = v2_file.read_text().split()
+        elif (v1_file := group / "cpu.cfs_quota_us").exists():
+            quota, period = v1_file.read_text(), (group / "cpu.cfs_period_us").read_text()
         else:
             continue
-        if quota != "max" and int(quota) > 0:  # version 1 says -1 for none
+        if quota != "max" and int(quota) > 0:  # cgroup v1 uses -1 for no limit
             cores = min(cores, math.ceil(int(quota) / int(period)))
     return cores

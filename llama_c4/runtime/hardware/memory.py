@@ -1,4 +1,4 @@
-"""Memory: how much a device has, and the peak of the CUDA allocator or of the process (the kernel's mark)."""
+"""Query total, free and peak memory, from the CUDA allocator on GPU and from the kernel on CPU."""
 
 from __future__ import annotations
 
@@ -13,75 +13,71 @@ from llama_c4.runtime.hardware.cgroup import control_groups
 STATUS = Path("/proc/self/status")
 CLEAR_REFS = Path("/proc/self/clear_refs")
 MEMINFO = Path("/proc/meminfo")
-LIMITS = {
+CGROUP_FILES = {
     "memory.max": ("memory.current", "inactive_file"),
     "memory.limit_in_bytes": ("memory.usage_in_bytes", "total_inactive_file"),
 }
-"""The limit of a control group, in version 2 and 1 → file of what is used, and line of `memory.stat` for its cache."""
+"""cgroup limit file (v2, v1) → usage file, and the `memory.stat` key of the reclaimable page cache."""
 
 
 def total_memory_bytes(device: torch.device) -> int | None:
-    """Memory of the card, or what the process may use of the host: the machine's, or the limit of its container or job.
-
-    Returns:
-        Bytes; None where the system does not say.
-    """
+    """Return the GPU's memory, or the host's memory capped by cgroup limits, in bytes; None if unknown."""
     if device.type == "cuda":
         return torch.cuda.get_device_properties(device).total_memory
     if not STATUS.exists():
         return None
-    machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return min([machine, *(limit for _, limit in _limits())])
+    physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return min([physical, *(limit for _, limit in _read_cgroup_limits())])
 
 
 def free_memory_bytes() -> int | None:
-    """Memory of the host that could be taken now: the machine's, or what the limits of its container or job leave.
-
-    Returns:
-        Bytes, the cache of files that can be dropped among them; None where the system does not say.
+    """Return the available host memory within cgroup limits, including reclaimable page cache, in bytes; None if
+    unknown.
     """
     if not MEMINFO.exists():
         return None
-    left = [1024 * _entry(MEMINFO, "MemAvailable:")]
-    for file, limit in _limits():
-        used, cache = LIMITS[file.name]
-        left.append(limit - int(file.with_name(used).read_text()) + _entry(file.with_name("memory.stat"), cache))
-    return min(left)
+    available = [1024 * _read_entry(MEMINFO, "MemAvailable:")]
+    for file, limit in _read_cgroup_limits():
+        usage_file, cache_key = CGROUP_FILES[file.name]
+        available.append(
+            limit - int(file.with_name(usage_file).read_text()) + _read_entry(file.with_name("memory.stat"), cache_key)
+        )
+    return min(available)
 
 
-def _limits() -> Iterator[tuple[Path, int]]:
-    """Limits of this process's control groups in bytes, and the files that say so."""
+def _read_cgroup_limits() -> Iterator[tuple[Path, int]]:
+    """Yield the file and the value in bytes of each cgroup memory limit that applies to this process."""
     for group in control_groups("memory"):
-        for name in LIMITS:
+        for name in CGROUP_FILES:
             if (file := group / name).exists() and (limit := file.read_text().strip()) != "max":
                 yield file, int(limit)
 
 
-def _entry(table: Path, name: str) -> int:
-    """The number behind a name in one of the kernel's tables."""
+def _read_entry(table: Path, name: str) -> int:
+    """Read the number after `name` in a kernel table such as /proc/meminfo."""
     return next(int(line.split()[1]) for line in table.read_text().splitlines() if line.startswith(name))
 
 
 def peak_memory_bytes(device: torch.device) -> int | None:
-    """Largest memory since the start or the last reset.
+    """Return the peak memory since process start or the last reset.
 
     Returns:
-        CUDA: bytes held by tensors. CPU: resident bytes of the process (VmHWM). None where the system does not say.
+        Bytes allocated for tensors on CUDA, or the peak resident set size (VmHWM) on CPU. None if unknown.
     """
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
     if not STATUS.exists():
         return None
-    return 1024 * _entry(STATUS, "VmHWM:")
+    return 1024 * _read_entry(STATUS, "VmHWM:")
 
 
 def allocation_retries(device: torch.device) -> int:
-    """How often the CUDA allocator found no memory, gave all that it kept back to the driver, and tried again."""
+    """Return how often the CUDA allocator ran out of memory, flushed its cache and retried."""
     return torch.cuda.memory_stats(device).get("num_alloc_retries", 0) if device.type == "cuda" else 0
 
 
 def reset_peak_memory(device: torch.device) -> bool:
-    """Let the peak start again from what is held now; False where the system does not allow it."""
+    """Reset the peak to the current usage. Return False if the system does not allow it."""
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
         return True

@@ -1,4 +1,4 @@
-"""NVIDIA's driver: its version, whether torch can work with it, and which GPUs a process may have."""
+"""Query the NVIDIA driver: its version, its compatibility with torch, and the GPUs that this process may use."""
 
 from __future__ import annotations
 
@@ -14,19 +14,21 @@ _GPU = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
 def driver_version() -> str | None:
-    """Version of NVIDIA's kernel driver; None where it does not say."""
+    """Return the version of the NVIDIA kernel driver, or None if unknown."""
     text = NVIDIA_DRIVER.read_text(errors="replace") if NVIDIA_DRIVER.is_file() else ""
     version = re.search(r"\b\d{3,}\.[\d.]+", text)
     return version[0] if version else None
 
 
 def driver_fault() -> str | None:
-    """Why torch cannot work with the driver, and what mends that; starts CUDA.
+    """Initialize CUDA and explain a driver incompatibility.
 
     Returns:
-        Words to go on from; None where torch does not blame the driver: it works, or there is none, or no GPU.
+        The problem and its fix, without final punctuation so that callers can extend it. None if CUDA works or fails
+        for
+        another reason, such as a missing driver or GPU.
     """
-    import torch  # late: what is above needs none
+    import torch  # imported lazily: the rest of this module works without torch
 
     if torch.version.cuda is None:
         return None
@@ -37,12 +39,12 @@ def driver_fault() -> str | None:
     else:
         return None
     # cudaErrorSystemDriverMismatch and cudaErrorCompatNotSupportedOnDevice
-    known = re.search(r"driver on your system is (too old)|Error 80[34]: (.+)", reason)
-    if known is None:
+    match = re.search(r"driver on your system is (too old)|Error 80[34]: (.+)", reason)
+    if match is None:
         return None
     return (
         f"torch {torch.__version__}, built for CUDA {torch.version.cuda}, cannot use the NVIDIA driver "
-        f"{driver_version() or ''} ({known[1] or known[2]}); update it, or install a torch build for an older CUDA"
+        f"{driver_version() or ''} ({match[1] or match[2]}); update it, or install a torch build for an older CUDA"
     )
 
 
@@ -51,23 +53,23 @@ def has_kernels_for(capability: tuple[int, int], architectures: Sequence[str]) -
 
     Binaries (`sm_80`) run on later minor versions of their major version; PTX (`compute_80`) runs on all later GPUs.
     """
-    built = re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(architectures))
-    return not built or any(
+    targets = re.findall(r"(sm|compute)_(\d+)(\d)", " ".join(architectures))
+    return not targets or any(
         (int(major), int(minor)) <= capability and (kind == "compute" or int(major) == capability[0])
-        for kind, major, minor in built
+        for kind, major, minor in targets
     )
 
 
-def named_gpus(chosen: str) -> list[str]:
-    """The devices in a value of CUDA_VISIBLE_DEVICES.
+def named_gpus(visible_devices: str) -> list[str]:
+    """Return the devices listed in a CUDA_VISIBLE_DEVICES value.
 
-    As CUDA reads it, the first word that names none ends the list: -1, or NoDevFiles of SLURM.
+    As in CUDA, the first invalid entry ends the list, for example -1 or SLURM's NoDevFiles.
     """
-    return list(takewhile(_GPU.fullmatch, (word.strip() for word in chosen.split(","))))
+    return list(takewhile(_GPU.fullmatch, (entry.strip() for entry in visible_devices.split(","))))
 
 
 def may_open_a_gpu() -> bool:
-    """Whether the system lets this process have a GPU; a scheduler may forbid it to a job that asked for none."""
+    """Check whether any GPU device file can be opened. A scheduler may deny this to jobs that requested no GPU."""
     for device in (*DEVICES.glob("nvidia[0-9]*"), DEVICES / "dxg"):  # dxg: under WSL
         try:
             os.close(os.open(device, os.O_RDWR))

@@ -1,4 +1,4 @@
-"""The C heap, measured by page faults in a process of its own."""
+"""The C heap settings, measured by page faults in a subprocess."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.runtime.hardware.allocator import configure_allocator
 
 glibc = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="mallopt is glibc's")
 
-FAULTS = """
+PAGE_FAULT_SCRIPT = """
 import resource, sys
 import numpy as np
 from llama_c4.runtime.hardware.allocator import configure_allocator
@@ -29,26 +29,29 @@ print(faults() - before)
 """
 
 
-def faults_of_20_blocks_of_2048_pages(choice: str, device: str) -> int:
-    done = subprocess.run([sys.executable, "-c", FAULTS, choice, device], capture_output=True, text=True, check=True)
+def count_page_faults(choice: str, device: str) -> int:
+    """Count the page faults of allocating and freeing 20 blocks of 2048 pages each."""
+    done = subprocess.run(
+        [sys.executable, "-c", PAGE_FAULT_SCRIPT, choice, device], capture_output=True, text=True, check=True
+    )
     return int(done.stdout)
 
 
 @glibc
 def test_retained_pages_are_not_faulted_in_again() -> None:
-    assert faults_of_20_blocks_of_2048_pages("retain", "cuda") < 2_048
-    assert faults_of_20_blocks_of_2048_pages("auto", "cpu") < 2_048
+    assert count_page_faults("retain", "cuda") < 2_048
+    assert count_page_faults("auto", "cpu") < 2_048
 
 
 @glibc
-def test_default_and_auto_beside_a_gpu_leave_the_heap_alone() -> None:
-    # Huge pages, where the kernel gives them, are faulted in 512 at a time; glibc's default gives every block back.
-    retained = faults_of_20_blocks_of_2048_pages("retain", "cpu")
+def test_default_and_auto_on_gpu_leave_heap_unchanged() -> None:
+    # Huge pages, if enabled, cover 512 pages per fault. By default glibc returns every block to the kernel.
+    retained = count_page_faults("retain", "cpu")
     for choice, device in (("default", "cpu"), ("auto", "cuda")):
-        assert faults_of_20_blocks_of_2048_pages(choice, device) > max(20, 2 * retained)
+        assert count_page_faults(choice, device) > max(20, 2 * retained)
 
 
-def test_without_glibc_auto_takes_the_default_and_a_forced_retain_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_glibc_auto_falls_back_and_retain_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(allocator.platform, "libc_ver", lambda: ("", ""))
     assert configure_allocator("auto", on_cpu=True) == "default"
     with pytest.raises(ConfigError, match=r"runtime.allocator=retain needs glibc.*set runtime.allocator=auto"):

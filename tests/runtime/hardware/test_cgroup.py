@@ -1,4 +1,4 @@
-"""What a process may use: the limits of its container or job, in both versions of Linux's control groups."""
+"""CPU and memory limits of a container or job, under cgroup v1 and v2."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SLURM = {
     2: "/system.slice/slurmstepd.scope/job_7/step_0/user/task_0",
     1: "/slurm/uid_1000/job_7/step_0/task_0",
 }
-NONE = {2: "max", 1: "9223372036854771712"}
+NO_LIMIT = {2: "max", 1: "9223372036854771712"}
 
 
 def memory_files(version: int, group: str, limit: str, *, used: int = 0, cache: int = 0) -> dict[str, str]:
@@ -30,37 +30,35 @@ def memory_files(version: int, group: str, limit: str, *, used: int = 0, cache: 
         names = ("cgroup2", "memory.max", "memory.current", "inactive_file")
     else:
         names = ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
-    place = f"{names[0]}{group}"
+    folder = f"{names[0]}{group}"
     stat = f"inactive_anon 5\n{names[3]} {cache}"
-    return {f"{place}/{names[1]}": limit, f"{place}/{names[2]}": str(used), f"{place}/memory.stat": stat}
+    return {f"{folder}/{names[1]}": limit, f"{folder}/{names[2]}": str(used), f"{folder}/memory.stat": stat}
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_memory_is_the_least_that_the_groups_around_a_job_allow(
+def test_memory_limit_is_the_minimum_over_enclosing_cgroups(
     version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own = SLURM[version]
-    job = own[: own.index("/step_0")]
-    files = memory_files(version, own, NONE[version], used=MIB)
+    task = SLURM[version]
+    job = task[: task.index("/step_0")]
+    files = memory_files(version, task, NO_LIMIT[version], used=MIB)
     files |= memory_files(version, job, str(64 * MIB), used=40 * MIB, cache=8 * MIB)
     files |= memory_files(version, "/another/job", str(MIB))
-    show_groups(tmp_path, monkeypatch, files, version=version, path=own)
+    show_groups(tmp_path, monkeypatch, files, version=version, path=task)
     assert (total_memory_bytes(CPU), free_memory_bytes()) == (64 * MIB, 32 * MIB)
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_a_container_sees_its_own_group_as_the_top(
-    version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_container_cgroup_is_the_visible_root(version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = memory_files(version, "", str(64 * MIB))
     for path, root in (("/docker/ab", "/docker/ab"), ("/", "/"), ("/", "/docker/ab")):
         show_groups(tmp_path, monkeypatch, files, version=version, path=path, root=root)
         assert total_memory_bytes(CPU) == 64 * MIB
 
 
-def test_without_a_limit_memory_is_the_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_without_limit_is_physical_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    for version, none in NONE.items():
+    for version, none in NO_LIMIT.items():
         show_groups(tmp_path, monkeypatch, memory_files(version, "/a", none), version=version, path="/a")
         assert total_memory_bytes(CPU) == machine
     monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROCESS", tmp_path / "no-linux")
@@ -77,7 +75,7 @@ def test_without_a_limit_memory_is_the_machines(tmp_path: Path, monkeypatch: pyt
         (1, {"cpu/cpu.cfs_quota_us": "250000", "cpu/cpu.cfs_period_us": "100000"}, 3),
     ],
 )
-def test_cores_are_the_least_of_affinity_and_quota(
+def test_cores_are_the_minimum_of_affinity_and_quota(
     version: int, files: dict[str, str], cores: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8), raising=False)
@@ -87,26 +85,26 @@ def test_cores_are_the_least_of_affinity_and_quota(
 
 @pytest.fixture
 def group() -> Iterator[Path]:
-    """A real control group with a limit of 512 MiB; skipped where this process may make none."""
+    """A real cgroup with a 512 MiB limit. Skips the test if this process cannot create one."""
     folder = next((folder for folder in control_groups("memory") if (folder / "cgroup.procs").exists()), None)
     if folder is None:
         pytest.skip("no control groups for memory")
-    place = folder / f"llama_c4-test-{os.getpid()}"
+    child = folder / f"llama_c4-test-{os.getpid()}"
     try:
-        place.mkdir()
+        child.mkdir()
     except OSError as error:
-        pytest.skip(f"no control group can be made: {error}")
+        pytest.skip(f"cannot create a cgroup: {error}")
     try:
-        limits = [place / name for name in ("memory.max", "memory.limit_in_bytes") if (place / name).exists()]
+        limits = [child / name for name in ("memory.max", "memory.limit_in_bytes") if (child / name).exists()]
         if not limits:
-            pytest.skip("groups below this one have no limits")
+            pytest.skip("child cgroups have no memory controller")
         limits[0].write_text(str(512 * MIB))
-        yield place
+        yield child
     finally:
-        place.rmdir()
+        child.rmdir()
 
 
-def test_a_process_in_a_real_group_finds_its_limit(group: Path) -> None:
+def test_limit_of_a_real_cgroup_is_detected(group: Path) -> None:
     code = (
         f"import os, pathlib; pathlib.Path({str(group / 'cgroup.procs')!r}).write_text(str(os.getpid()))\n"
         "import torch\nfrom llama_c4.runtime.hardware.memory import free_memory_bytes, total_memory_bytes\n"

@@ -1,4 +1,4 @@
-"""MKL's choice of kernels, as MKL itself reports it, in processes of their own: it chooses once in each."""
+"""MKL's kernel selection, as reported by MKL_VERBOSE. Uses subprocesses, because MKL chooses once per process."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ctypes
 import os
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -21,9 +22,9 @@ has_avx512 = pytest.mark.skipif(
     "AVX512" not in torch.backends.cpu.get_cpu_capability() or not torch.backends.mkl.is_available(),
     reason="needs AVX-512 and MKL",
 )
-NAME_OF_KERNELS = "(Intel(R) AVX-512)"
+AVX512_BANNER = "(Intel(R) AVX-512)"
 
-PRODUCT = """
+MATMUL_SCRIPT = """
 import sys, torch
 from llama_c4.runtime.hardware.mkl import configure_mkl
 if "late" in sys.argv:
@@ -35,52 +36,53 @@ print("error:", float(((a @ b).double() - a.double() @ b.double()).abs().max()))
 """
 
 
-def after_a_product(*arguments: str) -> str:
-    """What the process printed, MKL's own description of itself included."""
-    command = [sys.executable, "-c", PRODUCT, *arguments]
+@cache
+def run_matmul(*arguments: str) -> str:
+    """Run a matmul in a subprocess and return its output, including MKL's verbose banner."""
+    command = [sys.executable, "-c", MATMUL_SCRIPT, *arguments]
     verbose = os.environ | {"MKL_VERBOSE": "1"}
     return subprocess.run(command, env=verbose, capture_output=True, text=True, check=True).stdout
 
 
 @has_avx512
-def test_on_a_cpu_mkl_takes_its_avx512_kernels_whoever_made_the_processor() -> None:
-    printed = after_a_product("avx512", "cpu")
-    assert "configured: avx512" in printed and "and by default: avx512" in printed  # it stays for the whole process
-    assert NAME_OF_KERNELS in printed
+def test_avx512_setting_selects_avx512_kernels_on_any_vendor() -> None:
+    printed = run_matmul("avx512", "cpu")
+    assert "configured: avx512" in printed and "and by default: avx512" in printed  # persists for the process
+    assert AVX512_BANNER in printed
     assert float(printed.partition("error: ")[2].split()[0]) < 1e-4  # sums of 500 products of order 1 in float32
 
 
 @has_avx512
-def test_beside_a_gpu_and_by_default_mkl_is_left_to_itself() -> None:
-    alone = after_a_product("default", "cpu")
-    assert "configured: default" in alone
-    printed = after_a_product("auto", "cuda")
+def test_default_and_auto_on_gpu_leave_mkl_unchanged() -> None:
+    baseline = run_matmul("default", "cpu")
+    assert "configured: default" in baseline
+    printed = run_matmul("auto", "cuda")
     assert "configured: default" in printed
-    assert (NAME_OF_KERNELS in printed) == (NAME_OF_KERNELS in alone)
+    assert (AVX512_BANNER in printed) == (AVX512_BANNER in baseline)
 
 
 @has_avx512
-def test_after_the_first_product_it_is_too_late_and_a_forced_choice_says_so() -> None:
-    if NAME_OF_KERNELS in after_a_product("default", "cpu"):
-        pytest.skip("here MKL takes these kernels by itself")
-    assert "configured: default" in after_a_product("auto", "cpu", "late")
+def test_avx512_is_rejected_after_the_first_matmul() -> None:
+    if AVX512_BANNER in run_matmul("default", "cpu"):
+        pytest.skip("MKL already uses these kernels on this CPU")
+    assert "configured: default" in run_matmul("auto", "cpu", "late")
     with pytest.raises(subprocess.CalledProcessError) as failed:
-        after_a_product("avx512", "cpu", "late")
-    assert "runtime.mkl=avx512, but this process has multiplied matrices already" in failed.value.stderr
+        run_matmul("avx512", "cpu", "late")
+    assert "runtime.mkl=avx512, but MKL already chose" in failed.value.stderr
 
 
 @has_avx512
-def test_another_mkl_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_mkl_version_is_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mkl, "REST", b"\x85\xc0\x78\x01\x90")
     assert configure_mkl("auto", on_cpu=True) == "default"
-    with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, but torch .* not known here; set runtime.mkl=auto"):
+    with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, .* unsupported MKL version; set runtime.mkl=auto"):
         configure_mkl("avx512", on_cpu=True)
 
 
-def test_without_the_instructions_auto_takes_the_default(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_avx512_auto_falls_back_and_avx512_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.cpu, "get_cpu_capability", lambda: "AVX2")
     assert configure_mkl("auto", on_cpu=True) == "default"
-    with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, but torch finds no AVX-512 here \(AVX2\)"):
+    with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, .* no AVX-512 .*\(AVX2\)"):
         configure_mkl("avx512", on_cpu=True)
 
 

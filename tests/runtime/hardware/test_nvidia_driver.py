@@ -1,4 +1,4 @@
-"""A driver that torch cannot work with is told, and nobody who chose the CPU is kept from it."""
+"""An incompatible NVIDIA driver is reported, but never blocks a run that chose the CPU."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MISMATCH = UNEXPECTED + "803: system has unsupported display driver / cuda drive
 
 @pytest.fixture(autouse=True)
 def _old_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """A machine with a GPU, driver 550 and torch for CUDA 13, which says that the driver is too old."""
+    """Simulate a machine with a GPU, driver 550 and torch for CUDA 13, which reports that the driver is too old."""
     for name in ("CUDA_VISIBLE_DEVICES", "SLURM_JOB_ID"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(torch.version, "cuda", "13.0")
@@ -32,35 +32,35 @@ def _old_driver(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         "GCC version:  gcc version 12.2.0 (Debian 12.2.0-14)\n"
     )
     (tmp_path / "nvidia0").touch()
-    torch_says(monkeypatch, TOO_OLD)
+    fail_cuda_init(monkeypatch, TOO_OLD)
 
 
-def torch_says(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
+def fail_cuda_init(monkeypatch: pytest.MonkeyPatch, reason: str) -> None:
     def init() -> None:
         raise RuntimeError(reason)
 
     monkeypatch.setattr(torch.cuda, "init", init)
 
 
-def device_for(choice: str) -> str:
+def resolve_device(choice: str) -> str:
     return build_runtime(config(device=choice)).device.type
 
 
 @pytest.mark.parametrize("choice", ["auto", "cuda"])
-def test_a_driver_that_is_too_old_is_refused_with_its_version_and_the_ways_out(choice: str) -> None:
-    with pytest.raises(ConfigError) as refused:
-        device_for(choice)
-    said = str(refused.value)
-    assert said.startswith(f"runtime.device={choice}: torch {torch.__version__}, built for CUDA 13.0, ")
-    assert "cannot use the NVIDIA driver 550.54.15 (too old); update it, or install a torch build" in said
-    assert said.endswith("or set runtime.device=cpu") and "\n" not in said
-    assert device_for("cpu") == "cpu"
+def test_old_driver_is_rejected_with_version_and_hints(choice: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        resolve_device(choice)
+    message = str(caught.value)
+    assert message.startswith(f"runtime.device={choice}: torch {torch.__version__}, built for CUDA 13.0, ")
+    assert "cannot use the NVIDIA driver 550.54.15 (too old); update it, or install a torch build" in message
+    assert message.endswith("or set runtime.device=cpu") and "\n" not in message
+    assert resolve_device("cpu") == "cpu"
 
 
-def test_a_driver_whose_parts_do_not_fit_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    torch_says(monkeypatch, MISMATCH)
+def test_driver_mismatch_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_cuda_init(monkeypatch, MISMATCH)
     with pytest.raises(ConfigError, match=r"cannot use the NVIDIA driver 550.54.15 \(system has .* combination\)"):
-        device_for("auto")
+        resolve_device("auto")
 
 
 @pytest.mark.parametrize(
@@ -68,25 +68,25 @@ def test_a_driver_whose_parts_do_not_fit_is_refused(monkeypatch: pytest.MonkeyPa
     [{"CUDA_VISIBLE_DEVICES": ""}, {"CUDA_VISIBLE_DEVICES": "-1"}, {"CUDA_VISIBLE_DEVICES": "NoDevFiles"},
      {"SLURM_JOB_ID": "7"}],
 )  # fmt: skip
-def test_who_hides_the_gpus_has_chosen_the_cpu(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hidden_gpus_select_the_cpu(variables: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert device_for("auto") == "cpu"
+    assert resolve_device("auto") == "cpu"
 
 
-def test_a_job_that_was_given_a_gpu_is_refused_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_driver_is_rejected_in_a_gpu_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SLURM_JOB_ID", "7")
-    for chosen in ("2,3", "GPU-8a"):
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", chosen)
+    for devices in ("2,3", "GPU-8a"):
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", devices)
         with pytest.raises(ConfigError, match="NVIDIA driver 550"):
-            device_for("auto")
+            resolve_device("auto")
 
 
-def test_where_no_gpu_may_be_opened_auto_is_the_cpu(tmp_path: Path) -> None:
+def test_auto_selects_cpu_if_no_gpu_can_be_opened(tmp_path: Path) -> None:
     (tmp_path / "nvidia0").unlink()
     (tmp_path / "nvidiactl").touch()
-    (tmp_path / "nvidia1").mkdir()  # cannot be opened for writing, by root neither
-    assert device_for("auto") == "cpu"
+    (tmp_path / "nvidia1").mkdir()  # cannot be opened for writing, even by root
+    assert resolve_device("auto") == "cpu"
 
 
 @pytest.mark.parametrize(
@@ -94,13 +94,11 @@ def test_where_no_gpu_may_be_opened_auto_is_the_cpu(tmp_path: Path) -> None:
     ["No CUDA GPUs are available", "Found no NVIDIA driver on your system.", "CUDA unknown error - this may be …",
      UNEXPECTED + "802: system not yet initialized"],
 )  # fmt: skip
-def test_a_gpu_that_cannot_be_had_for_other_reasons_leaves_the_cpu(
-    reason: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    torch_says(monkeypatch, reason)
-    assert device_for("auto") == "cpu"
+def test_other_cuda_errors_fall_back_to_cpu(reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    fail_cuda_init(monkeypatch, reason)
+    assert resolve_device("auto") == "cpu"
     with pytest.raises(ConfigError, match=r"sees no CUDA device; set runtime.device=cpu .* a GPU that"):
-        device_for("cuda")
+        resolve_device("cuda")
 
 
 def test_binaries_cover_their_major_version_and_ptx_covers_all_later_gpus() -> None:
