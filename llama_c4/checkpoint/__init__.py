@@ -1,1 +1,1 @@
-"""Files of a run: states, run folders, conversion to the format of Hugging Face."""
+"""Checkpoints and run folders: the file format, saving, resuming and Hugging Face export."""

@@ -1,10 +1,10 @@
-"""Writes states while training goes on: a copy is taken at once, and a thread makes the file of it.
+"""Asynchronous checkpointing: stage a copy of the state in host memory, then write it in a background thread.
 
-Training waits for the copy alone, and for the write before if that is not done yet: one at a time, so a state is never
-further behind than the cadence says, and a disk that cannot keep up is felt instead of hidden.
+Training blocks only for the copy and for a previous write that is still running. With one write at a time, the saved
+checkpoint never lags by more than the save interval, and a slow disk shows up as a stall instead of a growing backlog.
 
-The copy is complete when `start` returns. On a GPU it could go on beside the next micro-steps until the weights change,
-which would save some milliseconds every ten minutes.
+The copy is complete when `start` returns. On a GPU it could overlap with the micro-steps until the next weight update,
+but that would save only milliseconds every ten minutes.
 """
 
 from __future__ import annotations
@@ -22,67 +22,66 @@ from llama_c4.runtime.hardware.memory import free_memory_bytes
 
 
 class BackgroundWriter:
-    """At most one write at a time, of a copy that nobody else changes."""
+    """Writes one checkpoint at a time in the background, from a private copy of the state."""
 
     def __init__(self) -> None:
-        self._copies = _Copies()
-        self._writing: futures.Future[object] | None = None
+        self._staging = _StagingBuffers()
+        self._pending: futures.Future[object] | None = None
 
-    def start(self, parts: Mapping[str, Any], write: Callable[[Mapping[str, Any]], object]) -> bool:
-        """Copy the parts of a state, and write the copy beside what follows; after `wait`.
+    def start(self, state_dicts: Mapping[str, Any], write: Callable[[Mapping[str, Any]], object]) -> bool:
+        """Copy the state and start writing the copy in the background. Call `wait` first.
 
         Args:
-            parts: Name → state, with live tensors that may change as soon as this returns.
+            state_dicts: Component name → state dict. The tensors may be modified as soon as this returns.
         Returns:
-            False where the copy would take more than half of the memory that is free: nothing was done then.
+            False, without starting a write, if the copy would take more than half of the free memory.
         """
-        assert self._writing is None, "the copy that is being written would be overwritten"
-        if not self._copies.fits(parts):
+        assert self._pending is None, "a write is still reading the staging buffers"
+        if not self._staging.fits(state_dicts):
             return False
-        thread = futures.ThreadPoolExecutor(1, thread_name_prefix="state")
-        self._writing = thread.submit(write, self._copies.take(parts))
-        thread.shutdown(wait=False)  # it ends with the write
+        executor = futures.ThreadPoolExecutor(1, thread_name_prefix="state")
+        self._pending = executor.submit(write, self._staging.stage(state_dicts))
+        executor.shutdown(wait=False)  # the thread exits after the write
         return True
 
     def wait(self) -> None:
-        """Let the write in progress end, and raise the error that it met."""
-        if (writing := self._writing) is not None:
-            futures.wait([writing])  # an interrupt here leaves it in progress, for whoever waits next
-            self._writing = None
-            writing.result()
+        """Wait for the pending write and re-raise its error, if any."""
+        if (pending := self._pending) is not None:
+            futures.wait([pending])  # if this is interrupted, the write stays pending for the next call
+            self._pending = None
+            pending.result()
 
     def raise_failure(self) -> None:
-        """Raise the error of a write that has ended; does not wait."""
-        if self._writing is not None and self._writing.done():
+        """Re-raise the error of a completed write, without blocking."""
+        if self._pending is not None and self._pending.done():
             self.wait()
 
 
-class _Copies:
-    """Copies of tensors in memory of the host that is kept for the next state; page-locked for those of a GPU, which
-    reach it several times as fast."""
+class _StagingBuffers:
+    """Host buffers that are reused across checkpoints. Those for GPU tensors are pinned, for much faster copies."""
 
     def __init__(self) -> None:
-        self._kept: dict[tuple[torch.Size, torch.dtype, bool], list[Tensor]] = defaultdict(list)
+        self._buffers: dict[tuple[torch.Size, torch.dtype, bool], list[Tensor]] = defaultdict(list)
 
-    def fits(self, parts: Mapping[str, Any]) -> bool:
-        """Whether as much memory stays free as the copies take anew."""
+    def fits(self, state_dicts: Mapping[str, Any]) -> bool:
+        """Check that the buffers still to be allocated would take at most half of the free memory."""
         free = free_memory_bytes()
-        return free is None or 2 * (tensor_bytes(parts) - tensor_bytes(self._kept)) <= free
+        return free is None or 2 * (tensor_bytes(state_dicts) - tensor_bytes(self._buffers)) <= free
 
-    def take(self, parts: Mapping[str, Any]) -> dict[str, Any]:
-        """Copy all tensors; those of the state before are overwritten."""
-        known, self._kept = self._kept, defaultdict(list)
+    def stage(self, state_dicts: Mapping[str, Any]) -> dict[str, Any]:
+        """Copy all tensors into the buffers, overwriting the previous checkpoint's copy."""
+        reusable, self._buffers = self._buffers, defaultdict(list)
 
         def copy(tensor: Tensor) -> Tensor:
-            kind = (tensor.shape, tensor.dtype, tensor.is_cuda)
-            if known[kind]:
-                place = known[kind].pop()
+            key = (tensor.shape, tensor.dtype, tensor.is_cuda)
+            if reusable[key]:
+                buffer = reusable[key].pop()
             else:
-                place = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
-            self._kept[kind].append(place)
-            return place.copy_(tensor.detach(), non_blocking=True)
+                buffer = torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=tensor.is_cuda)
+            self._buffers[key].append(buffer)
+            return buffer.copy_(tensor.detach(), non_blocking=True)
 
-        copies = {name: to_plain(part, place=name, take=copy) for name, part in parts.items()}
+        copies = {name: to_plain(state_dict, place=name, take=copy) for name, state_dict in state_dicts.items()}
         if torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()
         return copies

@@ -1,4 +1,4 @@
-"""The parts of a run that its states hold: taken together for a state, and given back from one."""
+"""The stateful components of a run: collect their state dicts for a checkpoint, and restore them from one."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from llama_c4.checkpoint.format import State
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.seeding import restore_rng_state, rng_state
 
-RNG_PART = "rng"
-OBSERVER = "observer."
-"""Begins the names of parts that a state may lack."""
+RNG_KEY = "rng"
+OBSERVER_PREFIX = "observer."
+"""Name prefix of the components that are optional in a checkpoint."""
 
 
 class Stateful(Protocol):
-    """A part of a run that is saved and restored."""
+    """A component whose state is checkpointed."""
 
     def state_dict(self) -> dict[str, Any]: ...
 
@@ -24,36 +24,44 @@ class Stateful(Protocol):
 
 
 class Parts:
-    """Everything that a run continues from. The random number generators are a part of their own, `rng`."""
+    """All components that a run needs to resume. The global RNG state is added under the name `rng`."""
 
-    def __init__(self, parts: Mapping[str, Stateful], observers: Mapping[str, Stateful] | None = None) -> None:
-        """
+    def __init__(self, components: Mapping[str, Stateful], observers: Mapping[str, Stateful] | None = None) -> None:
+        """Register the components.
+
         Args:
-            parts: Name → part, restored in this order, and before the generators, since restoring may draw numbers.
-            observers: Name → part that only observes: what it observes may change between two starts, so a state
-                without it is good, and so is one with others.
+            components: Name → component. They are restored in this order, before the RNG state, because restoring them
+                may consume random numbers.
+            observers: Name → component that only measures. Measurements may change between attempts, so a checkpoint
+                may lack an observer or contain unknown observers.
         """
         observers = observers or {}
-        if RNG_PART in parts or {RNG_PART, *parts} & observers.keys():
-            raise ValueError(f"the part {RNG_PART!r} has its name already, and names are given once")
-        self._parts, self._observers = dict(parts), {f"{OBSERVER}{name}": part for name, part in observers.items()}
+        if RNG_KEY in components or {RNG_KEY, *components} & observers.keys():
+            raise ValueError(f"component names must be unique, and {RNG_KEY!r} is reserved")
+        self._components, self._observers = (
+            dict(components),
+            {f"{OBSERVER_PREFIX}{name}": component for name, component in observers.items()},
+        )
 
     def collect(self) -> dict[str, Any]:
-        """Name → state, with the live tensors."""
-        parts = self._parts | self._observers
-        return {name: part.state_dict() for name, part in parts.items()} | {RNG_PART: rng_state()}
+        """Return component name → state dict. The tensors are not copied."""
+        components = self._components | self._observers
+        return {name: component.state_dict() for name, component in components.items()} | {RNG_KEY: rng_state()}
 
-    def restore(self, path: Path, state: State) -> None:
-        """Take over the state that was read from a file.
+    def restore(self, path: Path, checkpoint: State) -> None:
+        """Load the state of every component from the checkpoint that was read from `path`.
 
         Raises:
-            CheckpointError: It has other parts, or one of them refuses its own.
+            CheckpointError: The checkpoint has different components, or a component rejects its state.
         """
-        expected, found = {*self._parts, RNG_PART}, {name for name in state.parts if not name.startswith(OBSERVER)}
-        if expected != found:
-            raise CheckpointError(f"{path}: holds the parts {sorted(found)}, this run has {sorted(expected)}")
-        for name, part in self._parts.items():
-            part.load_state_dict(state.parts[name])
-        for name in self._observers.keys() & state.parts.keys():
-            self._observers[name].load_state_dict(state.parts[name])
-        restore_rng_state(state.parts[RNG_PART])
+        expected, saved = (
+            {*self._components, RNG_KEY},
+            {name for name in checkpoint.parts if not name.startswith(OBSERVER_PREFIX)},
+        )
+        if expected != saved:
+            raise CheckpointError(f"{path}: checkpoint has components {sorted(saved)}, expected {sorted(expected)}")
+        for name, component in self._components.items():
+            component.load_state_dict(checkpoint.parts[name])
+        for name in self._observers.keys() & checkpoint.parts.keys():
+            self._observers[name].load_state_dict(checkpoint.parts[name])
+        restore_rng_state(checkpoint.parts[RNG_KEY])

@@ -1,11 +1,11 @@
-"""An epoch's export: a folder with weights in the ordinary format, the configuration and the full state.
+"""Epoch checkpoints: folders with safetensors weights, the config and the full training state.
 
-    checkpoints/epoch-0004/model.safetensors    weights of one ordinary model, float32, name → tensor
-    checkpoints/epoch-0004/config.yaml          the resolved configuration
-    checkpoints/epoch-0004/state.pt             the state; its index holds the SHA-256 of the others
-    checkpoints/epoch-0004/worker-002/model.safetensors    packed: one worker's weights; the mean lies at the root
+    checkpoints/epoch-0004/model.safetensors    float32 weights of a single model; for packed workers, their mean
+    checkpoints/epoch-0004/config.yaml          the resolved config
+    checkpoints/epoch-0004/state.pt             the training state; its index has the SHA-256 of the other files
+    checkpoints/epoch-0004/worker-002/model.safetensors    the weights of one packed worker
 
-The folder is written under a side name and renamed when all of it is on the disk; it is never changed afterwards.
+The folder is written under a temporary name, renamed once everything is on disk, and never modified afterwards.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from llama_c4.runtime.atomic_io import new_folder, replace_file, write_failure
 
 def write_export(
     folder: Path,
-    parts: Mapping[str, Any],
+    state_dicts: Mapping[str, Any],
     *,
     weights: Mapping[str, Tensor],
     config: str,
@@ -43,63 +43,65 @@ def write_export(
     kind: str = KIND_ORDINARY,
     workers: Mapping[int, Mapping[str, Tensor]] | None = None,
 ) -> None:
-    """Write the export of an epoch, whole or not at all.
+    """Atomically write an epoch checkpoint. See `format.write_checkpoint` for the other arguments.
 
     Args:
-        folder: The folder to make; its parent exists, it does not.
-        parts, header, progress, kind: As `format.write_state` takes them.
-        weights: Name → tensor of one ordinary model.
-        workers: Worker → name → tensor, where there are packed workers.
+        folder: The folder to create. Its parent must exist.
+        weights: The state dict of a single model.
+        workers: Worker index → state dict, for packed workers.
     Raises:
-        FileExistsError: The folder is there; committed exports are immutable.
-        TrainingError: The file system refused; nothing is left of the folder.
+        FileExistsError: The folder exists. Epoch checkpoints are immutable.
+        TrainingError: A write failed. No partial folder remains.
     """
-    data = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: _safetensors(weights)}
-    data |= {str(worker_weights_file(worker)): _safetensors(own) for worker, own in (workers or {}).items()}
+    data = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: _to_safetensors(weights)}
+    data |= {
+        str(worker_weights_file(worker)): _to_safetensors(worker_weights)
+        for worker, worker_weights in (workers or {}).items()
+    }
     digests = {name: hashlib.sha256(content).hexdigest() for name, content in data.items()}
     try:
-        with new_folder(folder) as side:
+        with new_folder(folder) as temp_folder:
             for name, content in data.items():
-                (side / name).parent.mkdir(exist_ok=True)
-                with replace_file(side / name) as file:
+                (temp_folder / name).parent.mkdir(exist_ok=True)
+                with replace_file(temp_folder / name) as file:
                     file.write(content)
-            # Last, as the manifest of the others.
-            write_state(side / STATE_FILE, parts, header=header, progress=progress, kind=kind, files=digests)
+            # Written last, because it is the manifest of the other files.
+            write_state(
+                temp_folder / STATE_FILE, state_dicts, header=header, progress=progress, kind=kind, files=digests
+            )
     except FileExistsError:
         raise
     except OSError as error:
-        needed = sum(map(len, data.values())) + tensor_bytes(parts)
+        needed = sum(map(len, data.values())) + tensor_bytes(state_dicts)
         raise TrainingError(write_failure(folder, error, needed_bytes=needed)) from error
 
 
-def _safetensors(weights: Mapping[str, Tensor]) -> bytes:
+def _to_safetensors(weights: Mapping[str, Tensor]) -> bytes:
     return safetensors.torch.save(to_plain(weights, place="weights"), metadata={"format": "pt"})
 
 
 def verify_export(folder: Path) -> State:
-    """Check every byte of an export.
+    """Verify the checksums of all files in an epoch checkpoint.
 
     Returns:
-        The index of its state, without the parts.
+        The checkpoint's index, without state dicts.
     Raises:
-        DamagedState: A file is missing, cut short or altered.
-        CheckpointError: The state is of another version.
+        CorruptCheckpointError: A file is missing, truncated or modified.
+        CheckpointError: The format version is not supported.
     """
     if not (folder / STATE_FILE).is_file():
-        raise DamagedState(f"{folder}: has no {STATE_FILE}, so it is no export of an epoch; use another one")
-    state = verify_state(folder / STATE_FILE)
-    for name, digest in state.files.items():
+        raise DamagedState(f"{folder}: not an epoch checkpoint ({STATE_FILE} is missing); use another epoch")
+    checkpoint = verify_state(folder / STATE_FILE)
+    for name, digest in checkpoint.files.items():
         _check_file(folder / name, digest)
-    return state
+    return checkpoint
 
 
 def read_export_weights(folder: Path) -> tuple[dict[str, Tensor], str]:
-    """Read the weights and the configuration of an export after checking every byte of it.
+    """Verify an epoch checkpoint and read its weights and config. Raises the errors of `verify_export`.
 
     Returns:
-        Name → tensor on the CPU, and the resolved configuration as YAML.
-    Raises:
-        DamagedState, CheckpointError: As `verify_export`.
+        The model's state dict on the CPU, and the resolved config as YAML.
     """
     verify_export(folder)
     weights = safetensors.torch.load_file(folder / WEIGHTS_FILE)
@@ -109,12 +111,13 @@ def read_export_weights(folder: Path) -> tuple[dict[str, Tensor], str]:
 def _check_file(path: Path, digest: str) -> None:
     try:
         with path.open("rb") as file:
-            found = hashlib.file_digest(file, "sha256").hexdigest()
+            actual = hashlib.file_digest(file, "sha256").hexdigest()
     except FileNotFoundError:
-        raise DamagedState(f"{path}: is missing, {STATE_FILE} beside it names it; use another epoch") from None
+        raise DamagedState(f"{path}: file is missing although {STATE_FILE} lists it; use another epoch") from None
     except OSError as error:
         raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
-    if found != digest:
+    if actual != digest:
         raise DamagedState(
-            f"{path}: sha256 {found[:16]}… where {STATE_FILE} beside it says {digest[:16]}…; use another epoch"
+            f"{path}: file is corrupt (sha256 {actual[:16]}…, but {STATE_FILE} records {digest[:16]}…); "
+            "use another epoch"
         )

@@ -1,4 +1,4 @@
-"""Which epochs are exported under a checkpoint policy. Pure: no torch, no files."""
+"""Select the epochs to checkpoint under `training.checkpoint_policy`. Does not import torch."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ from llama_c4.config.schema import TrainingConfig
 
 
 def export_epochs(training: TrainingConfig, *, num_epochs: int) -> tuple[int, ...]:
-    """Epochs (1-based) whose end is exported.
+    """Return the epochs (1-based) after which an epoch checkpoint is saved.
 
-    interval: every n-th epoch and the last one. explicit: those listed. final, none: no epoch.
+    `interval` selects every n-th epoch and the last epoch, `explicit` the listed epochs, and `final` and `none` no
+    epoch.
 
     Raises:
-        ConfigError: An epoch is listed that the run does not have.
+        ConfigError: The explicit list is empty or contains an epoch beyond the end of the run.
     """
     if training.checkpoint_policy == "interval":
-        every = training.checkpoint_every_epochs or 1
-        return tuple(sorted({*range(every, num_epochs + 1, every), num_epochs}))
+        interval = training.checkpoint_every_epochs or 1
+        return tuple(sorted({*range(interval, num_epochs + 1, interval), num_epochs}))
     if training.checkpoint_policy == "explicit":
         epochs = tuple(sorted(set(training.checkpoint_epochs or ())))
         if not epochs or epochs[-1] > num_epochs:
             raise ConfigError(
-                f"training.checkpoint_epochs={list(epochs)} must name at least one epoch and none beyond {num_epochs}, "
-                f"the number of epochs of this run"
+                f"training.checkpoint_epochs={list(epochs)}: expected at least one epoch, and none beyond the run's "
+                f"last epoch ({num_epochs})."
             )
         return epochs
     return ()

@@ -1,10 +1,10 @@
-"""The state file: one `torch.save` payload, an index in JSON, and a footer with a checksum.
+"""The checkpoint file format: a `torch.save` payload, a JSON index, and a footer with checksums.
 
-Format version 2 holds the state of one model (kind `ordinary`), version 3 that of packed workers (kind `packed`): the
-storages of the arena once each, with their layout. The frame is the same.
+Format version 2 stores a single model (kind `ordinary`). Version 3 stores packed workers (kind `packed`): each arena
+storage once, with its layout. Both versions have the same structure:
 
-    payload     a zip archive as torch.save writes it: {"index": {…}, "parts": {name: state}}
-    index       JSON in UTF-8: kind, header, progress; the same as in the payload, readable without torch
+    payload     a zip archive written by torch.save: {"index": {…}, "parts": {component name: state dict}}
+    index       UTF-8 JSON with kind, header and progress; a copy of the payload's index that is readable without torch
     footer      64 bytes, little-endian:
                 8 s   magic "LLAMAC4S"
                 u32   format version
@@ -14,8 +14,8 @@ storages of the arena once each, with their layout. The frame is the same.
                 u32   CRC-32 of the 28 bytes of the footer before this field
                 32 s  SHA-256 of everything before this field
 
-`torch.load(path, weights_only=True)` reads such a file as it is: a zip reader looks for its directory from the end and
-passes over what follows it. No number in the footer is believed before it fits the size of the file.
+`torch.load(path, weights_only=True)` reads the file directly, because a zip reader searches backward for the central
+directory and ignores trailing data. The lengths in the footer are validated against the file size before they are used.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from llama_c4.runtime.atomic_io import replace_file, write_failure
 
 KIND_ORDINARY, KIND_PACKED = "ordinary", "packed"
 VERSIONS = {KIND_ORDINARY: 2, KIND_PACKED: 3}
-"""Kind of a state → format version of its file."""
+"""Checkpoint kind → format version."""
 
 MAGIC = b"LLAMAC4S"
 FOOTER_BYTES = 64
@@ -51,19 +51,19 @@ _CHUNK_BYTES = 1 << 22
 
 
 class DamagedState(CheckpointError):
-    """A file that is cut short, altered or no state at all, so that an older one is to be used instead."""
+    """A file is truncated, modified or not a checkpoint, so an older checkpoint should be used instead."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class State:
-    """A state as read from a file.
+    """The contents of a checkpoint file.
 
     Attributes:
-        kind: `ordinary`: one model; `packed`: N workers.
-        header: What the state belongs to; see `header.StateHeader`.
-        progress: Position in the plan: update, micro_step, sequences.
-        files: Name → SHA-256 (hex) of the files in the same folder that belong with it.
-        parts: Part name → its state, tensors on the CPU; empty where only the index was read.
+        kind: `ordinary` for a single model, `packed` for packed workers.
+        header: Identifies the run; see `header.CheckpointHeader`.
+        progress: The position in the training plan: update, micro_step and sequences.
+        files: File name → SHA-256 (hex) of the companion files in the same folder.
+        parts: Component name → state dict, with tensors on the CPU. Empty if only the index was read.
     """
 
     kind: str
@@ -84,29 +84,30 @@ class _Footer:
 
 def write_state(
     path: Path,
-    parts: Mapping[str, Any],
+    state_dicts: Mapping[str, Any],
     *,
     header: Mapping[str, Any],
     progress: Mapping[str, int],
     kind: str = KIND_ORDINARY,
     files: Mapping[str, str] | None = None,
 ) -> int:
-    """Write a state: under a side name, synced, then renamed.
+    """Atomically write a checkpoint file. `header`, `progress`, `kind` and `files` form its JSON index.
 
     Args:
-        path: The file; its folder must exist.
-        parts: Part name → nested dicts and lists of tensors, numbers, strings and None. Tensors are taken to the CPU;
-            views are copied, so that the file holds no more than what they show.
-        header, progress, kind: The index, plain JSON values.
-        files: Name → SHA-256 of the files in the same folder that belong with it.
+        path: The file to write. Its folder must exist.
+        state_dicts: Component name → nested dicts and lists of tensors, numbers, strings and None. Tensors are moved to
+            the CPU, and views are copied so that their whole base storage is not saved.
+        files: File name → SHA-256 of the companion files in the same folder.
     Returns:
-        Bytes written.
+        The number of bytes written.
     Raises:
-        ValueError: A part holds something else than plain types, or keys of a compiled module.
-        TrainingError: The file system refused (full, read-only, I/O error); nothing is left of the file.
+        ValueError: A state dict contains an unsupported type, or keys of a compiled module.
+        TrainingError: The write failed (disk full, read-only, I/O error). No partial file remains.
     """
-    index = _encode({"kind": kind, "header": dict(header), "progress": dict(progress), "files": dict(files or {})})
-    plain = {name: to_plain(part, place=name) for name, part in parts.items()}
+    index = _encode_index(
+        {"kind": kind, "header": dict(header), "progress": dict(progress), "files": dict(files or {})}
+    )
+    plain = {name: to_plain(state_dict, place=name) for name, state_dict in state_dicts.items()}
     payload = {"index": json.loads(index), "parts": plain}
     try:
         with replace_file(path) as file:
@@ -115,10 +116,10 @@ def write_state(
         raise TrainingError(write_failure(path, error, needed_bytes=tensor_bytes(payload))) from error
 
 
-def _encode(index: Mapping[str, Any]) -> bytes:
+def _encode_index(index: Mapping[str, Any]) -> bytes:
     text = json.dumps(index, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
     if len(text) > MAX_INDEX_BYTES:
-        raise ValueError(f"the index of a state has {len(text)} bytes; at most {MAX_INDEX_BYTES} can be read back")
+        raise ValueError(f"the checkpoint index has {len(text)} bytes; at most {MAX_INDEX_BYTES} can be read back")
     return text
 
 
@@ -127,10 +128,10 @@ def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: in
     try:
         torch.save(payload, cast(BinaryIO, writer))
     except RuntimeError:
-        # torch reports a failed write as its own RuntimeError; the file system's reason is the one to tell.
-        if writer.fault is None:
+        # torch replaces a write error with a generic RuntimeError; raise the original OSError instead.
+        if writer.error is None:
             raise
-        raise writer.fault from None
+        raise writer.error from None
     payload_bytes = writer.count
     writer.write(index)
     fields = _FIELDS.pack(MAGIC, version, len(index), payload_bytes, zlib.crc32(index))
@@ -140,19 +141,19 @@ def _write(file: BinaryIO, payload: Mapping[str, Any], index: bytes, version: in
 
 
 class _HashingWriter:
-    """The write side of a file, hashing what passes; remembers the fault that made a write fail."""
+    """A file wrapper that hashes and counts the written bytes, and remembers the error of a failed write."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._hash = hashlib.sha256()
         self.count = 0
-        self.fault: OSError | None = None
+        self.error: OSError | None = None
 
     def write(self, data: Any) -> int:
         try:
             written = self._file.write(data)
         except OSError as error:
-            self.fault = error
+            self.error = error
             raise
         self._hash.update(data)
         self.count += written
@@ -166,47 +167,48 @@ class _HashingWriter:
 
 
 def compact(tensor: Tensor) -> Tensor:
-    """The tensor on the CPU, in a storage that holds nothing else; itself where it is that already."""
+    """Return the tensor on the CPU with a storage of exactly its size, copying only if necessary."""
     tensor = tensor.detach().cpu().contiguous()
     is_view = tensor.untyped_storage().nbytes() != tensor.numel() * tensor.element_size()
     return tensor.clone() if is_view else tensor
 
 
 def to_plain(value: Any, *, place: str, take: Callable[[Tensor], Tensor] = compact) -> Any:
-    """Copy a part to what `torch.load(weights_only=True)` reads everywhere: plain types and compact CPU tensors.
+    """Convert a state dict to plain types and compact CPU tensors, which `torch.load(weights_only=True)` can read.
 
     Args:
         value: Nested mappings, lists and tuples of tensors, numbers, strings and None.
-        place: Where it stands, for the error.
+        place: The dotted path of `value`, for error messages.
+        take: Applied to each tensor.
     Raises:
-        ValueError: Another type, a key that is neither str nor int, or a key of a compiled module.
+        ValueError: A value has an unsupported type, or a key is neither str nor int or belongs to a compiled module.
     """
     if isinstance(value, Tensor):
         return take(value)
     if isinstance(value, Mapping):
         return {
-            _plain_key(key, place): to_plain(item, place=f"{place}.{key}", take=take) for key, item in value.items()
+            _validate_key(key, place): to_plain(item, place=f"{place}.{key}", take=take) for key, item in value.items()
         }
     if isinstance(value, (list, tuple)):
-        items = [to_plain(item, place=f"{place}.{number}", take=take) for number, item in enumerate(value)]
+        items = [to_plain(item, place=f"{place}.{index}", take=take) for index, item in enumerate(value)]
         return items if isinstance(value, list) else tuple(items)
     if value is None or type(value) in (bool, int, float, str):
         return value
-    kind = f"{type(value).__module__}.{type(value).__qualname__}"
-    raise ValueError(f"{place} is a {kind}; a state holds plain types and tensors only")
+    type_name = f"{type(value).__module__}.{type(value).__qualname__}"
+    raise ValueError(f"{place} is a {type_name}; checkpoints support only plain types and tensors")
 
 
-def _plain_key(key: Any, place: str) -> str | int:
+def _validate_key(key: Any, key_path: str) -> str | int:
     if type(key) not in (str, int):
-        raise ValueError(f"{place} has the key {key!r}; keys of a state are str or int")
+        raise ValueError(f"{key_path} has the key {key!r}; checkpoint keys must be str or int")
     if isinstance(key, str) and "_orig_mod" in key:
-        # Such a state would load into a compiled model only.
-        raise ValueError(f"{place} has the key {key!r} of a compiled module; take the state of the module inside it")
+        # Only a compiled model could load this state dict.
+        raise ValueError(f"{key_path} has the key {key!r} of a compiled module; save the original module's state_dict")
     return key
 
 
 def tensor_bytes(value: Any) -> int:
-    """Bytes of all tensors in nested dicts, lists and tuples: nearly the size of the file that holds them."""
+    """Sum the bytes of all tensors in nested dicts, lists and tuples, which approximates the checkpoint size."""
     if isinstance(value, Tensor):
         return value.numel() * value.element_size()
     if isinstance(value, Mapping):
@@ -215,11 +217,11 @@ def tensor_bytes(value: Any) -> int:
 
 
 def read_index(path: Path) -> State:
-    """Read what a state is, without its tensors: cheap, and without torch's reader.
+    """Read only a checkpoint's index, without loading or verifying its tensors.
 
     Raises:
-        DamagedState: No state file, or cut short or altered where that shows without reading everything.
-        CheckpointError: Missing, or of another version.
+        CorruptCheckpointError: The file is not a checkpoint, or its size, footer or index is invalid.
+        CheckpointError: The file is unreadable or has an unsupported format version.
     """
     try:
         with path.open("rb") as file:
@@ -230,11 +232,7 @@ def read_index(path: Path) -> State:
 
 
 def verify_state(path: Path) -> State:
-    """Check every byte of a state and return what `read_index` does.
-
-    Raises:
-        DamagedState, CheckpointError: As `read_state`.
-    """
+    """Verify the checksum of the whole file and return its index. Raises the errors of `read_state`."""
     try:
         with path.open("rb") as file:
             footer = _read_footer(file, path)
@@ -246,22 +244,23 @@ def verify_state(path: Path) -> State:
 
 
 def read_state(path: Path) -> State:
-    """Read a whole state after checking every byte of it. The random number generators are left alone.
+    """Verify and load a whole checkpoint. The global RNG state is not modified.
 
     Raises:
-        DamagedState: No state file, or cut short or altered.
-        CheckpointError: Missing, of another version, or made by somebody else (it holds objects that are code).
+        CorruptCheckpointError: The file is truncated, modified or not a checkpoint.
+        CheckpointError: The file is unreadable, has an unsupported format version, or was written by another program
+            (for example, it contains pickled code).
     """
     checked = verify_state(path)
     try:
-        # The CPU, whatever device the tensors came from: states of random generators are refused anywhere else.
+        # Always load to the CPU: torch rejects RNG states on any other device.
         payload = torch.load(path, map_location="cpu", weights_only=True)
     except (pickle.UnpicklingError, RuntimeError) as error:
-        raise CheckpointError(f"{path}: {_NOT_OURS} (torch refuses it: {str(error).splitlines()[0]})") from error
+        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (torch.load failed: {str(error).splitlines()[0]})") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("parts"), dict):
-        raise CheckpointError(f"{path}: {_NOT_OURS} (it holds no parts)")
+        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload has no state dicts)")
     if _state(path, payload.get("index"), parts={}, version=VERSIONS[checked.kind]) != checked:
-        raise CheckpointError(f"{path}: {_NOT_OURS} (its payload is not the one that its index describes)")
+        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload does not match the index)")
     return replace(checked, parts=payload["parts"])
 
 
@@ -273,18 +272,18 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
     is_zip = file.read(4) == b"PK\x03\x04"
     if not is_zip and data[: len(MAGIC)] != MAGIC:
         if size == 0:
-            raise DamagedState(f"{path}: is empty; {_WAY_OUT}")
-        raise DamagedState(f"{path}: is no state file of llama_c4 (neither a torch archive nor a footer)")
+            raise DamagedState(f"{path}: checkpoint is empty; {_HINT}")
+        raise DamagedState(f"{path}: not a llama_c4 checkpoint (no torch archive and no footer)")
     if len(data) < FOOTER_BYTES or data[: len(MAGIC)] != MAGIC:
-        raise DamagedState(f"{path}: ends without a footer after {size} bytes: cut short, or no state file; {_WAY_OUT}")
+        raise DamagedState(f"{path}: truncated or not a checkpoint (no footer after {size} bytes); {_HINT}")
     _, version, index_bytes, payload_bytes, index_crc = _FIELDS.unpack_from(data)
     if _CHECK.unpack_from(data, _FIELDS.size)[0] != zlib.crc32(data[: _FIELDS.size]):
-        raise DamagedState(f"{path}: its footer does not have its checksum; {_WAY_OUT}")
+        raise DamagedState(f"{path}: checkpoint is corrupt (footer checksum mismatch); {_HINT}")
     if version not in VERSIONS.values():
-        raise CheckpointError(_other_version(path, version))
+        raise CheckpointError(_describe_version_error(path, version))
     if index_bytes + payload_bytes + FOOTER_BYTES != size:
-        said = index_bytes + payload_bytes + FOOTER_BYTES
-        raise DamagedState(f"{path}: has {size} bytes where its footer says {said}; {_WAY_OUT}")
+        expected_size = index_bytes + payload_bytes + FOOTER_BYTES
+        raise DamagedState(f"{path}: checkpoint is corrupt ({size} bytes, expected {expected_size}); {_HINT}")
     return _Footer(
         version=version,
         index_bytes=index_bytes,
@@ -294,16 +293,16 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
     )
 
 
-_WAY_OUT = "use an older state"
-_NOT_OURS = "has right checksums and yet was not written by llama_c4"
+_HINT = "use an older checkpoint"
+_FOREIGN_FILE = "has valid checksums but was not written by llama_c4"
 
 
-def _other_version(path: Path, version: int) -> str:
-    known = sorted(VERSIONS.values())
-    age = "newer" if version > known[-1] else "older"
+def _describe_version_error(path: Path, version: int) -> str:
+    supported = sorted(VERSIONS.values())
+    age = "newer" if version > supported[-1] else "older"
     return (
-        f"{path}: has format version {version}, {age} than those that this program reads ({known[0]} to {known[-1]}); "
-        f"continue it with the version of llama_c4 that wrote it (environment.json names it)"
+        f"{path}: format version {version} is {age} than the supported versions ({supported[0]} to {supported[-1]}). "
+        "Resume with the version of llama_c4 that wrote it (see environment.json)."
     )
 
 
@@ -311,32 +310,32 @@ def _read_index(file: BinaryIO, path: Path, footer: _Footer) -> dict[str, Any]:
     file.seek(footer.payload_bytes)
     text = file.read(footer.index_bytes)
     if zlib.crc32(text) != footer.index_crc:
-        raise DamagedState(f"{path}: its index does not have its checksum; {_WAY_OUT}")
+        raise DamagedState(f"{path}: checkpoint is corrupt (index checksum mismatch); {_HINT}")
     try:
         return json.loads(text)
     except ValueError as error:
-        raise CheckpointError(f"{path}: {_NOT_OURS} (its index is not JSON)") from error
+        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the index is not JSON)") from error
 
 
 def _check_hash(file: BinaryIO, path: Path, footer: _Footer) -> None:
-    found = hashlib.sha256()
+    hasher = hashlib.sha256()
     file.seek(0)
-    left = footer.payload_bytes + footer.index_bytes + FOOTER_BYTES - len(footer.sha256)
-    while left and (chunk := file.read(min(_CHUNK_BYTES, left))):
-        found.update(chunk)
-        left -= len(chunk)
-    if found.digest() != footer.sha256:
+    remaining = footer.payload_bytes + footer.index_bytes + FOOTER_BYTES - len(footer.sha256)
+    while remaining and (chunk := file.read(min(_CHUNK_BYTES, remaining))):
+        hasher.update(chunk)
+        remaining -= len(chunk)
+    if hasher.digest() != footer.sha256:
         raise DamagedState(
-            f"{path}: sha256 {found.hexdigest()[:16]}… where its footer says {footer.sha256.hex()[:16]}…: "
-            f"bytes were altered; {_WAY_OUT}"
+            f"{path}: checkpoint is corrupt (sha256 {hasher.hexdigest()[:16]}…, "
+            f"expected {footer.sha256.hex()[:16]}…); {_HINT}"
         )
 
 
 def _state(path: Path, index: Any, *, parts: Mapping[str, Any], version: int) -> State:
     try:
-        state = State(**{field: index[field] for field in ("kind", "header", "progress", "files")}, parts=parts)
+        checkpoint = State(**{field: index[field] for field in ("kind", "header", "progress", "files")}, parts=parts)
     except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{path}: {_NOT_OURS} (its index lacks a field)") from error
-    if VERSIONS.get(state.kind) != version:
-        raise CheckpointError(f"{path}: {_NOT_OURS} (kind {state.kind} in a file of format version {version})")
-    return state
+        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the index lacks a field)") from error
+    if VERSIONS.get(checkpoint.kind) != version:
+        raise CheckpointError(f"{path}: {_FOREIGN_FILE} (kind {checkpoint.kind} in a file of format version {version})")
+    return checkpoint

@@ -1,4 +1,4 @@
-"""What a state belongs to, and whether a run may continue from it. Pure: no torch, no files."""
+"""The checkpoint header, and the checks that a run may resume from a checkpoint. Does not import torch."""
 
 from __future__ import annotations
 
@@ -12,22 +12,23 @@ from llama_c4.config.identity import differences
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 
 BUDGET_KEYS = (*ALTERNATIVES["the budget"], "data.passes")
-"""The settings of the recipe that `training.extend` may change."""
+"""The recipe settings that `training.extend` may change."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class StateHeader:
-    """What a state belongs to. Every value is plain JSON.
+    """Identifies the run that wrote a checkpoint. All values are JSON-serializable.
 
     Attributes:
-        recipe_identity: SHA-256 over the recipe settings, hex.
+        recipe_identity: SHA-256 (hex) of the recipe settings.
         recipe: Dotted key → value of every recipe setting.
         machine: Dotted key → value of every machine setting.
-        config: The resolved configuration, YAML that is loadable on its own.
-        loader: Which loader with what decides its order, in words, as in "v2, groups of 2 shards".
-        precision: The arithmetic in use: float32, bfloat16 or float64 (never `auto`).
-        total_targets: Prediction targets of the whole plan.
-        code_version: Version of llama_c4, with the commit where it is known.
+        config: The resolved config as self-contained YAML.
+        cache_identity: The identity of the token cache.
+        loader: The loader and the settings that determine its data order, such as "v2, groups of 2 shards".
+        precision: The resolved precision: float32, bfloat16 or float64 (never `auto`).
+        total_targets: The number of prediction targets in the whole training plan.
+        code_version: The llama_c4 version, with the commit if known.
     """
 
     recipe_identity: str
@@ -41,30 +42,31 @@ class StateHeader:
     code_version: str
 
     def to_json(self) -> dict[str, Any]:
-        """The header as plain JSON values; tuples become lists."""
+        """Convert the header to JSON values; tuples become lists."""
         return {field.name: _plain(getattr(self, field.name)) for field in dataclasses.fields(self)}
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any], *, file: str) -> StateHeader:
-        """Read a header from a file's index.
+        """Parse the header from a checkpoint's index.
 
         Raises:
             CheckpointError: A field is missing or unknown.
         """
-        expected, found = {field.name for field in dataclasses.fields(cls)}, set(value)
-        if expected != found:
-            raise CheckpointError(f"{file}: its header has the fields {sorted(found)} where {sorted(expected)} belong")
+        expected, saved = {field.name for field in dataclasses.fields(cls)}, set(value)
+        if expected != saved:
+            raise CheckpointError(f"{file}: header has fields {sorted(saved)}, expected {sorted(expected)}")
         return cls(**value)
 
 
 @dataclass(frozen=True, kw_only=True, order=True)
 class Position:
-    """How far a state is; positions of one run are ordered by this alone.
+    """A checkpoint's position in the run. Checkpoints are ordered only by position.
 
     Attributes:
-        sequences: Sequences consumed, those of the unfinished update among them.
-        micro_step: Micro-steps of the unfinished update; their number depends on the micro-batch size, `sequences` does
-            not.
+        update: Completed updates.
+        sequences: Consumed sequences, including those of the unfinished update.
+        micro_step: Completed micro-steps of the unfinished update. Unlike `sequences`, this depends on the micro-batch
+            size.
     """
 
     update: int
@@ -73,28 +75,28 @@ class Position:
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any], *, file: str) -> Position:
-        """Read a position from a file's index.
+        """Parse the position from a checkpoint's index.
 
         Raises:
-            CheckpointError: A counter is missing, negative or not a whole number.
+            CheckpointError: A counter is missing, negative or not an integer.
         """
         counts = {field.name: value.get(field.name) for field in dataclasses.fields(cls)}
-        whole = {name: count for name, count in counts.items() if type(count) is int and count >= 0}
-        if len(whole) < len(counts):
-            raise CheckpointError(f"{file}: its progress is {dict(value)}; counts {', '.join(counts)} belong there")
-        return cls(**whole)
+        valid = {name: count for name, count in counts.items() if type(count) is int and count >= 0}
+        if len(valid) < len(counts):
+            raise CheckpointError(f"{file}: progress is {dict(value)}, expected integers >= 0 for {', '.join(counts)}")
+        return cls(**valid)
 
     def __str__(self) -> str:
-        inside = f" and {self.micro_step} micro-steps" if self.micro_step else ""
-        return f"update {self.update}{inside}"
+        micro_steps = f" and {self.micro_step} micro-steps" if self.micro_step else ""
+        return f"update {self.update}{micro_steps}"
 
 
 ExtensionRule = Callable[[StateHeader, Position], str | None]
-"""Why a state may not be continued to the larger budget of today, or None where the schedule and the plan allow it."""
+"""Returns the reason why a checkpoint cannot be extended to the run's larger budget, or None if it can."""
 
 
 def check_header(
-    found: StateHeader,
+    saved: StateHeader,
     expected: StateHeader,
     *,
     file: str,
@@ -102,72 +104,73 @@ def check_header(
     extend: bool = False,
     refuse_extension: Callable[[], str | None] = lambda: None,
 ) -> bool:
-    """Check that a run may continue from a state.
+    """Check that a run may resume from a checkpoint.
 
     Args:
-        file: The state's name, for the errors.
-        cache_ancestors: Identities of the caches that the run's was extended from; they hold its first tokens.
+        file: The checkpoint's path, for error messages.
+        cache_ancestors: Identities of the caches that the run's cache was extended from. They contain its first tokens.
         extend: Accept a larger budget (`training.extend`).
-        refuse_extension: Asked only when the budget alone has grown: the reason why that is impossible, or None.
+        refuse_extension: Called if only the budget has grown. Returns the reason why the run cannot be extended, or
+            None.
     Returns:
-        Whether the budget grows.
+        True if the budget has grown.
     Raises:
-        CheckpointError: Another recipe, cache, loader or precision, or a budget that may not change.
+        CheckpointError: The recipe, cache, loader or precision differs, or the budget cannot be changed.
     """
-    if found.loader != expected.loader:
-        raise _mismatch(file, "loader", found.loader, expected.loader, "a state continues with its own loader only")
-    changes = differences(_plain(found.recipe), _plain(expected.recipe))
+    if saved.loader != expected.loader:
+        raise _build_mismatch_error(file, "loader", saved.loader, expected.loader, "resume with the same loader")
+    changes = differences(_plain(saved.recipe), _plain(expected.recipe))
     if [key for key in changes if key not in BUDGET_KEYS]:
-        raise CheckpointError(_other_recipe(file, changes.values()))
-    if found.cache_identity != expected.cache_identity and found.cache_identity not in cache_ancestors:
-        way = "point data.cache_dir to the cache it was trained on"
-        raise _mismatch(file, "token cache", found.cache_identity, expected.cache_identity, way)
-    if found.precision != expected.precision:
-        way = f"set runtime.precision={found.precision} in a run of its own, or continue on the same kind of device"
-        raise _mismatch(file, "precision", found.precision, expected.precision, way)
+        raise CheckpointError(_describe_recipe_mismatch(file, changes.values()))
+    if saved.cache_identity != expected.cache_identity and saved.cache_identity not in cache_ancestors:
+        hint = "set data.cache_dir to the cache that the checkpoint was trained on"
+        raise _build_mismatch_error(file, "token cache", saved.cache_identity, expected.cache_identity, hint)
+    if saved.precision != expected.precision:
+        hint = f"set runtime.precision={saved.precision} in a separate run, or resume on the same kind of device"
+        raise _build_mismatch_error(file, "precision", saved.precision, expected.precision, hint)
     if changes:
-        _check_extension(found, expected, file=file, changes=changes, extend=extend, refuse=refuse_extension)
+        _check_extension(saved, expected, file=file, changes=changes, extend=extend, find_error=refuse_extension)
     return bool(changes)
 
 
 def _check_extension(
-    found: StateHeader,
+    saved: StateHeader,
     expected: StateHeader,
     *,
     file: str,
     changes: Mapping[str, str],
     extend: bool,
-    refuse: Callable[[], str | None],
+    find_error: Callable[[], str | None],
 ) -> None:
-    fault = None
-    if expected.total_targets <= found.total_targets:
-        fault = f"has {found.total_targets} targets, and a budget can only grow"
-    elif found.loader.startswith("v1"):
-        fault = "loader v1 orders the blocks by the whole budget, which cannot grow; use v2"
-    elif (reason := refuse()) is not None:
-        fault = f"cannot be extended to {expected.total_targets} targets: {reason}"
+    error = None
+    if expected.total_targets <= saved.total_targets:
+        error = f"the saved budget is {saved.total_targets} targets, and a budget can only grow"
+    elif saved.loader.startswith("v1"):
+        error = "cannot be extended, because the data order of loader v1 depends on the total budget; use v2"
+    elif (reason := find_error()) is not None:
+        error = f"cannot be extended to {expected.total_targets} targets: {reason}"
     if not extend:
-        hint = "" if fault else "; training.extend=true continues to the larger budget"
-        raise CheckpointError(_other_recipe(file, changes.values()) + hint)
-    if fault:
-        raise CheckpointError(f"{file}: {fault}")
+        hint = "" if error else "; set training.extend=true to resume with the larger budget"
+        raise CheckpointError(_describe_recipe_mismatch(file, changes.values()) + hint)
+    if error:
+        raise CheckpointError(f"{file}: {error}")
 
 
-def machine_differences(found: StateHeader, expected: StateHeader) -> list[str]:
-    """Machine settings that change on this resume, as "key: found → expected"; recorded, never refused."""
-    return list(differences(_plain(found.machine), _plain(expected.machine)).values())
+def machine_differences(saved: StateHeader, expected: StateHeader) -> list[str]:
+    """List the machine settings that change on resume, as "key: saved → current". They are recorded, not rejected."""
+    return list(differences(_plain(saved.machine), _plain(expected.machine)).values())
 
 
-def _other_recipe(file: str, changes: Collection[str]) -> str:
+def _describe_recipe_mismatch(file: str, changes: Collection[str]) -> str:
     listed = "".join(f"\n  {change}" for change in changes)
     return (
-        f"{file}: belongs to another recipe; it differs (state → run) in{listed}\n"
-        f"take these settings back, or choose another run.name"
+        f"{file}: checkpoint has a different recipe (checkpoint → run):{listed}\n"
+        f"Revert these settings, or choose another run.name"
     )
 
 
-def _mismatch(file: str, what: str, found: str, expected: str, way_out: str) -> CheckpointError:
-    return CheckpointError(f"{file}: its {what} is {found}, that of the run is {expected}; {way_out}")
+def _build_mismatch_error(file: str, field: str, saved: str, expected: str, hint: str) -> CheckpointError:
+    return CheckpointError(f"{file}: the checkpoint's {field} is {saved}, but the run's is {expected}; {hint}")
 
 
 def _plain(value: Any) -> Any:

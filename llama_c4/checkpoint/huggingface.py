@@ -1,7 +1,7 @@
-"""Weights to the folder format of Hugging Face's Llama or to plain safetensors, without importing transformers.
+"""Export weights in Hugging Face's Llama format or as plain safetensors, without importing transformers.
 
-Both sides use the half-split rotary layout, so every matrix is copied as it is. A folder holds config.json,
-model.safetensors, generation_config.json and, when given, the tokenizer and the configuration of the run.
+Both models use the half-split RoPE layout, so no matrix needs permuting. A Hugging Face export contains config.json,
+model.safetensors, generation_config.json and, optionally, the tokenizer and the run's config.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from llama_c4.data.tokenization.tokenizer_json import for_transformers, parse
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.runtime.atomic_io import json_text, new_folder, sync_file
 
-WEIGHTS = "model.safetensors"
+WEIGHTS_FILE = "model.safetensors"
 EMBEDDING_NAME = {"embedding.weight": "model.embed_tokens.weight"}
 LAYER_NAMES = {
     "attention_norm.weight": "input_layernorm.weight",
@@ -41,7 +41,7 @@ NORM_NAME = {"norm.weight": "model.norm.weight"}
 
 
 def export_hugging_face(
-    state: Mapping[str, Tensor],
+    state_dict: Mapping[str, Tensor],
     config: LlamaConfig,
     folder: Path,
     *,
@@ -50,43 +50,43 @@ def export_hugging_face(
     eos_id: int | None = None,
     run_config: str | None = None,
 ) -> None:
-    """Write a folder that `LlamaForCausalLM.from_pretrained` and `AutoTokenizer.from_pretrained` read.
+    """Atomically write a folder that `LlamaForCausalLM.from_pretrained` and `AutoTokenizer.from_pretrained` can load.
 
-    The folder appears whole or not at all. A document begins after the end token of the one before it, so that token
-    is the beginning token as well, and the tokenizer puts it before every text.
+    In training, each document follows the previous document's EOS token. EOS is therefore also the BOS token, and the
+    exported tokenizer prepends it to every text.
 
     Args:
-        state: Weights by our names, of one ordinary model.
-        run_config: The configuration of the run, YAML, with which llama_c4 itself reads the folder.
+        state_dict: The weights of a single model, with llama_c4's parameter names.
+        run_config: The run's config as YAML, which lets llama_c4 load the export too.
     Raises:
-        CheckpointError: the folder exists, the state is not that of the configuration, or theirs cannot express the
-            model.
-        TrainingError: the folder cannot be written.
+        CheckpointError: The folder exists, the weights do not match the config, or transformers' Llama cannot represent
+            the model.
+        TrainingError: The folder cannot be written.
     """
-    if beyond := beyond_transformers(config):
+    if unsupported := beyond_transformers(config):
         raise CheckpointError(
-            f"{folder}: transformers' Llama has no {' and no '.join(beyond)}, so its logits would differ; "
+            f"{folder}: transformers' Llama does not support {' or '.join(unsupported)}, so the logits would differ; "
             "use --as safetensors"
         )
     names = their_names(config)
-    _check_state(state, config, names, source="the state to export")
-    dtype = str(state["embedding.weight"].dtype).removeprefix("torch.")
-    tensors = {theirs: state[ours].detach().cpu().contiguous() for ours, theirs in names.items()}
-    with _export_folder(Path(folder)) as side:
-        save_file(tensors, side / WEIGHTS, metadata={"format": "pt"})
-        _write_json(side / "config.json", their_config(config, dtype=dtype, eos_id=eos_id))
+    _check_state_dict(state_dict, config, names, source="the weights to export")
+    dtype = str(state_dict["embedding.weight"].dtype).removeprefix("torch.")
+    tensors = {hf_name: state_dict[name].detach().cpu().contiguous() for name, hf_name in names.items()}
+    with _create_export_folder(Path(folder)) as temp_folder:
+        save_file(tensors, temp_folder / WEIGHTS_FILE, metadata={"format": "pt"})
+        _write_json(temp_folder / "config.json", their_config(config, dtype=dtype, eos_id=eos_id))
         generation = {"bos_token_id": eos_id, "eos_token_id": eos_id, "max_length": config.context_length}
-        _write_json(side / "generation_config.json", generation)
+        _write_json(temp_folder / "generation_config.json", generation)
         if run_config is not None:
-            (side / CONFIG_FILE).write_text(run_config, encoding="utf-8")
+            (temp_folder / CONFIG_FILE).write_text(run_config, encoding="utf-8")
         if tokenizer_json is not None:
             assert eos_token is not None and eos_id is not None
             settings = for_transformers(parse(tokenizer_json, "tokenizer.json"), eos_token=eos_token, eos_id=eos_id)
-            (side / "tokenizer.json").write_text(json.dumps(settings, ensure_ascii=False), encoding="utf-8")
-            _write_json(side / "tokenizer_config.json", _tokenizer_config(config, eos_token))
+            (temp_folder / "tokenizer.json").write_text(json.dumps(settings, ensure_ascii=False), encoding="utf-8")
+            _write_json(temp_folder / "tokenizer_config.json", _build_tokenizer_config(config, eos_token))
 
 
-def export_safetensors(state: Mapping[str, Tensor], folder: Path, *, files: Mapping[str, bytes]) -> None:
+def export_safetensors(state_dict: Mapping[str, Tensor], folder: Path, *, files: Mapping[str, bytes]) -> None:
     """Atomically write a folder with model.safetensors, keeping the tensors' names, shapes and dtypes.
 
     Args:
@@ -95,80 +95,86 @@ def export_safetensors(state: Mapping[str, Tensor], folder: Path, *, files: Mapp
         CheckpointError: The folder exists.
         TrainingError: The folder cannot be written.
     """
-    tensors = {name: tensor.contiguous() for name, tensor in state.items()}
-    with _export_folder(folder) as side:
-        save_file(tensors, side / WEIGHTS, metadata={"format": "pt"})
+    tensors = {name: tensor.contiguous() for name, tensor in state_dict.items()}
+    with _create_export_folder(folder) as temp_folder:
+        save_file(tensors, temp_folder / WEIGHTS_FILE, metadata={"format": "pt"})
         for name, content in files.items():
-            (side / name).write_bytes(content)
+            (temp_folder / name).write_bytes(content)
 
 
 @contextmanager
-def _export_folder(folder: Path) -> Iterator[Path]:
+def _create_export_folder(folder: Path) -> Iterator[Path]:
     try:
-        with new_folder(folder) as side:
-            yield side
-            for file in side.iterdir():
+        with new_folder(folder) as temp_folder:
+            yield temp_folder
+            for file in temp_folder.iterdir():
                 sync_file(file)
     except FileExistsError as error:
-        raise CheckpointError(f"{folder}: exists already and is not overwritten; choose another folder") from error
+        raise CheckpointError(f"{folder}: already exists and will not be overwritten; choose another folder") from error
     except (OSError, SafetensorError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise TrainingError(f"{folder}: cannot be written ({reason}); nothing of it was written") from error
+        raise TrainingError(f"{folder}: cannot be written ({reason}); no files were left behind") from error
 
 
 def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
-    """Our name → tensor of a safetensors file with our names or theirs.
+    """Read a safetensors file with llama_c4 or Hugging Face parameter names, and return a llama_c4 state dict.
 
     Raises:
-        CheckpointError: It cannot be read, or holds another model than the configuration says.
+        CheckpointError: The file cannot be read, or its tensors do not match the config.
     """
     try:
-        state = load_file(file)
+        state_dict = load_file(file)
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file}: cannot be read as safetensors ({error})") from error
     names = dict.fromkeys(parameter_shapes(config), "") if isinstance(config, SpeedrunConfig) else their_names(config)
-    ours = {theirs: name for name, theirs in names.items()}
-    state = {ours.get(name, name): tensor for name, tensor in state.items()}
-    _check_state(state, config, names, source=str(file))
-    return state
+    native_names = {hf_name: name for name, hf_name in names.items()}
+    state_dict = {native_names.get(name, name): tensor for name, tensor in state_dict.items()}
+    _check_state_dict(state_dict, config, names, source=str(file))
+    return state_dict
 
 
 def their_names(config: LlamaConfig) -> dict[str, str]:
-    """Our name of every tensor → theirs, in the order of our state."""
+    """Map each llama_c4 parameter name to its Hugging Face name, in `state_dict` order."""
     layers = {
-        f"layers.{i}.{ours}": f"model.layers.{i}.{theirs}"
+        f"layers.{i}.{name}": f"model.layers.{i}.{hf_name}"
         for i in range(config.num_layers)
-        for ours, theirs in LAYER_NAMES.items()
+        for name, hf_name in LAYER_NAMES.items()
     }
     return {**EMBEDDING_NAME, **layers, **NORM_NAME}
 
 
-def _shape(name: str, config: ModelConfig) -> tuple[int, ...]:
+def _get_expected_shape(name: str, config: ModelConfig) -> tuple[int, ...]:
     if isinstance(config, SpeedrunConfig):
         return parameter_shapes(config)[name]
-    size, inner = config.hidden_size, config.intermediate_size
+    hidden, intermediate = config.hidden_size, config.intermediate_size
     if name.endswith("norm.weight"):
-        return (size,)
+        return (hidden,)
     if name == "embedding.weight":
-        return (config.vocab_size, size)
+        return (config.vocab_size, hidden)
     if name.endswith(("w_gate.weight", "w_up.weight")):
-        return (inner, size)
-    return (size, inner) if name.endswith("w_down.weight") else (size, size)
+        return (intermediate, hidden)
+    return (hidden, intermediate) if name.endswith("w_down.weight") else (hidden, hidden)
 
 
-def _check_state(state: Mapping[str, Tensor], config: ModelConfig, names: dict[str, str], *, source: str) -> None:
-    missing, surplus = sorted(set(names) - set(state)), sorted(set(state) - set(names))
-    if missing or surplus:
-        faults = [f"lacks {name} ({names[name]})" for name in missing[:3]] + [f"has {name}" for name in surplus[:3]]
-        raise CheckpointError(f"{source}: {len(missing)} tensors missing, {len(surplus)} unknown: {'; '.join(faults)}")
-    for name, tensor in state.items():
-        if tuple(tensor.shape) != _shape(name, config):
+def _check_state_dict(
+    state_dict: Mapping[str, Tensor], config: ModelConfig, names: dict[str, str], *, source: str
+) -> None:
+    missing, unexpected = sorted(set(names) - set(state_dict)), sorted(set(state_dict) - set(names))
+    if missing or unexpected:
+        errors = [f"missing {name} ({names[name]})" for name in missing[:3]]
+        errors += [f"unexpected {name}" for name in unexpected[:3]]
+        raise CheckpointError(
+            f"{source}: {len(missing)} tensors missing, {len(unexpected)} unexpected: {'; '.join(errors)}"
+        )
+    for name, tensor in state_dict.items():
+        if tuple(tensor.shape) != _get_expected_shape(name, config):
             raise CheckpointError(
-                f"{source}: {name} has shape {list(tensor.shape)}, the configuration says {list(_shape(name, config))}"
+                f"{source}: {name} has shape {list(tensor.shape)}, "
+                f"but the config requires {list(_get_expected_shape(name, config))}"
             )
 
 
-def _tokenizer_config(config: LlamaConfig, eos_token: str | None) -> dict[str, Any]:
+def _build_tokenizer_config(config: LlamaConfig, eos_token: str | None) -> dict[str, Any]:
     return {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "eos_token": eos_token,

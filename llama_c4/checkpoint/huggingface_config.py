@@ -1,6 +1,6 @@
-"""config.json of Hugging Face's Llama, written from our configuration.
+"""Translate a llama_c4 model config to the config.json of Hugging Face's Llama.
 
-transformers 4 reads `rope_theta`, transformers 5 reads `rope_parameters`; both are written.
+transformers 4 reads `rope_theta` and transformers 5 reads `rope_parameters`, so both are written.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from llama_c4.config.schema import LlamaConfig
 
 
 def their_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict[str, Any]:
-    """The content of config.json, every field that changes a logit written out.
+    """Build the content of config.json, with an explicit value for every field that affects the logits.
 
     Args:
-        dtype: Of the weights, as torch spells it.
-        eos_id: Id of the end token, which is the beginning token too; None where there is none.
+        dtype: The torch name of the weights' dtype, such as `float32`.
+        eos_id: The EOS token id, which is also used as BOS. None if there is no such token.
     """
     return {
         "architectures": ["LlamaForCausalLM"],
@@ -50,11 +50,13 @@ def their_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict
 
 
 def beyond_transformers(config: LlamaConfig) -> list[str]:
-    """What of our configuration changes logits and has no place in theirs: every setting that Llama did not begin with.
+    """List the enabled architecture options that change the logits and that transformers' Llama does not have.
 
-    Documents that do not see each other are not among it: fed one document at a time, as it should be, their model
-    computes the same.
+    Document masking is not listed: the Hugging Face model computes the same logits when it is given one document at a
+    time.
     """
-    added = {key.removeprefix("model."): before for key, before in added_settings().items() if key.startswith("model.")}
-    found = {name: getattr(config, name) for name in added if name != "document_end"}
-    return [f"model.{name}={show(value)}" for name, value in found.items() if value != added[name]]
+    defaults = {
+        key.removeprefix("model."): default for key, default in added_settings().items() if key.startswith("model.")
+    }
+    values = {name: getattr(config, name) for name in defaults if name != "document_end"}
+    return [f"model.{name}={show(value)}" for name, value in values.items() if value != defaults[name]]

@@ -1,4 +1,4 @@
-"""Where states and dynamics lie in a run folder. Names carry the numbers in fixed widths: their order is progress."""
+"""File and folder names inside a run folder. Numbers are zero-padded, so names sort by training progress."""
 
 from __future__ import annotations
 
@@ -26,37 +26,39 @@ ANALYSIS_FOLDER = Path("dynamics", "analysis")
 MICRO_BATCHES_FOLDER = Path("micro_batches")
 GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER = Path("gradients"), Path("updates"), Path("token_losses")
 STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
-"""With a file for each update that was measured, `update_00000123.*`."""
+"""Folders with one file per measured update, named `update_00000123.*`."""
 PROBE_SETS = "probe_set_*.safetensors"
-"""Beside the scalars, whose rows name them."""
+"""Glob pattern of the probe sets, which are stored next to the scalars that refer to them."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
-"""Of a file or folder in the published layout."""
+"""Name of a per-step file or folder in the published layout."""
 PUBLISHED_ANALYSES = "posthoc_curvature"
 SUMS_FILE = "SHA256SUMS"
-"""At the top of a folder that was exported to be published."""
+"""The checksum list at the root of a dataset export."""
 
 _FINAL_NAME = re.compile(r"final(-update-\d+)?\.pt")
-_EXPORT_NAME = re.compile(r"epoch-\d+")
-_RESCUE_NAME = re.compile(r"update-\d+-sequence-\d+\.pt")
+_EPOCH_NAME = re.compile(r"epoch-\d+")
+_RECOVERY_NAME = re.compile(r"update-\d+-sequence-\d+\.pt")
 
 
 def check_there(path: Path) -> None:
-    """Raises CheckpointError where nothing has the name of a run, export or state."""
+    """Raise CheckpointError if the path of a run or checkpoint does not exist."""
     if not path.exists():
-        raise CheckpointError(f"{path}: no such run, export or state; `llama-c4 runs` lists the runs")
+        raise CheckpointError(f"{path}: no such run, export or checkpoint; `llama-c4 runs` lists the runs")
 
 
 def run_folder_of(path: Path) -> Path | None:
-    """The run folder that a path is or that a state lies in; None where it lies in none."""
-    places = (path, *list(path.absolute().parents)[:3])
-    return next((p for p in places if (p / CONFIG_FILE).is_file() and (p / STATUS_FILE).is_file()), None)
+    """Return the run folder that is `path` or contains the checkpoint at `path`, or None if there is none."""
+    candidates = (path, *list(path.absolute().parents)[:3])
+    return next(
+        (folder for folder in candidates if (folder / CONFIG_FILE).is_file() and (folder / STATUS_FILE).is_file()), None
+    )
 
 
 def lone_weights(path: Path) -> Path | None:
-    """The safetensors file that a path names where no state belongs to it; None for runs, exports and states."""
+    """Return the safetensors file that `path` refers to, or None if `path` belongs to a run or checkpoint."""
     file = path / WEIGHTS_FILE if path.is_dir() else path
-    is_lone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
-    return file if is_lone and not (file.parent / STATUS_FILE).is_file() else None
+    is_standalone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
+    return file if is_standalone and not (file.parent / STATUS_FILE).is_file() else None
 
 
 def is_hydra_output(folder: Path) -> bool:
@@ -67,45 +69,45 @@ def is_hydra_output(folder: Path) -> bool:
 
 
 def config_beside(path: Path) -> Path | None:
-    """The folder with the config.yaml of a file: its own, or that of the export or run around it."""
-    return next((p for p in list(path.absolute().parents)[:3] if (p / CONFIG_FILE).is_file()), None)
+    """Return the nearest folder with a config.yaml above a file: its parent, or the enclosing checkpoint or run."""
+    return next((folder for folder in list(path.absolute().parents)[:3] if (folder / CONFIG_FILE).is_file()), None)
 
 
 def export_folder(run_dir: Path, epoch: int) -> Path:
-    """The export at the end of an epoch (1-based)."""
+    """Return the folder of the checkpoint after an epoch (1-based)."""
     return run_dir / EXPORT_FOLDER / f"epoch-{epoch:04d}"
 
 
 def worker_weights_file(worker: int) -> Path:
-    """The weights of one packed worker, relative to an export."""
+    """Return the path of a packed worker's weights, relative to the epoch checkpoint."""
     return Path(f"worker-{worker:03d}") / WEIGHTS_FILE
 
 
 def final_path(update: int) -> Path:
-    """The state after so many updates that is not the last one of its run folder, relative to it."""
+    """Return the path, relative to the run folder, of a final checkpoint that is named for its update count."""
     return Path(f"final-update-{update:08d}.pt")
 
 
 def steps_in(folder: Path) -> list[tuple[Path, int]]:
-    """What a folder of the published layout holds, each with its step, in their order."""
-    found = [(path, STEP_NAME.fullmatch(path.name)) for path in sorted(folder.glob("step_*"))]
-    return [(path, int(name[1])) for path, name in found if name]
+    """List the (path, step) entries of a folder in the published layout, sorted by name."""
+    matches = [(path, STEP_NAME.fullmatch(path.name)) for path in sorted(folder.glob("step_*"))]
+    return [(path, int(match[1])) for path, match in matches if match]
 
 
 def rescue_path(run_dir: Path, position: Position) -> Path:
-    """The rolling state of a position."""
+    """Return the path of the recovery checkpoint at a position."""
     return run_dir / RESCUE_FOLDER / f"update-{position.update:08d}-sequence-{position.sequences:012d}.pt"
 
 
 def rescue_files(run_dir: Path) -> list[Path]:
-    """Rolling states, the furthest last."""
+    """List the recovery checkpoints, oldest first."""
     files = sorted((run_dir / RESCUE_FOLDER).glob("*.pt"))
-    return [path for path in files if _RESCUE_NAME.fullmatch(path.name)]
+    return [path for path in files if _RECOVERY_NAME.fullmatch(path.name)]
 
 
 def state_files(run_dir: Path) -> list[Path]:
-    """Every file of a run folder that a run may continue from; what was set aside is left out."""
+    """List all checkpoint files that a run can resume from, excluding files that were moved aside."""
     finals = [path for path in sorted(run_dir.glob("*.pt")) if _FINAL_NAME.fullmatch(path.name) and path.exists()]
-    folders = [path for path in sorted((run_dir / EXPORT_FOLDER).glob("*")) if _EXPORT_NAME.fullmatch(path.name)]
-    exports = [folder / STATE_FILE for folder in folders]
-    return [*finals, *filter(Path.is_file, exports), *rescue_files(run_dir)]
+    folders = [path for path in sorted((run_dir / EXPORT_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
+    epoch_files = [folder / STATE_FILE for folder in folders]
+    return [*finals, *filter(Path.is_file, epoch_files), *rescue_files(run_dir)]

@@ -1,11 +1,11 @@
-"""Weights after any update of a run, from a state near it and the updates that the run has stored.
+"""Reconstruct a run's weights after any update from a nearby checkpoint s and the stored parameter updates.
 
-    θ_k = θ_s + Σ_(s < t <= k) u_t,    or, from a later state,    θ_k = θ_s - Σ_(k < t <= s) u_t
+    θ_k = θ_s + Σ_(s < t <= k) u_t,    or, from a later checkpoint,    θ_k = θ_s - Σ_(k < t <= s) u_t
 
-with u_t = θ_t - θ_(t-1), in `updates/update_0000000t.safetensors` (`dynamics.updates=1` stores every one). Sums are
-taken in float64. Parameters that the updates leave out keep the values of the state. A stored update is rounded to its
-dtype, so the others are not exact. With unit roundoff ε (2^-8 for
-bfloat16, 2^-24 for float32) its distance to the true weights is at most
+Here u_t = θ_t - θ_(t-1) is stored in `updates/update_0000000t.safetensors` (`dynamics.updates=1` stores every update).
+Sums are accumulated in float64. Parameters without stored updates keep the checkpoint's values. Stored updates are
+rounded to their dtype, so the other parameters are not exact. With unit roundoff ε (2^-8 for bfloat16, 2^-24 for
+float32), the distance from the true weights is at most
 
     Σ (ε_stored + ε_weights) |u_t|  +  ε_weights |θ_k|.
 """
@@ -31,14 +31,16 @@ from llama_c4.config.errors import CheckpointError
 
 @dataclass(frozen=True, kw_only=True)
 class RebuiltWeights:
-    """Attributes:
-    weights: Name → tensor of one ordinary model, on the CPU.
-    update: Updates after which they are those of the run.
-    base: The state that they were rebuilt from.
-    num_added: Stored updates that were added to it, or taken away from it.
-    error: Bound on the distance |θ_rebuilt - θ| over all parameters but those left out; 0 where a state has them.
-    relative_error: The same over |θ|.
-    left_out: Parameters of which the updates are not stored.
+    """Reconstructed weights with an error bound.
+
+    Attributes:
+        weights: The state dict of a single model, on the CPU.
+        update: The number of updates after which the run had these weights.
+        base: The checkpoint that the reconstruction started from.
+        num_applied: The number of stored updates that were added or subtracted.
+        error: An upper bound on |θ_rebuilt - θ|, excluding `untracked`. Zero if a checkpoint has these weights.
+        relative_error: `error` divided by |θ|.
+        untracked: The parameters whose updates are not stored.
     """
 
     weights: Mapping[str, Tensor]
@@ -51,49 +53,54 @@ class RebuiltWeights:
 
 
 def weights_after(run_dir: Path, update: int) -> RebuiltWeights:
-    """Rebuild the weights after so many updates, from the nearest intact state between which and them none is missing.
+    """Reconstruct the weights after `update` updates from the nearest valid checkpoint with no gap in stored updates.
 
     Raises:
-        CheckpointError: There is no such state; each is listed with what is missing.
+        CheckpointError: There is no such checkpoint. The message lists what each checkpoint lacks.
     """
-    positions = {file: Position.from_json(read_index(file).progress, file=str(file)) for file in _readable(run_dir)}
+    positions = {
+        file: Position.from_json(read_index(file).progress, file=str(file))
+        for file in _list_readable_checkpoints(run_dir)
+    }
     reasons = []
     for file, position in sorted(positions.items(), key=lambda item: abs(item[1].update - update)):
-        between = range(min(position.update, update) + 1, max(position.update, update) + 1)
-        if missing := [t for t in between if not _update_file(run_dir, t).is_file()]:
-            reasons.append(f"from {file.relative_to(run_dir)} (update {position.update}): {_listed(missing)}")
+        updates_between = range(min(position.update, update) + 1, max(position.update, update) + 1)
+        if missing := [t for t in updates_between if not _get_update_path(run_dir, t).is_file()]:
+            reasons.append(
+                f"from {file.relative_to(run_dir)} (update {position.update}): {_describe_missing_updates(missing)}"
+            )
             continue
         try:
-            return _rebuilt(run_dir, load_weights(file), update, between)
+            return _apply_updates(run_dir, load_weights(file), update, updates_between)
         except DamagedState as error:
             reasons.append(str(error))
-    listed = "".join(f"\n  {reason}" for reason in reasons) or " it has no state"
+    listed = "".join(f"\n  {reason}" for reason in reasons) or " the run has no checkpoint"
     raise CheckpointError(
         f"{run_dir}: the weights after update {update} cannot be rebuilt:{listed}\n"
-        "dynamics.updates=1 stores every update; choose one that a state has, or that stored updates lead to"
+        "Choose an update that has a checkpoint or is reachable by stored updates (dynamics.updates=1 stores all)."
     )
 
 
 def step_after(run_dir: Path, update: int, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """The update that follows a state: as it is stored, or else the way to the weights behind it.
+    """Return the parameter update that follows a checkpoint: the stored update, or else the next weights' difference.
 
     Args:
-        update: Updates made before.
-        weights: Of the state.
+        update: The checkpoint's number of completed updates.
+        weights: The checkpoint's weights.
     Returns:
-        Name → tensor, without parameters of which the updates are not stored.
+        Name → tensor, excluding parameters whose updates are not stored.
     Raises:
-        CheckpointError: Neither is there, or the file is damaged.
+        CheckpointError: Neither the update nor the next weights are available, or a file is corrupt.
     """
-    if (file := _update_file(run_dir, update + 1)).is_file():
+    if (file := _get_update_path(run_dir, update + 1)).is_file():
         return _read_update(file, weights)
     after = weights_after(run_dir, update + 1)
-    moved = (name for name in weights if name not in after.left_out)
-    return {name: after.weights[name].double() - weights[name] for name in moved}
+    tracked = (name for name in weights if name not in after.left_out)
+    return {name: after.weights[name].double() - weights[name] for name in tracked}
 
 
 def unpadded(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
-    """A tensor in our shape, without the zero matrices that fill up a published bank; None where it is another one."""
+    """Strip the zero matrices that pad a published parameter bank to give `shape`. Return None on a mismatch."""
     if tensor.shape == shape:
         return tensor
     if tensor.dim() < 3 or tensor.shape[-2:] != shape[-2:]:
@@ -102,79 +109,79 @@ def unpadded(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
     return None if len(matrices) < count or matrices[count:].any() else matrices[:count].reshape(shape)
 
 
-def _readable(run_dir: Path) -> list[Path]:
-    """States whose index can be read; a damaged one is passed over, since another may do."""
-    found = []
+def _list_readable_checkpoints(run_dir: Path) -> list[Path]:
+    """List the checkpoints with a readable index. Corrupt files are skipped, since another checkpoint may suffice."""
+    readable = []
     for file in state_files(run_dir):
         try:
             read_index(file)
         except DamagedState:
             continue
-        found.append(file)
-    return found
+        readable.append(file)
+    return readable
 
 
-def _rebuilt(run_dir: Path, base: StoredWeights, update: int, between: range) -> RebuiltWeights:
+def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_between: range) -> RebuiltWeights:
     if base.workers:
-        raise CheckpointError(f"{base.path}: is of packed workers, whose updates are not stored")
-    if not between:
+        raise CheckpointError(f"{base.path}: checkpoint has packed workers, whose updates are not stored")
+    if not updates_between:
         return RebuiltWeights(
             weights=base.weights, update=update, base=base, num_added=0, error=0.0, relative_error=0.0
         )
     sign = 1.0 if update > base.position.update else -1.0
     sums = {name: tensor.double() for name, tensor in base.weights.items()}
-    error, left_out = 0.0, set[str]()
-    for number in between:
-        step = _read_update(_update_file(run_dir, number), sums)
-        left_out |= sums.keys() - step.keys()
+    error, untracked = 0.0, set[str]()
+    for number in updates_between:
+        step = _read_update(_get_update_path(run_dir, number), sums)
+        untracked |= sums.keys() - step.keys()
         for name, tensor in step.items():
             sums[name].add_(tensor.double(), alpha=sign)
         dtype = next(iter(step.values())).dtype
-        error += (_roundoff(dtype) + _roundoff(_dtype_of(base))) * _norm(step)
+        error += (_get_unit_roundoff(dtype) + _get_unit_roundoff(_get_coarsest_dtype(base))) * _compute_norm(step)
     weights = {name: tensor.to(base.weights[name].dtype) for name, tensor in sums.items()}
-    size = _norm(weights)
-    error += _roundoff(_dtype_of(base)) * size
+    norm = _compute_norm(weights)
+    error += _get_unit_roundoff(_get_coarsest_dtype(base)) * norm
     return RebuiltWeights(
         weights=weights,
         update=update,
         base=base,
-        num_added=len(between),
+        num_added=len(updates_between),
         error=error,
-        relative_error=error / size,
-        left_out=tuple(sorted(left_out)),
+        relative_error=error / norm,
+        left_out=tuple(sorted(untracked)),
     )
 
 
-def _update_file(run_dir: Path, number: int) -> Path:
+def _get_update_path(run_dir: Path, number: int) -> Path:
     return run_dir / UPDATES_FOLDER / f"update_{number:08d}.safetensors"
 
 
-def _read_update(path: Path, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _read_update(path: Path, reference: Mapping[str, Tensor]) -> dict[str, Tensor]:
     try:
         step = load_file(path)
     except (SafetensorError, OSError) as error:
-        raise DamagedState(f"{path}: is damaged ({error})") from error
-    found = {name: unpadded(tensor, like[name].shape) for name, tensor in step.items() if name in like}
-    read = {name: tensor for name, tensor in found.items() if tensor is not None}
-    if not read or len(read) < len(step):
-        raise DamagedState(f"{path}: has other tensors than the state")
-    return read
+        raise DamagedState(f"{path}: file is corrupt ({error})") from error
+    reshaped = {name: unpadded(tensor, reference[name].shape) for name, tensor in step.items() if name in reference}
+    valid = {name: tensor for name, tensor in reshaped.items() if tensor is not None}
+    if not valid or len(valid) < len(step):
+        raise DamagedState(f"{path}: the tensors do not match the checkpoint's")
+    return valid
 
 
-def _dtype_of(base: StoredWeights) -> torch.dtype:
+def _get_coarsest_dtype(base: StoredWeights) -> torch.dtype:
     """Return the least precise dtype of the weights: published checkpoints mix bfloat16 and float32."""
-    return max((tensor.dtype for tensor in base.weights.values()), key=_roundoff)
+    return max((tensor.dtype for tensor in base.weights.values()), key=_get_unit_roundoff)
 
 
-def _roundoff(dtype: torch.dtype) -> float:
+def _get_unit_roundoff(dtype: torch.dtype) -> float:
     return torch.finfo(dtype).eps / 2
 
 
-def _norm(tensors: Mapping[str, Tensor]) -> float:
+def _compute_norm(tensors: Mapping[str, Tensor]) -> float:
     return math.sqrt(math.fsum(float(t.double().square().sum()) for t in tensors.values()))
 
 
-def _listed(numbers: list[int]) -> str:
+def _describe_missing_updates(numbers: list[int]) -> str:
     if len(numbers) == 1:
         return f"update {numbers[0]} is not stored"
-    return f"{len(numbers)} updates are not stored, the first of them {numbers[0]}"
+    return f"{len(numbers)} updates are not stored, starting with update {numbers[0]}"

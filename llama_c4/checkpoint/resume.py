@@ -1,4 +1,4 @@
-"""From which state a run continues: the one that is furthest, intact, and its own."""
+"""Resume a run from its latest valid checkpoint."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from llama_c4.runtime.atomic_io import set_aside
 
 
 @dataclass(frozen=True, kw_only=True)
-class LoadedState:
-    """From what a run continues.
+class LoadedCheckpoint:
+    """The checkpoint that a run resumed from.
 
     Attributes:
-        machine_changes: Machine settings that are different now, "key: found → expected".
-        is_extended: Whether the budget has grown.
+        machine_changes: The machine settings that differ from the checkpoint's, as "key: saved → current".
+        is_extended: True if the budget has grown.
     """
 
     path: Path
@@ -31,10 +31,10 @@ class LoadedState:
 
 
 class SavedStates:
-    """The states in a run folder, for the run to continue from.
+    """Finds, validates and loads the checkpoints in a run folder.
 
     Attributes:
-        loaded: From what this process continues; None for a fresh start.
+        loaded: The checkpoint that was loaded, or None for a new run.
     """
 
     def __init__(
@@ -49,60 +49,65 @@ class SavedStates:
         extend: bool = False,
         refuse_extension: ExtensionRule | None = None,
     ) -> None:
-        """
+        """Set up the loader without reading any file.
+
         Args:
-            message: Told what a user should know: a damaged state, the file continued from.
-            kind: Of the states: `ordinary`, or `packed`.
+            message: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
+            kind: The expected checkpoint kind, `ordinary` or `packed`.
             cache_ancestors: Identities of the caches that this run's cache was extended from.
-            extend: Whether a larger budget may be continued to.
-            refuse_extension: Why a state cannot continue to one, or None; required with `extend`.
+            extend: Allow resuming with a larger budget.
+            refuse_extension: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.
         """
         if extend and refuse_extension is None:
-            raise ValueError("extend needs refuse_extension")
-        self.loaded: LoadedState | None = None
-        self._damaged: dict[Path, str] = {}
-        self._dir, self._header, self._parts, self._message, self._kind = run_dir, header, parts, message, kind
-        self._cache_ancestors, self._extend, self._refuse_extension = cache_ancestors, extend, refuse_extension
+            raise ValueError("extend requires extension_rule")
+        self.loaded: LoadedCheckpoint | None = None
+        self._corrupt: dict[Path, str] = {}
+        self._dir, self._header, self._components, self._log, self._kind = run_dir, header, parts, message, kind
+        self._cache_ancestors, self._extend, self._extension_rule = cache_ancestors, extend, refuse_extension
 
     def load_newest(self) -> bool:
-        """Continue from the intact state that is furthest.
+        """Load the latest valid checkpoint.
 
-        A damaged one is passed over with a message. A state of another recipe, cache, loader, precision or version is
-        not passed over: it says that this run does not belong here.
+        Corrupt checkpoints are skipped with a message. A checkpoint with a different recipe, cache, loader, precision
+        or format
+        version is an error instead, because it means that the folder belongs to another run.
 
         Returns:
-            Whether there was a state.
+            False if the folder has no checkpoint.
         Raises:
-            CheckpointError: The furthest state does not belong to this run, or there are states and none is intact.
+            CheckpointError: The latest checkpoint does not match this run, or all checkpoints are corrupt.
         """
-        if any(self._is_continued_from(path, state) for path, state in self._furthest_first()):
+        if any(self._try_load(path, checkpoint) for path, checkpoint in self._iter_latest_first()):
             return True
-        if self._damaged:
-            listed = "".join(f"\n  {fault}" for fault in self._damaged.values())
+        if self._corrupt:
+            listed = "".join(f"\n  {error}" for error in self._corrupt.values())
             raise CheckpointError(
-                f"{self._dir}: none of its states is intact:{listed}\n"
-                f"move them away to start from the beginning, or choose another run.name"
+                f"{self._dir}: all checkpoints are corrupt:{listed}\n"
+                "Move them away to train from scratch, or choose another run.name."
             )
         return False
 
     def load_at(self, position: Position) -> bool:
-        """Continue from the state of this very position, for runs that go on together.
+        """Load the checkpoint at exactly this position, for runs that resume together as a pack.
 
         Returns:
-            Whether there was an intact one; a damaged one is passed over with a message.
+            False if there is no valid checkpoint at the position. Corrupt checkpoints are skipped with a message.
         Raises:
-            CheckpointError: It does not belong to this run.
+            CheckpointError: The checkpoint does not match this run.
         """
         return any(
-            Position.from_json(state.progress, file=str(path)) == position and self._is_continued_from(path, state)
-            for path, state in self._furthest_first()
+            Position.from_json(checkpoint.progress, file=str(path)) == position and self._try_load(path, checkpoint)
+            for path, checkpoint in self._iter_latest_first()
         )
 
     def drop_further(self) -> None:
-        """Remove rolling states beyond the one loaded; before records are cut, without which none can be continued.
+        """Remove the recovery checkpoints that are later than the loaded checkpoint.
 
-        Runs that go on together may start before the furthest state of one of them. It would take the place of one of
-        the two that are kept, and be chosen by this run once it is started alone.
+        Call this before truncating the records, without which those checkpoints cannot be resumed. A pack may resume
+        from
+        before one run's latest checkpoint. That checkpoint would count as one of the two that are kept, and the run
+        would load
+        it when resumed outside the pack.
         """
         if self.loaded is None:
             return
@@ -110,59 +115,62 @@ class SavedStates:
             if position > self.loaded.position and path.parent.name == RESCUE_FOLDER:
                 path.unlink()
 
-    def _furthest_first(self) -> Iterator[tuple[Path, State]]:
-        """The states of the folder whose index can be read; the others are passed over."""
-        found: list[tuple[Position, Path, State]] = []
+    def _iter_latest_first(self) -> Iterator[tuple[Path, State]]:
+        """Yield the checkpoints with a readable index, latest first, and skip the others."""
+        candidates: list[tuple[Position, Path, State]] = []
         for path in state_files(self._dir):
-            if path in self._damaged:
+            if path in self._corrupt:
                 continue
             try:
-                state = read_index(path)
+                checkpoint = read_index(path)
             except DamagedState as error:
-                self._pass_over(path, error)
+                self._skip_corrupt(path, error)
                 continue
-            found.append((Position.from_json(state.progress, file=str(path)), path, state))
-        for _, path, state in sorted(found, key=lambda entry: entry[0], reverse=True):
-            yield path, state
+            candidates.append((Position.from_json(checkpoint.progress, file=str(path)), path, checkpoint))
+        for _, path, checkpoint in sorted(candidates, key=lambda entry: entry[0], reverse=True):
+            yield path, checkpoint
 
-    def _pass_over(self, path: Path, error: DamagedState) -> None:
-        self._damaged[path] = str(error)
-        self._message(f"{error}; looking for an older one")
+    def _skip_corrupt(self, path: Path, error: DamagedState) -> None:
+        self._corrupt[path] = str(error)
+        self._log(f"{error}; skipping this file")
 
-    def _is_continued_from(self, path: Path, state: State) -> bool:
-        """Restore a state; False for a damaged one.
+    def _try_load(self, path: Path, checkpoint: State) -> bool:
+        """Load a checkpoint, and return False if it is corrupt.
 
-        Damaged ones are set aside only once another is restored: a run without any would start from the beginning when
-        its command is given again, and cut its records.
+        Corrupt checkpoints are moved aside only after another checkpoint has loaded. Otherwise, repeating the command
+        would find
+        no checkpoint, train from scratch and truncate the records.
         """
         try:
-            self._continue_from(path, state)
+            self._load(path, checkpoint)
         except DamagedState as error:
-            self._pass_over(path, error)
+            self._skip_corrupt(path, error)
             return False
-        for damaged in self._damaged:
-            if damaged.parent.name == RESCUE_FOLDER and damaged.exists():
-                # It must not count among the two newest, nor be in the way of the state that comes here again.
-                set_aside(damaged, label="damaged")
+        for corrupt_path in self._corrupt:
+            if corrupt_path.parent.name == RESCUE_FOLDER and corrupt_path.exists():
+                # It must neither count as one of the two latest nor block a new checkpoint at the same position.
+                set_aside(corrupt_path, label="damaged")
         return True
 
-    def _continue_from(self, path: Path, state: State) -> None:
-        header = StateHeader.from_json(state.header, file=str(path))
-        position = Position.from_json(state.progress, file=str(path))
-        is_extended = self._check(path, state, header, position)
-        self._parts.restore(path, read_state(path))
-        self.loaded = LoadedState(
+    def _load(self, path: Path, checkpoint: State) -> None:
+        header = StateHeader.from_json(checkpoint.header, file=str(path))
+        position = Position.from_json(checkpoint.progress, file=str(path))
+        is_extended = self._check(path, checkpoint, header, position)
+        self._components.restore(path, read_state(path))
+        self.loaded = LoadedCheckpoint(
             path=path,
             position=position,
             machine_changes=tuple(machine_differences(header, self._header)),
             is_extended=is_extended,
         )
-        self._message(f"continuing from {path} ({position})")
+        self._log(f"resuming from {path} ({position})")
 
-    def _check(self, path: Path, state: State, header: StateHeader, position: Position) -> bool:
-        if state.kind != self._kind:
-            raise CheckpointError(f"{path}: is a state of kind {state.kind}, this run needs kind {self._kind}")
-        rule = self._refuse_extension
+    def _check(self, path: Path, checkpoint: State, header: StateHeader, position: Position) -> bool:
+        if checkpoint.kind != self._kind:
+            raise CheckpointError(
+                f"{path}: checkpoint has kind {checkpoint.kind}, but this run needs kind {self._kind}"
+            )
+        rule = self._extension_rule
         return check_header(
             header,
             self._header,
@@ -174,9 +182,9 @@ class SavedStates:
 
 
 def positions(run_dir: Path) -> dict[Position, Path]:
-    """Of the states in a run folder, with their files; those whose index is damaged are left out."""
-    found = {}
+    """Map the position of each checkpoint in a run folder to its file, skipping files with a corrupt index."""
+    paths = {}
     for path in state_files(run_dir):
         with suppress(DamagedState):
-            found[Position.from_json(read_index(path).progress, file=str(path))] = path
-    return found
+            paths[Position.from_json(read_index(path).progress, file=str(path))] = path
+    return paths

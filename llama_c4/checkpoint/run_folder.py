@@ -1,16 +1,18 @@
-"""The folder of a run: claimed by one process at a time, readable by everybody at any moment.
+"""The run folder: one process at a time claims it for writing, and any process can read it at any time.
 
-    .lock              held by the process that runs (lock.py)
-    config.yaml        resolved configuration, loadable on its own
-    environment.json   versions, hardware, code of the latest start
-    status.json        what the run is doing; the run id
-    lineage.jsonl      one line a start: who, where, from which state, with which changed machine settings
-    metrics.jsonl      records (metrics package)       run.log     the same for people
-    result.json        the outcome, once there is one  best.json   best subset validation
-    final.pt  checkpoints/  rescue/                    states (store.py)
+    .lock              held by the training process (runtime/folder_lock.py)
+    config.yaml        the resolved, self-contained config
+    environment.json   software versions, hardware and code version of the latest attempt
+    status.json        the run's current state and its run id
+    lineage.jsonl      one line per attempt: host, process, loaded checkpoint and changed machine settings
+    metrics.jsonl      metric records (metrics package)
+    run.log            the human-readable log
+    result.json        the final result
+    best.json          the best validation on the subset
+    final.pt, checkpoints/, rescue/    checkpoints (store.py)
 
-Every file is written in one piece or line by line, so a run killed at any moment leaves a folder that the same command
-continues. Needs no torch.
+Every file is written atomically or line by line, so the same command can resume a run that was killed at any point.
+Does not import torch.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from llama_c4.checkpoint.paths import (
 )
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import now
+from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import (
     append_json_line,
     read_json,
@@ -45,6 +48,8 @@ from llama_c4.runtime.atomic_io import (
 )
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, read_holder
 
+logger = get_logger(__name__)
+
 RunState = Literal["starting", "training", "evaluating", "finished", "interrupted", "failed", "diverged"]
 
 RESULT_FILE = "result.json"
@@ -53,17 +58,17 @@ ENVIRONMENT_FILE = "environment.json"
 LINEAGE_FILE = "lineage.jsonl"
 
 _OLD_LABEL = "old"
-_STATUS_SECONDS = 2.0
-"""Least time between two files of the same state; a change of state is written at once."""
+_STATUS_INTERVAL_SECONDS = 2.0
+"""Minimum time between two writes of status.json with the same state. State changes are written immediately."""
 
 
 class RunFolder:
-    """A claimed run folder. Use as a context manager, or call `release`.
+    """A claimed run folder. Use it as a context manager, or call `release`.
 
     Attributes:
-        run_id: Twelve hex digits, the same for every start of this run.
-        is_new: No run has been here.
-        is_finished: This very run is finished already; its outcome is in result.json.
+        run_id: Twelve hex digits, shared by all attempts of the run.
+        is_new: True if the folder held no run before.
+        is_finished: True if the same run has already finished here; see result.json.
     """
 
     def __init__(self, path: Path, *, lock: FolderLock, run_id: str, is_new: bool, is_finished: bool) -> None:
@@ -86,50 +91,54 @@ class RunFolder:
         extend: bool = False,
         can_extend: Callable[[Path], bool] = lambda saved: False,
     ) -> RunFolder:
-        """Take the folder for this process, making it if need be, and clear away what killed writers left.
+        """Lock the folder for this process, creating it if necessary, and remove leftover temporary files.
 
         Args:
-            config_yaml: The resolved configuration; written if the folder is new. A folder that is continued keeps its
-                own until `record_start`.
-            differences: Recipe settings in which the config.yaml given differs from this run, as "key: there → here".
-            on_finished: When this very run is finished: refuse; skip (`is_finished` is set and nothing was touched).
-                When any run there is finished: restart in an empty folder, the old one being kept as NAME.old-1, ….
-            extend: A larger budget continues the run, finished or not.
-            can_extend: Whether it could, from the config.yaml given, to offer it where it was not asked for.
+            config_yaml: The resolved config, written if the folder is new. A resumed folder keeps its config until
+                `record_start`.
+            differences: Lists the recipe settings in which a config.yaml differs from this run, as "key: saved →
+                requested".
+            on_finished: If the same run has finished, `refuse` raises, and `skip` sets `is_finished` and changes
+                nothing. `restart` moves any finished run to NAME.old-1, NAME.old-2, … and starts in an empty folder.
+            extend: Resume with a larger budget, whether or not the run has finished.
+            can_extend: Checks whether the run with a given config.yaml could be extended, so that errors can suggest
+                it.
         Raises:
-            CheckpointError: In use; no run folder or none can be made; another recipe; finished and on_finished=refuse.
+            CheckpointError: The folder is in use, is not a run folder, cannot be created or has a different recipe, or
+                the run has finished and `on_finished` is `refuse`.
         """
         check_usable(path)
         try:
             path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise CheckpointError(_not_made(path, error)) from error
+            raise CheckpointError(_describe_mkdir_error(path, error)) from error
         lock = FolderLock(path)
         try:
             if not (path / CONFIG_FILE).exists():
-                return cls._begin(path, lock, config_yaml)
+                return cls._create(path, lock, config_yaml)
             is_finished = check_same_run(
                 path, differences, on_finished=on_finished, extend=extend, can_extend=can_extend
             )
             if is_finished and on_finished == "restart":
-                print(f"{path}: the finished run there is now {set_aside(path, label=_OLD_LABEL)}", flush=True)
+                moved = set_aside(path, label=_OLD_LABEL)
+                logger.info(f"{path}: moved the finished run to {moved}")
             else:
                 if not is_finished:
-                    _clear_side_files(path)
+                    _remove_temp_files(path)
                 run_id = read_status(path)["run_id"]
                 return cls(path, lock=lock, run_id=run_id, is_new=False, is_finished=is_finished)
         except BaseException:
             lock.release()
             raise
-        # The lock went with the old folder; the name is free, and whoever comes first has it.
+        # The lock file moved with the old folder, so the path must be claimed again; another process may get it first.
         lock.release()
         return cls.claim(path, config_yaml=config_yaml, differences=differences, on_finished=on_finished, extend=extend)
 
     @classmethod
-    def _begin(cls, path: Path, lock: FolderLock, config_yaml: str) -> RunFolder:
-        """Make a new run; config.yaml comes last, so that a folder that has it has a status too."""
+    def _create(cls, path: Path, lock: FolderLock, config_yaml: str) -> RunFolder:
+        """Initialize a new run folder. config.yaml is written last, so its presence implies a status.json."""
         sync_folder(path.parent)
-        _clear_side_files(path)
+        _remove_temp_files(path)
         folder = cls(path, lock=lock, run_id=secrets.token_hex(6), is_new=True, is_finished=False)
         folder.write_status("starting", update=0, targets=0, total_targets=None)
         write_text(path / CONFIG_FILE, config_yaml)
@@ -142,7 +151,7 @@ class RunFolder:
         self.release()
 
     def release(self) -> None:
-        """Let other processes claim the folder; a second time does nothing."""
+        """Release the folder's lock. Idempotent."""
         self._lock.release()
 
     def record_start(
@@ -158,17 +167,18 @@ class RunFolder:
         is_extended: bool = False,
         digests: Mapping[str, str] | None = None,
     ) -> None:
-        """After the state was loaded and accepted: write config.yaml of this start and add a line to lineage.jsonl.
+        """Write this attempt's config.yaml and append a line to lineage.jsonl, after any checkpoint has been loaded.
 
-        A result that an earlier start has left (diverged, or of a shorter budget) is kept as result.json.old-1, ….
+        The result of an earlier attempt (diverged, or with a smaller budget) is kept as result.json.old-1, ….
 
         Args:
-            code_version: Version of llama_c4, with the commit where it is known.
-            resumed_from: The state that was loaded; None from the beginning.
-            update, sequences: Where training goes on.
-            machine_changes: Machine settings that are different from the state's, "key: before → now".
-            is_extended: Whether the budget has grown.
-            digests: Of what decides the numbers beside the settings, for a line of its own each.
+            code_version: The llama_c4 version, with the commit if known.
+            resumed_from: The loaded checkpoint, or None when training from scratch.
+            update: The number of updates completed before this attempt.
+            sequences: The number of sequences consumed before this attempt.
+            machine_changes: The machine settings that differ from the checkpoint's, as "key: saved → current".
+            is_extended: True if the budget has grown.
+            digests: Hashes of inputs other than the settings that determine the results, each stored under its own key.
         """
         if (self.path / RESULT_FILE).exists():
             set_aside(self.path / RESULT_FILE, label=_OLD_LABEL)
@@ -192,18 +202,18 @@ class RunFolder:
     def write_status(
         self, state: RunState, *, update: int, targets: int, total_targets: int | None, message: str = ""
     ) -> None:
-        """Say what the run is doing. The same state again is written at most every two seconds.
+        """Write status.json. An unchanged state is written at most every two seconds.
 
-        A failed or diverged run is on its way to tell why: then a file that cannot be written is passed over, lest it
-        hide the reason.
+        For a failed or diverged run, write errors are ignored so that they do not mask the original error.
 
         Args:
-            update, targets: Updates finished, prediction targets consumed.
-            total_targets: Prediction targets of the plan; None while it is not known.
+            update: Completed updates.
+            targets: Consumed prediction targets.
+            total_targets: Prediction targets in the training plan, or None if not yet known.
         """
-        last, written_at = self._last_status
-        is_change = state != last
-        if not is_change and time.monotonic() - written_at < _STATUS_SECONDS:
+        last_state, written_at = self._last_status
+        is_change = state != last_state
+        if not is_change and time.monotonic() - written_at < _STATUS_INTERVAL_SECONDS:
             return
         status = {
             "state": state,
@@ -232,7 +242,7 @@ class RunFolder:
         write_json(self.path / RESULT_FILE, result)
 
     def write_best(self, best: Mapping[str, Any] | None) -> None:
-        """Write best.json, or remove it where nothing is best yet. Raises TrainingError when it cannot be written."""
+        """Write best.json, or remove it if `best` is None. Raises TrainingError when it cannot be written."""
         if best is None:
             (self.path / BEST_FILE).unlink(missing_ok=True)
         else:
@@ -240,22 +250,20 @@ class RunFolder:
 
 
 def tell_finished(path: Path) -> None:
-    """Say that the run in a folder is finished. Raises CheckpointError when its result.json is missing or damaged."""
+    """Log that a run has already finished. Raises CheckpointError if its result.json is missing or corrupt."""
     loss = read_json(path / RESULT_FILE).get("loss")
-    way = "; `llama-c4 evaluate` makes it" if state_files(path) else ""
-    said = f"without a final evaluation{way}" if loss is None else f"loss {loss:.4f}"
-    print(f"{path}: finished already ({said}); nothing to do")
+    hint = "; run `llama-c4 evaluate` to get one" if state_files(path) else ""
+    outcome = f"without a final evaluation{hint}" if loss is None else f"loss {loss:.4f}"
+    logger.info(f"{path}: already finished ({outcome}); nothing to do")
 
 
 def read_status(path: Path) -> dict[str, Any]:
-    """status.json of a run folder.
-
-    Raises:
-        CheckpointError: It is missing or damaged.
-    """
+    """Read a run folder's status.json. Raises CheckpointError if it is missing or corrupt."""
     status = read_json(path / STATUS_FILE)
     if not isinstance(status, dict) or not {"state", "run_id"} <= set(status):
-        raise CheckpointError(f"{path / STATUS_FILE}: has no state and run_id; it was edited: put it back as it was")
+        raise CheckpointError(
+            f"{path / STATUS_FILE}: state or run_id is missing. The file was edited; restore the original."
+        )
     return status
 
 
@@ -267,75 +275,79 @@ def check_same_run(
     extend: bool,
     can_extend: Callable[[Path], bool],
 ) -> bool:
-    """Make sure that the run in a folder is the one that is asked for; changes nothing.
+    """Check that a folder holds the requested run, without modifying it. See `RunFolder.claim` for the arguments.
 
-    Args:
-        differences, on_finished, extend, can_extend: As in `RunFolder.claim`.
     Returns:
-        Whether it is finished.
+        True if the run has finished.
     Raises:
-        CheckpointError: It is another recipe, or finished and on_finished=refuse.
+        CheckpointError: The recipe differs, or the run has finished and `on_finished` is `refuse`.
     """
-    has_ended = read_status(path)["state"] == "finished"
-    if has_ended and on_finished == "restart" and not extend:
+    was_finished = read_status(path)["state"] == "finished"
+    if was_finished and on_finished == "restart" and not extend:
         return True
-    grows = _check_recipe(path, differences(path / CONFIG_FILE), extend=extend, can_extend=can_extend)
-    is_finished = has_ended and not grows
+    is_extended = _check_recipe(path, differences(path / CONFIG_FILE), extend=extend, can_extend=can_extend)
+    is_finished = was_finished and not is_extended
     if is_finished and on_finished == "refuse":
-        raise CheckpointError(_finished(path))
+        raise CheckpointError(_describe_finished_run(path))
     return is_finished
 
 
 def check_usable(path: Path) -> None:
-    """Refuse to put a run where something else lies, or where none can be. Raises CheckpointError."""
+    """Raise CheckpointError if the path holds something other than a run or cannot be created."""
     try:
-        there = next(place for place in (path, *path.absolute().parents) if place.exists())
-    except OSError as error:  # a folder above it that may not be looked into
-        raise CheckpointError(_not_made(path, error)) from error
-    if there != path:
-        if not there.is_dir() or not os.access(there, os.W_OK | os.X_OK):
-            reason = "may not be written" if there.is_dir() else "is a file"
-            raise CheckpointError(f"{path}: cannot be made, since {there} {reason}; choose another run.output_dir")
+        existing = next(candidate for candidate in (path, *path.absolute().parents) if candidate.exists())
+    except OSError as error:  # a parent folder lacks search permission
+        raise CheckpointError(_describe_mkdir_error(path, error)) from error
+    if existing != path:
+        if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+            reason = "is not writable" if existing.is_dir() else "is a file"
+            raise CheckpointError(
+                f"{path}: cannot be created, because {existing} {reason}; choose another run.output_dir"
+            )
         return
     if not path.is_dir():
         raise CheckpointError(f"{path} is a file; choose another run.name or run.output_dir")
     names = {entry.name for entry in path.iterdir()}
     lock = path / LOCK_FILE
-    is_ours = LOCK_FILE in names and (lock.stat().st_size == 0 or "pid" in read_holder(lock))
+    has_run_lock = LOCK_FILE in names and (lock.stat().st_size == 0 or "pid" in read_holder(lock))
     # A Hydra application may train into its own output directory, which already holds .hydra/ and NAME.log.
-    others = [name for name in names if not is_hydra_output(path / name)]
-    is_free = len(others) <= 1 and all(name.endswith(".log") and (path / name).is_file() for name in others)
-    if not is_free and not is_ours and not {CONFIG_FILE, STATUS_FILE} <= names:
+    other_names = [name for name in names if not is_hydra_output(path / name)]
+    is_unused = len(other_names) <= 1 and all(name.endswith(".log") and (path / name).is_file() for name in other_names)
+    if not is_unused and not has_run_lock and not {CONFIG_FILE, STATUS_FILE} <= names:
         listed = ", ".join(sorted(names)[:5])
-        raise CheckpointError(f"{path} is no run folder and not empty ({listed}); choose another run.name")
+        raise CheckpointError(f"{path} is not a run folder and is not empty ({listed}); choose another run.name")
 
 
-def _not_made(path: Path, error: OSError) -> str:
-    return f"{path}: cannot be made ({error.strerror or error}); choose another run.output_dir"
+def _describe_mkdir_error(path: Path, error: OSError) -> str:
+    return f"{path}: cannot be created ({error.strerror or error}); choose another run.output_dir"
 
 
 def _check_recipe(path: Path, differences: Sequence[str], *, extend: bool, can_extend: Callable[[Path], bool]) -> bool:
-    """Whether the budget is another one, and may be; any other difference is refused."""
+    """Return True if only the budget differs and `extend` allows it. Raise CheckpointError for other differences."""
     if not differences:
         return False
-    others = [entry for entry in differences if entry.split(":")[0] not in BUDGET_KEYS]
-    if extend and not others:
+    non_budget = [entry for entry in differences if entry.split(":")[0] not in BUDGET_KEYS]
+    if extend and not non_budget:
         return True
     listed = "".join(f"\n  {entry}" for entry in differences)
-    hint = "" if others or not can_extend(path / CONFIG_FILE) else ", or set training.extend=true to continue"
+    hint = (
+        ""
+        if non_budget or not can_extend(path / CONFIG_FILE)
+        else ", or set training.extend=true to resume with the larger budget"
+    )
     raise CheckpointError(
-        f"{path} holds a run of another recipe; it differs (there → here) in{listed}\n"
-        f"take these settings back, or choose another run.name{hint}"
+        f"{path} holds a run with a different recipe (saved → requested):{listed}\n"
+        f"Revert these settings, or choose another run.name{hint}"
     )
 
 
-def _finished(path: Path) -> str:
+def _describe_finished_run(path: Path) -> str:
     return (
-        f"{path} holds this very run, and it is finished; set run.on_finished=skip to accept its result, "
+        f"{path} holds the same run, already finished; set run.on_finished=skip to accept its result, "
         f"run.on_finished=restart to run it again (the old folder is kept), or choose another run.name"
     )
 
 
-def _clear_side_files(path: Path) -> None:
+def _remove_temp_files(path: Path) -> None:
     for folder in (path, path / RESCUE_FOLDER, path / EXPORT_FOLDER):
         remove_side_files(folder)

@@ -1,13 +1,11 @@
-"""When and where states are saved.
+"""Decide when checkpoints are due, and write them to the run folder.
 
-What lies in a run folder, and what it is for:
+    final.pt                        the final checkpoint; policies final, interval and explicit
+    checkpoints/epoch-0004/         an epoch checkpoint (epoch_checkpoint.py); policies interval and explicit
+    rescue/update-…-sequence-….pt   the two latest recovery checkpoints of an unfinished run; all policies
 
-    final.pt                        the end of the run; policies final, interval and explicit
-    checkpoints/epoch-0004/         an export (see exports.py); policies interval and explicit
-    rescue/update-…-sequence-….pt   rolling states of an unfinished run, the last two; any policy
-
-A state is complete once it has its name, and then it is never changed. Rolling states that fall due are written in the
-background; whatever ends a run or is kept is written while it waits.
+Checkpoints are written atomically and never modified. Periodic recovery checkpoints are written asynchronously. All
+other checkpoints, including the recovery checkpoint of a stopping run, are written synchronously.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ from llama_c4.training_plan import Progress, Update
 
 
 class CheckpointStore:
-    """Decides when the states of a run are due, and writes them."""
+    """Saves a run's recovery, epoch and final checkpoints."""
 
     def __init__(
         self,
@@ -62,190 +60,191 @@ class CheckpointStore:
         agree: Callable[[bool], bool] = bool,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """
+        """Set up the store and start the recovery timer.
+
         Args:
-            weights: Gives the weights of one ordinary model, for exports.
-            kind: Of the states: `ordinary`, or `packed`.
-            worker_weights: Gives the weights of every packed worker, for exports.
-            saving: Context in which training waits for a save, so that its time can be told from training.
-            agree: Tells the other ranks whether a rolling state is due, since all have a part of it.
+            weights: Returns the state dict of a single model, for epoch checkpoints.
+            kind: The checkpoint kind, `ordinary` or `packed`.
+            worker_weights: Returns the state dict of every packed worker, for epoch checkpoints.
+            saving: The context in which training blocks on a save, so that this time is not counted as training.
+            agree: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which contribute state.
         Raises:
-            ConfigError: An epoch to export does not exist.
+            ConfigError: A requested checkpoint epoch does not exist.
         """
         self._dir = run_dir
         self._training = training
-        self._export_epochs = export_epochs(training, num_epochs=num_epochs)
-        self._header, self._parts = header, parts
+        self._checkpoint_epochs = export_epochs(training, num_epochs=num_epochs)
+        self._header, self._components = header, parts
         self._weights, self._worker_weights, self._kind = weights, worker_weights, kind
-        self._message = message
-        self._saving, self._agree = saving, agree
+        self._log = message
+        self._saving, self._broadcast = saving, agree
         self._clock = clock
         self._saved_at = clock()
-        self._background = BackgroundWriter()
-        self._has_told_memory = False
+        self._writer = BackgroundWriter()
+        self._has_logged_low_memory = False
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
-        """After an update and its probes: export the epoch that it ends, if the policy wants it."""
-        if update.ends_epoch and update.epoch in self._export_epochs:
-            self._save_export(progress, export_folder(self._dir, update.epoch))
+        """Save an epoch checkpoint if this update ends a selected epoch. Call this after the update's probes."""
+        if update.ends_epoch and update.epoch in self._checkpoint_epochs:
+            self._save_epoch(progress, export_folder(self._dir, update.epoch))
 
     def rescue_if_due(self, progress: Progress) -> None:
-        """Between any two micro-steps: save a rolling state if `training.rescue.every_minutes` have passed."""
+        """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between any micro-steps."""
         self.raise_failure()
-        if self._agree(self.is_rescue_due):
+        if self._broadcast(self.is_rescue_due):
             self.begin_rescue(progress)
 
     @property
     def is_rescue_due(self) -> bool:
-        """Whether the last state is as old as `training.rescue.every_minutes` says."""
+        """True if `training.rescue.every_minutes` have passed since the last checkpoint."""
         minutes = self._training.rescue.every_minutes
         return minutes is not None and self._clock() - self._saved_at >= 60 * minutes
 
     def begin_rescue(self, progress: Progress) -> None:
-        """Copy a rolling state, and write it while training goes on; where memory is short, write it now.
+        """Save a recovery checkpoint asynchronously, or synchronously if there is too little memory for a copy.
 
         Raises:
-            TrainingError: As `rescue_if_due`.
+            TrainingError: The previous asynchronous write or a synchronous write failed.
         """
-        write = partial(self._write_rolling, _position(progress))
-        with self._alone():
-            parts = self._parts.collect()
-            if not self._background.start(parts, write):
-                if not self._has_told_memory:
-                    self._message("too little memory to copy states: training waits while rolling ones are written")
-                self._has_told_memory = True
-                write(parts)
+        write = partial(self._write_recovery, _to_position(progress))
+        with self._blocking_save():
+            state_dicts = self._components.collect()
+            if not self._writer.start(state_dicts, write):
+                if not self._has_logged_low_memory:
+                    self._log(
+                        "not enough memory for asynchronous checkpointing; recovery checkpoints will block training"
+                    )
+                self._has_logged_low_memory = True
+                write(state_dicts)
         self._saved_at = self._clock()
 
     def rescue(self, progress: Progress) -> Path:
-        """Save a rolling state now; the one before stays, older ones go.
-
-        Returns:
-            The file.
-        """
-        with self._whatever_came_before():
-            path = self._write_rolling(_position(progress), self._parts.collect())
+        """Save a recovery checkpoint synchronously and return its path. Only the two latest are kept."""
+        with self._blocking_save_logging_errors():
+            path = self._write_recovery(_to_position(progress), self._components.collect())
         self._saved_at = self._clock()
         return path
 
-    def _write_rolling(self, position: Position, parts: Mapping[str, Any]) -> Path:
+    def _write_recovery(self, position: Position, state_dicts: Mapping[str, Any]) -> Path:
         path = rescue_path(self._dir, position)
-        # A state at this very position is replaced: the probes may have measured since.
-        self._write_state(path, position, parts)
+        # Replace any checkpoint at the same position, because probes may have run since it was saved.
+        self._write_file(path, position, state_dicts)
         others = [other for other in rescue_files(self._dir) if other != path]
         for outdated in others[:-1]:
             outdated.unlink(missing_ok=True)
         return path
 
     def settle(self) -> None:
-        """Wait until the state that is being written has its name."""
-        with self._alone():
+        """Wait for the pending asynchronous write."""
+        with self._blocking_save():
             pass
 
     def raise_failure(self) -> None:
-        """Raise the TrainingError of a state that could not be written since; does not wait."""
-        self._background.raise_failure()
+        """Re-raise the TrainingError of a failed asynchronous write, without blocking."""
+        self._writer.raise_failure()
 
     def close(self) -> None:
-        """The run ends, for whatever reason: let the state that is being written get its name, or say why not."""
+        """Wait for the pending asynchronous write, and log its error instead of raising it."""
         try:
-            self._background.wait()
+            self._writer.wait()
         except TrainingError as error:
-            self._message(str(error))
+            self._log(str(error))
 
     def save_final(self, progress: Progress) -> None:
-        """After the last update: write final.pt, unless the policy is none.
+        """Write final.pt after the last update, unless the policy is `none`.
 
-        The final.pt of a shorter budget stays, as `final-update-NNNNNNNN.pt`.
+        The final.pt of a smaller budget is kept as `final-update-NNNNNNNN.pt`.
         """
-        path, position = self._dir / FINAL_FILE, _position(progress)
-        with self._whatever_came_before():
-            if self._training.checkpoint_policy != "none" and self._make_way(path, position):
-                self._write_state(path, position, self._parts.collect())
+        path, position = self._dir / FINAL_FILE, _to_position(progress)
+        with self._blocking_save_logging_errors():
+            if self._training.checkpoint_policy != "none" and self._clear_path(path, position):
+                self._write_file(path, position, self._components.collect())
 
     def finish(self) -> None:
-        """The run has its result: remove the rolling states."""
+        """Remove the recovery checkpoints once the run has its result."""
         shutil.rmtree(self._dir / RESCUE_FOLDER, ignore_errors=True)
 
     def weights_of(self, epoch: int) -> str | None:
-        """The file, relative to the run folder, for the weights at the end of an epoch; None if they are not kept."""
-        if epoch not in self._export_epochs:
+        """Return the path of an epoch's weights relative to the run folder, or None if that epoch is not saved."""
+        if epoch not in self._checkpoint_epochs:
             return None
         return str((export_folder(self._dir, epoch) / WEIGHTS_FILE).relative_to(self._dir))
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
-        """Training waits, and no other state is being written. Raises the error of the one that was."""
+    def _blocking_save(self) -> Iterator[None]:
+        """Block training after waiting for the pending write, whose error is re-raised."""
         with self._saving():
-            self._background.wait()
+            self._writer.wait()
             yield
 
     @contextmanager
-    def _whatever_came_before(self) -> Iterator[None]:
-        """As `_alone`, but the error is told: the state that follows is further, and there may be space for it."""
+    def _blocking_save_logging_errors(self) -> Iterator[None]:
+        """Like `_blocking_save`, but only log the pending write's error: the next checkpoint may still succeed."""
         with self._saving():
             self.close()
             yield
 
-    def _write_state(self, path: Path, position: Position, parts: Mapping[str, Any]) -> None:
-        with self._naming_intact_state(path):
+    def _write_file(self, path: Path, position: Position, state_dicts: Mapping[str, Any]) -> None:
+        with self._explain_save_errors(path):
             make_folder(path.parent)
-            write_state(path, parts, header=self._header.to_json(), progress=_counts(position), kind=self._kind)
+            write_state(
+                path, state_dicts, header=self._header.to_json(), progress=_to_counters(position), kind=self._kind
+            )
 
-    def _save_export(self, progress: Progress, folder: Path) -> None:
-        position = _position(progress)
-        with self._whatever_came_before(), self._naming_intact_state(folder):
+    def _save_epoch(self, progress: Progress, folder: Path) -> None:
+        position = _to_position(progress)
+        with self._blocking_save_logging_errors(), self._explain_save_errors(folder):
             make_folder(folder.parent)
-            if self._make_way(folder, position):
+            if self._clear_path(folder, position):
                 write_export(
                     folder,
-                    self._parts.collect(),
+                    self._components.collect(),
                     weights=self._weights(),
                     config=self._header.config,
                     header=self._header.to_json(),
-                    progress=_counts(position),
+                    progress=_to_counters(position),
                     kind=self._kind,
                     workers=self._worker_weights(),
                 )
         self._saved_at = self._clock()
 
-    def _make_way(self, path: Path, position: Position) -> bool:
-        """Whether `path` is to be written: not if this very state is there. What else is there is set aside."""
+    def _clear_path(self, path: Path, position: Position) -> bool:
+        """Move an existing file or folder at `path` aside. Return False if it already holds this checkpoint."""
         if not path.exists():
             return True
         try:
-            state = verify_export(path) if path.is_dir() else verify_state(path)
+            checkpoint = verify_export(path) if path.is_dir() else verify_state(path)
         except CheckpointError as error:
             moved = set_aside(path, label="damaged")
-            self._message(f"{error}; set aside as {moved.name}")
+            self._log(f"{error}; moved to {moved.name}")
             return True
-        there = Position.from_json(state.progress, file=str(path))
-        if there == position:
+        saved = Position.from_json(checkpoint.progress, file=str(path))
+        if saved == position:
             return False
-        kept = path.with_name(f"{path.stem}-update-{there.update:08d}{path.suffix}")
-        moved = set_aside(path, label="shorter") if kept.exists() or path.is_dir() else path.rename(kept)
-        self._message(f"{path.name} of {there} stays as {moved.name}")
+        renamed = path.with_name(f"{path.stem}-update-{saved.update:08d}{path.suffix}")
+        moved = set_aside(path, label="shorter") if renamed.exists() or path.is_dir() else path.rename(renamed)
+        self._log(f"keeping {path.name} from {saved} as {moved.name}")
         return True
 
     @contextmanager
-    def _naming_intact_state(self, path: Path) -> Iterator[None]:
-        """Adds to the error of a failed save which older state is intact."""
+    def _explain_save_errors(self, path: Path) -> Iterator[None]:
+        """Add the latest intact checkpoint to the error of a failed save."""
         try:
             yield
-        except DivergedError:  # found only now, and no matter of the file
+        except DivergedError:  # detected while collecting the state; not a write error
             raise
         except (TrainingError, OSError) as error:
             reason = write_failure(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)
-            intact = "there is no older state"
-            if there := positions(self._dir):
-                newest = max(there)
-                intact = f"the newest intact state is {there[newest]} ({newest})"
-            raise TrainingError(f"{reason}; {intact}; free some space and give the same command again") from error
+            fallback = "there is no older checkpoint"
+            if checkpoints := positions(self._dir):
+                latest = max(checkpoints)
+                fallback = f"the latest intact checkpoint is {checkpoints[latest]} ({latest})"
+            raise TrainingError(f"{reason}; {fallback}; free some space and run the same command again") from error
 
 
-def _position(progress: Progress) -> Position:
+def _to_position(progress: Progress) -> Position:
     return Position(update=progress.update, sequences=progress.sequences, micro_step=progress.micro_step)
 
 
-def _counts(position: Position) -> dict[str, int]:
+def _to_counters(position: Position) -> dict[str, int]:
     return {"update": position.update, "micro_step": position.micro_step, "sequences": position.sequences}

@@ -1,4 +1,4 @@
-"""The weights of any run, export or state file, with what they belong to."""
+"""Load model weights and their metadata from a run folder, an epoch checkpoint or a checkpoint file."""
 
 from __future__ import annotations
 
@@ -20,10 +20,12 @@ from llama_c4.model.arena import ArenaLayout
 
 @dataclass(frozen=True, kw_only=True)
 class Weights:
-    """Attributes:
-    path: The file or export they come from.
-    weights: Name → tensor of one ordinary model, on the CPU; of packed workers, the mean of those in `workers`.
-    workers: Worker → its weights, of those that had not diverged; empty for one model.
+    """The weights of a single model or of packed workers.
+
+    Attributes:
+        path: The source file or epoch checkpoint.
+        weights: The state dict of a single model, on the CPU. For packed workers, the mean over `workers`.
+        workers: Worker index → state dict, excluding diverged workers. Empty for a single model.
     """
 
     path: Path
@@ -31,7 +33,7 @@ class Weights:
     workers: Mapping[int, Mapping[str, Tensor]]
 
     def of(self, worker: int | None) -> Mapping[str, Tensor]:
-        """The weights of a packed worker; None is the model itself, or the workers' mean.
+        """Return a packed worker's weights or, for None, the single model's weights or the workers' mean.
 
         Raises:
             CheckpointError: There is no such worker.
@@ -39,19 +41,23 @@ class Weights:
         if worker is None:
             return self.weights
         if not self.workers:
-            raise CheckpointError(f"{self.path}: is one model without workers; leave the worker out")
+            raise CheckpointError(f"{self.path}: holds a single model without workers; omit the worker")
         if worker not in self.workers:
-            there = ", ".join(map(str, self.workers))
-            raise CheckpointError(f"{self.path}: has no worker {worker} that trained to this state, only {there}")
+            available = ", ".join(map(str, self.workers))
+            raise CheckpointError(
+                f"{self.path}: worker {worker} does not exist or has diverged; choose from {available}"
+            )
         return self.workers[worker]
 
 
 @dataclass(frozen=True, kw_only=True)
 class StoredWeights(Weights):
-    """Attributes:
-    header: What the state belongs to.
-    position: How far it is.
-    passed_over: What is wrong with states of the folder that are damaged.
+    """Weights from a checkpoint, with the checkpoint's metadata.
+
+    Attributes:
+        header: Identifies the run.
+        position: The training progress at the checkpoint.
+        skipped_errors: The errors of the corrupt checkpoints that were skipped.
     """
 
     header: StateHeader
@@ -60,96 +66,100 @@ class StoredWeights(Weights):
 
 
 def load_weights(path: Path) -> StoredWeights:
-    """Read weights after checking every byte.
+    """Verify a checkpoint and load its weights.
 
     Args:
-        path: A run folder (its furthest intact state), an export of an epoch, or a state file.
+        path: A run folder (for its latest valid checkpoint), an epoch checkpoint or a checkpoint file.
     """
     check_there(path)
-    export = next((p for p in list(path.parents)[:2] if (p / STATE_FILE).is_file()), None)
-    if export is not None and path.name != STATE_FILE:
+    epoch_folder = next((p for p in list(path.parents)[:2] if (p / STATE_FILE).is_file()), None)
+    if epoch_folder is not None and path.name != STATE_FILE:
         raise CheckpointError(
-            f"{path}: is a part of an export and not a state; name {export} itself, with --worker K for one worker's"
+            f"{path}: is inside an epoch checkpoint; pass {epoch_folder} instead, with --worker K to select a worker"
         )
     if path.is_file():
-        return _from_state(path, read_state(path))
+        return _extract_weights(path, read_state(path))
     if (path / STATE_FILE).is_file():
         weights, _ = read_export_weights(path)
         index = read_index(path / STATE_FILE)
         if index.kind == KIND_ORDINARY:
             return _stored(path, index, weights, {})
-        return _from_state(path, read_state(path / STATE_FILE))
+        return _extract_weights(path, read_state(path / STATE_FILE))
     files = state_files(path)
     try:
-        return _furthest(path, files)
+        return _load_latest(path, files)
     except CheckpointError:
         if all(file.exists() for file in files):
             raise
-    return load_weights(path)  # the run goes on, and has replaced a rolling state by a further one
+    return load_weights(path)  # the run is still training and has just rotated its recovery checkpoints
 
 
-def _furthest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
-    """The furthest intact one of the states of a run; if there are only damaged ones, each is named."""
-    faults: list[str] = []
-    found: list[tuple[Position, Path]] = []
+def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
+    """Load the latest valid checkpoint of a run. If all are corrupt, the error lists each of them."""
+    errors: list[str] = []
+    candidates: list[tuple[Position, Path]] = []
     for file in files:
         try:
-            found.append((Position.from_json(read_index(file).progress, file=str(file)), file))
+            candidates.append((Position.from_json(read_index(file).progress, file=str(file)), file))
         except DamagedState as error:
-            faults.append(str(error))
-    for _, file in sorted(found, reverse=True):
+            errors.append(str(error))
+    for _, file in sorted(candidates, reverse=True):
         try:
-            return replace(_from_state(file, read_state(file)), passed_over=tuple(faults))
+            return replace(_extract_weights(file, read_state(file)), passed_over=tuple(errors))
         except DamagedState as error:
-            faults.append(str(error))
-    listed = "".join(f"\n  {fault}" for fault in faults)
-    empty = "holds no state; name a run that has trained, an export of an epoch or a state file"
+            errors.append(str(error))
+    listed = "".join(f"\n  {message}" for message in errors)
+    no_checkpoint = "has no checkpoint; pass a run that has trained, an epoch checkpoint or a checkpoint file"
     if (run_dir / RESULT_FILE).is_file():
-        again = "run.on_finished=restart training.checkpoint_policy=final"
-        empty = f"is finished, but no state of it is left; to have one, train it anew with {again}"
-    reason = f"none of its states is intact:{listed}" if faults else empty
+        overrides = "run.on_finished=restart training.checkpoint_policy=final"
+        no_checkpoint = f"the run finished without keeping a checkpoint; to get one, train it again with {overrides}"
+    reason = f"all checkpoints are corrupt:{listed}" if errors else no_checkpoint
     raise CheckpointError(f"{run_dir}: {reason}")
 
 
-def _from_state(path: Path, state: State) -> StoredWeights:
+def _extract_weights(path: Path, checkpoint: State) -> StoredWeights:
     try:
-        engine = state.parts["engine"]
-        if state.kind == KIND_ORDINARY:
-            return _stored(path, state, engine["model"], {})
+        engine = checkpoint.parts["engine"]
+        if checkpoint.kind == KIND_ORDINARY:
+            return _stored(path, checkpoint, engine["model"], {})
         layout, storage = ArenaLayout.from_json(engine["layout"]), engine["parameters"]
-        trained = [i for i in range(len(storage)) if i not in engine["diverged"]]
+        active_workers = [i for i in range(len(storage)) if i not in engine["diverged"]]
     except (KeyError, TypeError):
-        raise CheckpointError(f"{path}: holds no weights ({sorted(state.parts)})") from None
-    return _stored(path, state, layout.mean(storage[trained]), {i: layout.worker(storage, i) for i in trained})
+        raise CheckpointError(f"{path}: checkpoint has no weights (components: {sorted(checkpoint.parts)})") from None
+    return _stored(
+        path, checkpoint, layout.mean(storage[active_workers]), {i: layout.worker(storage, i) for i in active_workers}
+    )
 
 
 def _stored(
-    path: Path, state: State, weights: Mapping[str, Tensor], workers: Mapping[int, Mapping[str, Tensor]]
+    path: Path, checkpoint: State, weights: Mapping[str, Tensor], workers: Mapping[int, Mapping[str, Tensor]]
 ) -> StoredWeights:
     return StoredWeights(
         path=path,
         weights=weights,
         workers=workers,
-        header=StateHeader.from_json(state.header, file=str(path)),
-        position=Position.from_json(state.progress, file=str(path)),
+        header=StateHeader.from_json(checkpoint.header, file=str(path)),
+        position=Position.from_json(checkpoint.progress, file=str(path)),
     )
 
 
 def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] | None:
-    """The state of the optimizer that belongs to weights, as `optim.state.optimizer_state` gives it.
+    """Load the optimizer state that belongs to the weights, in the format of `optim.named_state`.
 
     Returns:
-        None for the mean of packed workers, which no optimizer has.
+        None for the mean of packed workers, which has no optimizer state.
     """
     path = stored.path / STATE_FILE if stored.path.is_dir() else stored.path
-    state = read_state(path)
-    saved: dict[str, Any] = state.parts["engine"]["optimizer"]
-    if state.kind == KIND_ORDINARY:
+    checkpoint = read_state(path)
+    saved: dict[str, Any] = checkpoint.parts["engine"]["optimizer"]
+    if checkpoint.kind == KIND_ORDINARY:
         return saved
     if worker is None:
         return None
-    layout = ArenaLayout.from_json(state.parts["engine"]["layout"])
+    layout = ArenaLayout.from_json(checkpoint.parts["engine"]["layout"])
     moments = {moment: layout.worker(storage, worker) for moment, storage in saved["storages"].items()}
     step = saved["counts"][worker]
-    parameters = {name: {"step": step, **{m: own[name] for m, own in moments.items()}} for name in layout.places}
+    parameters = {
+        name: {"step": step, **{m: tensors[name] for m, tensors in moments.items()}} for name in layout.places
+    }
     return {"name": saved["name"], "rule": saved["rule"], "parameters": parameters if step else {}}

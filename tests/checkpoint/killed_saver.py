@@ -1,8 +1,9 @@
-"""Saves states over and over in child processes that are killed at random moments, and tells what was left.
+"""Save checkpoints in child processes that are killed at random times, and report what is left on disk.
 
-Started by test_kills.py: `killed_saver.py FOLDER rescue|export ROUNDS SEED`. One JSON line a round, and more rounds
-where fewer than a quarter of the kills have met a save. Children are forked, so that a round costs no start of Python.
-Rolling states are written in the background, while the weights change already.
+test_kills.py runs `killed_saver.py FOLDER rescue|export ROUNDS SEED`. It prints one JSON line per round, and adds
+rounds
+while fewer than a quarter of the kills have hit a save. Children are forked to avoid Python's startup time. Recovery
+checkpoints are written asynchronously, while the weights are already changing.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from llama_c4.config.schema import RescueConfig, TrainingConfig
 from llama_c4.training_plan import Progress, Update
 
 NUMBERS = 2_600_000
-"""Float32 numbers of the state: 10.4 MB."""
+"""Number of float32 elements in the state: 10.4 MB."""
 
 
 class Weights:
-    """A part whose every number is the update that it was saved at."""
+    """A component whose elements all equal the update at which it was saved."""
 
     def __init__(self) -> None:
         self.values = torch.zeros(NUMBERS)
@@ -72,26 +73,26 @@ def build(run_dir: Path, policy: str) -> tuple[CheckpointStore, SavedStates, Wei
         total_targets=10**9,
         code_version="",
     )
-    parts = Parts({"engine": weights, "progress": progress})
+    components = Parts({"engine": weights, "progress": progress})
     store = CheckpointStore(
         run_dir,
         training=training,
         num_epochs=10_000,
         header=header,
-        parts=parts,
+        parts=components,
         weights=lambda: {"w": weights.values},
         message=lambda text: None,
     )
-    return store, SavedStates(run_dir, header=header, parts=parts, message=lambda text: None), weights, progress
+    return store, SavedStates(run_dir, header=header, parts=components, message=lambda text: None), weights, progress
 
 
-def save_for_ever(run_dir: Path, policy: str, told: int) -> None:
-    """A line for the claim, one when everything is loaded, and one after each save: the update that is on the disk."""
+def save_forever(run_dir: Path, policy: str, write_fd: int) -> None:
+    """Save in a loop. Report the temporary file count, then the update on disk after the load and each save."""
     folder = RunFolder.claim(run_dir, config_yaml="a: 1\n", differences=lambda path: [], on_finished="refuse")
-    os.write(told, f"{len(side_files(folder.path))}\n".encode())
-    store, states, weights, progress = build(run_dir, policy)
-    states.load_newest()
-    os.write(told, f"{progress.update}\n".encode())
+    os.write(write_fd, f"{len(list_temp_files(folder.path))}\n".encode())
+    store, loader, weights, progress = build(run_dir, policy)
+    loader.load_newest()
+    os.write(write_fd, f"{progress.update}\n".encode())
     while True:
         update = Update(progress.update, progress.sequences, 1, progress.update + 1, ends_epoch=True, context_length=1)
         progress.finish(update)
@@ -99,52 +100,52 @@ def save_for_ever(run_dir: Path, policy: str, told: int) -> None:
         if policy == "export":
             store.save_if_due(progress, update)
         else:
-            store.rescue_if_due(progress)  # waits for the one before
-        os.write(told, f"{progress.update - (policy == 'rescue')}\n".encode())
+            store.rescue_if_due(progress)  # waits for the previous write
+        os.write(write_fd, f"{progress.update - (policy == 'rescue')}\n".encode())
 
 
-def side_files(run_dir: Path) -> list[str]:
+def list_temp_files(run_dir: Path) -> list[str]:
     return [str(path.relative_to(run_dir)) for path in run_dir.glob("*/.*.partial")]
 
 
-def one_round(
-    run_dir: Path, policy: str, *, saves: int, part: float, seconds: float
+def run_round(
+    run_dir: Path, policy: str, *, saves: int, fraction: float, seconds: float
 ) -> tuple[dict[str, object], float]:
-    """Let a child finish some saves and kill it in the next, after a part of the seconds that a save takes.
+    """Let a child finish `saves` saves, then kill it after `fraction` of a save's duration.
 
     Returns:
-        What was found, and the seconds that a save took here.
+        What was left on disk, and the measured duration of a save in seconds.
     """
-    listen, told = os.pipe()
+    read_fd, write_fd = os.pipe()
     if (child := os.fork()) == 0:
-        os.close(listen)
-        save_for_ever(run_dir, policy, told)
-    os.close(told)
-    with os.fdopen(listen) as lines:
+        os.close(read_fd)
+        save_forever(run_dir, policy, write_fd)
+    os.close(write_fd)
+    with os.fdopen(read_fd) as lines:
         side_files_after_claim, confirmed = int(lines.readline()), int(lines.readline())
         for _ in range(saves):
             began = time.monotonic()
             confirmed = int(lines.readline())
             seconds = time.monotonic() - began
-        time.sleep(part * seconds)
+        time.sleep(fraction * seconds)
         os.kill(child, signal.SIGKILL)
         os.waitpid(child, 0)
         confirmed = max([confirmed, *(int(line) for line in lines if line.endswith("\n"))])
-    torn = side_files(run_dir)
-    _, states, weights, progress = build(run_dir, policy)
-    loaded = states.load_newest()
+    torn = list_temp_files(run_dir)
+    _, loader, weights, progress = build(run_dir, policy)
+    loaded = loader.load_newest()
     is_whole = bool((weights.values == float(progress.update)).all())
-    found = {"confirmed": confirmed, "torn": torn, "side_files_after_claim": side_files_after_claim}
-    return {**found, "loaded": loaded, "update": progress.update, "is_whole": is_whole}, seconds
+    outcome = {"confirmed": confirmed, "torn": torn, "side_files_after_claim": side_files_after_claim}
+    return {**outcome, "loaded": loaded, "update": progress.update, "is_whole": is_whole}, seconds
 
 
 def main() -> None:
     run_dir, policy, rounds, seed = Path(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4])
     torch.set_num_threads(1)
-    moments, seconds, number, torn = random.Random(seed), 0.05, 0, 0
+    rng, seconds, number, torn = random.Random(seed), 0.05, 0, 0
     while number < rounds or (torn < rounds // 4 and number < 10 * rounds):
-        saves = 2 if number % 3 == 0 else 0  # the second one waits for the file of the first
-        outcome, seconds = one_round(run_dir, policy, saves=saves, part=moments.random(), seconds=seconds)
+        saves = 2 if number % 3 == 0 else 0  # the second save waits for the first, so it can be timed
+        outcome, seconds = run_round(run_dir, policy, saves=saves, fraction=rng.random(), seconds=seconds)
         print(json.dumps(outcome), flush=True)
         number, torn = number + 1, torn + bool(outcome["torn"])
 

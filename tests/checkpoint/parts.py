@@ -1,4 +1,4 @@
-"""A run in miniature for the tests of states: parts that can be saved, a header, a training branch."""
+"""A miniature run for checkpoint tests: stateful components, a header and a training config."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HEADER = StateHeader(
 
 
 def training(**changes: Any) -> TrainingConfig:
-    """The training branch of a small run, with changes."""
+    """Build the training config of the miniature run, with changes."""
     fields: dict[str, Any] = {
         "tokens_per_parameter": None,
         "total_tokens": 1000,
@@ -52,7 +52,7 @@ def training(**changes: Any) -> TrainingConfig:
 
 
 def header(**changes: Any) -> StateHeader:
-    """The header of the small run, with changes; `recipe` and `machine` are merged."""
+    """Build the header of the miniature run, with changes; `recipe` and `machine` are merged."""
     for name in ("recipe", "machine"):
         if name in changes:
             changes[name] = {**getattr(HEADER, name), **changes[name]}
@@ -60,7 +60,7 @@ def header(**changes: Any) -> StateHeader:
 
 
 class Weights:
-    """A part that holds tensors."""
+    """A component that holds tensors."""
 
     def __init__(self, value: float = 0.0, size: int = 8) -> None:
         self.tensors = {"w": torch.full((size,), value), "step": torch.tensor(0)}
@@ -73,7 +73,7 @@ class Weights:
 
 
 class MiniRun:
-    """A store with its parts and a progress of 20 updates in 4 epochs of 5, one sequence an update."""
+    """A checkpoint store and loader for 20 updates in 4 epochs, with one sequence per update."""
 
     def __init__(self, run_dir: Path, *, clock: Callable[[], float] = lambda: 0.0, **changes: Any) -> None:
         run_dir.mkdir(exist_ok=True)
@@ -81,22 +81,32 @@ class MiniRun:
         self.progress = Progress()
         self.weights = Weights()
         self.messages: list[str] = []
-        others = changes.pop("parts", {})
-        parts = Parts({"engine": self.weights, "progress": self.progress} | others, changes.pop("observers", {}))
-        settings = changes.pop("training", training())
-        common = {"header": changes.pop("header", HEADER), "parts": parts, "message": self.messages.append}
+        extra = changes.pop("parts", {})
+        components = Parts({"engine": self.weights, "progress": self.progress} | extra, changes.pop("observers", {}))
+        settings, run_header = changes.pop("training", training()), changes.pop("header", HEADER)
+        extension_rule = changes.pop("extension_rule", None)
         self.store = CheckpointStore(
             run_dir,
             training=settings,
             num_epochs=4,
+            header=run_header,
+            parts=components,
             weights=lambda: {"embedding.weight": self.weights.tensors["w"]},
+            message=self.messages.append,
             clock=clock,
-            **common,
         )
-        self.states = SavedStates(run_dir, extend=settings.extend, **common, **changes)
+        self.loader = SavedStates(
+            run_dir,
+            header=run_header,
+            parts=components,
+            message=self.messages.append,
+            extend=settings.extend,
+            refuse_extension=extension_rule,
+            **changes,
+        )
 
     def train_to(self, update: int) -> None:
-        """Finish updates; after each the weights hold its number."""
+        """Train up to an update. After each update, the weights equal its number."""
         while self.progress.update < update:
             index = self.progress.update
             step = Update(index, index, 1, epoch=index // 5 + 1, ends_epoch=index % 5 == 4, context_length=50)
@@ -110,5 +120,5 @@ class MiniRun:
 
 
 def files_of(folder: Path) -> set[str]:
-    """Relative paths of all files below a folder."""
+    """List the relative paths of all files below a folder."""
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}

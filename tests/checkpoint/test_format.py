@@ -1,4 +1,4 @@
-"""The state file: what goes in comes out, and nothing that was altered is believed."""
+"""The checkpoint format: values round-trip exactly, and any corruption is detected."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ HEADER = {"recipe_identity": "ab", "config": "optim:\n  lr: 0.001  # η\n"}
 PROGRESS = {"update": 3, "micro_step": 1, "sequences": 17}
 
 
-def write(path: Path, parts: dict[str, Any], **more: Any) -> Path:
-    write_state(path, parts, header=HEADER, progress=PROGRESS, **more)
+def write(path: Path, parts: dict[str, Any], **options: Any) -> Path:
+    write_state(path, parts, header=HEADER, progress=PROGRESS, **options)
     return path
 
 
@@ -43,50 +43,50 @@ def path(tmp_path: Path) -> Path:
     return write(tmp_path / "state.pt", {"engine": {"w": torch.arange(1000.0)}})
 
 
-def with_footer(payload: bytes, index: bytes, /, *, version: int = 2, **lies: int) -> bytes:
-    """A file with right checksums, whatever it says."""
-    lengths = {"index": len(index), "payload": len(payload)} | lies
+def with_footer(payload: bytes, index: bytes, /, *, version: int = 2, **false_lengths: int) -> bytes:
+    """Build a file with valid checksums around arbitrary content and footer fields."""
+    lengths = {"index": len(index), "payload": len(payload)} | false_lengths
     head = struct.pack("<8sIIQI", MAGIC, version, lengths["index"], lengths["payload"], zlib.crc32(index))
     body = payload + index + head + struct.pack("<I", zlib.crc32(head))
     return body + sha256(body).digest()
 
 
-def parts_of(path: Path) -> tuple[bytes, bytes]:
-    """Payload and index of a good file."""
+def split_file(path: Path) -> tuple[bytes, bytes]:
+    """Return the payload and the index of a valid file."""
     data = path.read_bytes()
     index_bytes, payload_bytes = struct.unpack_from("<IQ", data, len(data) - FOOTER_BYTES + 12)
     return data[:payload_bytes], data[payload_bytes : payload_bytes + index_bytes]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool])
-def test_tensors_of_every_dtype_come_back_bitwise(tmp_path: Path, dtype: torch.dtype) -> None:
+def test_tensors_of_every_dtype_round_trip_bitwise(tmp_path: Path, dtype: torch.dtype) -> None:
     tensor = torch.randn(3, 5).mul(3).to(dtype)
     empty = torch.empty(0, 4, dtype=dtype)
-    state = read_state(write(tmp_path / "s.pt", {"engine": {"a": tensor, "b": [empty, tensor[0, 0]]}}))
-    found = state.parts["engine"]
-    assert found["a"].dtype == dtype and torch.equal(found["a"], tensor)
-    assert found["b"][0].shape == (0, 4) and torch.equal(found["b"][1], tensor[0, 0])
+    checkpoint = read_state(write(tmp_path / "s.pt", {"engine": {"a": tensor, "b": [empty, tensor[0, 0]]}}))
+    loaded = checkpoint.parts["engine"]
+    assert loaded["a"].dtype == dtype and torch.equal(loaded["a"], tensor)
+    assert loaded["b"][0].shape == (0, 4) and torch.equal(loaded["b"][1], tensor[0, 0])
 
 
-def test_plain_values_come_back_equal(tmp_path: Path) -> None:
+def test_plain_values_round_trip(tmp_path: Path) -> None:
     part = {"n": 2**63, "x": 0.1, "s": "η", "none": None, "yes": True, "list": [1, (2, 3.5)], 7: {"deep": -1}}
-    state = read_state(write(tmp_path / "s.pt", {"loader": part}))
-    assert state.parts["loader"] == part and type(state.parts["loader"]["yes"]) is bool
-    assert (state.header, state.progress, state.kind) == (HEADER, PROGRESS, "ordinary")
+    checkpoint = read_state(write(tmp_path / "s.pt", {"loader": part}))
+    assert checkpoint.parts["loader"] == part and type(checkpoint.parts["loader"]["yes"]) is bool
+    assert (checkpoint.header, checkpoint.progress, checkpoint.kind) == (HEADER, PROGRESS, "ordinary")
 
 
-def test_torch_reads_the_file_as_it_is_without_executing_code(path: Path) -> None:
+def test_file_is_readable_by_torch_load_with_weights_only(path: Path) -> None:
     payload = torch.load(path, weights_only=True)
     assert torch.equal(payload["parts"]["engine"]["w"], torch.arange(1000.0))
     assert payload["index"]["progress"] == PROGRESS
 
 
 def test_the_index_is_read_without_the_payload(path: Path) -> None:
-    state = read_index(path)
-    assert (state.header, state.progress, state.parts) == (HEADER, PROGRESS, {})
+    checkpoint = read_index(path)
+    assert (checkpoint.header, checkpoint.progress, checkpoint.parts) == (HEADER, PROGRESS, {})
 
 
-def test_a_view_is_saved_without_the_storage_behind_it(tmp_path: Path) -> None:
+def test_view_is_saved_without_its_base_storage(tmp_path: Path) -> None:
     large = torch.randn(1_000_000)
     path = write(tmp_path / "s.pt", {"engine": {"view": large[10:20], "column": large.view(1000, 1000)[:, 3]}})
     assert path.stat().st_size < 20_000
@@ -95,8 +95,8 @@ def test_a_view_is_saved_without_the_storage_behind_it(tmp_path: Path) -> None:
 
 def test_a_requires_grad_parameter_is_saved_as_a_plain_tensor(tmp_path: Path) -> None:
     weight = torch.nn.Parameter(torch.ones(3))
-    found = read_state(write(tmp_path / "s.pt", {"engine": OrderedDict(w=weight)})).parts["engine"]
-    assert type(found) is dict and type(found["w"]) is torch.Tensor and not found["w"].requires_grad
+    loaded = read_state(write(tmp_path / "s.pt", {"engine": OrderedDict(w=weight)})).parts["engine"]
+    assert type(loaded) is dict and type(loaded["w"]) is torch.Tensor and not loaded["w"].requires_grad
 
 
 @pytest.mark.parametrize(
@@ -109,21 +109,21 @@ def test_a_requires_grad_parameter_is_saved_as_a_plain_tensor(tmp_path: Path) ->
         ({"layers._orig_mod.w": 1}, "of a compiled module"),
     ],
 )
-def test_what_could_not_be_read_back_everywhere_is_not_written(tmp_path: Path, part: Any, named: str) -> None:
-    with pytest.raises(ValueError, match=r"state|compiled") as caught:
+def test_unsupported_values_and_keys_are_rejected(tmp_path: Path, part: Any, named: str) -> None:
+    with pytest.raises(ValueError, match=r"checkpoint|compiled") as caught:
         write(tmp_path / "s.pt", {"engine": part})
     assert named in str(caught.value)
     assert not list(tmp_path.iterdir())
 
 
-def test_reading_leaves_the_global_random_numbers_alone(path: Path) -> None:
+def test_reading_does_not_touch_global_rng(path: Path) -> None:
     before, expected = rng_state(), (random.random(), torch.rand(1).item())
     restore_rng_state(before)
     read_state(path)
     assert (random.random(), torch.rand(1).item()) == expected
 
 
-def flipped(position: int) -> Callable[[bytes], bytes]:
+def flip_bit(position: int) -> Callable[[bytes], bytes]:
     """Invert one bit of the byte at a position, negative from the end."""
 
     def damage(data: bytes) -> bytes:
@@ -133,18 +133,18 @@ def flipped(position: int) -> Callable[[bytes], bytes]:
     return damage
 
 
-DAMAGES: dict[str, Callable[[bytes], bytes]] = {
+CORRUPTIONS: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
     "cut in the payload": lambda data: data[: len(data) // 2],
     "cut in the footer": lambda data: data[:-10],
     "footer gone": lambda data: data[:-FOOTER_BYTES],
     "first bytes gone": lambda data: data[3:],
-    "flipped first byte": flipped(0),
-    "flipped weight": flipped(2000),
-    "flipped index": flipped(-FOOTER_BYTES - 5),
-    "flipped magic": flipped(-FOOTER_BYTES),
-    "flipped length": flipped(-FOOTER_BYTES + 16),
-    "flipped digest": flipped(-1),
+    "flipped first byte": flip_bit(0),
+    "flipped weight": flip_bit(2000),
+    "flipped index": flip_bit(-FOOTER_BYTES - 5),
+    "flipped magic": flip_bit(-FOOTER_BYTES),
+    "flipped length": flip_bit(-FOOTER_BYTES + 16),
+    "flipped digest": flip_bit(-1),
     "bytes added": lambda data: data + b"\0" * 7,
     "bytes added before the footer": lambda data: data[:-FOOTER_BYTES] + b"x" + data[-FOOTER_BYTES:],
     "zeros": lambda data: bytes(len(data)),
@@ -153,9 +153,9 @@ DAMAGES: dict[str, Callable[[bytes], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("name", DAMAGES)
-def test_damage_is_refused_with_the_file_and_the_reason(path: Path, name: str) -> None:
-    path.write_bytes(DAMAGES[name](path.read_bytes()))
+@pytest.mark.parametrize("name", CORRUPTIONS)
+def test_corruption_is_rejected_with_the_path(path: Path, name: str) -> None:
+    path.write_bytes(CORRUPTIONS[name](path.read_bytes()))
     with pytest.raises(DamagedState) as caught:
         read_state(path)
     assert str(path) in str(caught.value)
@@ -163,7 +163,7 @@ def test_damage_is_refused_with_the_file_and_the_reason(path: Path, name: str) -
 
 @settings(max_examples=150, deadline=None)
 @given(data=st.data())
-def test_no_flipped_bit_anywhere_goes_unnoticed(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+def test_any_flipped_bit_is_detected(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
     path = write(tmp_path_factory.mktemp("s") / "s.pt", {"engine": {"w": torch.arange(50.0)}})
     content = bytearray(path.read_bytes())
     content[data.draw(st.integers(0, len(content) - 1))] ^= 1 << data.draw(st.integers(0, 7))
@@ -174,7 +174,7 @@ def test_no_flipped_bit_anywhere_goes_unnoticed(tmp_path_factory: pytest.TempPat
 
 @settings(max_examples=100, deadline=None)
 @given(data=st.data())
-def test_no_shorter_file_is_taken_for_a_state(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
     path = write(tmp_path_factory.mktemp("s") / "s.pt", {"engine": {"w": torch.arange(50.0)}})
     content = path.read_bytes()
     path.write_bytes(content[: data.draw(st.integers(0, len(content) - 1))])
@@ -186,40 +186,38 @@ def test_no_shorter_file_is_taken_for_a_state(tmp_path_factory: pytest.TempPathF
 @pytest.mark.parametrize(
     ("version", "age"), [(max(VERSIONS.values()) + 1, "newer"), (99, "newer"), (1, "older"), (0, "older")]
 )
-def test_another_version_is_refused_and_is_not_taken_for_damage(path: Path, version: int, age: str) -> None:
-    path.write_bytes(with_footer(*parts_of(path), version=version))
-    with pytest.raises(CheckpointError, match=f"version {version}, {age} than those that this program reads") as caught:
+def test_unsupported_version_is_rejected_but_not_as_corrupt(path: Path, version: int, age: str) -> None:
+    path.write_bytes(with_footer(*split_file(path), version=version))
+    with pytest.raises(CheckpointError, match=f"version {version} is {age}") as caught:
         read_state(path)
     assert not isinstance(caught.value, DamagedState)
 
 
 @pytest.mark.parametrize("lengths", [{"payload": 2**63}, {"index": 2**32 - 1}, {"payload": 0}, {"payload": 10}])
-def test_lengths_that_do_not_fit_the_file_are_not_followed(path: Path, lengths: dict[str, int]) -> None:
-    path.write_bytes(with_footer(*parts_of(path), **lengths))
-    with pytest.raises(DamagedState, match="bytes where its footer says"):
+def test_lengths_that_do_not_match_the_file_size_are_rejected(path: Path, lengths: dict[str, int]) -> None:
+    path.write_bytes(with_footer(*split_file(path), **lengths))
+    with pytest.raises(DamagedState, match=rf"{path.stat().st_size} bytes, expected \d+"):
         read_index(path)
 
 
-class Malice:
+class MaliciousPayload:
     def __reduce__(self) -> Any:
         return (Path.touch, (Path("executed"),))
 
 
-def test_code_in_a_payload_is_refused_and_not_executed(
-    path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pickled_code_is_rejected_and_not_executed(path: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    torch.save({"index": {}, "parts": Malice()}, tmp_path / "evil.pt")
-    path.write_bytes(with_footer((tmp_path / "evil.pt").read_bytes(), parts_of(path)[1]))
+    torch.save({"index": {}, "parts": MaliciousPayload()}, tmp_path / "evil.pt")
+    path.write_bytes(with_footer((tmp_path / "evil.pt").read_bytes(), split_file(path)[1]))
     with pytest.raises(CheckpointError, match="was not written by llama_c4"):
         read_state(path)
     assert not (tmp_path / "executed").exists()
 
 
-def test_a_payload_under_a_foreign_index_is_refused(path: Path) -> None:
-    payload, index = parts_of(path)
+def test_payload_that_differs_from_the_index_is_rejected(path: Path) -> None:
+    payload, index = split_file(path)
     path.write_bytes(with_footer(payload, index.replace(b'"update":3', b'"update":4')))
-    with pytest.raises(CheckpointError, match="not the one that its index describes"):
+    with pytest.raises(CheckpointError, match=r"payload .* index"):
         read_state(path)
 
 
@@ -228,8 +226,8 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         read_state(tmp_path / "gone.pt")
 
 
-def test_an_index_that_a_zip_reader_could_not_pass_over_is_not_written(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="index of a state has"):
+def test_oversized_index_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match=r"index has 70\d+ bytes"):
         write_state(tmp_path / "s.pt", {}, header={"config": "x" * 70_000}, progress=PROGRESS)
     write_state(tmp_path / "s.pt", {"a": {}}, header={"config": "x" * 59_000}, progress=PROGRESS)
     assert torch.load(tmp_path / "s.pt", weights_only=True)["parts"] == {"a": {}}
@@ -237,7 +235,7 @@ def test_an_index_that_a_zip_reader_could_not_pass_over_is_not_written(tmp_path:
 
 @pytest.mark.cuda
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-def test_tensors_of_a_gpu_come_back_on_the_cpu(tmp_path: Path) -> None:
+def test_gpu_tensors_load_on_the_cpu(tmp_path: Path) -> None:
     tensor = torch.randn(100, device="cuda")
-    found = read_state(write(tmp_path / "s.pt", {"engine": {"w": tensor[3:50]}})).parts["engine"]["w"]
-    assert found.device.type == "cpu" and torch.equal(found, tensor[3:50].cpu())
+    loaded = read_state(write(tmp_path / "s.pt", {"engine": {"w": tensor[3:50]}})).parts["engine"]["w"]
+    assert loaded.device.type == "cpu" and torch.equal(loaded, tensor[3:50].cpu())

@@ -1,4 +1,4 @@
-"""Hugging Face folders: equal logits at every position, equal bits, refusals."""
+"""Hugging Face export: identical logits and weights, and rejection of invalid exports."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ODD = {
 
 
 def odd_model(**changes: Any) -> Llama:
-    """Nothing at its default, and norm scales that are not 1."""
+    """Build a model with no default hyperparameter, and with norm scales other than 1."""
     config = llama_config(**(ODD | changes))
     model = build_model(config, seed=7, device="cpu", dtype=torch.float32, attention="auto", loss="plain")
     random = torch.Generator().manual_seed(0)
@@ -48,26 +48,26 @@ def exported(tmp_path: Path) -> tuple[Llama, Path]:
 
 def test_transformers_computes_the_same_logits_at_every_position(exported: tuple[Llama, Path]) -> None:
     model, folder = exported
-    theirs = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    reference = transformers.AutoModelForCausalLM.from_pretrained(folder)
     tokens = torch.randint(0, 61, (2, 256), generator=torch.Generator().manual_seed(1))
     with torch.no_grad():
-        difference = (theirs(tokens).logits - model(tokens)).abs().amax(dim=(0, 2))
+        difference = (reference(tokens).logits - model(tokens)).abs().amax(dim=(0, 2))
     assert difference.shape == (256,)
     assert difference.max() < 1e-4
 
 
 def test_transformers_computes_the_same_loss(exported: tuple[Llama, Path]) -> None:
     model, folder = exported
-    theirs = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    reference = transformers.AutoModelForCausalLM.from_pretrained(folder)
     for seed in range(10):
         tokens = torch.randint(0, 61, (1, 257), generator=torch.Generator().manual_seed(seed))
         inputs, targets = tokens[:, :-1], tokens[:, 1:].contiguous()
         with torch.no_grad():
-            loss = theirs(inputs, labels=targets, shift_labels=targets).loss
+            loss = reference(inputs, labels=targets, shift_labels=targets).loss
             torch.testing.assert_close(model.loss_sum(inputs, targets) / 256, loss, rtol=1e-5, atol=0)
 
 
-def test_every_setting_that_changes_a_logit_stands_in_the_exported_configuration(exported: tuple[Llama, Path]) -> None:
+def test_exported_config_has_every_setting_that_affects_logits(exported: tuple[Llama, Path]) -> None:
     _, folder = exported
     config = json.loads((folder / "config.json").read_text())
     expected = {
@@ -88,7 +88,7 @@ def test_every_tensor_is_written_once_and_bit_for_bit(exported: tuple[Llama, Pat
     assert all(torch.equal(tensors[names[name]], tensor) for name, tensor in model.state_dict().items())
 
 
-def test_the_tokenizer_travels_with_the_weights(shared: Path, tmp_path: Path) -> None:
+def test_tokenizer_is_exported_with_the_weights(shared: Path, tmp_path: Path) -> None:
     model = odd_model(vocab_size=32_000, hidden_size=8, num_heads=2, intermediate_size=8)
     source = shared / "data" / "tokenizer" / "tokenizer.json"
     out = tmp_path / "out"
@@ -103,23 +103,23 @@ def test_the_tokenizer_travels_with_the_weights(shared: Path, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_an_exported_tokenizer_begins_texts_as_training_did_and_gives_its_ids(form: str, tmp_path: Path) -> None:
+def test_exported_tokenizer_prepends_eos_and_matches_training_ids(form: str, tmp_path: Path) -> None:
     content = FORMS[form]()
-    ours = Tokenizer(content, eos_token="</s>", name=form)
-    model = odd_model(vocab_size=ours.vocab_size, hidden_size=8, num_heads=2, intermediate_size=8)
-    place = {"tokenizer_json": BOM_UTF8 + content, "eos_token": "</s>", "eos_id": ours.eos_id}
-    export_hugging_face(model.state_dict(), model.config, tmp_path / "out", **place)
-    theirs = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
+    tokenizer = Tokenizer(content, eos_token="</s>", name=form)
+    model = odd_model(vocab_size=tokenizer.vocab_size, hidden_size=8, num_heads=2, intermediate_size=8)
+    options = {"tokenizer_json": BOM_UTF8 + content, "eos_token": "</s>", "eos_id": tokenizer.eos_id}
+    export_hugging_face(model.state_dict(), model.config, tmp_path / "out", **options)
+    reference = transformers.AutoTokenizer.from_pretrained(tmp_path / "out")
     text = "The  end of\n\n  it (was). " * 10
-    *ids, end = ours.encoder.encode([text.encode()])[0].tolist()
-    assert theirs(text).input_ids == [end, *ids]
-    assert theirs(text, add_special_tokens=False).input_ids == ids
+    *ids, end = tokenizer.encoder.encode([text.encode()])[0].tolist()
+    assert reference(text).input_ids == [end, *ids]
+    assert reference(text, add_special_tokens=False).input_ids == ids
 
 
 def test_an_existing_folder_is_not_overwritten(exported: tuple[Llama, Path]) -> None:
     model, folder = exported
     before = (folder / "model.safetensors").read_bytes()
-    with pytest.raises(CheckpointError, match="exists already and is not overwritten"):
+    with pytest.raises(CheckpointError, match="already exists"):
         export_hugging_face(odd_model(rope_theta=1.0).state_dict(), model.config, folder)
     assert (folder / "model.safetensors").read_bytes() == before
 
@@ -135,16 +135,14 @@ def test_a_failed_export_leaves_nothing_behind(tmp_path: Path, monkeypatch: pyte
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_state_of_another_configuration_is_not_exported(tmp_path: Path) -> None:
-    state = dict(odd_model().state_dict())
+def test_weights_that_do_not_match_the_config_are_rejected(tmp_path: Path) -> None:
+    state_dict = dict(odd_model().state_dict())
     wider = llama_config(**(ODD | {"intermediate_size": 96}))
-    with pytest.raises(
-        CheckpointError, match=r"w_gate\.weight has shape \[80, 48\], the configuration says \[96, 48\]"
-    ):
-        export_hugging_face(state, wider, tmp_path / "out")
-    del state["norm.weight"]
-    with pytest.raises(CheckpointError, match=r"1 tensors missing, 0 unknown: lacks norm\.weight"):
-        export_hugging_face(state, odd_model().config, tmp_path / "out")
+    with pytest.raises(CheckpointError, match=r"w_gate\.weight has shape \[80, 48\], .* \[96, 48\]"):
+        export_hugging_face(state_dict, wider, tmp_path / "out")
+    del state_dict["norm.weight"]
+    with pytest.raises(CheckpointError, match=r"1 tensors missing, 0 unexpected: missing norm\.weight"):
+        export_hugging_face(state_dict, odd_model().config, tmp_path / "out")
 
 
 def test_the_package_does_not_import_transformers() -> None:

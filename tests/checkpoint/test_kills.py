@@ -1,4 +1,4 @@
-"""Killed while saving, and out of space: the newest complete state always loads."""
+"""After a kill during a save or a full disk, the latest complete checkpoint always loads."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SAVER = Path(__file__).with_name("killed_saver.py")
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("policy", "rounds"), [("rescue", 24), ("export", 8)])
-def test_the_newest_complete_state_loads_after_a_kill_at_any_moment(tmp_path: Path, policy: str, rounds: int) -> None:
+def test_latest_complete_checkpoint_loads_after_a_kill_at_any_time(tmp_path: Path, policy: str, rounds: int) -> None:
     seed = int.from_bytes(os.urandom(4), "big")
     command = [sys.executable, str(SAVER), str(tmp_path / "run"), policy, str(rounds), str(seed)]
     done = subprocess.run(
@@ -35,7 +35,7 @@ def test_the_newest_complete_state_loads_after_a_kill_at_any_moment(tmp_path: Pa
     assert done.returncode == 0 and len(outcomes) >= rounds, done.stderr
     reached = 0
     for outcome in outcomes:
-        # What was confirmed is there; a save that was not confirmed may be. Nothing is half there.
+        # Confirmed saves are on disk and unconfirmed saves may be, but no checkpoint is partial.
         assert outcome["update"] >= max(outcome["confirmed"], reached), (seed, outcome)
         assert outcome["loaded"] == (outcome["update"] > 0) and outcome["is_whole"], (seed, outcome)
         assert outcome["side_files_after_claim"] == 0 and len(outcome["torn"]) <= 1, (seed, outcome)
@@ -43,7 +43,7 @@ def test_the_newest_complete_state_loads_after_a_kill_at_any_moment(tmp_path: Pa
     assert sum(bool(outcome["torn"]) for outcome in outcomes) >= rounds // 4, "the kills missed the saves"
 
 
-TWICE = """
+SAVE_UNTIL_STOPPED = """
 import sys
 from pathlib import Path
 import torch
@@ -63,8 +63,8 @@ raise SystemExit(stop.exit_code)
 
 
 @pytest.mark.slow
-def test_a_second_signal_while_the_first_is_being_answered_changes_nothing(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", TWICE, str(tmp_path)]
+def test_second_signal_during_shutdown_is_ignored(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", SAVE_UNTIL_STOPPED, str(tmp_path)]
     saver = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=SAVER.parents[2])
     assert saver.stdout is not None and saver.stdout.readline() == "1\n"
     for _ in range(2):
@@ -72,22 +72,25 @@ def test_a_second_signal_while_the_first_is_being_answered_changes_nothing(tmp_p
         time.sleep(0.05)
     last = int(["1", *saver.stdout.read().split()][-1])
     assert saver.wait() == 75 and not list(tmp_path.rglob(".*.partial"))
-    _, states, weights, progress = build(tmp_path, "rescue")
-    assert states.load_newest() and progress.update == last and (weights.values == float(last)).all()
+    _, loader, weights, progress = build(tmp_path, "rescue")
+    assert loader.load_newest() and progress.update == last and (weights.values == float(last)).all()
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 3 MiB."""
-    place = tmp_path / "disk"
-    place.mkdir()
+    mount_point = tmp_path / "disk"
+    mount_point.mkdir()
     done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", str(place)], capture_output=True, text=True, check=False
+        ["mount", "-t", "tmpfs", "-o", "size=3m", "tmpfs", str(mount_point)],
+        capture_output=True,
+        text=True,
+        check=False,
     )
     if done.returncode:
         pytest.skip(f"mounting a small tmpfs is not permitted here: {done.stderr.strip()}")
-    yield place
-    subprocess.run(["umount", str(place)], check=True)
+    yield mount_point
+    subprocess.run(["umount", str(mount_point)], check=True)
 
 
 def fill(run: MiniRun, numbers: int) -> None:
@@ -95,7 +98,7 @@ def fill(run: MiniRun, numbers: int) -> None:
 
 
 @pytest.mark.parametrize("what", ["rescue", "due", "final", "export"])
-def test_a_full_disk_is_told_and_leaves_the_older_state_and_no_side_files(small_disk: Path, what: str) -> None:
+def test_full_disk_is_reported_and_keeps_the_older_checkpoint(small_disk: Path, what: str) -> None:
     policy = training(checkpoint_policy="interval", checkpoint_every_epochs=1)
     run = MiniRun(small_disk / "run", training=policy)
     run.train_to(4)
@@ -103,12 +106,12 @@ def test_a_full_disk_is_told_and_leaves_the_older_state_and_no_side_files(small_
     fill(run, 1_000_000)
     with pytest.raises(TrainingError) as caught:
         save_next(run, what)
-    text, needed = str(caught.value), "7.6" if what == "export" else "3.8"  # an export holds the weights twice
-    assert f"(No space left on device); about {needed} MiB are needed, 3.0 MiB are free" in text
-    assert f"the newest intact state is {older} (update 4)" in text and "free some space" in text
+    text, needed = str(caught.value), "7.6" if what == "export" else "3.8"  # epoch checkpoints hold two copies
+    assert f"(No space left on device); about {needed} MiB needed, 3.0 MiB free" in text
+    assert f"{older} (update 4)" in text and "free some space" in text
     assert files_of(run.dir) == {str(older.relative_to(run.dir))}
     resumed = MiniRun(small_disk / "run", training=policy)
-    assert resumed.states.load_newest() and resumed.value == 4.0
+    assert resumed.loader.load_newest() and resumed.value == 4.0
 
 
 def save_next(run: MiniRun, what: str) -> None:
@@ -117,7 +120,7 @@ def save_next(run: MiniRun, what: str) -> None:
         run.store.rescue(run.progress)
     elif what == "due":
         run.store.begin_rescue(run.progress)
-        while True:  # training goes on until it looks and the write has failed
+        while True:  # poll, as the training loop does, until the failed write raises
             run.store.rescue_if_due(run.progress)
     elif what == "final":
         run.store.save_final(run.progress)
@@ -127,15 +130,15 @@ def save_next(run: MiniRun, what: str) -> None:
         run.store.save_if_due(run.progress, Update(4, 4, 1, epoch=1, ends_epoch=True, context_length=50))
 
 
-def test_a_full_disk_without_an_older_state_says_so(small_disk: Path) -> None:
+def test_full_disk_reports_that_no_older_checkpoint_exists(small_disk: Path) -> None:
     run = MiniRun(small_disk / "run")
     fill(run, 1_000_000)
-    with pytest.raises(TrainingError, match=r"No space left on device.*there is no older state"):
+    with pytest.raises(TrainingError, match=r"No space left on device.*no older checkpoint"):
         run.store.rescue(run.progress)
     assert files_of(run.dir) == set()
 
 
-def test_saving_goes_on_once_there_is_space_again(small_disk: Path) -> None:
+def test_saving_succeeds_after_space_is_freed(small_disk: Path) -> None:
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(2_900_000))
     run = MiniRun(small_disk / "run")
@@ -145,10 +148,10 @@ def test_saving_goes_on_once_there_is_space_again(small_disk: Path) -> None:
     ballast.unlink()
     run.store.rescue(run.progress)
     resumed = MiniRun(small_disk / "run")
-    assert resumed.states.load_newest() and torch.equal(resumed.weights.tensors["w"], torch.ones(100_000))
+    assert resumed.loader.load_newest() and torch.equal(resumed.weights.tensors["w"], torch.ones(100_000))
 
 
-def test_a_small_file_on_a_full_disk_stays_what_it_was(small_disk: Path) -> None:
+def test_json_file_is_unchanged_by_a_write_to_a_full_disk(small_disk: Path) -> None:
     write_json(small_disk / "best.json", {"loss": 3.0})
     (small_disk / "ballast").write_bytes(bytes(3 * 2**20 - 8192))
     with pytest.raises(TrainingError, match=r"best\.json: cannot be written \(No space left on device\)"):

@@ -1,4 +1,4 @@
-"""Weights after any update: exact where a state has them, within the stated error elsewhere, refused where not."""
+"""Reconstructed weights are exact at a checkpoint, within the error bound elsewhere, and rejected if unreachable."""
 
 from __future__ import annotations
 
@@ -30,18 +30,20 @@ def write_weights(path: Path, weights: dict[str, Tensor], update: int) -> None:
 
 @pytest.fixture(params=[torch.float32, torch.bfloat16])
 def run(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Path, list[dict[str, Tensor]]]:
-    """A run with states after updates 3 and 9, and every update but the fifth stored; and its weights."""
+    """A run with checkpoints after updates 3 and 9 and all updates but the fifth stored, and its true weights."""
     random = torch.Generator().manual_seed(0)
-    path = [{"a": torch.randn(20, 30, generator=random), "b": torch.ones(7)}]
+    trajectory = [{"a": torch.randn(20, 30, generator=random), "b": torch.ones(7)}]
     (tmp_path / "updates").mkdir()
     for number in range(1, UPDATES + 1):
-        path.append({name: t + 0.01 * torch.randn(t.shape, generator=random) for name, t in path[-1].items()})
-        step = {name: (path[-1][name] - path[-2][name]).to(request.param) for name in path[-1]}
+        trajectory.append(
+            {name: t + 0.01 * torch.randn(t.shape, generator=random) for name, t in trajectory[-1].items()}
+        )
+        step = {name: (trajectory[-1][name] - trajectory[-2][name]).to(request.param) for name in trajectory[-1]}
         if number != 5:
             save_file(step, tmp_path / "updates" / f"update_{number:08d}.safetensors")
-    write_weights(tmp_path / "rescue" / "update-00000003-sequence-000000000030.pt", path[3], 3)
-    write_weights(tmp_path / FINAL_FILE, path[9], 9)
-    return tmp_path, path
+    write_weights(tmp_path / "rescue" / "update-00000003-sequence-000000000030.pt", trajectory[3], 3)
+    write_weights(tmp_path / FINAL_FILE, trajectory[9], 9)
+    return tmp_path, trajectory
 
 
 @pytest.mark.parametrize(
@@ -50,26 +52,28 @@ def run(request: pytest.FixtureRequest, tmp_path: Path) -> tuple[Path, list[dict
 def test_weights_are_rebuilt_within_the_stated_error(
     run: tuple[Path, list[dict[str, Tensor]]], update: int, base: int, added: int
 ) -> None:
-    folder, path = run
-    found = weights_after(folder, update)
-    assert (found.base.position.update, found.num_added) == (base, added)
-    assert distance(dict(found.weights), path[update]) <= found.error
-    assert (found.error > 0) == (added > 0)
-    assert found.error < 0.05 and found.relative_error == pytest.approx(
-        found.error / distance(path[update], {name: torch.zeros_like(t) for name, t in path[update].items()}), rel=1e-3
+    folder, trajectory = run
+    rebuilt = weights_after(folder, update)
+    assert (rebuilt.base.position.update, rebuilt.num_added) == (base, added)
+    assert distance(dict(rebuilt.weights), trajectory[update]) <= rebuilt.error
+    assert (rebuilt.error > 0) == (added > 0)
+    assert rebuilt.error < 0.05 and rebuilt.relative_error == pytest.approx(
+        rebuilt.error
+        / distance(trajectory[update], {name: torch.zeros_like(t) for name, t in trajectory[update].items()}),
+        rel=1e-3,
     )
 
 
-def test_parameters_without_stored_updates_stay_and_are_named(run: tuple[Path, list[dict[str, Tensor]]]) -> None:
-    folder, path = run
-    place = folder / "updates" / "update_00000004.safetensors"
-    save_file({"a": load_file(place)["a"]}, place)
-    found = weights_after(folder, 4)
-    assert found.left_out == ("b",) and torch.equal(found.weights["b"], path[3]["b"])
-    assert distance({"a": found.weights["a"]}, path[4]) <= found.error
+def test_parameters_without_stored_updates_are_kept_and_listed(run: tuple[Path, list[dict[str, Tensor]]]) -> None:
+    folder, trajectory = run
+    update_file = folder / "updates" / "update_00000004.safetensors"
+    save_file({"a": load_file(update_file)["a"]}, update_file)
+    rebuilt = weights_after(folder, 4)
+    assert rebuilt.left_out == ("b",) and torch.equal(rebuilt.weights["b"], trajectory[3]["b"])
+    assert distance({"a": rebuilt.weights["a"]}, trajectory[4]) <= rebuilt.error
 
 
-def test_an_update_that_nothing_leads_to_is_refused_with_what_is_missing(
+def test_unreachable_update_is_rejected_with_the_missing_updates(
     run: tuple[Path, list[dict[str, Tensor]]],
 ) -> None:
     folder, _ = run
@@ -78,5 +82,5 @@ def test_an_update_that_nothing_leads_to_is_refused_with_what_is_missing(
         CheckpointError, match=r"(?s)update 7 is not stored.*update 5 is not stored.*dynamics\.updates=1"
     ):
         weights_after(folder, 6)
-    with pytest.raises(CheckpointError, match="it has no state"):
+    with pytest.raises(CheckpointError, match="no checkpoint"):
         weights_after(folder / "updates", 1)

@@ -1,4 +1,4 @@
-"""Claiming a run folder: one process, one recipe, and nothing lost."""
+"""Claiming a run folder: one process and one recipe per folder, and no data loss."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CONFIG = "optim:\n  lr: 0.001\n"
 
 
 def differences_to(config: str) -> Callable[[Path], Sequence[str]]:
-    """Compares the text of a config.yaml, a line a setting."""
+    """Build a function that compares a config.yaml with `config`, line by line."""
 
     def compare(path: Path) -> list[str]:
         pairs = zip(path.read_text().splitlines(), config.splitlines(), strict=True)
@@ -29,14 +29,14 @@ def differences_to(config: str) -> Callable[[Path], Sequence[str]]:
     return compare
 
 
-def claim(path: Path, *, config: str = CONFIG, on_finished: Any = "refuse", **more: Any) -> RunFolder:
+def claim(path: Path, *, config: str = CONFIG, on_finished: Any = "refuse", **options: Any) -> RunFolder:
     return RunFolder.claim(
-        path, config_yaml=config, differences=differences_to(config), on_finished=on_finished, **more
+        path, config_yaml=config, differences=differences_to(config), on_finished=on_finished, **options
     )
 
 
 def finish(path: Path, **result: Any) -> str:
-    """Make a finished run; returns its id."""
+    """Create a finished run and return its id."""
     with claim(path) as folder:
         folder.write_result({"status": "finished", **result})
         folder.write_status("finished", update=9, targets=90, total_targets=90)
@@ -47,7 +47,7 @@ def names(path: Path) -> set[str]:
     return {entry.name for entry in path.iterdir()}
 
 
-def test_a_new_folder_is_made_with_its_parents_and_says_what_it_is(tmp_path: Path) -> None:
+def test_new_folder_is_created_with_config_and_status(tmp_path: Path) -> None:
     with claim(tmp_path / "outputs" / "demo") as folder:
         assert folder.is_new and not folder.is_finished
         assert names(folder.path) == {".lock", "config.yaml", "status.json"}
@@ -56,7 +56,7 @@ def test_a_new_folder_is_made_with_its_parents_and_says_what_it_is(tmp_path: Pat
     assert (status["state"], status["pid"], status["run_id"]) == ("starting", os.getpid(), folder.run_id)
 
 
-def test_the_run_id_is_that_of_the_run_and_not_of_the_process(tmp_path: Path) -> None:
+def test_run_id_is_stable_across_attempts(tmp_path: Path) -> None:
     ids = []
     for name in ("a", "a", "b"):
         with claim(tmp_path / name) as folder:
@@ -67,7 +67,7 @@ def test_the_run_id_is_that_of_the_run_and_not_of_the_process(tmp_path: Path) ->
 # --- one process ------------------------------------------------------------------------------------------------------
 
 
-def test_a_second_claim_is_refused_and_names_the_holder(tmp_path: Path) -> None:
+def test_second_claim_is_rejected_and_names_the_holder(tmp_path: Path) -> None:
     with (
         claim(tmp_path / "demo"),
         pytest.raises(CheckpointError, match=f"demo is in use by process {os.getpid()} on .* since 20"),
@@ -89,7 +89,7 @@ time.sleep(60)
 
 
 @pytest.mark.parametrize("child", ["none", "fork"])
-def test_a_killed_process_gives_the_folder_back_even_if_a_child_lives_on(tmp_path: Path, child: str) -> None:
+def test_killed_process_releases_the_lock_even_if_a_child_survives(tmp_path: Path, child: str) -> None:
     command = [sys.executable, "-c", HOLD.format(config=CONFIG), str(tmp_path / "demo"), child]
     holder = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, process_group=0)
     try:
@@ -104,12 +104,12 @@ def test_a_killed_process_gives_the_folder_back_even_if_a_child_lives_on(tmp_pat
         holder.wait()
 
 
-def test_of_two_processes_that_start_together_one_runs(tmp_path: Path) -> None:
+def test_only_one_of_two_concurrent_claims_succeeds(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HOLD.format(config=CONFIG), str(tmp_path / "demo"), "none"]
-    both = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(2)]
-    while all(process.poll() is None for process in both):
+    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) for _ in range(2)]
+    while all(process.poll() is None for process in processes):
         time.sleep(0.02)
-    winner, loser = sorted(both, key=lambda process: process.poll() is not None)
+    winner, loser = sorted(processes, key=lambda process: process.poll() is not None)
     assert loser.returncode == 1 and loser.stderr is not None and winner.stdout is not None
     assert f"is in use by process {winner.pid}" in loser.stderr.read()
     assert winner.stdout.readline().strip() == str(winner.pid)
@@ -117,16 +117,16 @@ def test_of_two_processes_that_start_together_one_runs(tmp_path: Path) -> None:
     winner.wait()
 
 
-def test_a_reader_that_asks_for_a_moment_does_not_make_a_claim_fail(tmp_path: Path) -> None:
+def test_lock_probe_does_not_make_a_claim_fail(tmp_path: Path) -> None:
     claim(tmp_path / "demo").release()
-    reader = subprocess.Popen([sys.executable, "-c", ASK, str(tmp_path / "demo/.lock")], stdout=subprocess.PIPE)
+    reader = subprocess.Popen([sys.executable, "-c", PROBE_LOCK, str(tmp_path / "demo/.lock")], stdout=subprocess.PIPE)
     assert reader.stdout is not None
     reader.stdout.readline()
     claim(tmp_path / "demo").release()
     reader.wait()
 
 
-ASK = """
+PROBE_LOCK = """
 import fcntl, sys, time
 with open(sys.argv[1]) as lock:
     fcntl.flock(lock, fcntl.LOCK_SH)
@@ -135,28 +135,28 @@ with open(sys.argv[1]) as lock:
 """
 
 
-# --- what else may lie there ------------------------------------------------------------------------------------------
+# --- existing paths ---------------------------------------------------------------------------------------------------
 
 
-def test_a_file_in_the_place_of_the_folder_is_refused(tmp_path: Path) -> None:
+def test_file_at_the_folder_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "demo").write_text("notes")
     with pytest.raises(CheckpointError, match=r"demo is a file; choose another run\.name"):
         claim(tmp_path / "demo")
-    with pytest.raises(CheckpointError, match=r"since .*/demo is a file; choose another run\.output_dir"):
+    with pytest.raises(CheckpointError, match=r"because .*/demo is a file; choose another run\.output_dir"):
         check_usable(tmp_path / "demo" / "runs" / "micro")
 
 
 @pytest.mark.parametrize("content", [{"thesis.tex": "x"}, {"config.yaml": "a: 1"}, {".lock": "other program", "b": ""}])
-def test_a_folder_of_somebody_else_is_refused_and_left_alone(tmp_path: Path, content: dict[str, str]) -> None:
+def test_foreign_folder_is_rejected_and_unchanged(tmp_path: Path, content: dict[str, str]) -> None:
     (tmp_path / "demo").mkdir()
     for name, text in content.items():
         (tmp_path / "demo" / name).write_text(text)
-    with pytest.raises(CheckpointError, match="is no run folder and not empty"):
+    with pytest.raises(CheckpointError, match="not a run folder"):
         claim(tmp_path / "demo")
     assert {path.name: path.read_text() for path in (tmp_path / "demo").iterdir()} == content
 
 
-def test_an_empty_folder_is_taken(tmp_path: Path) -> None:
+def test_empty_folder_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "demo").mkdir()
     with claim(tmp_path / "demo") as folder:
         assert folder.is_new
@@ -165,7 +165,7 @@ def test_an_empty_folder_is_taken(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "left", [[], [".lock"], [".lock", "status.json"], [".lock", "status.json", ".config.yaml.partial"]]
 )
-def test_a_claim_that_was_killed_on_its_way_is_begun_again(tmp_path: Path, left: list[str]) -> None:
+def test_interrupted_claim_is_restarted(tmp_path: Path, left: list[str]) -> None:
     (tmp_path / "demo").mkdir()
     for name in left:
         (tmp_path / "demo" / name).write_text("")
@@ -173,7 +173,7 @@ def test_a_claim_that_was_killed_on_its_way_is_begun_again(tmp_path: Path, left:
         assert folder.is_new and names(folder.path) == {".lock", "config.yaml", "status.json"}
 
 
-def test_side_files_that_killed_writers_left_are_removed_and_nothing_else(tmp_path: Path) -> None:
+def test_only_leftover_temporary_files_are_removed(tmp_path: Path) -> None:
     claim(tmp_path / "demo").release()
     kept = ["final.pt", "rescue/update-1-sequence-1.pt", "checkpoints/epoch-0001/state.pt", "notes.partial", ".hidden"]
     left = [".final.pt.partial", "rescue/.x.pt.partial", "checkpoints/.epoch-0002.partial/state.pt"]
@@ -188,9 +188,9 @@ def test_side_files_that_killed_writers_left_are_removed_and_nothing_else(tmp_pa
 # --- one recipe -------------------------------------------------------------------------------------------------------
 
 
-def test_another_recipe_is_refused_with_the_differences_and_the_old_configuration_stays(tmp_path: Path) -> None:
+def test_different_recipe_is_rejected_with_the_differences(tmp_path: Path) -> None:
     claim(tmp_path / "demo").release()
-    with pytest.raises(CheckpointError, match=r"\n  lr: 0\.001 → 0\.003\ntake .* run\.name$"):
+    with pytest.raises(CheckpointError, match=r"\n  lr: 0\.001 → 0\.003\n.* run\.name$"):
         claim(tmp_path / "demo", config="optim:\n  lr: 0.003\n")
     assert (tmp_path / "demo/config.yaml").read_text() == CONFIG
     claim(tmp_path / "demo").release()
@@ -199,9 +199,9 @@ def test_another_recipe_is_refused_with_the_differences_and_the_old_configuratio
 BUDGET, LARGER = "training.total_tokens: 1000\n", "training.total_tokens: 2000\n"
 
 
-def test_another_budget_needs_extend(tmp_path: Path) -> None:
+def test_different_budget_requires_extend(tmp_path: Path) -> None:
     claim(tmp_path / "demo", config=BUDGET).release()
-    with pytest.raises(CheckpointError, match=r"1000 → 2000\ntake these .* choose another run\.name$"):
+    with pytest.raises(CheckpointError, match=r"1000 → 2000\n.* choose another run\.name$"):
         claim(tmp_path / "demo", config=LARGER)
     with pytest.raises(CheckpointError, match=r"choose another run\.name, or set training\.extend=true"):
         claim(tmp_path / "demo", config=LARGER, can_extend=lambda saved: True)
@@ -209,7 +209,7 @@ def test_another_budget_needs_extend(tmp_path: Path) -> None:
         assert not folder.is_new and (folder.path / "config.yaml").read_text() == BUDGET
 
 
-def test_a_finished_run_is_continued_to_a_larger_budget(tmp_path: Path) -> None:
+def test_finished_run_is_extended_to_a_larger_budget(tmp_path: Path) -> None:
     with claim(tmp_path / "demo", config=BUDGET) as folder:
         folder.write_result({"loss": 3.0})
         folder.write_status("finished", update=9, targets=90, total_targets=90)
@@ -224,9 +224,9 @@ def test_a_finished_run_is_continued_to_a_larger_budget(tmp_path: Path) -> None:
 # --- finished runs ----------------------------------------------------------------------------------------------------
 
 
-def test_a_finished_run_is_refused_by_default(tmp_path: Path) -> None:
+def test_finished_run_is_rejected_by_default(tmp_path: Path) -> None:
     finish(tmp_path / "demo")
-    with pytest.raises(CheckpointError, match=r"it is finished; set run\.on_finished=skip .* run\.on_finished=restart"):
+    with pytest.raises(CheckpointError, match=r"already finished.* run\.on_finished=skip .* run\.on_finished=restart"):
         claim(tmp_path / "demo")
 
 
@@ -238,21 +238,21 @@ def test_skip_gives_the_result_and_touches_nothing(tmp_path: Path, capsys: pytes
     after = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "demo").iterdir() if path.name != ".lock"}
     assert before == after
     tell_finished(tmp_path / "demo")
-    assert "demo: finished already (loss 3.2500); nothing to do" in capsys.readouterr().out
+    assert "demo: already finished (loss 3.2500)" in capsys.readouterr().out
 
 
-def test_a_finished_run_without_a_final_evaluation_says_how_to_get_one(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_finished_run_without_evaluation_suggests_evaluate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "result.json").write_text('{"loss": null}')
     tell_finished(tmp_path)
-    assert "finished already (without a final evaluation); nothing" in capsys.readouterr().out  # nor a state for one
+    output = capsys.readouterr().out
+    assert "without a final evaluation" in output and "llama-c4 evaluate" not in output  # no checkpoint to evaluate
     (tmp_path / "final.pt").touch()
     tell_finished(tmp_path)
-    assert "finished already (without a final evaluation; `llama-c4 evaluate` makes it)" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "without a final evaluation" in output and "llama-c4 evaluate" in output
 
 
-def test_restart_keeps_every_old_folder_and_says_where(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_restart_keeps_every_old_folder_and_logs_its_path(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ids = [finish(tmp_path / "demo", loss=1.0)]
     for _ in range(2):
         with claim(tmp_path / "demo", on_finished="restart") as folder:
@@ -260,32 +260,32 @@ def test_restart_keeps_every_old_folder_and_says_where(tmp_path: Path, capsys: p
             folder.write_result({"loss": 2.0})
             folder.write_status("finished", update=9, targets=90, total_targets=90)
             ids.append(folder.run_id)
-    places = [tmp_path / name for name in ("demo.old-1", "demo.old-2", "demo")]
-    assert [read_status(place)["run_id"] for place in places] == ids and len(set(ids)) == 3
+    folders = [tmp_path / name for name in ("demo.old-1", "demo.old-2", "demo")]
+    assert [read_status(path)["run_id"] for path in folders] == ids and len(set(ids)) == 3
     assert json.loads((tmp_path / "demo.old-1/result.json").read_text())["loss"] == 1.0
-    assert [line.rpartition(" ")[2] for line in capsys.readouterr().out.splitlines()] == [*map(str, places[:2])]
+    assert [line.rpartition(" ")[2] for line in capsys.readouterr().out.splitlines()] == [*map(str, folders[:2])]
 
 
-def test_restart_keeps_a_finished_run_of_another_recipe_too(tmp_path: Path) -> None:
+def test_restart_also_keeps_a_finished_run_with_a_different_recipe(tmp_path: Path) -> None:
     run_id = finish(tmp_path / "demo")
     with claim(tmp_path / "demo", config="optim:\n  lr: 0.003\n", on_finished="restart") as folder:
         assert folder.is_new
     assert read_status(tmp_path / "demo.old-1")["run_id"] == run_id
-    with pytest.raises(CheckpointError, match="another recipe"):  # which is not finished
+    with pytest.raises(CheckpointError, match="different recipe"):  # the new run is unfinished
         claim(tmp_path / "demo", on_finished="restart")
 
 
 @pytest.mark.parametrize("state", ["starting", "training", "evaluating", "interrupted", "failed", "diverged"])
 @pytest.mark.parametrize("on_finished", ["refuse", "skip", "restart"])
-def test_an_unfinished_run_is_continued_whatever_on_finished_says(tmp_path: Path, state: Any, on_finished: str) -> None:
+def test_unfinished_run_resumes_regardless_of_on_finished(tmp_path: Path, state: Any, on_finished: str) -> None:
     with claim(tmp_path / "demo") as folder:
         folder.write_status(state, update=3, targets=30, total_targets=90)
-    with claim(tmp_path / "demo", on_finished=on_finished) as again:
-        assert (again.run_id, again.is_new, again.is_finished) == (folder.run_id, False, False)
+    with claim(tmp_path / "demo", on_finished=on_finished) as resumed:
+        assert (resumed.run_id, resumed.is_new, resumed.is_finished) == (folder.run_id, False, False)
     assert names(tmp_path) == {"demo"}
 
 
-# --- what is written --------------------------------------------------------------------------------------------------
+# --- written files ----------------------------------------------------------------------------------------------------
 
 
 def record_start(folder: RunFolder, **changes: Any) -> None:
@@ -297,7 +297,7 @@ def lineage(folder: RunFolder) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder.path / "lineage.jsonl").read_text().splitlines()]
 
 
-def test_the_lineage_gets_a_line_a_start(tmp_path: Path) -> None:
+def test_lineage_has_one_line_per_attempt(tmp_path: Path) -> None:
     with claim(tmp_path / "demo") as folder:
         record_start(folder)
         record_start(
@@ -313,7 +313,7 @@ def test_the_lineage_gets_a_line_a_start(tmp_path: Path) -> None:
     assert second["machine_changes"] == ["runtime.threads: 2 → 8"] and second["extended"] is False
 
 
-def test_a_torn_line_of_the_lineage_is_cut(tmp_path: Path) -> None:
+def test_incomplete_lineage_line_is_truncated(tmp_path: Path) -> None:
     with claim(tmp_path / "demo") as folder:
         record_start(folder)
         with (folder.path / "lineage.jsonl").open("a") as file:
@@ -331,7 +331,7 @@ def test_status_is_written_at_each_change_and_not_at_each_call(tmp_path: Path) -
         assert (read_status(folder.path)["state"], read_status(folder.path)["update"]) == ("evaluating", 99)
 
 
-def test_a_reader_always_finds_a_whole_status(tmp_path: Path) -> None:
+def test_concurrent_reader_always_sees_a_complete_status(tmp_path: Path) -> None:
     states = ["training", "evaluating"]
     with claim(tmp_path / "demo") as folder:
         folder.write_status("training", update=0, targets=0, total_targets=1)
@@ -358,7 +358,7 @@ def test_json_files_are_strict(tmp_path: Path) -> None:
         assert not list(folder.path.glob(".*.partial"))
 
 
-def test_best_json_goes_when_nothing_is_best(tmp_path: Path) -> None:
+def test_best_json_is_removed_when_there_is_no_best(tmp_path: Path) -> None:
     with claim(tmp_path / "demo") as folder:
         folder.write_best({"loss": 3.1, "update": 40})
         assert json.loads((folder.path / "best.json").read_text())["loss"] == 3.1
@@ -366,7 +366,7 @@ def test_best_json_goes_when_nothing_is_best(tmp_path: Path) -> None:
         assert not (folder.path / "best.json").exists()
 
 
-def test_a_failed_run_tells_its_own_reason_even_if_the_status_cannot_be_written(tmp_path: Path) -> None:
+def test_status_write_error_is_ignored_for_a_failed_run(tmp_path: Path) -> None:
     with claim(tmp_path / "demo") as folder:
         (folder.path / ".status.json.partial").mkdir()  # opening it for writing fails, for root too
         with pytest.raises(TrainingError, match=r"status\.json: cannot be written"):
@@ -375,7 +375,7 @@ def test_a_failed_run_tells_its_own_reason_even_if_the_status_cannot_be_written(
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"state": "finished"}'])
-def test_an_edited_status_is_refused_by_name(tmp_path: Path, text: str) -> None:
+def test_edited_status_is_rejected_with_its_path(tmp_path: Path, text: str) -> None:
     claim(tmp_path / "demo").release()
     (tmp_path / "demo/status.json").write_text(text)
     with pytest.raises(CheckpointError, match=r"demo/status\.json"):
