@@ -1,1 +1,1 @@
-"""A run, from its configuration to its result."""
+"""Build, train, resume, load and export a run."""

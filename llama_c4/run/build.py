@@ -1,4 +1,4 @@
-"""The stream, model and engine of a run, made from its configuration; what cannot run here is refused."""
+"""Build a run's runtime, data stream, model and engine from its config, and reject what this machine cannot run."""
 
 from __future__ import annotations
 
@@ -59,18 +59,22 @@ from llama_c4.training_plan import TrainingPlan, Update
 
 Engine = SyncEngine | FullBatchEngine | PackedEngine
 
-GRAPHED_TARGETS = 2**14
-"""Targets that go through the layers at once, up to which `runtime.cuda_graph=auto` takes the host for the limit.
+CUDA_GRAPH_MAX_TARGETS = 2**14
+"""Largest number of targets per forward pass for which `runtime.cuda_graph=auto` assumes that launch overhead
+dominates.
 
-A compiled micro-step of 20m is 318 launches, which took one core 7 ms. An H200 that trains 1.9 million targets a
-second, as is forecast, does 13,000 in that time. Larger models give it more to do with a launch; where the host is not
-the limit, a graph costs next to nothing.
+A compiled micro-step of the 20m model has 318 kernel launches, which took 7 ms on one core. An H200 at the forecast 1.9
+million targets per second processes 13,000 targets in that time. Larger models do more work per launch, and a CUDA
+graph costs almost nothing when the run is not launch-bound.
 """
 
 
 def micro_batch_size(config: RunConfig, ranks: Ranks = ALONE) -> int:
-    """Sequences of one forward pass: smaller than `training.micro_batch_size` where an update has fewer, or would leave
-    ranks without work; but not in a full-batch run, whose micro-batches are part of its recipe."""
+    """Return the number of sequences per forward pass on one rank.
+
+    This is `training.micro_batch_size`, capped at a rank's share of the batch. Full-batch runs are not capped, because
+    their micro-batch size is part of the recipe.
+    """
     if isinstance(config.trainer, FullBatchConfig):
         return config.training.micro_batch_size
     batch = config.training.batch_tokens // config.model.context_length
@@ -78,8 +82,7 @@ def micro_batch_size(config: RunConfig, ranks: Ranks = ALONE) -> int:
 
 
 def micro_step_blocks(config: RunConfig, ranks: Ranks = ALONE) -> int:
-    """Positions of the stream that one full micro-step takes: those of all ranks, and of all workers where one stream
-    is dealt out."""
+    """Count the sequences that a full micro-step reads, over all ranks and all workers that split the stream."""
     return micro_batch_size(config, ranks) * ranks.size * dealt_workers(config.topology)
 
 
@@ -116,14 +119,14 @@ def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
     """Resolve `runtime.cuda_graph=auto`: use graphs where kernel launches would limit throughput."""
     if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or runtime.ranks.size > 1:
         return runtime
-    at_once = micro_batch_size(config) * config.model.context_length
+    targets_per_forward = micro_batch_size(config) * config.model.context_length
     if runtime.batch_workers:
-        at_once *= num_workers(config.topology) or 1
-    return replace(runtime, cuda_graph=at_once <= GRAPHED_TARGETS and not any(unrecordable(config)))
+        targets_per_forward *= num_workers(config.topology) or 1
+    return replace(runtime, cuda_graph=targets_per_forward <= CUDA_GRAPH_MAX_TARGETS and not any(unrecordable(config)))
 
 
 def stream_of(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime: Runtime) -> BlockStream:
-    """The training stream, dealt out or repeated for packed workers. Raises DataError where the cache is too small."""
+    """Build the training stream for this rank or for packed workers. Raises DataError if the cache is too small."""
     topology, seed, ranks = config.topology, data_seed(config.runtime), runtime.ranks
     open_stream = partial(
         build_stream,
@@ -139,27 +142,26 @@ def stream_of(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime:
         stream = open_stream(seed=single(seed))
         if ranks.size == 1:
             return stream
-        own, length = micro_batch_size(config, ranks), config.model.context_length
-        return RankStream(stream, rank=ranks.rank, micro_batch_size=own, context_length=length)
+        size, length = micro_batch_size(config, ranks), config.model.context_length
+        return RankStream(stream, rank=ranks.rank, micro_batch_size=size, context_length=length)
     if topology.streams == "separate":
-        return SeparateStreams([open_stream(seed=own) for own in entries(seed, topology.num_workers)])
+        return SeparateStreams([open_stream(seed=worker_seed) for worker_seed in entries(seed, topology.num_workers)])
     stream = open_stream(seed=single(seed))
     return (SplitStream if topology.streams == "split" else SharedStream)(stream, topology.num_workers)
 
 
 def trained_cache_of(config: RunConfig, identity: str | None, *, state: Path) -> TokenCache:
-    """The cache that a state was trained on, or one that was extended from it; its identity alone decides.
+    """Open the token cache that a checkpoint was trained on, or an extension of that cache.
 
     Args:
-        config: Says where the cache lies, and how it was made.
-        identity: That of the cache, as the state has it; where none is known, None or empty, any will do that was made
-            with the same settings.
-        state: For the message.
+        config: Gives the cache's location and preparation settings.
+        identity: The cache identity in the checkpoint. If None or empty, any cache with the same settings is accepted.
+        state: The checkpoint's path, used to locate the cache and in error messages.
     Raises:
-        DataError: No cache lies there, or it is incomplete or damaged, or without an identity another one.
-        CheckpointError: Another one lies there.
+        DataError: The cache is missing, incomplete or corrupt, or `identity` is unknown and the settings differ.
+        CheckpointError: The cache has a different identity.
     """
-    cache = TokenCache.open(_cache_folder(config, state))
+    cache = TokenCache.open(_find_cache_folder(config, state))
     if not identity:
         check_cache(cache, config.data, vocab_size=config.model.vocab_size)
         return cache
@@ -167,62 +169,67 @@ def trained_cache_of(config: RunConfig, identity: str | None, *, state: Path) ->
         return cache
     listed = "".join(f"\n  {d}" for d in cache_differences(cache, config.data, vocab_size=config.model.vocab_size))
     raise CheckpointError(
-        f"{state}: was trained on the token cache {identity[:16]}…, and {cache.path} is another one, "
-        f"{cache.identity[:16]}…{listed and ', made with other settings:'}{listed}\n"
-        f"set data.cache_dir to the one that it was trained on{_remake(config)}"
+        f"{state}: trained on token cache {identity[:16]}…, but {cache.path} is cache "
+        f"{cache.identity[:16]}…{listed and ', prepared with different settings:'}{listed}\n"
+        f"Set data.cache_dir to the cache used for training{_format_rebuild_hint(config)}"
     )
 
 
-def _cache_folder(config: RunConfig, state: Path) -> Path:
-    """Where the cache lies: in the working folder, or else in the one from which the run was started."""
-    place, run, own = Path(config.data.cache_dir), run_folder_of(state), run_folder(config)
-    if place.exists() or run is None or own.is_absolute() or run.absolute().parts[-len(own.parts) :] != own.parts:
-        return place
-    beside = run.absolute().parents[len(own.parts) - 1] / place
-    return beside if beside.exists() else place
+def _find_cache_folder(config: RunConfig, checkpoint: Path) -> Path:
+    """Resolve `data.cache_dir` relative to the working directory or, failing that, to the run's launch directory."""
+    cache_dir, run_dir, configured = Path(config.data.cache_dir), run_folder_of(checkpoint), run_folder(config)
+    if (
+        cache_dir.exists()
+        or run_dir is None
+        or configured.is_absolute()
+        or run_dir.absolute().parts[-len(configured.parts) :] != configured.parts
+    ):
+        return cache_dir
+    in_launch_dir = run_dir.absolute().parents[len(configured.parts) - 1] / cache_dir
+    return in_launch_dir if in_launch_dir.exists() else cache_dir
 
 
-def _remake(config: RunConfig) -> str:
-    """How to make the cache of a configuration in another folder; nothing where it cannot be typed."""
+def _format_rebuild_hint(config: RunConfig) -> str:
+    """Format the command that rebuilds the cache elsewhere, or "" if the config cannot be written as overrides."""
     try:
         overrides = overrides_of(config)
     except ConfigError:
         return ""
-    place = override("data.cache_dir", f"{config.data.cache_dir}-again")
-    words = shlex.join([*(o for o in overrides if not o.startswith("data.cache_dir=")), place])
-    return f"; if it is gone, this makes it again in another folder:\n  llama-c4 prepare {words}"
+    cache_override = override("data.cache_dir", f"{config.data.cache_dir}-again")
+    args = shlex.join([*(o for o in overrides if not o.startswith("data.cache_dir=")), cache_override])
+    return f"; if it was deleted, prepare it again in another folder:\n  llama-c4 prepare {args}"
 
 
 def model_of(config: RunConfig, runtime: Runtime) -> LanguageModel:
-    """The model with the initial weights of the run's seed.
+    """Build the model and initialize its weights from the run's seed.
 
     Raises:
-        ConfigError: attention that cannot run here.
+        ConfigError: The attention backend is not available.
     """
     seed = entries(config.runtime.seed, 1)[0]
     if isinstance(config.model, SpeedrunConfig):
-        model: LanguageModel = build_speedrun(config.model, seed=seed, **_forms_of(config, runtime))
+        model: LanguageModel = build_speedrun(config.model, seed=seed, **_resolve_model_options(config, runtime))
     else:
-        model = build_model(config.model, seed=seed, **_forms_of(config, runtime))
+        model = build_model(config.model, seed=seed, **_resolve_model_options(config, runtime))
     model.recompute = config.runtime.recompute
     return model
 
 
 def packed_model_of(config: RunConfig, runtime: Runtime, *, workers: int | None) -> Llama:
-    """A model of N workers, each with the initial weights of its seed; an ordinary one without a number.
+    """Build a model of `workers` packed workers, each initialized from its seed, or a single model for None.
 
     Raises:
-        ConfigError: attention that cannot run here, or no Llama.
+        ConfigError: The attention backend is not available, or the architecture is not Llama.
     """
     seed = config.runtime.seed if workers is not None else entries(config.runtime.seed, 1)[0]
-    sizes = llama_only(config.model, "a packed topology")
-    model = build_model(sizes, seed=seed, num_workers=workers, **_forms_of(config, runtime))
+    model_config = llama_only(config.model, "a packed topology")
+    model = build_model(model_config, seed=seed, num_workers=workers, **_resolve_model_options(config, runtime))
     model.recompute = config.runtime.recompute
     return model
 
 
-def _forms_of(config: RunConfig, runtime: Runtime) -> dict[str, Any]:
-    """How and where a model computes, as the functions that build one take it."""
+def _resolve_model_options(config: RunConfig, runtime: Runtime) -> dict[str, Any]:
+    """Resolve the device, dtypes and backends to keyword arguments for the model builders."""
     attention = config.runtime.attention
     if attention == "auto" and config.runtime.deterministic:
         attention = "reference"  # not every fused kernel has a deterministic backward
@@ -236,10 +243,10 @@ def _forms_of(config: RunConfig, runtime: Runtime) -> dict[str, Any]:
 
 
 def engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
-    """Model, optimizer and engine, before the first update.
+    """Build the model, optimizer and training engine in their initial state.
 
     Raises:
-        ConfigError: a topology, attention or kernel that cannot be had.
+        ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
     if isinstance(config.topology, PackedConfig):
         return packed_engine_of(config, config.topology, runtime, plan)
@@ -248,8 +255,8 @@ def engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine
     grad_clip, size = single(config.optim.grad_clip), micro_batch_size(config, runtime.ranks)
     shape = (size, config.model.context_length)
     if not isinstance(config.trainer, FullBatchConfig):
-        kind = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
-        return kind(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
+        engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
+        return engine_class(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=shape)
     num_micro_batches = -(-plan.batch_blocks // size)
     return (GraphedFullBatchEngine if runtime.cuda_graph else FullBatchEngine)(
         model,
@@ -265,10 +272,10 @@ def engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine
 def packed_engine_of(
     config: RunConfig, packed: PackedConfig, runtime: Runtime, plan: TrainingPlan, *, lrs: WorkerLrs | None = None
 ) -> PackedEngine:
-    """The engine of packed workers; without `lrs` all follow one schedule, each from its own peak.
+    """Build the engine for packed workers. Without `lrs`, each worker follows the schedule from its own peak rate.
 
     Raises:
-        ConfigError: a topology, attention or kernel that cannot be had.
+        ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
     topology = build_topology(packed)
     arena = Arena(packed_model_of(config, runtime, workers=packed.num_workers))
@@ -277,7 +284,7 @@ def packed_engine_of(
         LocalOptimizers(config.optim, arena, decayed=arena.layout.decayed, kernel=runtime.optimizer_kernel),
         runtime,
         topology=topology,
-        gamma=_gamma(packed.adaptive_consensus, plan, lr_of(config.optim, config.lr_schedule, plan)),
+        gamma=_build_gamma_schedule(packed.adaptive_consensus, plan, lr_of(config.optim, config.lr_schedule, plan)),
         scheme=packed.scheme,
         is_mixing=packed.name != "identity",
         lrs=lrs or worker_lrs(config.optim, packed.num_workers),
@@ -287,17 +294,17 @@ def packed_engine_of(
     )
 
 
-def _gamma(
+def _build_gamma_schedule(
     adaptive: AdaptiveConsensusConfig | None, plan: TrainingPlan, lr: Callable[[Update], float]
 ) -> Callable[[int], float]:
-    """Zero-based update → strength of its mixing."""
+    """Return the function from a zero-based update index to the gossip mixing strength."""
     if adaptive is None:
         return lambda update: 1.0
     return AdaptiveConsensus(adaptive, num_updates=plan.num_updates, lr=lambda index: lr(plan.update(index)))
 
 
 def which_of(topology: TopologyConfig, evaluation: EvaluationConfig) -> Which:
-    """Whose losses a validation tells: the mean's, and the workers' where wanted; with identity, the workers' alone."""
+    """Select the models to validate: the mean model and, if requested, each worker. Without mixing, only workers."""
     if not isinstance(topology, PackedConfig):
         return Which()
     is_mixing = topology.name != "identity"
@@ -305,24 +312,25 @@ def which_of(topology: TopologyConfig, evaluation: EvaluationConfig) -> Which:
 
 
 def tuned_for(config: RunConfig, runtime: Runtime) -> str:
-    """What speed and the best machine settings depend on: processor or card, torch, shape, batch and precision."""
-    found = hardware(runtime.device)
-    device = f"{found['usable_cores']} cores of {found['cpu']}" if found["gpu"] is None else found["gpu"]["name"]
+    """Describe what tuned settings depend on: the CPU or GPU, torch version, model shape, batch size and precision.
+
+    The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
+    """
+    machine = hardware(runtime.device)
+    device = (
+        f"{machine['usable_cores']} cores of {machine['cpu']}" if machine["gpu"] is None else machine["gpu"]["name"]
+    )
     return ", ".join((device, f"torch {torch.__version__}", tuned_recipe(config), runtime.precision))
 
 
 def check_tuning(config: RunConfig, runtime: Runtime) -> None:
-    """Refuse settings that were tuned elsewhere, or for something else.
-
-    Raises:
-        ConfigError: Naming what differs.
-    """
-    if (wanted := config.runtime.tuned_for) is not None and wanted != (found := tuned_for(config, runtime)):
-        theirs, ours = wanted.split(", "), found.split(", ")
-        if len(theirs) == len(ours):  # then what they share need not be told
-            differing = [(a, b) for a, b in zip(theirs, ours, strict=True) if a != b]
-            wanted, found = (", ".join(side) for side in zip(*differing, strict=True))
+    """Raise ConfigError if the runtime settings were tuned for a different machine or recipe."""
+    if (tuned := config.runtime.tuned_for) is not None and tuned != (current := tuned_for(config, runtime)):
+        tuned_fields, current_fields = tuned.split(", "), current.split(", ")
+        if len(tuned_fields) == len(current_fields):  # report only the fields that differ
+            differing = [(a, b) for a, b in zip(tuned_fields, current_fields, strict=True) if a != b]
+            tuned, current = (", ".join(side) for side in zip(*differing, strict=True))
         raise ConfigError(
-            f"runtime=tuned was found for {wanted}, and this run is for {found}; tune again with "
-            "`llama-c4 benchmark` and the settings of this run, or take runtime=auto"
+            f"runtime=tuned was tuned for {tuned}, but this run uses {current}. Run `llama-c4 benchmark` "
+            "with this run's settings, or use runtime=auto."
         )

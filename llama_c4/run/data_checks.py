@@ -1,10 +1,9 @@
-"""Before a run: whether it is finished, its prepared tokens, or every reason why they would not do. No torch."""
+"""Checks before a run starts: whether it has finished, and whether its token cache fits. Does not import torch."""
 
 from __future__ import annotations
 
 import re
 import shlex
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -33,33 +32,46 @@ from llama_c4.data.cache_match import (
     taken_on_trust,
 )
 from llama_c4.data.cache_summary import split_warnings
+from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import last_extensible_target
 from llama_c4.run.estimate import plan_of
 from llama_c4.run.loggers import check_loggers
 from llama_c4.runtime.torchrun_env import own_place
 from llama_c4.training_plan import TrainingPlan
 
-TOTAL = "training.total_tokens"
-ANEW = "; then this prepares it: "
-NEEDLESS = ("optim", "lr_schedule", "runtime", "evaluation", "dynamics", "logging", "logger", "run.", "training.rescue")
-"""How words begin that have no part in what a run reads."""
+logger = get_logger(__name__)
+
+TOTAL_TOKENS_KEY = "training.total_tokens"
+PREPARE_HINT = "; then prepare it with: "
+NON_DATA_PREFIXES = (
+    "optim",
+    "lr_schedule",
+    "runtime",
+    "evaluation",
+    "dynamics",
+    "logging",
+    "logger",
+    "run.",
+    "training.rescue",
+)
+"""Prefixes of the overrides that normally do not affect which tokens a run reads."""
 
 
 @dataclass(frozen=True)
 class Prepared:
-    """What a run goes through and what it reads."""
+    """A run's training plan and its validated token cache."""
 
     plan: TrainingPlan
     cache: TokenCache
 
 
-def is_finished(config: RunConfig, place: Path) -> bool:
-    """Whether a folder holds this very run, finished; changes nothing. Raises CheckpointError where it may not run."""
-    check_usable(place)
-    if not (place / CONFIG_FILE).exists():
+def is_finished(config: RunConfig, folder: Path) -> bool:
+    """Check, without writing, if the run has finished in `folder`. Raises CheckpointError if it cannot run there."""
+    check_usable(folder)
+    if not (folder / CONFIG_FILE).exists():
         return False
     return check_same_run(
-        place,
+        folder,
         lambda saved: recipe_differences(load_config(saved), config),
         on_finished=config.run.on_finished,
         extend=config.training.extend,
@@ -68,20 +80,20 @@ def is_finished(config: RunConfig, place: Path) -> bool:
 
 
 def can_extend(saved: Path, config: RunConfig) -> bool:
-    """Whether the run of a config.yaml could go on to the budget of another configuration of its recipe."""
+    """Check whether the run with a saved config.yaml can be extended to the budget of `config`."""
     try:
-        former = load_config(saved, ["training.extend=true"])
+        saved_config = load_config(saved, ["training.extend=true"])
     except ConfigError:
         return False
-    total, batch = plan_of(former).total_targets, former.training.batch_tokens
+    total, batch = plan_of(saved_config).total_targets, saved_config.training.batch_tokens
     has_decayed = (saved.parent / RESULT_FILE).exists() and total != last_extensible_target(
-        former.lr_schedule, batch_tokens=batch, total_targets=total
+        saved_config.lr_schedule, batch_tokens=batch, total_targets=total
     )
     return total < plan_of(config).total_targets and not has_decayed
 
 
 def is_done(config: RunConfig) -> bool:
-    """Whether nothing is left to do of a run; why another one cannot start is told later."""
+    """Check whether a run has finished and will not be restarted. Errors are reported when the run starts."""
     try:
         return config.run.on_finished != "restart" and is_finished(config, run_folder(config))
     except UserError:
@@ -89,33 +101,32 @@ def is_done(config: RunConfig) -> bool:
 
 
 def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
-    """The plan of a run and the token cache that can feed all of it.
+    """Build a run's training plan and open a token cache that is large enough for it.
 
     Args:
-        config: Of the run.
-        overrides: What it was composed of, for the commands in messages.
+        overrides: The overrides that produced `config`, used for the commands that error messages suggest.
     Raises:
-        ConfigError: As `plan_of` and `check_loggers`.
-        DataError: As `cache_of`, or the cache is too small. Names the command that prepares what is missing.
+        ConfigError: The plan or the logger settings are invalid.
+        DataError: The cache is unusable or too small. The message gives the command that prepares it.
     """
     check_loggers(config.logging)
     plan = plan_of(config)
-    # As a user types them: jobs of a sweep have signs and quotes of Hydra's grammar.
-    words = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(word)) for word in overrides]
-    command = _prepare(words)
+    # Remove the `+` prefixes and quotes that sweeps add, so that suggested commands look hand-typed.
+    args = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(arg)) for arg in overrides]
+    command = _join_prepare_command(args)
     try:
-        work = Prepared(plan, _enough(config, plan, words, command=command))
+        inputs = Prepared(plan, _open_sufficient_cache(config, plan, args, command=command))
     except DataError as error:
-        is_other = OTHER_SETTINGS in str(error)
-        way = preparation(words, {"data.cache_dir": _place_beside(config)} if is_other else {})
-        raise DataError(str(error).replace(command, way)) from None
-    typed = {word.partition("=")[0] for word in words}
-    if typed & {"data.files", "data.tokenizer"} or "data.cache_dir" not in typed:  # the folder alone: as it is
-        for line in taken_on_trust(work.cache, config.data):
+        is_mismatch = OTHER_SETTINGS in str(error)
+        suggestion = preparation(args, {"data.cache_dir": _suggest_cache_dir(config)} if is_mismatch else {})
+        raise DataError(str(error).replace(command, suggestion)) from None
+    keys = {arg.partition("=")[0] for arg in args}
+    if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:  # a bare cache_dir is used as is
+        for line in taken_on_trust(inputs.cache, config.data):
             _tell(line)
-    for warning in split_warnings(work.cache):
-        _tell(f"warning: {warning}")
-    return work
+    for warning in split_warnings(inputs.cache):
+        _tell(warning)
+    return inputs
 
 
 def _drop_plus(text: str) -> str:
@@ -124,88 +135,89 @@ def _drop_plus(text: str) -> str:
 
 
 @cache
-def _tell(line: str) -> None:
-    """Once, however many runs of a sweep it is about, and by the first of the processes that train one model."""
+def _tell(message: str) -> None:
+    """Log a warning once per process, even if it applies to many runs of a sweep, and only on rank 0."""
     if own_place().rank == 0:
-        print(line, file=sys.stderr, flush=True)
+        logger.warning(message)
 
 
-def _place_beside(config: RunConfig) -> str:
-    """A folder beside that of another cache, which is free or holds the cache of this configuration."""
+def _suggest_cache_dir(config: RunConfig) -> str:
+    """Return the first of CACHE_DIR-2, CACHE_DIR-3, … that is unused or already holds this config's cache."""
     number = 1
     while True:
-        place = f"{config.data.cache_dir}-{(number := number + 1)}"
+        cache_dir = f"{config.data.cache_dir}-{(number := number + 1)}"
         with suppress(DataError):
-            if Path(place).exists():
-                check_cache(TokenCache.open(place), config.data, vocab_size=config.model.vocab_size)
-            return place
+            if Path(cache_dir).exists():
+                check_cache(TokenCache.open(cache_dir), config.data, vocab_size=config.model.vocab_size)
+            return cache_dir
 
 
-def _prepare(words: list[str]) -> str:
-    return shlex.join(["llama-c4", "prepare", *words])
+def _join_prepare_command(overrides: list[str]) -> str:
+    return shlex.join(["llama-c4", "prepare", *overrides])
 
 
-def preparation(words: Sequence[str], changes: Mapping[str, Any]) -> str:
-    """The command that prepares the cache of a run, with some of its keys changed.
+def preparation(overrides: Sequence[str], changes: Mapping[str, Any]) -> str:
+    """Format the `llama-c4 prepare` command for a run's cache, with some settings changed.
 
     Args:
-        words: Overrides of the run, as typed.
-        changes: Dotted key → value.
+        overrides: The run's command-line overrides.
+        changes: Dotted key → new value.
     """
-    kept = [word for word in _needed([*words]) if word.partition("=")[0] not in changes]
-    more = [override(key, value) for key, value in changes.items()]
+    kept = [arg for arg in _select_data_overrides([*overrides]) if arg.partition("=")[0] not in changes]
+    changed = [override(key, value) for key, value in changes.items()]
     if "data.cache_dir" not in changes:
-        return _prepare([*kept, *more])
-    # In another folder lies no cache yet that would describe itself.
-    told = [word.lstrip("+") for word in words_of_cache(words)]
-    told = [word for word in told if word.partition("=")[0] not in changes]
-    wanted = compose_config([*kept, *told, *more])
-    for word in told:
-        fewer = [other for other in told if other != word]
+        return _join_prepare_command([*kept, *changed])
+    # The new folder has no cache to read defaults from, so spell out the old cache's settings that are needed.
+    cache_settings = [arg.lstrip("+") for arg in words_of_cache(overrides)]
+    cache_settings = [arg for arg in cache_settings if arg.partition("=")[0] not in changes]
+    expected = compose_config([*kept, *cache_settings, *changed])
+    for arg in cache_settings:
+        reduced = [other for other in cache_settings if other != arg]
         with suppress(ConfigError):
-            told = fewer if compose_config([*kept, *fewer, *more]) == wanted else told
-    return _prepare([*kept, *told, *more])
+            cache_settings = reduced if compose_config([*kept, *reduced, *changed]) == expected else cache_settings
+    return _join_prepare_command([*kept, *cache_settings, *changed])
 
 
-def _needed(words: list[str]) -> list[str]:
-    """Overrides of a run without those that change nothing of its tokens, of a repeated key the last one."""
-    words = [*{word if word.startswith("--") else word.partition("=")[0]: word for word in words}.values()]
-    fewer = [word for word in words if not word.startswith(NEEDLESS)]
+def _select_data_overrides(overrides: list[str]) -> list[str]:
+    """Drop the overrides that do not affect the run's tokens, and keep only the last value of a repeated key."""
+    overrides = [*{arg if arg.startswith("--") else arg.partition("=")[0]: arg for arg in overrides}.values()]
+    reduced = [arg for arg in overrides if not arg.startswith(NON_DATA_PREFIXES)]
     try:
-        configs = [compose_config(each) for each in (words, fewer)]
-        needs = [(config.data, config.model, plan_of(config).total_blocks) for config in configs]
-    except ConfigError:  # one needs another, or a sweep's file all that it varies
-        return words
-    return fewer if needs[0] == needs[1] else words
+        configs = [compose_config(candidate) for candidate in (overrides, reduced)]
+        requirements = [(config.data, config.model, plan_of(config).total_blocks) for config in configs]
+    except ConfigError:  # a dropped override is required by another override or by a sweep file
+        return overrides
+    return reduced if requirements[0] == requirements[1] else overrides
 
 
-def _enough(config: RunConfig, plan: TrainingPlan, overrides: Sequence[str], *, command: str) -> TokenCache:
-    """The cache of a run. Raises DataError as `prepared`."""
+def _open_sufficient_cache(
+    config: RunConfig, plan: TrainingPlan, overrides: Sequence[str], *, command: str
+) -> TokenCache:
+    """Open the run's cache. Raises DataError if it is unusable or too small for the plan."""
     cache = cache_of(config, command=command)
-    fault = capacity_fault(
+    error = capacity_fault(
         cache,
         config.data,
         needed_blocks=plan.total_blocks,
         context_length=config.model.context_length,
         num_workers=dealt_workers(config.topology),
-        budget=" ".join([*_other_budgets(overrides), TOTAL]),
-        budget_times=_budget_times(overrides, plan.total_targets),
+        budget=" ".join([*_build_budget_resets(overrides), TOTAL_TOKENS_KEY]),
+        budget_times=_compute_budget_multiplier(overrides, plan.total_targets),
         command=partial(preparation, overrides),
     )
-    if fault is not None:
-        raise DataError(fault)
+    if error is not None:
+        raise DataError(error)
     return cache
 
 
 def cache_of(config: RunConfig, *, command: str | None = None) -> TokenCache:
-    """The prepared cache, checked to be the one that the configuration describes.
+    """Open the token cache and check that it matches the config.
 
     Args:
-        config: Of the run.
-        command: That prepares it, for messages.
+        command: The command that prepares the cache, for error messages.
     Raises:
-        DataError: It is missing, incomplete, damaged, of another source, tokenizer or vocabulary, or ends its documents
-            with another token than the model expects.
+        DataError: The cache is missing, incomplete or corrupt, or its source, tokenizer, vocabulary or document
+            separator differs from the config.
     """
     try:
         cache = TokenCache.open(Path(config.data.cache_dir), command=command)
@@ -213,20 +225,20 @@ def cache_of(config: RunConfig, *, command: str | None = None) -> TokenCache:
     except DataError as error:
         if command is None or command in str(error):
             raise
-        raise DataError(f"{error}{ANEW}{command}") from None
-    check_document_token(cache, config.model)  # another cache would be no way out
+        raise DataError(f"{error}{PREPARE_HINT}{command}") from None
+    check_document_token(cache, config.model)  # preparing the cache again would not fix this error
     return cache
 
 
-def _budget_times(overrides: Sequence[str], total: int) -> Fraction | int:
-    """How often a budget counts that is typed behind the overrides of a run: a control takes it for the other run's."""
-    if not any(word.lstrip("+").startswith("control=") for word in overrides):
+def _compute_budget_multiplier(overrides: Sequence[str], total: int) -> Fraction | int:
+    """Return the run's budget per token of a `training.total_tokens` override, which a `control=` choice may scale."""
+    if not any(arg.lstrip("+").startswith("control=") for arg in overrides):
         return 1
-    budget = [*_other_budgets(overrides), f"{TOTAL}={total}"]
+    budget = [*_build_budget_resets(overrides), f"{TOTAL_TOKENS_KEY}={total}"]
     return Fraction(compose_config([*overrides, *budget]).training.total_tokens or total, total)
 
 
-def _other_budgets(overrides: Sequence[str]) -> list[str]:
-    """What takes back the budgets that are typed otherwise than in targets."""
-    typed = {word.lstrip("+").partition("=")[0] for word in overrides}
-    return [f"{key}=null" for key in ALTERNATIVES["the budget"] if key in typed and key != TOTAL]
+def _build_budget_resets(overrides: Sequence[str]) -> list[str]:
+    """Return the overrides that unset any budget given by a key other than `training.total_tokens`."""
+    keys = {arg.lstrip("+").partition("=")[0] for arg in overrides}
+    return [f"{key}=null" for key in ALTERNATIVES["the budget"] if key in keys and key != TOTAL_TOKENS_KEY]

@@ -1,4 +1,4 @@
-"""What a run will do and take, from its configuration alone: its updates, and the memory of its tensors. No torch."""
+"""Derive a run's training plan and memory estimate from its config. Does not import torch."""
 
 from __future__ import annotations
 
@@ -27,14 +27,15 @@ from llama_c4.model.accounting import (
 from llama_c4.optim.momentum_schedule import check_events
 from llama_c4.training_plan import TrainingPlan, build_plan
 
-_build_plan = cache(build_plan)  # checks and forecasts ask for that of a run again and again
+_build_plan = cache(build_plan)  # checks and forecasts request the same plan repeatedly
 
 
 def plan_of(config: RunConfig) -> TrainingPlan:
-    """Every update of the run.
+    """Build and validate the run's training plan.
 
     Raises:
-        ConfigError: budget, epochs and batch do not fit, or something waits for an update or epoch that does not come.
+        ConfigError: The budget, epochs and batch size are inconsistent, or a setting refers to an update or epoch that
+            the run never reaches.
     """
     plan = updates_of(config)
     check_events(config.optim, num_updates=plan.num_updates)
@@ -43,10 +44,10 @@ def plan_of(config: RunConfig) -> TrainingPlan:
 
 
 def updates_of(config: RunConfig) -> TrainingPlan:
-    """As `plan_of`, for a benchmark, whose few updates need not come to what the whole run waits for.
+    """Build the training plan without checking scheduled events, which a short benchmark need not reach.
 
     Raises:
-        ConfigError: budget, epochs and batch do not fit.
+        ConfigError: The budget, epochs and batch size are inconsistent.
     """
     plan = _build_plan(
         config.training,
@@ -54,38 +55,38 @@ def updates_of(config: RunConfig) -> TrainingPlan:
         context_length=config.model.context_length,
         num_workers=dealt_workers(config.topology),
     )
-    odd = next((end for end in plan.boundaries if end % plan.batch_blocks), None)
-    if takes_whole_set(config.data, config.training) and odd is not None:
+    misaligned = next((end for end in plan.boundaries if end % plan.batch_blocks), None)
+    if takes_whole_set(config.data, config.training) and misaligned is not None:
         fixed = config.data.fixed_tokens
         raise ConfigError(
-            f"an epoch ends after {odd * plan.context_length} targets, inside a pass over data.fixed_tokens={fixed}, "
-            f"and the update there would not be one over the whole set; set training.epoch_tokens and "
-            f"training.total_tokens to multiples of {fixed}"
+            f"data.fixed_tokens={fixed}: an epoch ends after {misaligned * plan.context_length} targets, in the middle "
+            f"of a pass, so that update would not cover the whole fixed set. Set training.epoch_tokens and "
+            f"training.total_tokens to multiples of {fixed}."
         )
     return plan
 
 
 def check_job(config: RunConfig) -> None:
-    """What can be told of a job that starts later, perhaps on another machine.
+    """Run the machine-independent checks for a job that will start later, possibly on another machine.
 
     Raises:
-        ConfigError: As `plan_of` and `check_optimizer`, or its machine settings were tuned for another recipe.
+        ConfigError: The plan or custom optimizer is invalid, or the runtime settings were tuned for another recipe.
     """
     plan_of(config)
     check_optimizer(config.optim)
     tuned, recipe = config.runtime.tuned_for, tuned_recipe(config)
     if tuned is not None and f", {recipe}, " not in tuned:
         raise ConfigError(
-            f"runtime=tuned was found for {tuned}, and this run is for {recipe}; give it a sweep of its own, with "
-            "settings that `llama-c4 benchmark` found for it, or take runtime=auto"
+            f"runtime=tuned was tuned for {tuned}, but this run uses {recipe}. Put it in a separate sweep with its "
+            "own settings from `llama-c4 benchmark`, or use runtime=auto."
         )
 
 
 def check_optimizer(optim: OptimConfig) -> None:
-    """Import the class of a custom optimizer, and torch for it alone, and try it.
+    """Import and test a custom optimizer class. Imports torch only in that case.
 
     Raises:
-        ConfigError: See `optim.build.checked_custom`.
+        ConfigError: The class cannot be imported or used.
     """
     if isinstance(optim, CustomOptimConfig):
         from llama_c4.optim.build import checked_custom
@@ -96,24 +97,27 @@ def check_optimizer(optim: OptimConfig) -> None:
 
 
 def tuned_recipe(config: RunConfig) -> str:
-    """What the fastest machine settings depend on beside the machine and the precision: shape and batch."""
-    m, workers = config.model, num_workers(config.topology)
-    shape = f"{m.num_layers} layers of {m.hidden_size} with context {m.context_length}"
+    """Describe the parts of the recipe that tuned settings depend on: the model shape and batch size.
+
+    The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
+    """
+    model, workers = config.model, num_workers(config.topology)
+    shape = f"{model.num_layers} layers of {model.hidden_size} with context {model.context_length}"
     if workers is not None:
         shape = f"{workers} workers of {shape}"
     batch = f"updates of {config.training.batch_tokens} targets"
-    if isinstance(config.trainer, FullBatchConfig):  # whose micro-batches are part of the recipe
+    if isinstance(config.trainer, FullBatchConfig):  # the micro-batch size is part of this trainer's recipe
         batch += " in full batches"
     return f"{shape}, {batch}"
 
 
 def takes_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
-    """Whether every update is one over the whole fixed set."""
+    """Check whether each update's batch is the whole fixed set."""
     return data.fixed_tokens == training.batch_tokens
 
 
 def loss_form_of(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
-    """The form of the cross-entropy, chosen by measurement where the configuration leaves it open."""
+    """Resolve `runtime.loss` to a cross-entropy implementation. `auto` follows benchmark results."""
     if config.runtime.loss != "auto":
         return config.runtime.loss
     return choose_loss(
@@ -131,10 +135,10 @@ def memory_bytes(config: RunConfig, device_type: str) -> int:
     """
     precision = _assume_precision(config, device_type)
     measured = measured_dynamics(config.dynamics)
-    in_update = max(1, config.training.batch_tokens // config.model.context_length)
+    batch_sequences = max(1, config.training.batch_tokens // config.model.context_length)
     training = estimate_memory_bytes(
         config.model,
-        micro_batch_size=min(in_update, config.training.micro_batch_size),
+        micro_batch_size=min(batch_sequences, config.training.micro_batch_size),
         precision=precision,
         loss=loss_form_of(config, device_type),
         device_type=device_type,

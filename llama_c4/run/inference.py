@@ -1,8 +1,7 @@
-"""A trained model, opened from any of its files: the model itself, its tokenizer, its configuration, its records."""
+"""Load a trained model with its tokenizer, config and records, for generation and analysis."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -19,6 +18,7 @@ from llama_c4.config.workers import check_is_one_model
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.evaluation.text import continuation, text_loss
+from llama_c4.log import get_logger
 from llama_c4.metrics.readers import read_lines
 from llama_c4.metrics.records import FIELDS
 from llama_c4.model.language_model import LanguageModel
@@ -29,7 +29,9 @@ from llama_c4.run.published.import_run import opened_weights
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.process_state import library_call
 
-ANYWHERE = (
+logger = get_logger(__name__)
+
+PORTABLE_OVERRIDES = (
     "runtime.device=auto",
     "runtime.deterministic=false",
     "runtime.threads=null",
@@ -39,18 +41,18 @@ ANYWHERE = (
     "runtime.allocator=auto",
     "runtime.mkl=auto",
 )
-"""Instead of what a run was told about its own machine."""
-ON_ANOTHER = (*ANYWHERE, "runtime.device=cpu")
-"""For a machine that only looks at what another one is to compute."""
+"""Overrides that replace a run's machine-specific settings, so that it loads on any machine."""
+ON_ANOTHER = (*PORTABLE_OVERRIDES, "runtime.device=cpu")
+"""Overrides for a process that only inspects a run whose computation happens on another machine."""
 
 
 @final
 class LoadedRun:
-    """A trained model with what belongs to it. `load` makes one.
+    """A trained model with its config, tokenizer and records, as returned by `load`.
 
     Attributes:
-        path: The state file or export that the weights come from.
-        config: The configuration of the run.
+        path: The checkpoint or export that the weights were loaded from.
+        config: The run's config.
         model: A `torch.nn.Module`: token ids [B, T] → logits [B, T, V].
     """
 
@@ -60,7 +62,7 @@ class LoadedRun:
         self.state = weights if isinstance(weights, StoredWeights) else None
 
     def take(self, worker: int | None) -> LanguageModel:
-        """Give the model the weights of a packed worker; None is the model itself, or the workers' mean.
+        """Load a packed worker's weights into the model. None selects the single model or the workers' mean.
 
         Raises:
             CheckpointError: There is no such worker.
@@ -70,17 +72,17 @@ class LoadedRun:
 
     @cached_property
     def cache(self) -> TokenCache:
-        """The tokens that it was trained on. Errors are those of `trained_cache_of`."""
+        """The token cache that the model was trained on. Raises the errors of `open_trained_cache`."""
         identity = None if self.state is None else self.state.header.cache_identity
         return trained_cache_of(self.config, identity, state=self.path)
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
-        """Has `encode(text)`, a list of token ids, and `decode(ids)`.
+        """The tokenizer: `encode(text)` returns a list of token ids, and `decode(ids)` returns text.
 
         Raises:
-            DataError: The model was trained on no text, or the token cache, which holds the tokenizer, is gone.
-            CheckpointError: Another cache lies there.
+            DataError: The model was not trained on text, or the token cache that holds the tokenizer is missing.
+            CheckpointError: The token cache is not the one that the model was trained on.
         """
         return find_tokenizer(self.config, self.weights)
 
@@ -93,20 +95,20 @@ class LoadedRun:
         top_k: int | None = Sampling.top_k,
         seed: int = Sampling.seed,
     ) -> str:
-        """A text, and how the model goes on behind it.
+        """Generate a continuation of a prompt, and return the prompt followed by the continuation.
 
-        The text begins a document, as in training. The model ends it after so many tokens, or earlier where it ends the
-        document. It reads at most `config.model.context_length` tokens: where the text becomes longer, it forgets all
-        but the last half of them and goes on from there.
+        The prompt starts a new document, as in training. Generation stops after `tokens` tokens or at the
+        end-of-document
+        token. When the text outgrows `config.model.context_length`, the context is cut to its most recent half.
 
         Args:
-            text: The beginning; empty lets the model begin.
-            tokens: How many are written at most.
-            temperature: Below 1 likely tokens become more likely; 0 always takes the likeliest.
-            top_k: Tokens that can be chosen, the likeliest ones; None allows all.
-            seed: The same seed gives the same text.
+            text: The prompt. An empty prompt generates a document from the start.
+            tokens: The maximum number of new tokens.
+            temperature: The softmax temperature. Values below 1 sharpen the distribution, and 0 is greedy decoding.
+            top_k: Sample only from the k most likely tokens. None samples from all.
+            seed: The sampling seed. The same seed gives the same text.
         Raises:
-            UserError: As `tokenizer`, or a value that means nothing.
+            UserError: The tokenizer is unavailable, or an argument is invalid.
             TrainingError: The model has diverged.
         """
         return text + "".join(self.stream(text, tokens=tokens, temperature=temperature, top_k=top_k, seed=seed))
@@ -120,41 +122,41 @@ class LoadedRun:
         top_k: int | None = Sampling.top_k,
         seed: int = Sampling.seed,
     ) -> Iterator[str]:
-        """What `generate` puts behind the text, piece by piece while it is written."""
+        """Yield the continuation piece by piece as it is generated, without the prompt. See `generate`."""
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
         return continuation(self.model, self.tokenizer, text, sampling, runtime=self.runtime)
 
     def loss(self, text: str) -> float:
-        """Mean loss of a text, nats per target.
+        """Compute the mean cross-entropy of a text, in nats per target.
 
-        Every token of the text is a target. The first is predicted from the end of another document, each other one
-        from all before it; the end of this document does not count. A text longer than `config.model.context_length`
-        is cut into blocks that do not see each other, as in validation.
+        Every token of the text is a target. The first token is predicted from the document separator, and no final
+        separator
+        is scored. A text longer than `config.model.context_length` is split into independent blocks, as in validation.
 
         Raises:
-            UserError: As `tokenizer`, or an empty text.
+            UserError: The tokenizer is unavailable, or the text is empty.
         """
         return text_loss(self.model, self.tokenizer, text, runtime=self.runtime)
 
     def records(self, kind: str = "train") -> list[dict[str, Any]]:
-        """What the run has recorded, one dict a row, in order: `pandas.DataFrame(run.records("train"))`.
+        """Return the run's records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
 
         Args:
-            kind: `train`, `validation` (the subset, at the end of every epoch), `final_validation` (the whole split),
-                or another one that the run has.
+            kind: `train`, `validation` (on the subset, after every epoch), `final_validation` (on the whole split), or
+                any other kind that the run has recorded.
         Raises:
-            UserError: There is no such kind, or the weights lie outside of their run folder.
+            UserError: The kind is unknown, or the weights are not inside their run folder.
         """
-        place = run_folder_of(self.path)
-        if place is None:
-            raise CheckpointError(f"{self.path}: lies in no run folder, and the records do; load the run")
-        faults: list[str] = []
-        rows = [dict(record) for record in read_lines(place / "metrics.jsonl", faults)]
-        for fault in faults:
-            print(f"{fault}; passed over", file=sys.stderr)
+        folder = run_folder_of(self.path)
+        if folder is None:
+            raise CheckpointError(f"{self.path}: not inside a run folder; load the run folder to read its records")
+        errors: list[str] = []
+        rows = [dict(record) for record in read_lines(folder / "metrics.jsonl", errors)]
+        for error in errors:
+            logger.warning(f"{error}; skipped")
         kinds = {*FIELDS, *(row["kind"] for row in rows)}
         if kind not in kinds:
-            raise ConfigError(f"{kind!r} is no kind of record; there are {', '.join(sorted(kinds))}")
+            raise ConfigError(f"unknown record kind {kind!r}; choose from {', '.join(sorted(kinds))}")
         return [row for row in rows if row["kind"] == kind]
 
 
@@ -166,16 +168,16 @@ def load(
     device: Literal["auto", "cpu", "cuda"] = "auto",
     cache_dir: str | Path | None = None,
 ) -> LoadedRun:
-    """Load a trained model, on any machine.
+    """Load a trained model on any machine.
 
     Args:
-        path: A run folder (its furthest state; damaged ones are named and passed over), a published run, an export, a
-            state file, or a file of weights with the config.yaml of its run beside it.
-        worker: Packed runs: the number of a worker; None is the mean of all.
-        device: Where it computes; auto takes a GPU where there is one.
-        cache_dir: The token cache of the run, with its tokenizer, if it has been moved.
+        path: A run folder, a published run, an export, a checkpoint, or a weights file next to its run's config.yaml.
+            For a run folder, the latest checkpoint is used; corrupt checkpoints are skipped with a warning.
+        worker: The worker index in a packed run. None selects the mean of all workers.
+        device: The device to load to. `auto` uses a GPU if one is available.
+        cache_dir: The run's token cache, which holds the tokenizer, if it has been moved.
     Raises:
-        UserError: Nothing to load there, no such worker, or no such device.
+        UserError: The path has nothing to load, or the worker or device does not exist.
     """
     overrides = [] if device == "auto" else [f"runtime.device={device}"]
     if cache_dir is not None:
@@ -184,40 +186,40 @@ def load(
 
 
 def load_here(path: Path, worker: int | None, overrides: Sequence[str]) -> LoadedRun:
-    """The same with overrides of `runtime` and `data.cache_dir`."""
-    run = open_run(path, overrides, here=[*ANYWHERE, *overrides])
+    """Load a model like `load`, with overrides of `runtime` and `data.cache_dir`."""
+    run = open_run(path, overrides, here=[*PORTABLE_OVERRIDES, *overrides])
     if run.state is not None:
-        check_is_one_model(run.config.topology, worker, place=run.path)
+        check_is_one_model(run.config.topology, worker, source=run.path)
     run.take(worker)
     return run
 
 
 def open_run(path: Path, overrides: Sequence[str], *, here: Sequence[str] | None = None) -> LoadedRun:
-    """A run whose model has taken no weights yet.
+    """Read a run's weights and build its model, without loading the weights into it; see `LoadedRun.take`.
 
     Args:
         path: As for `load`.
-        overrides: Of its configuration.
-        here: In their place for what computes here; None computes exactly as the run did.
+        overrides: Applied to the run's config.
+        here: Used instead of `overrides` to build the runtime and the model. None uses `overrides`.
     Raises:
-        CheckpointError: No such state, or none that is intact.
-        ConfigError: A faulty override, or a machine that cannot do what is asked for.
+        CheckpointError: There is no valid checkpoint.
+        ConfigError: An override is invalid, or this machine does not support a setting.
     """
-    both = (overrides, overrides if here is None else here)
+    override_lists = (overrides, overrides if here is None else here)
     weights: Weights
     if (file := lone_weights(path)) is None:
         weights = stored = load_weights(path.parent if path.is_file() and path.name == WEIGHTS_FILE else path)
-        for fault in stored.passed_over:
-            print(f"{fault}; passed over", file=sys.stderr)
-        config, computes = (parse_config(stored.header.config, words, source=stored.path) for words in both)
+        for error in stored.passed_over:
+            logger.warning(f"{error}; skipped")
+        config, local_config = (parse_config(stored.header.config, args, source=stored.path) for args in override_lists)
     else:
-        place = config_beside(file)
-        if place is None:
+        folder = config_beside(file)
+        if folder is None:
             raise CheckpointError(
-                f"{file}: holds weights alone, and they do not say what model they are; put the config.yaml of the run "
-                "or export that they come from beside them"
+                f"{file}: no config.yaml describes these weights. Copy the config.yaml of their run or export into "
+                "the same folder."
             )
-        config, computes = (load_config(place, words) for words in both)
+        config, local_config = (load_config(folder, args) for args in override_lists)
         weights = Weights(path=file, weights=read_weights_file(file, config.model), workers={})
-    runtime = build_runtime(computes.runtime)
-    return LoadedRun(weights, config, runtime, model_of(computes, runtime))
+    runtime = build_runtime(local_config.runtime)
+    return LoadedRun(weights, config, runtime, model_of(local_config, runtime))

@@ -106,7 +106,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
     if settings := next(filter(fits, _list_smaller_micro_batches(config)), None):
         if (workers := dealt_workers(config.topology)) > 1:
             settings["training.batch_tokens"] = workers * settings[MICRO_BATCH] * config.model.context_length
-        return f"set {_format(settings)}, which is another recipe"
+        return f"set {_format(settings)}, which changes the recipe"
     if config.evaluation.context_length and fits({"evaluation.context_length": None}):
         return f"lower evaluation.context_length={config.evaluation.context_length}"
     return "choose a smaller model" + (", or dynamics=off" if measured_dynamics(config.dynamics) else "")

@@ -1,8 +1,8 @@
-"""A pack: runs that differ only in what workers may differ in, trained in one process and written as ordinary runs.
+"""Train a pack: several runs that differ only in per-worker settings, batched in one process.
 
-Every run is a lane of one packed engine without mixing. It has its own folder, records, states and result, all as if it
-had been started alone, so a pack needs no state of its own: it goes on from a position of which every lane has a state,
-and any lane can be continued or extended alone.
+Each run is one lane (worker) of a packed engine without mixing. It writes its own folder, records, checkpoints and
+result exactly as a standalone run would, so a pack has no checkpoint of its own. It resumes from a position at which
+every lane has a checkpoint, and any lane can also be resumed or extended separately.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.workers import data_seed, single
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.data.loading.worker_streams import SeparateStreams
+from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.pack_console import PackScreen
 from llama_c4.metrics.records import Record
@@ -48,15 +49,17 @@ from llama_c4.trainer.loop import train
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress, Update
 
+logger = get_logger(__name__)
+
 
 @dataclasses.dataclass(frozen=True)
 class PackedRun:
     """One run of a pack.
 
     Attributes:
-        label: What tells it from the others, for messages; unique in the pack.
-        config: Its configuration, as alone.
-        work: Its plan and tokens, if they are open already.
+        label: Identifies the run in messages; unique within the pack.
+        config: The run's standalone config.
+        inputs: Its plan and token cache, if already opened.
     """
 
     label: str
@@ -65,99 +68,100 @@ class PackedRun:
 
 
 def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str, int]:
-    """Train runs together to their end, or on from where they were stopped.
+    """Train or resume several runs together.
 
-    Finished runs are left alone, and so are those that have diverged: started alone they would do it again. Runs that
-    have no state at a common position, because one was continued alone, are not trained together but one after another.
-    A run whose folder cannot be had is named, and the others go on.
+    Finished runs are skipped, and so are diverged runs, which would diverge again. Runs without a common checkpoint
+    position, for example because one was resumed separately, are trained in separate groups. A run whose folder cannot
+    be
+    claimed is reported, and the others proceed.
 
     Args:
-        jobs: Their configurations must fit into one pack (`config.packs.fits`).
-        stop: Asks all of them to stop; None listens to signals.
+        jobs: Runs whose configs are compatible with one pack; see `config.packed_runs`.
+        stop: Stops all runs. None uses signals and the configured deadline.
     Returns:
-        Label → exit code: 0 finished, 1 failed or diverged (its folder says why), 2 refused (the terminal was told), 75
-        or 130 stopped.
+        Label → exit code: 0 finished, 1 failed or diverged (see status.json), 2 rejected (the error is logged), 75 or
+        130 stopped.
     Raises:
-        ConfigError, DataError, CheckpointError: The pack cannot start.
-        TrainingError: It cannot go on; the folders say why.
+        UserError: The pack cannot start because of its config, data or checkpoints.
+        TrainingError: Training failed. Each run folder records the reason.
     """
     codes: dict[str, int] = {}
     with ExitStack() as stack:
         minutes = jobs[0].config.training.stop_after_minutes
         if stop is None:
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
-        for together in _groups(_unended(jobs, codes)):
+        for group in _group_by_position(_select_pending(jobs, codes)):
             if stop.requested:
-                codes |= {job.label: stop.exit_code for job in together}
-            elif len(together) == 1:
-                codes[together[0].label] = _alone(together[0], stop)
+                codes |= {job.label: stop.exit_code for job in group}
+            elif len(group) == 1:
+                codes[group[0].label] = _train_single(group[0], stop)
             else:
-                codes |= _together(together, stop)
+                codes |= _train_packed(group, stop)
     return {job.label: codes[job.label] for job in jobs}
 
 
-def _unended(jobs: Sequence[PackedRun], codes: dict[str, int]) -> list[PackedRun]:
-    """Those that are left to do, all of them startable; of the others the exit code is noted."""
-    left = []
+def _select_pending(jobs: Sequence[PackedRun], codes: dict[str, int]) -> list[PackedRun]:
+    """Return the jobs that can start, and store the exit codes of the other jobs in `codes`."""
+    pending = []
     for job in jobs:
         try:
-            code = _ended(job.config, run_folder(job.config))
+            code = _read_exit_code(job.config, run_folder(job.config))
         except (UserError, TrainingError) as error:
-            print(f"[{job.label}] {error}", file=sys.stderr)
+            logger.error(f"[{job.label}] {error}")
             code = error.exit_code
         if code is None:
-            left.append(job)
+            pending.append(job)
         else:
             codes[job.label] = code
-    return left
+    return pending
 
 
-def _ended(config: RunConfig, place: Path) -> int | None:
-    """The exit code of a run with which nothing is to be done any more; None where it can be started."""
-    if not place.exists():
-        return None  # and it is not made before the run is known to be startable
-    with claim(config, place) as folder:
+def _read_exit_code(config: RunConfig, path: Path) -> int | None:
+    """Return the exit code of a finished or diverged run, or None if the run can start."""
+    if not path.exists():
+        return None  # do not create the folder before the run has passed its checks
+    with claim(config, path) as folder:
         if folder.is_finished:
-            tell_finished(place)
+            tell_finished(path)
             return 0
-        if read_status(place)["state"] == "diverged":
-            print(f"{place}: has diverged; start it alone to try it again")
+        if read_status(path)["state"] == "diverged":
+            logger.info(f"{path}: already diverged; run it outside a pack to try again")
             return 1
-        positions(place)  # whether its states can be read
+        positions(path)  # raises if a checkpoint is unreadable
         return None
 
 
-def _groups(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
-    """Runs that can go on together: those that begin, and of the others those with a state at a common position.
+def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
+    """Group the runs that can train together: new runs, and runs with a checkpoint at a common position.
 
-    One of which no state is intact is alone, to be refused as it would be alone.
+    A run with only corrupt checkpoints forms its own group, so that it fails with the same error as a standalone run.
     """
-    found = {job.label: set(positions(run_folder(job.config))) for job in jobs}
-    fresh, started = [job for job in jobs if not found[job.label]], [job for job in jobs if found[job.label]]
-    broken = [job for job in fresh if state_files(run_folder(job.config))]
-    if broken:
-        return [*([job] for job in broken), *_groups([job for job in jobs if job not in broken])]
-    if started and not set.intersection(*(found[job.label] for job in started)):
-        furthest: dict[Position, list[PackedRun]] = {}
+    saved = {job.label: set(positions(run_folder(job.config))) for job in jobs}
+    fresh, started = [job for job in jobs if not saved[job.label]], [job for job in jobs if saved[job.label]]
+    corrupt = [job for job in fresh if state_files(run_folder(job.config))]
+    if corrupt:
+        return [*([job] for job in corrupt), *_group_by_position([job for job in jobs if job not in corrupt])]
+    if started and not set.intersection(*(saved[job.label] for job in started)):
+        by_latest: dict[Position, list[PackedRun]] = {}
         for job in started:
-            furthest.setdefault(max(found[job.label]), []).append(job)
-        return [*furthest.values(), *([fresh] if fresh else [])]
+            by_latest.setdefault(max(saved[job.label]), []).append(job)
+        return [*by_latest.values(), *([fresh] if fresh else [])]
     return [group for group in (started, fresh) if group]
 
 
-def _alone(job: PackedRun, stop: Stop) -> int:
+def _train_single(job: PackedRun, stop: Stop) -> int:
     try:
         return run_training(job.config, work=job.work, stop=stop)
     except (UserError, TrainingError) as error:
-        print(f"[{job.label}] {error}", file=sys.stderr)
+        logger.error(f"[{job.label}] {error}")
         return error.exit_code
 
 
-def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
+def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
     configs = [job.config for job in jobs]
     packed = pack_config(configs)
-    work = jobs[0].work or Prepared(plan_of(configs[0]), cache_of(configs[0]))
-    plan = work.plan
+    inputs = jobs[0].work or Prepared(plan_of(configs[0]), cache_of(configs[0]))
+    plan = inputs.plan
     with ExitStack() as stack:
         clocks = [TrainingClock() for _ in jobs]
         for clock in clocks:
@@ -168,33 +172,33 @@ def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         check_tuning(configs[0], runtime)
         check_memory(packed, runtime)
         seed_global_generators(single(configs[0].runtime.seed))
-        by_seed: dict[int, BlockStream] = {}
+        streams_by_seed: dict[int, BlockStream] = {}
         for config in configs:
             seed = single(data_seed(config.runtime))
-            if seed not in by_seed:
-                by_seed[seed] = stream_of(config, work.cache, plan, runtime)
-                stack.callback(by_seed[seed].close)
-        streams = [by_seed[single(data_seed(config.runtime))] for config in configs]
-        rates = [lr_of(config.optim, config.lr_schedule, plan) for config in configs]
+            if seed not in streams_by_seed:
+                streams_by_seed[seed] = stream_of(config, inputs.cache, plan, runtime)
+                stack.callback(streams_by_seed[seed].close)
+        streams = [streams_by_seed[single(data_seed(config.runtime))] for config in configs]
+        lr_schedules = [lr_of(config.optim, config.lr_schedule, plan) for config in configs]
         engine = packed_engine_of(
             packed,
             cast("PackedConfig", packed.topology),
             runtime,
             plan,
-            lrs=lambda largest, update: [rate(update) for rate in rates],
+            lrs=lambda largest, update: [schedule(update) for schedule in lr_schedules],
         )
         if isinstance(engine, GraphedEngine):
-            engine.recorder.tell = print
+            engine.recorder.tell = logger.info
         folders = [stack.enter_context(claim(config, run_folder(config))) for config in configs]
-        shared = shared_of(packed.evaluation, work, runtime, stop)
+        shared = shared_of(packed.evaluation, inputs, runtime, stop)
         for config, folder in zip(configs, folders, strict=True):
             stack.enter_context(start_job(config, folder.path))
         final_targets = len(jobs) * shared.final_targets
-        screen = build_display(configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=final_targets)
-        pack_screen = None if screen is None else PackScreen(screen, [job.label for job in jobs])
-        pack = _Pack(shared, engine, rates)
+        console = build_display(configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=final_targets)
+        pack_console = None if console is None else PackScreen(console, [job.label for job in jobs])
+        pack = _Pack(shared, engine, lr_schedules)
         for worker, (job, stream, folder, clock) in enumerate(zip(jobs, streams, folders, clocks, strict=True)):
-            display = None if pack_screen is None else pack_screen.lane(job.label)
+            display = None if pack_console is None else pack_console.lane(job.label)
             lane = Lane(engine, worker)
             run = Run(job.config, shared, stream, lane, folder, clock, screen=display, phase=pack.phase)
             pack.add(job.label, run, lane)
@@ -203,63 +207,62 @@ def _together(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
 
 @final
 class _LaneRun:
-    """A run in the pack, until it ends."""
+    """A run that is still training in the pack."""
 
     def __init__(self, label: str, run: Run, lane: Lane) -> None:
         self.label, self.run, self.lane, self.probes = label, run, lane, run.probes
 
-    def follow(self, progress: Progress) -> Progress:
-        """The lane's own counters, where the pack stands; what was measured of this lane alone stays known."""
+    def sync_progress(self, progress: Progress) -> Progress:
+        """Copy the pack's counters to this run and return them. `observed` is kept if this run is further ahead."""
         observed = max(self.run.progress.observed, progress.observed)
         self.run.progress.load_state_dict(progress.state_dict() | {"observed": observed})
         return self.run.progress
 
 
-class _AllEnded(Exception):
-    """No lane is left."""
+class _NoLanesLeft(Exception):
+    """Every lane of the pack has ended."""
 
 
 @final
 class _Pack:
-    """The lanes of an engine; to the loop it is checkpoints, logger and probe at once."""
+    """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and probe."""
 
-    def __init__(self, shared: Shared, engine: PackedEngine, rates: Sequence[Callable[[Update], float]]) -> None:
-        """
+    def __init__(self, shared: Shared, engine: PackedEngine, lr_schedules: Sequence[Callable[[Update], float]]) -> None:
+        """Create a pack without runs.
+
         Args:
-            shared: What the runs have in common.
-            engine: Of all lanes.
-            rates: For every lane update → its learning rate, as alone.
+            lr_schedules: Each lane's standalone schedule, from update to learning rate.
         """
-        self._shared, self._engine, self._rates = shared, engine, rates
-        self._live: list[_LaneRun] = []
+        self._shared, self._engine, self._lr_schedules = shared, engine, lr_schedules
+        self._active: list[_LaneRun] = []
         self._codes: dict[str, int] = {}
 
     def add(self, label: str, run: Run, lane: Lane) -> None:
-        """The run of the next worker."""
-        self._live.append(_LaneRun(label, run, lane))
+        """Add the run of the next lane."""
+        self._active.append(_LaneRun(label, run, lane))
 
     def complete(self, stream: SeparateStreams) -> dict[str, int]:
-        """Restore, train, evaluate and write the results. Returns label → exit code."""
+        """Restore, train, evaluate and write the results. Return label → exit code."""
         try:
             with memory_told(self._shared.runtime):
                 is_done = self._train(stream)
-        except _AllEnded:
+        except _NoLanesLeft:
             return self._codes
         except DivergedError as error:
-            for one in list(self._live):
-                self._end(one, error.exit_code, DivergedError(error.workers[one.lane.worker]))
+            for member in list(self._active):
+                self._remove(member, error.exit_code, DivergedError(error.workers[member.lane.worker]))
             return self._codes
         except BaseException as error:
-            for one in list(self._live):
-                self._end(one, 1, error, is_told=True)
+            for member in list(self._active):
+                self._remove(member, 1, error, quiet=True)
             raise
-        for one in list(self._live):
+        for member in list(self._active):
             try:
-                with one.run.failures_told():
-                    code = one.run.finish() if is_done else one.run.stopped()
+                with member.run.failures_told():
+                    code = member.run.finish() if is_done else member.run.stopped()
             except TrainingError as error:
                 code = error.exit_code
-            self._end(one, code)
+            self._remove(member, code)
         return self._codes
 
     def _train(self, stream: SeparateStreams) -> bool:
@@ -271,8 +274,8 @@ class _Pack:
             stream,
             self._shared.plan,
             progress,
-            micro_batch_size=self._live[0].run.config.training.micro_batch_size,
-            lr_of=lambda update: max(rate(update) for rate in self._rates),
+            micro_batch_size=self._active[0].run.config.training.micro_batch_size,
+            lr_of=lambda update: max(schedule(update) for schedule in self._lr_schedules),
             checkpoints=self,
             logger=self,
             probes=[self],
@@ -280,107 +283,110 @@ class _Pack:
         )
 
     def _restore(self, progress: Progress) -> None:
-        """All lanes go on from the furthest position of which each has an intact state, or begin."""
-        found = [set(positions(one.run.folder.path)) for one in self._live]
-        common = set.intersection(*found)
+        """Load all lanes from the latest position at which each has a valid checkpoint, or start from scratch."""
+        saved = [set(positions(member.run.folder.path)) for member in self._active]
+        common = set.intersection(*saved)
         while common:
-            if all(one.run.states.load_at(max(common)) for one in self._live):
-                progress.load_state_dict(self._live[0].run.progress.state_dict())
-                progress.observed = min(one.run.progress.observed for one in self._live)
+            if all(member.run.states.load_at(max(common)) for member in self._active):
+                progress.load_state_dict(self._active[0].run.progress.state_dict())
+                progress.observed = min(member.run.progress.observed for member in self._active)
                 break
             common.remove(max(common))
-        if any(found) and not common:
-            names = ", ".join(str(one.run.folder.path) for one in self._live)
-            raise CheckpointError(f"{names}: have no intact state in common any more; start them one by one")
-        for one in self._live:
-            one.run.begin()
+        if any(saved) and not common:
+            names = ", ".join(str(member.run.folder.path) for member in self._active)
+            raise CheckpointError(f"{names}: no valid checkpoint at a common position; resume the runs separately")
+        for member in self._active:
+            member.run.begin()
 
-    def _end(self, one: _LaneRun, code: int, error: BaseException | None = None, *, is_told: bool = False) -> None:
-        """The run leaves the pack; its folder says why, and the terminal too unless that is told of all at once."""
+    def _remove(self, member: _LaneRun, code: int, error: BaseException | None = None, *, quiet: bool = False) -> None:
+        """Remove a run from the pack. An error is recorded in the run's folder and, unless `quiet`, logged."""
         if error is not None:
-            one.run.tell_failure(error)
-            if not is_told:
-                print(f"[{one.label}] {error}", file=sys.stderr)
-        one.run.close(code)
-        self._codes[one.label] = code
-        self._live.remove(one)
+            member.run.tell_failure(error)
+            if not quiet:
+                logger.error(f"[{member.label}] {error}")
+        member.run.close(code)
+        self._codes[member.label] = code
+        self._active.remove(member)
 
     # --- logger -------------------------------------------------------------------------------------------------------
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
-        """To every lane its part; one that has just diverged ends as it would alone, without a record of the update."""
-        for one in list(self._live):
-            k = one.lane.worker
-            if k in outcome.diverged:
-                self._end(one, 1, DivergedError(outcome.diverged[k]))
+        """Log the outcome per lane. As in a standalone run, the update at which a lane diverges gets no record."""
+        for member in list(self._active):
+            worker = member.lane.worker
+            if worker in outcome.diverged:
+                self._remove(member, 1, DivergedError(outcome.diverged[worker]))
             else:
-                one.run.logger.log_update(
-                    one.follow(progress), update, one.lane.outcome_of(outcome), self._rates[k](update)
+                member.run.logger.log_update(
+                    member.sync_progress(progress),
+                    update,
+                    member.lane.outcome_of(outcome),
+                    self._lr_schedules[worker](update),
                 )
 
     def log_record(self, record: Record) -> None:
-        """What `measure` found, to the lane it was found of."""
-        for one in self._live:
-            for own in record["lanes"].get(one.label, []):
-                one.run.logger.log_record(own)
+        """Pass the records from `measure` to their lanes' loggers."""
+        for member in self._active:
+            for lane_record in record["lanes"].get(member.label, []):
+                member.run.logger.log_record(lane_record)
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """Time inside is training of no lane, whichever it is spent on."""
+        """Exclude the block from every lane's training time, whichever lane it works on."""
         with ExitStack() as stack:
-            for one in self._live:
-                stack.enter_context(one.run.logger.phase(name))
+            for member in self._active:
+                stack.enter_context(member.run.logger.phase(name))
             yield
 
     # --- probe --------------------------------------------------------------------------------------------------------
 
     def due(self, update: Update) -> bool:
-        """Whether a lane's probes are due; they are for all at once."""
-        return any(probe.due(update) for one in self._live for probe in one.probes)
+        """Check whether any probe is due. All lanes have the same probe schedule."""
+        return any(probe.due(update) for member in self._active for probe in member.probes)
 
     def measure(self, engine: object, progress: Progress) -> dict[str, Any]:
-        """Measure every lane that has not been measured here; one that fails ends alone."""
-        found: dict[str, list[Record]] = {}
-        for one in list(self._live):
-            if one.run.progress.observed < progress.update:
+        """Run the probes of each lane not yet measured at this update. A failure ends only that lane."""
+        by_label: dict[str, list[Record]] = {}
+        for member in list(self._active):
+            if member.run.progress.observed < progress.update:
                 try:
-                    records = [probe.measure(cast("Any", one.lane), progress) for probe in one.probes]
-                    found[one.label] = [record for record in records if record is not None]
+                    records = [probe.measure(cast("Any", member.lane), progress) for probe in member.probes]
+                    by_label[member.label] = [record for record in records if record is not None]
                 except TrainingError as error:
-                    self._engine.diverged.add(one.lane.worker)
-                    self._end(one, error.exit_code, error)
-        if not self._live:
-            raise _AllEnded
-        return {"lanes": found}
+                    self._engine.diverged.add(member.lane.worker)
+                    self._remove(member, error.exit_code, error)
+        if not self._active:
+            raise _NoLanesLeft
+        return {"lanes": by_label}
 
     # --- checkpoints --------------------------------------------------------------------------------------------------
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
-        """What the policy wants of every lane."""
-        for one in self._live:
-            one.run.store.save_if_due(one.follow(progress), update)
+        """Save the epoch checkpoints that each lane's policy requires."""
+        for member in self._active:
+            member.run.store.save_if_due(member.sync_progress(progress), update)
 
     def rescue_if_due(self, progress: Progress) -> None:
-        """All at once, or the lanes would have no position in common."""
-        for one in self._live:
-            one.run.store.raise_failure()
-        if any(one.run.store.is_rescue_due for one in self._live):
-            self._settle()
-            for one in self._live:
-                one.run.store.begin_rescue(one.follow(progress))
+        """Save recovery checkpoints of all lanes if any is due, so that the lanes keep a common position."""
+        for member in self._active:
+            member.run.store.raise_failure()
+        if any(member.run.store.is_rescue_due for member in self._active):
+            self._wait_for_writes()
+            for member in self._active:
+                member.run.store.begin_rescue(member.sync_progress(progress))
 
     def rescue(self, progress: Progress) -> None:
-        """A rolling state of every lane."""
-        self._settle()
-        for one in self._live:
-            one.run.store.rescue(one.follow(progress))
+        """Save a recovery checkpoint of every lane."""
+        self._wait_for_writes()
+        for member in self._active:
+            member.run.store.rescue(member.sync_progress(progress))
 
-    def _settle(self) -> None:
-        """All lanes have the last position before one gets the next: a lane keeps two."""
-        for one in self._live:
-            one.run.store.settle()
+    def _wait_for_writes(self) -> None:
+        """Wait for all lanes' pending writes. Each lane keeps only two checkpoints, so no lane may get two ahead."""
+        for member in self._active:
+            member.run.store.settle()
 
     def save_final(self, progress: Progress) -> None:
-        """The end of every lane."""
-        for one in self._live:
-            one.run.store.save_final(one.follow(progress))
+        """Save the final checkpoint of every lane."""
+        for member in self._active:
+            member.run.store.save_final(member.sync_progress(progress))

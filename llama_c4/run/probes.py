@@ -1,4 +1,4 @@
-"""What observes a run: its evaluations, its other probes, and the recorder of its dynamics."""
+"""Build the probes that measure a run between updates: evaluations, consistency checks and the dynamics recorder."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ from llama_c4.training_plan import TrainingPlan
 
 
 class Trained(Protocol):
-    """What is saved and evaluated: an engine, or a lane of one."""
+    """An object that can be checkpointed and evaluated: an engine, or one lane of a packed engine."""
 
     def evaluation_model(self) -> nn.Module: ...
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]: ...
@@ -63,10 +63,10 @@ class Trained(Protocol):
 
 @dataclass(frozen=True)
 class Shared:
-    """What the runs of one process have in common.
+    """The objects that all runs in one process share.
 
     Attributes:
-        final_targets: Of the evaluation after the last update; 0 where there is none.
+        final_targets: The number of targets in the final evaluation, or 0 if it is disabled.
     """
 
     plan: TrainingPlan
@@ -77,25 +77,25 @@ class Shared:
     final_targets: int
 
 
-def shared_of(evaluation: EvaluationConfig, work: Prepared, runtime: Runtime, stop: Stop) -> Shared:
-    """Plan and tokens with what they are validated on; a request to stop cuts a validation short."""
+def shared_of(evaluation: EvaluationConfig, inputs: Prepared, runtime: Runtime, stop: Stop) -> Shared:
+    """Build the validator, which a stop request interrupts, and bundle it with the plan, cache and runtime."""
     validator = Validator(
-        work.cache,
+        inputs.cache,
         evaluation,
-        context_length=work.plan.context_length,
+        context_length=inputs.plan.context_length,
         runtime=runtime,
         stop_requested=lambda: stop.requested,
     )
-    final_targets = work.cache.validation.num_tokens - 1 if evaluation.full_at_end else 0
-    return Shared(work.plan, work.cache, runtime, stop, validator, final_targets)
+    final_targets = inputs.cache.validation.num_tokens - 1 if evaluation.full_at_end else 0
+    return Shared(inputs.plan, inputs.cache, runtime, stop, validator, final_targets)
 
 
 def evaluations_of(topology: TopologyConfig, evaluation: EvaluationConfig, shared: Shared) -> list[Probe]:
-    """The probes in which every rank takes part."""
-    which = which_of(topology, evaluation)
-    probes: list[Probe] = [SubsetProbe(shared.validator, shared.plan, which)]
+    """Build the evaluation probes, which all ranks run."""
+    models = which_of(topology, evaluation)
+    probes: list[Probe] = [SubsetProbe(shared.validator, shared.plan, models)]
     if evaluation.sampled_train_tokens is not None:
-        probes.append(TrainingSampleProbe(shared.validator, shared.plan, which))
+        probes.append(TrainingSampleProbe(shared.validator, shared.plan, models))
     return probes
 
 
@@ -105,17 +105,14 @@ def probes_of(
     engine: Trained,
     run_dir: Path,
     recorder: Recorder | None,
-    message: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> list[Probe]:
-    """Everything that observes the run of this process, in the order in which it measures.
+    """Build all probes of a run, in execution order.
 
     Args:
-        config: Of the run.
-        shared: What it is validated on.
-        engine: What is trained.
-        run_dir: For files of its own.
-        recorder: Of the dynamics.
-        message: Told what a user should know.
+        run_dir: The folder for the probes' files.
+        recorder: The dynamics recorder, if any.
+        log: Receives the probes' messages for the user.
     """
     probes = evaluations_of(config.topology, config.evaluation, shared)
     if isinstance(engine, PackedEngine):
@@ -133,7 +130,7 @@ def probes_of(
             runtime=shared.runtime,
         )
         tolerance = config.evaluation.forward_tolerance
-        probes.append(AgreementProbe(passes, shared.plan, tolerance=tolerance, message=message))
+        probes.append(AgreementProbe(passes, shared.plan, tolerance=tolerance, message=log))
     if isinstance(engine, FullBatchEngine):
         probes.append(MicroBatchFiles(run_dir, engine))
     if recorder is not None:
@@ -142,34 +139,35 @@ def probes_of(
 
 
 def recorder_of(
-    config: RunConfig, shared: Shared, stream: BlockStream, engine: Engine, place: Path, clock: TrainingClock
+    config: RunConfig, shared: Shared, stream: BlockStream, engine: Engine, run_dir: Path, clock: TrainingClock
 ) -> DynamicsRecorder | None:
-    """What measures the dynamics of a run; None where nothing is measured, as with packed workers.
+    """Build the dynamics recorder, or return None if nothing is measured or the workers are packed.
 
-    Where an earlier start has measured there is one all the same: it cuts what that start left behind the state from
-    which this one goes on, and its counts stay in the states.
+    If an earlier attempt recorded dynamics, a recorder is built even when measuring is now off. It removes that
+    attempt's
+    measurements after the loaded checkpoint, and carries its counters into new checkpoints.
     """
-    if isinstance(engine, PackedEngine) or not (measured_dynamics(config.dynamics) or has_measured(place)):
+    if isinstance(engine, PackedEngine) or not (measured_dynamics(config.dynamics) or has_measured(run_dir)):
         return None
-    runtime, model, files = shared.runtime, cast("LanguageModel", engine.evaluation_model()), DynamicsFiles(place)
+    runtime, model, files = shared.runtime, cast("LanguageModel", engine.evaluation_model()), DynamicsFiles(run_dir)
     names = [name for name, _ in model.named_parameters()]
     if unknown := [name for name in config.dynamics.files_without if name not in names]:
         raise ConfigError(
-            f"dynamics.files_without={unknown[0]}: is no parameter of this model; those are {', '.join(names[:20])}"
+            f"dynamics.files_without={unknown[0]}: not a parameter of this model; choose from {', '.join(names[:20])}"
             f"{', …' if len(names) > 20 else ''}"
         )
     if runtime.ranks.size > 1 and measures_micro_batches(config.trainer, config.dynamics):
         raise ConfigError(
-            "dynamics.noise of trainer=full_batch needs one process; start one, or set dynamics.noise=null"
+            "dynamics.noise with trainer=full_batch requires a single process; use one, or set dynamics.noise=null"
         )
 
     def is_stopped() -> bool:
-        # Other ranks wait for a probe of the first one and cannot be asked meanwhile.
+        # `requested` is a collective, which the other ranks cannot join while they wait for rank 0's probe.
         return runtime.ranks.size == 1 and shared.stop.requested
 
     def probe_set() -> ProbeSet:
         fixed, length, train = config.data.fixed_tokens, config.model.context_length, shared.cache.train
-        found = spread_set(
+        sequences = spread_set(
             train,
             num_blocks=min(shared.plan.total_blocks, train.num_blocks(length)) if fixed is None else fixed // length,
             wanted=config.dynamics.probe_sequences,
@@ -177,15 +175,15 @@ def recorder_of(
             context_length=length,
             device=runtime.device,
         )
-        files.write_probe_set(found)
-        return found
+        files.write_probe_set(sequences)
+        return sequences
 
     def measure_set(model: LanguageModel, state: SearchState) -> np.ndarray:
-        whole = stream.whole if isinstance(stream, RankStream) else stream
-        assert isinstance(whole, FixedSetStream)  # a rule of the configuration
+        full_stream = stream.whole if isinstance(stream, RankStream) else stream
+        assert isinstance(full_stream, FixedSetStream)  # guaranteed by config validation
         return token_losses(
             model,
-            whole.blocks,
+            full_stream.blocks,
             batch_size=config.evaluation.batch_size,
             runtime=runtime,
             stop_requested=is_stopped,

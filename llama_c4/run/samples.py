@@ -1,4 +1,4 @@
-"""Text that a model writes at the end of its run, for its report: documents of the validation split, begun and left."""
+"""Generate text samples for a run's report, prompted with the first tokens of validation documents."""
 
 from __future__ import annotations
 
@@ -16,51 +16,49 @@ from llama_c4.run.probes import Shared
 from llama_c4.runtime.atomic_io import write_json
 
 SAMPLES_FILE = "samples.json"
-BEGINNING = 16
-"""Tokens of a document that the model is given."""
+PROMPT_TOKENS = 16
+"""The prompt length in tokens."""
 SAMPLING = Sampling(tokens=48)
-SEARCHED = 1 << 16
-"""Tokens at the front of the split in which documents begin."""
+SEARCH_TOKENS = 1 << 16
+"""Prompts are taken from this many tokens at the start of the validation split."""
 
 
 def write_samples(
-    config: RunConfig, shared: Shared, model: Callable[[], LanguageModel], place: Path, *, update: int
+    config: RunConfig, shared: Shared, get_model: Callable[[], LanguageModel], run_dir: Path, *, update: int
 ) -> None:
-    """Write `evaluation.samples` texts into a run folder. There are none without text, or of independent workers.
+    """Generate `evaluation.samples` texts and write them to samples.json. A stop request skips the remaining samples.
 
-    A request to stop leaves out those that are still to be written.
+    Does nothing if the data is not text or the workers are independent.
 
     Args:
-        config: Of the run.
-        shared: Its tokens, device and stop.
-        model: Makes the trained model.
-        place: The run folder.
-        update: After which the model is taken.
+        get_model: Returns the trained model.
+        update: The number of updates that the model has had.
     Raises:
-        UserError, TrainingError: The tokenizer cannot be read, the model has diverged, or the disk is full.
+        UserError: The tokenizer cannot be read.
+        TrainingError: The model has diverged, or the disk is full.
     """
-    data, wanted = config.data, config.evaluation.samples
-    if not wanted or not isinstance(data, TextConfig) or not which_of(config.topology, config.evaluation).mean:
+    data, num_samples = config.data, config.evaluation.samples
+    if not num_samples or not isinstance(data, TextConfig) or not which_of(config.topology, config.evaluation).mean:
         return
-    tokenizer, own = kept_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), model()
+    tokenizer, model = kept_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), get_model()
     samples: list[dict[str, str]] = []
-    for tokens in _beginnings(shared.cache.validation, tokenizer.eos_id):
-        # The reason is known without the other processes of the run, which have ended.
-        if len(samples) == wanted or shared.stop.reason is not None:
+    for tokens in _iter_prompts(shared.cache.validation, tokenizer.eos_id):
+        # Unlike `requested`, `reason` is not a collective; the other ranks have already exited.
+        if len(samples) == num_samples or shared.stop.reason is not None:
             break
         text = tokenizer.decode(tokens).rstrip("\N{REPLACEMENT CHARACTER}")
-        pieces = continuation(own, tokenizer, text, SAMPLING, runtime=shared.runtime)
+        pieces = continuation(model, tokenizer, text, SAMPLING, runtime=shared.runtime)
         samples.append({"text": text, "written": "".join(pieces)})
-    chosen = {"temperature": SAMPLING.temperature, "top_k": SAMPLING.top_k, "seed": SAMPLING.seed}
-    write_json(place / SAMPLES_FILE, {"update": update, **chosen, "samples": samples})
+    settings = {"temperature": SAMPLING.temperature, "top_k": SAMPLING.top_k, "seed": SAMPLING.seed}
+    write_json(run_dir / SAMPLES_FILE, {"update": update, **settings, "samples": samples})
 
 
-def _beginnings(split: TokenSplit, end: int) -> Iterator[list[int]]:
-    """The first tokens of every document that is longer."""
-    tokens = split.read(0, min(SEARCHED, split.num_tokens)).tolist()
+def _iter_prompts(split: TokenSplit, eos_id: int) -> Iterator[list[int]]:
+    """Yield the first `PROMPT_TOKENS` tokens of each document that is longer than that."""
+    tokens = split.read(0, min(SEARCH_TOKENS, split.num_tokens)).tolist()
     begin = 0
-    while end in tokens[begin:]:
-        stop = tokens.index(end, begin)
-        if stop - begin > BEGINNING:
-            yield tokens[begin : begin + BEGINNING]
+    while eos_id in tokens[begin:]:
+        stop = tokens.index(eos_id, begin)
+        if stop - begin > PROMPT_TOKENS:
+            yield tokens[begin : begin + PROMPT_TOKENS]
         begin = stop + 1

@@ -1,4 +1,4 @@
-"""From configuration to what lasts of a run: its folder, its records and its states."""
+"""Build everything that persists a run: its folder, its metric logger and its checkpointing."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
 
 
-def claim(config: RunConfig, place: Path) -> RunFolder:
-    """Take the run's folder for this process. Raises CheckpointError where it cannot be had."""
+def claim(config: RunConfig, path: Path) -> RunFolder:
+    """Claim the run folder for this process. Raises CheckpointError if it is in use or holds another run."""
     return RunFolder.claim(
-        place,
+        path,
         config_yaml=to_yaml(config),
         differences=lambda saved: recipe_differences(load_config(saved), config),
         on_finished=config.run.on_finished,
@@ -61,7 +61,7 @@ def build_logger(
     on_best: Callable[[dict[str, Any] | None], None],
     standalone: bool,
 ) -> RunLogger:
-    """What writes the run's records, keeps its status and tells the displays."""
+    """Build the logger that writes metrics.jsonl and status.json and feeds the displays and external sinks."""
     journal = JsonlSink(folder.path / "metrics.jsonl")
     plan, runtime = shared.plan, shared.runtime
     status = StatusDisplay(
@@ -95,35 +95,36 @@ def build_logger(
     )
 
 
-# --- states -----------------------------------------------------------------------------------------------------------
+# --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
 def parts_of(
     engine: Trained, progress: Progress, stream: BlockStream, logger: RunLogger, recorder: Recorder | None
 ) -> Parts:
-    """What every state of the run holds."""
+    """Collect the components whose state is saved in every checkpoint."""
     return Parts(
-        {"engine": engine, "progress": progress, "loader": _LoaderPart(stream, progress), "logger": logger},
+        {"engine": engine, "progress": progress, "loader": _LoaderState(stream, progress), "logger": logger},
         observers={} if recorder is None else {"recorder": recorder},
     )
 
 
 def header_of(config: RunConfig, shared: Shared, environment: Mapping[str, Any]) -> StateHeader:
-    """What every state of the run belongs to; `environment` as `runtime.environment` describes it."""
+    """Build the run's checkpoint header. `environment` comes from `runtime.environment_record`."""
     return StateHeader(
         recipe_identity=recipe_identity(config),
         recipe=settings_of_kind(config, "recipe"),
         machine=settings_of_kind(config, "machine"),
         config=to_yaml(config),
         cache_identity=shared.cache.identity,
-        loader=_loader_in_words(config.data),
+        loader=_describe_loader(config.data),
         precision=shared.runtime.precision,
         total_targets=shared.plan.total_targets,
-        code_version=_code_version(environment),
+        code_version=_format_code_version(environment),
     )
 
 
-def _loader_in_words(data: DataConfig) -> str:
+def _describe_loader(data: DataConfig) -> str:
+    """Describe the data order. The text is stored in checkpoints and compared on resume, so it must not change."""
     if data.fixed_tokens is not None:
         return f"fixed set of {data.fixed_tokens} targets"
     if data.loader == "v1":
@@ -131,7 +132,7 @@ def _loader_in_words(data: DataConfig) -> str:
     return f"v2, groups of {data.shuffle_group_size} shards"
 
 
-def _code_version(environment: Mapping[str, Any]) -> str:
+def _format_code_version(environment: Mapping[str, Any]) -> str:
     git = environment.get("git")
     if not git:
         return __version__
@@ -139,12 +140,12 @@ def _code_version(environment: Mapping[str, Any]) -> str:
 
 
 def weights_digest(engine: Trained) -> str:
-    """64 bits of SHA-256, hex, over the weights of a model or the first of packed workers, in their own precision."""
-    found = hashlib.sha256()
+    """Hash the weights of the model or the first packed worker in their own dtype: 64 bits of SHA-256, as hex."""
+    hasher = hashlib.sha256()
     model = next((model for _, model in engine.worker_models()), None) or engine.evaluation_model()
     for weights in model.parameters():
-        found.update(weights.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
-    return found.hexdigest()[:16]
+        hasher.update(weights.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data)
+    return hasher.hexdigest()[:16]
 
 
 def build_states(
@@ -154,40 +155,40 @@ def build_states(
     folder: RunFolder,
     *,
     header: StateHeader,
-    parts: Parts,
-    message: Callable[[str], None],
+    components: Parts,
+    log: Callable[[str], None],
     saving: Callable[[], AbstractContextManager[object]],
 ) -> tuple[SavedStates, CheckpointStore]:
-    """What the run continues from, and where its own states go; time in `saving` is not training."""
+    """Build the checkpoint loader and store. Time spent in the `saving` context is not counted as training."""
     kind = KIND_PACKED if isinstance(engine, PackedEngine) else KIND_ORDINARY
-    states = SavedStates(
+    loader = SavedStates(
         folder.path,
         header=header,
-        parts=parts,
-        message=message,
+        parts=components,
+        message=log,
         kind=kind,
         cache_ancestors=shared.cache.ancestors,
         extend=config.training.extend,
-        refuse_extension=partial(_refuse_extension, config),
+        refuse_extension=partial(_find_extension_error, config),
     )
     store = CheckpointStore(
         folder.path,
         training=config.training,
         num_epochs=shared.plan.num_epochs,
         header=header,
-        parts=parts,
+        parts=components,
         weights=lambda: engine.evaluation_model().state_dict(),
-        message=message,
+        message=log,
         kind=kind,
-        worker_weights=lambda: _worker_weights(engine),
+        worker_weights=lambda: _collect_worker_weights(engine),
         saving=saving,
         agree=shared.runtime.ranks.from_first,
     )
-    return states, store
+    return loader, store
 
 
-def _refuse_extension(config: RunConfig, header: StateHeader, position: Position) -> str | None:
-    """Why a state cannot go on to the larger budget: its learning rates knew the smaller one."""
+def _find_extension_error(config: RunConfig, header: StateHeader, position: Position) -> str | None:
+    """Explain why a checkpoint cannot be extended if its past learning rates depended on the smaller budget."""
     last = last_extensible_target(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
     )
@@ -195,19 +196,22 @@ def _refuse_extension(config: RunConfig, header: StateHeader, position: Position
         return f"every learning rate of lr_schedule={config.lr_schedule.name} depends on the budget"
     consumed = position.sequences * config.model.context_length
     if consumed > last:
-        return f"its decay began after {last} targets and it has consumed {consumed}; continue from an earlier state"
+        return (
+            f"the learning-rate decay began after {last} targets, and the checkpoint is at {consumed}; "
+            "resume from an earlier checkpoint"
+        )
     return None
 
 
-def _worker_weights(engine: Trained) -> dict[int, dict[str, Tensor]]:
+def _collect_worker_weights(engine: Trained) -> dict[int, dict[str, Tensor]]:
     if not isinstance(engine, PackedEngine):
         return {}
     return {worker: engine.worker_weights(worker) for worker in range(engine.num_workers)}
 
 
 @final
-class _LoaderPart:
-    """The loader in a checkpoint: scalars that are written with the position and checked against the stream."""
+class _LoaderState:
+    """The data loader's checkpoint component. Its state is derived from the position and only validated on load."""
 
     def __init__(self, stream: BlockStream, progress: Progress) -> None:
         self._stream, self._progress = stream, progress

@@ -1,4 +1,4 @@
-"""Builds a run from its configuration, takes its folder, and trains, evaluates and records it."""
+"""The entry point of training: build a run from its config, claim its folder, then train and evaluate it."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import CustomOptimConfig, RunConfig
 from llama_c4.config.workers import entries
 from llama_c4.data.cache import TokenCache
+from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.run.build import check_tuning, engine_of, set_up_run, stream_of
@@ -32,6 +33,8 @@ from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
 from llama_c4.runtime.torchrun_env import let_the_first_tell, own_place
 
+logger = get_logger(__name__)
+
 
 def run_training(
     config: RunConfig,
@@ -41,29 +44,28 @@ def run_training(
     stop: Stop | None = None,
     standalone: bool = False,
 ) -> int:
-    """Train to the end of the budget, or on from where an earlier start of the same run was stopped.
+    """Train a run to the end of its budget, resuming from its latest checkpoint if there is one.
 
     Args:
-        config: The configuration.
-        work: Its plan and tokens, if they are open already.
-        resume: The run folder to go on in; None takes the folder that belongs to the configuration.
-        stop: Asks the run to stop; None listens to signals and the deadline of the configuration.
-        standalone: Whether this is the command's only run, and so the run that WANDB_RUN_ID names.
+        work: The run's plan and token cache, if already opened.
+        resume: The run folder to resume in. None derives the folder from the config.
+        stop: Stops the run. None uses signals and the configured deadline.
+        standalone: True if this is the command's only run, and therefore the run that WANDB_RUN_ID names.
     Returns:
-        0 finished; 75 or 130 stopped, with a state from which the same command continues.
+        The exit code: 0 if finished, 75 or 130 if stopped at a checkpoint from which the same command resumes.
     Raises:
-        ConfigError, DataError, CheckpointError: The run cannot start; nothing was written.
-        TrainingError: The run cannot go on; its folder says why.
+        UserError: The run cannot start because of its config, data or checkpoints. Nothing was written.
+        TrainingError: Training failed. The run folder records the reason.
     """
-    place = run_folder(config) if resume is None else resume
-    if work is None and resume is None and is_done(config):  # whose tokens may be gone
-        tell_finished(place)
+    run_dir = run_folder(config) if resume is None else resume
+    if work is None and resume is None and is_done(config):  # its token cache may have been deleted
+        tell_finished(run_dir)
         return 0
     check_loggers(config.logging)
     work = work or Prepared(plan_of(config), cache_of(config))
-    active = find_active_job(place)
+    active = find_active_job(run_dir)
     if active is not None and active.settings.chdir:  # both are accessed after the working directory has changed
-        place, work = active.folder, Prepared(work.plan, TokenCache(work.cache.path.absolute(), work.cache.manifest))
+        run_dir, work = active.folder, Prepared(work.plan, TokenCache(work.cache.path.absolute(), work.cache.manifest))
     plan, cache = work.plan, work.cache
     with ExitStack() as stack:
         if stop is None:
@@ -72,12 +74,12 @@ def run_training(
         clock = TrainingClock()
         clock.pause()
         if config.runtime.processes > 1 and own_place().size == 1:
-            stack.enter_context(start_local_ranks(config, place))
+            stack.enter_context(start_local_ranks(config, run_dir))
         ranks = join_ranks()
         if ranks.size > 1:
             stack.callback(ranks.close)
             stop = AgreedStop(stop, ranks)
-        config, runtime = set_up_run(config, ranks=ranks, folder=place)
+        config, runtime = set_up_run(config, ranks=ranks, folder=run_dir)
         check_tuning(config, runtime)
         check_memory(config, runtime)
         seed = entries(config.runtime.seed, 1)[0]
@@ -88,12 +90,12 @@ def run_training(
         with scratch_job(active) if has_user_code else nullcontext():
             engine = engine_of(config, runtime, plan)
         shared = shared_of(config.evaluation, work, runtime, stop)
-        folder = stack.enter_context(claim(config, place)) if ranks.is_first else None
+        folder = stack.enter_context(claim(config, run_dir)) if ranks.is_first else None
         if ranks.from_first(folder is not None and folder.is_finished):
             if ranks.is_first:
-                tell_finished(place)
+                tell_finished(run_dir)
             return 0
-        stack.enter_context(start_job(config, place))
+        stack.enter_context(start_job(config, run_dir))
         if has_user_code:
             # The first engine validated the user's class before anything was written. Its constructor may have kept
             # or used the output directory, which exists only now.
@@ -103,26 +105,26 @@ def run_training(
             engine = engine_of(config, runtime, plan)
         if folder is None:
             return follow(config, shared, stream, engine)
-        screen = build_display(
+        display = build_display(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets
         )
-        recorder = recorder_of(config, shared, stream, engine, place, clock)
+        recorder = recorder_of(config, shared, stream, engine, run_dir, clock)
         return Run(
-            config, shared, stream, engine, folder, clock, screen=screen, recorder=recorder, standalone=standalone
+            config, shared, stream, engine, folder, clock, screen=display, recorder=recorder, standalone=standalone
         ).complete()
 
 
 def run_local_rank() -> int:
-    """What a process does that rank 0 has started: train along with it.
+    """Run a data-parallel rank that rank 0 has spawned.
 
     Returns:
-        As `run_training`; 1 or 2 after an error, which only this process has met if it comes so far.
+        The exit code of `run_training`, or 1 or 2 after an error that only this rank raised.
     """
-    config, place, job = read_order()
-    train = partial(run_training, config, resume=place)
+    config, run_dir, job = read_order()
+    train = partial(run_training, config, resume=run_dir)
     try:
         return train() if job is None else run_hydra_job(job, train)
     except (UserError, TrainingError) as error:
         let_the_first_tell()
-        print(error, file=sys.stderr)
+        logger.error(str(error))
         return error.exit_code

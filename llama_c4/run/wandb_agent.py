@@ -16,6 +16,7 @@ from llama_c4.config.composition.dict_config import is_multirun_job
 from llama_c4.config.errors import DivergedError
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.log import get_logger
 from llama_c4.metrics.scalars import read_history
 from llama_c4.metrics.wandb.environment import read_variable
 from llama_c4.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
@@ -24,6 +25,8 @@ from llama_c4.run.data_checks import is_done
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, is_locked
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from llama_c4.runtime.torchrun_env import own_place
+
+logger = get_logger(__name__)
 
 POLL_SECONDS = 5.0
 
@@ -48,7 +51,7 @@ def run_agent_command(config: RunConfig, train: Callable[[RunConfig], int]) -> i
         code, _ = train_point(config, train)
     except DivergedError as error:
         if own_place().rank == 0:
-            print(error, file=sys.stderr)
+            logger.error(str(error))
         return 0
     return 0 if code == EXIT_STOPPED else code
 
@@ -80,7 +83,7 @@ def train_point(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[i
     # The stored run differs if another process finished the point while this process was starting.
     if run is not None and (was_done or run != read_run(folder)):
         upload_records(folder, run, read_history(folder))
-        print(f"{folder}: reported to W&B run {run.id}")
+        logger.info(f"{folder}: reported to W&B run {run.id}")
     return 0, folder
 
 
@@ -95,7 +98,7 @@ def _choose_folder(config: RunConfig) -> RunConfig:
 
 
 def _wait_for_folder(folder: Path) -> None:
-    print(f"{folder}: another process is training this point; waiting for its result", flush=True)
+    logger.info(f"{folder}: another process is training this point; waiting for its result")
     time.sleep(POLL_SECONDS)
     while is_locked(folder / LOCK_FILE):
         time.sleep(POLL_SECONDS)

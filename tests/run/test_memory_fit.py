@@ -63,7 +63,7 @@ def test_open_settings_are_fitted_and_logged(overrides: str, precision: str, exp
         "trainer=full_batch data.fixed_tokens=262144",
     ],
 )
-def test_chosen_and_recipe_settings_are_rejected_with_a_fix_that_keeps_the_recipe(overrides: str) -> None:
+def test_explicit_and_recipe_settings_are_rejected_with_a_recipe_preserving_fix(overrides: str) -> None:
     config = compose_config(overrides.split())
     with pytest.raises(ConfigError) as error:
         check_memory(*fit_to_memory(config, GPU))
@@ -72,7 +72,7 @@ def test_chosen_and_recipe_settings_are_rejected_with_a_fix_that_keeps_the_recip
     assert run_folder(fixed) == run_folder(config)
 
 
-def test_a_chosen_evaluation_batch_is_kept_with_a_warning() -> None:
+def test_explicit_evaluation_batch_is_kept_with_a_warning() -> None:
     fitted, runtime = fit_to_memory(compose_config(["evaluation.batch_size=1024"]), GPU)
     assert fitted.evaluation.batch_size == 1024 and "evaluation.batch_size=1024" in runtime.notes[-1]
 

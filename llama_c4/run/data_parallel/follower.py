@@ -1,7 +1,7 @@
-"""The other ranks of a run: they compute their part of every update and evaluation, and write nothing.
+"""The training loop of data-parallel ranks other than 0, which compute their share of the work and write nothing.
 
-Rank 0 is the run as it is known: its folder, records, states and messages are the only ones. The others go through the
-same loop, join where it adds up, agrees or saves, and end with it.
+Rank 0 owns the run folder, records, checkpoints and console output. The other ranks run the same loop and take part in
+its all-reduces, stop decisions and checkpoint collectives.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from llama_c4.training_plan import Progress, Update
 
 
 def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engine) -> int:
-    """Train along with rank 0.
+    """Train in lockstep with rank 0.
 
     Returns:
-        0 finished; 75 or 130 stopped.
+        The exit code: 0 if finished, 75 or 130 if stopped.
     Raises:
-        TrainingError: the run cannot go on, or another rank has ended.
+        TrainingError: Training failed, or another rank has exited.
     """
     ranks, progress = shared.runtime.ranks, Progress()
-    start = ranks.from_first(None)
-    if start.state is not None:
-        parts = read_state(start.state).parts
-        engine.load_state_dict(parts["engine"])
-        progress.load_state_dict(parts["progress"])
+    resume_point = ranks.from_first(None)
+    if resume_point.checkpoint is not None:
+        state_dicts = read_state(resume_point.checkpoint).parts
+        engine.load_state_dict(state_dicts["engine"])
+        progress.load_state_dict(state_dicts["progress"])
     if isinstance(engine, FullBatchEngine):
-        if (made_sure := ranks.from_first(None)) is None:
+        if (calibration := ranks.from_first(None)) is None:
             return EXIT_STOPPED
-        (engine.calibration,) = made_sure
+        (engine.calibration,) = calibration
     try:
         is_done = train(
             engine,
@@ -51,8 +51,8 @@ def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engin
             progress,
             micro_batch_size=micro_step_blocks(config, ranks),
             lr_of=lr_of(config.optim, config.lr_schedule, shared.plan),
-            checkpoints=_Joining(engine, ranks),
-            logger=_Silent(),
+            checkpoints=_FollowerCheckpoints(engine, ranks),
+            logger=_NullLogger(),
             probes=evaluations_of(config.topology, config.evaluation, shared),
             stop=shared.stop,
         )
@@ -67,14 +67,14 @@ def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engin
 
 
 @final
-class _Joining:
-    """Gives this rank's part to the states that rank 0 writes; implements the loop's `Checkpoints`."""
+class _FollowerCheckpoints:
+    """The loop's `Checkpoints` on a follower: joins the collectives that gather state for rank 0's checkpoints."""
 
     def __init__(self, engine: Engine, ranks: Ranks) -> None:
         self._engine, self._ranks = engine, ranks
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
-        """Between two updates all ranks have the same state."""
+        """Do nothing: between updates, rank 0 already has the complete state."""
 
     def rescue(self, progress: Progress) -> None:
         self._engine.state_dict()
@@ -84,12 +84,12 @@ class _Joining:
             self.rescue(progress)
 
     def save_final(self, progress: Progress) -> None:
-        """As `save_if_due`."""
+        """Do nothing, for the same reason as `save_if_due`."""
 
 
 @final
-class _Silent:
-    """Implements the loop's `Logger`."""
+class _NullLogger:
+    """A `Logger` for the loop that discards everything."""
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None: ...
     def log_record(self, record: Record) -> None: ...

@@ -1,4 +1,4 @@
-"""The other processes of `runtime.processes`: started beside a run on its machine, and ended with it."""
+"""Spawn and supervise the additional local ranks of `runtime.processes`, without torchrun."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from pathlib import Path
 
 from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.schema import RunConfig
+from llama_c4.log import get_logger
 from llama_c4.run.hydra.job import HydraJob, find_active_job
 from llama_c4.runtime.torchrun_env import environment_with, variables_of_ranks
+
+logger = get_logger(__name__)
 
 ENTRY = """
 import sys
@@ -26,65 +29,60 @@ with importing_torch():
 sys.exit(run_local_rank())
 """
 GRACE_SECONDS = 20.0
-"""For a process to end by itself, once another one of its run has."""
-_IN_VAIN = "another process of this run has ended, and this one waits for it in vain; the same command continues"
+"""Time that a rank gets to exit by itself after another rank has exited."""
+_HANG_MESSAGE = "another process of this run has exited and rank 0 is blocked; run the same command to resume"
 
 
 @contextmanager
-def start_local_ranks(config: RunConfig, place: Path) -> Iterator[None]:
-    """Start the processes with which this one, as rank 0, trains; inside, this process has the variables of torchrun.
-
-    Args:
-        config: Of the run.
-        place: Its folder.
-    """
-    first, *others = variables_of_ranks(config.runtime.processes)
-    started: list[subprocess.Popen[str]] = []
-    is_over = threading.Event()
+def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[None]:
+    """Spawn ranks 1 … R - 1, and give this process rank 0's torchrun variables for the duration of the block."""
+    rank_zero_env, *other_envs = variables_of_ranks(config.runtime.processes)
+    processes: list[subprocess.Popen[str]] = []
+    done = threading.Event()
     try:
-        for variables in others:
+        for variables in other_envs:
             with environment_with(variables):
-                # A session of its own: Ctrl-C reaches rank 0, and all agree on it.
-                started.append(
+                # In a new session, Ctrl-C reaches only rank 0, which then stops all ranks together.
+                processes.append(
                     subprocess.Popen(
                         [sys.executable, "-c", ENTRY], stdin=subprocess.PIPE, text=True, start_new_session=True
                     )
                 )
-        for process in started:
-            _tell(process, config, place)
-        threading.Thread(target=_end_with_the_first_death, args=(started, is_over), daemon=True).start()
-        with environment_with(first):
+        for process in processes:
+            _send_run(process, config, folder)
+        threading.Thread(target=_exit_if_rank_fails, args=(processes, done), daemon=True).start()
+        with environment_with(rank_zero_env):
             yield
-    except BaseException:  # nobody goes on, and nothing is to be waited for
-        for process in started:
+    except BaseException:  # the run has failed, so do not wait for a clean exit
+        for process in processes:
             process.kill()
         raise
     finally:
-        is_over.set()
-        _end(started)
+        done.set()
+        _shut_down(processes)
 
 
 def read_order() -> tuple[RunConfig, Path, HydraJob | None]:
-    """In a process that rank 0 has started: which run it belongs to. From here on it ends when rank 0 has."""
-    order = json.loads(sys.stdin.readline())
-    threading.Thread(target=_end_with_the_first_rank, daemon=True).start()
-    place = Path(order["place"])
-    config = parse_config(order["config"], source=place)
-    return config, place, order["job"] and HydraJob(config=config, resume=place, **order["job"])
+    """Read the config, run folder and Hydra job that rank 0 sends to a spawned rank, and start watching rank 0."""
+    payload = json.loads(sys.stdin.readline())
+    threading.Thread(target=_exit_with_rank_zero, daemon=True).start()
+    folder = Path(payload["folder"])
+    config = parse_config(payload["config"], source=folder)
+    return config, folder, payload["job"] and HydraJob(config=config, resume=folder, **payload["job"])
 
 
-def _tell(process: subprocess.Popen[str], config: RunConfig, place: Path) -> None:
+def _send_run(process: subprocess.Popen[str], config: RunConfig, folder: Path) -> None:
     assert process.stdin is not None
-    active, job = find_active_job(place), None
+    active, job = find_active_job(folder), None
     if active is not None:
         job = {name: getattr(active.job, name) for name in ("settings", "overrides", "num", "scheduler_id")}
         job["inherits_env"] = True
-    with suppress(BrokenPipeError):  # it has ended already, which the group will tell
-        process.stdin.write(json.dumps({"config": to_yaml(config), "place": str(place), "job": job}) + "\n")
+    with suppress(BrokenPipeError):  # the rank has already exited, which is detected later
+        process.stdin.write(json.dumps({"config": to_yaml(config), "folder": str(folder), "job": job}) + "\n")
         process.stdin.flush()
 
 
-def _end(processes: Sequence[subprocess.Popen[str]]) -> None:
+def _shut_down(processes: Sequence[subprocess.Popen[str]]) -> None:
     for process in processes:
         assert process.stdin is not None
         with suppress(BrokenPipeError):
@@ -97,19 +95,21 @@ def _end(processes: Sequence[subprocess.Popen[str]]) -> None:
             process.wait()
 
 
-def _end_with_the_first_rank() -> None:
-    """Rank 0 holds the other end of the standard input: it is closed when that process ends, however it does."""
+def _exit_with_rank_zero() -> None:
+    """Exit after rank 0 has exited for any reason, which closes this process's stdin."""
     sys.stdin.read()
     time.sleep(GRACE_SECONDS / 2)
     os._exit(1)
 
 
-def _end_with_the_first_death(processes: Sequence[subprocess.Popen[str]], is_over: threading.Event) -> None:
-    """Who waits for a dead rank to join at the start, or in a kernel on a GPU, never hears of it: then this process
-    ends from outside."""
-    while not is_over.wait(1.0):
+def _exit_if_rank_fails(processes: Sequence[subprocess.Popen[str]], done: threading.Event) -> None:
+    """Force this process to exit if another rank fails and the run does not end within the grace period.
+
+    A rank that is blocked in the rendezvous or in a GPU kernel never notices a dead peer.
+    """
+    while not done.wait(1.0):
         if any(process.poll() for process in processes):
-            if not is_over.wait(GRACE_SECONDS):
-                print(_IN_VAIN, file=sys.stderr, flush=True)
+            if not done.wait(GRACE_SECONDS):
+                logger.error(_HANG_MESSAGE)
                 os._exit(1)
             return

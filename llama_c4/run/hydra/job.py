@@ -29,6 +29,7 @@ from llama_c4.config.composition.hydra_compose import compose_hydra, current_con
 from llama_c4.config.errors import ConfigError, DivergedError, StoppedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import RunConfig
+from llama_c4.log import get_logger
 from llama_c4.metrics.records import from_strict
 from llama_c4.run.hydra.description import HydraJob, build_full_config, build_run_nodes, describe_job
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging
@@ -46,6 +47,8 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.torchrun_env import environment_with, own_place
 
 __all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "read_loss", "run_hydra_job"]
+
+logger = get_logger(__name__)
 
 _READ_ONCE = ("CUDA_VISIBLE_DEVICES", "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF", "OMP_", "MKL_")
 """Prefixes of environment variables that torch and its libraries read only once per process."""
@@ -177,10 +180,9 @@ def _warn_about_late_variables(env: Mapping[str, str]) -> None:
         if "torch" not in sys.modules:
             _env_before_torch[name] = env[name]
         elif env[name] != _env_before_torch.get(name, os.environ.get(name)):
-            print(
-                f"warning: hydra.job.env_set.{name}={env[name]} may have no effect, because this process has already "
-                "imported torch. Export it in the shell, or use -m hydra/launcher=submitit_local.",
-                file=sys.stderr,
+            logger.warning(
+                f"hydra.job.env_set.{name}={env[name]} may have no effect, because this process has already "
+                "imported torch. Export it in the shell, or use -m hydra/launcher=submitit_local."
             )
 
 
@@ -189,7 +191,7 @@ def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
     """Enter the job of a run folder that rank 0 has claimed. Other ranks only follow `hydra.job.chdir`.
 
     Args:
-        config: The settings that train, after fitting them to the device's memory.
+        config: The effective settings, after fitting them to the device's memory.
     """
     active = find_active_job(folder)
     if active is None:

@@ -22,8 +22,8 @@ _MAX_HELD_RECORDS = 10_000
 
 
 def _list_loggers() -> list[logging.Logger]:
-    known = list(logging.root.manager.loggerDict.values())
-    return [logging.root, *(logger for logger in known if isinstance(logger, logging.Logger))]
+    registered = list(logging.root.manager.loggerDict.values())
+    return [logging.root, *(logger for logger in registered if isinstance(logger, logging.Logger))]
 
 
 def _list_handlers() -> set[logging.Handler]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from pathlib import Path
 
 import yaml
@@ -12,7 +11,10 @@ from omegaconf import DictConfig, OmegaConf
 from llama_c4.checkpoint.paths import ANALYSIS_FOLDER, EXPORT_FOLDER, HYDRA_FILE, RESCUE_FOLDER, STEP_FOLDERS
 from llama_c4.config.dotted_keys import at
 from llama_c4.config.errors import ConfigError, TrainingError
+from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import remove_side_files, write_failure, write_text
+
+logger = get_logger(__name__)
 
 HEADER = "# Written by llama_c4"
 """Distinguishes our files from those of a Hydra application that trains into its own output directory."""
@@ -59,7 +61,7 @@ def write_output(full_config: DictConfig, output: Path) -> None:
         output / "overrides.yaml": full_config.hydra.overrides.task,
     }
     try:
-        if any(path.exists() and not _is_ours(path) for path in nodes):
+        if any(path.exists() and not _has_our_header(path) for path in nodes):
             return
         output.mkdir(parents=True, exist_ok=True)
         remove_side_files(output)
@@ -69,22 +71,21 @@ def write_output(full_config: DictConfig, output: Path) -> None:
         write_text(path, f"{HEADER}\n{OmegaConf.to_yaml(node)}")
 
 
-def _is_ours(path: Path) -> bool:
+def _has_our_header(path: Path) -> bool:
     return HEADER.encode() in path.read_bytes()
 
 
 def warn_about_dropped_settings(folder: Path) -> None:
-    """Name the stored settings that `--resume` does not apply. The file is only parsed: it may come from anyone."""
+    """Warn about stored settings that `--resume` does not apply. The file is untrusted, so it is only parsed."""
     for path in sorted(folder.rglob(HYDRA_FILE)):
         try:
-            stored = yaml.safe_load(path.read_bytes()) if _is_ours(path) else None
+            stored = yaml.safe_load(path.read_bytes()) if _has_our_header(path) else None
         except (OSError, ValueError, yaml.YAMLError):
-            print(f"warning: {path} is unreadable; --resume uses the default Hydra settings.", file=sys.stderr)
+            logger.warning(f"{path} is unreadable; --resume uses the default Hydra settings.")
             continue
         keys = ("callbacks", "job.env_set", "job.chdir", "job_logging.handlers")
         if dropped := [f"hydra.{key}" for key in keys if at(stored, f"hydra.{key}")]:
-            print(
-                f"warning: --resume does not apply {', '.join(dropped)} from {path}. "
-                "Repeat the original command to resume with these settings.",
-                file=sys.stderr,
+            logger.warning(
+                f"--resume does not apply {', '.join(dropped)} from {path}. "
+                "Repeat the original command to resume with these settings."
             )

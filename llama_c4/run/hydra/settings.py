@@ -66,8 +66,8 @@ def resolve_setting(full_config: DictConfig, key: str) -> Any:
         return value
     except OmegaConfBaseException as error:
         reason = str(error).splitlines()[0]
-        kind = _UnsetVariableError if "Environment variable" in reason else ConfigError
-        raise kind(f"{error.full_key or key}: cannot be resolved ({reason}). Give it a value.") from error
+        error_class = _UnsetVariableError if "Environment variable" in reason else ConfigError
+        raise error_class(f"{error.full_key or key}: cannot be resolved ({reason}). Give it a value.") from error
 
 
 def read_logging(full_config: DictConfig, key: str) -> dict[str, Any] | None:
@@ -139,7 +139,7 @@ def load_callbacks(full_config: DictConfig) -> Callbacks:
 
 
 def load_job_callbacks(full_config: DictConfig, *, in_sweep: bool, packed: bool) -> Callbacks:
-    """Return the running sweep's callbacks if the current config has the same, and new instances otherwise.
+    """Return the running sweep's callbacks if the callback settings match, and new instances otherwise.
 
     Packed jobs overlap in time, so each gets shallow copies: an attribute assigned in `on_job_start` belongs to the
     job, and a list that collects results remains shared.

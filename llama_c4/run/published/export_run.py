@@ -1,11 +1,10 @@
-"""A run with its fixed set and its card, as a folder to publish: `llama-c4 export --as dataset`."""
+"""Export a run with its fixed set and dataset card for publication: `llama-c4 export RUN --as dataset`."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
 import shutil
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +18,7 @@ from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
 from llama_c4.config.workers import check_is_one_model
 from llama_c4.data.fixed_set_files import SetRule, make_fixed_set
+from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
 from llama_c4.published.dataset_card import Card, run_section, write_card, write_card_of_analyses
 from llama_c4.published.layout import checksum_line, copy_run, write_sums
@@ -29,24 +29,26 @@ from llama_c4.run.model_tokenizer import find_tokenizer, tokenizer_files
 from llama_c4.runtime.atomic_io import json_text, new_folder, replace_files, sync_file, write_failure
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
 
+logger = get_logger(__name__)
+
 
 def run_publication(run_dir: Path, to: Path) -> int:
     """Export everything that a run has recorded.
 
     Args:
-        run_dir: The run folder; a run that is still going on is taken as far as it is.
+        run_dir: The run folder; an unfinished run is exported up to its current progress.
         to: A new folder, or an earlier dataset export of a run, to which this run is added.
     Raises:
         CheckpointError: The run is missing or corrupt, or has no checkpoint, or its workers are independent; `to`
             is another kind of folder, or already has this run's subfolder.
-        DataError: The token cache with the fixed set is gone, or `to` has another fixed set.
+        DataError: The token cache with the fixed set is missing, or `to` has another fixed set.
         TrainingError: The export cannot be written.
     """
     if not (run_dir / "config.yaml").is_file() or not state_files(run_dir):
-        raise CheckpointError(f"{run_dir}: is no run folder with a state; `llama-c4 runs` lists the runs")
+        raise CheckpointError(f"{run_dir}: not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
     config = load_config(run_dir)
-    check_is_one_model(config.topology, None, place=run_dir)
-    card = _card(run_dir, folder_name(config), config)
+    check_is_one_model(config.topology, None, source=run_dir)
+    card = _build_card(run_dir, folder_name(config), config)
     if (to / SUMS_FILE).is_file() and any(run_folders(to)):
         with FolderLock(to):
             try:
@@ -56,9 +58,9 @@ def run_publication(run_dir: Path, to: Path) -> int:
             finally:
                 (to / LOCK_FILE).unlink()  # it names this machine, and the folder will be published
         return 0
-    with new_publication(to, source=run_dir) as side:
-        _write_run(run_dir, config, side / card.run, fixed_set=side / "dataset")
-        write_card(side, card)
+    with new_publication(to, source=run_dir) as temp_folder:
+        _write_run(run_dir, config, temp_folder / card.run, fixed_set=temp_folder / "dataset")
+        write_card(temp_folder, card)
     return 0
 
 
@@ -73,7 +75,7 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
         try:
             files |= tokenizer_files(find_tokenizer(config, stored))
         except (DataError, CheckpointError) as error:
-            print(f"warning: exporting without a tokenizer, so recipients cannot generate: {error}", file=sys.stderr)
+            logger.warning(f"exporting without a tokenizer, so recipients cannot generate: {error}")
     copy_run(run_dir, folder)
     for name, content in files.items():
         (folder / name).write_bytes(content)
@@ -89,7 +91,7 @@ def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
     staging, readme = to / ".export", to / "README.md"
     shutil.rmtree(staging, ignore_errors=True)  # left by a killed export; the caller holds the lock
     if (to / card.run).exists():
-        raise CheckpointError(f"{to / card.run}: exists already and is not overwritten; choose another folder")
+        raise CheckpointError(f"{to / card.run}: already exists and will not be overwritten; choose another folder")
     staging.mkdir()
     try:
         set_root = to if (to / "dataset").exists() else staging
@@ -111,46 +113,45 @@ def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
             (staging / name).rename(to / name)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
-    print(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(sums)} files")
+    logger.info(f"added {to / card.run}; `sha256sum -c SHA256SUMS` in {to} checks all {len(sums)} files")
 
 
 @contextmanager
 def new_publication(to: Path, *, source: Path) -> Iterator[Path]:
-    """A folder to fill, which then gets its checksums and its place, whole or not at all.
+    """Yield a temporary folder to fill, then add its checksums and atomically rename it to `to`.
 
     Args:
-        to: The folder to make.
-        source: The folder that is published, for a message about space.
+        source: The folder being exported, whose size is reported if the disk is full.
     Raises:
-        CheckpointError: The folder exists.
-        TrainingError: It cannot be written.
+        CheckpointError: `to` already exists.
+        TrainingError: The export cannot be written.
     """
     try:
-        with new_folder(to) as side:
-            yield side
-            count = write_sums(side)
-            for path in filter(Path.is_file, side.rglob("*")):
+        with new_folder(to) as temp_folder:
+            yield temp_folder
+            count = write_sums(temp_folder)
+            for path in filter(Path.is_file, temp_folder.rglob("*")):
                 sync_file(path)
     except FileExistsError as error:
-        raise CheckpointError(f"{to}: exists already and is not overwritten; choose another folder") from error
+        raise CheckpointError(f"{to}: already exists and will not be overwritten; choose another folder") from error
     except OSError as error:
         needed = sum(path.stat().st_size for path in source.rglob("*") if path.is_file())
         raise TrainingError(write_failure(to, error, needed_bytes=needed)) from error
-    print(f"wrote {to}: {count} files; `sha256sum -c SHA256SUMS` in it checks them")
+    logger.info(f"wrote {to}: {count} files; verify them with `sha256sum -c SHA256SUMS` in that folder")
 
 
 def folder_name(config: RunConfig) -> str:
-    """Name the run's subfolder as the published collection does; a non-default batch size is a rung of a ladder."""
+    """Name the run's subfolder as the published collection does. Non-default batch sizes go in `batch_ladder/`."""
     batch, is_fresh = config.training.batch_tokens, config.data.fixed_tokens is None
     if takes_whole_set(config.data, config.training):
         return "full_batch"
-    if batch != compose_config([f"model={_nearest_preset(config.model)}"]).training.batch_tokens:
+    if batch != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens:
         return f"batch_ladder/batch_{batch}/{'fresh_data' if is_fresh else 'fixed_set'}"
     return "fresh_data" if is_fresh else "small_batch_control"
 
 
-def _nearest_preset(model: ModelConfig) -> str:
-    """Find the `model=` choice of the same architecture with the most similar shape; a run does not store its own."""
+def _find_nearest_preset(model: ModelConfig) -> str:
+    """Find the `model=` choice of the same architecture with the most similar shape; runs do not store the choice."""
     distances = {
         name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE, shape, strict=True))
         for shape, name in model_names().items()
@@ -160,13 +161,15 @@ def _nearest_preset(model: ModelConfig) -> str:
     return min(candidates, key=distances.__getitem__)
 
 
-def _card(run_dir: Path, name: str, config: RunConfig) -> Card:
+def _build_card(run_dir: Path, name: str, config: RunConfig) -> Card:
     title = run_dir.absolute().name
-    return Card(title=title, run=name, settings=dict(_settings(config)), stored_dtype=config.dynamics.stored_dtype)
+    return Card(
+        title=title, run=name, settings=dict(_list_card_settings(config)), stored_dtype=config.dynamics.stored_dtype
+    )
 
 
-def _settings(config: RunConfig) -> Iterator[tuple[str, str]]:
-    """What a reader wants to know first."""
+def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Yield the main settings for the dataset card, as (label, value) pairs."""
     model, plan = config.model, plan_of(config)
     yield "parameters", f"{num_parameters(model):,}"
     yield "model", f"{model.num_layers} layers, width {model.hidden_size}, context {model.context_length}"

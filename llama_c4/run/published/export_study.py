@@ -1,12 +1,12 @@
-"""A folder of runs as one data set of tables: `llama-c4 export FOLDER --as dataset`.
+"""Export a folder of runs as a dataset of tables: `llama-c4 export FOLDER --as dataset`.
 
-    runs.jsonl            a row for each run: state, results, and every setting in which the runs differ
-    recipes.jsonl         a row for each recipe: its mean loss over seeds, how sure it is, and its runs
-    records.jsonl         all records of all runs, with `run` as in runs.jsonl
-    configs/RUN.yaml      every setting, to run it again
+    runs.jsonl            one row per run: state, results and the settings that differ between runs
+    recipes.jsonl         one row per recipe: mean loss over seeds, its confidence interval and its runs
+    records.jsonl         the records of all runs, with `run` as in runs.jsonl
+    configs/RUN.yaml      each run's full config
     README.md, SHA256SUMS
 
-Weights are not in it: `llama-c4 export RUN --as dataset` publishes a run with its states.
+Weights are not included. `llama-c4 export RUN --as dataset` exports one run with its checkpoints.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from llama_c4.studies.recipes import recipe_rows
 README = """{header}
 {count} training runs of llama_c4.
 
-| file | holds |
+| file | content |
 | --- | --- |
-| `runs.jsonl` | a row for each run: state, results (losses in nats per target), settings in which the runs differ |
-| `recipes.jsonl` | a row for each recipe: mean `loss` over its seeds, ± `reach` (95%), and if it `may_be_best` |
-| `records.jsonl` | all records of all runs; `run` is that of `runs.jsonl` |
-| `configs/RUN.yaml` | every setting, to run it again |
+| `runs.jsonl` | one row per run: state, results (losses in nats per target) and the settings that differ |
+| `recipes.jsonl` | one row per recipe: mean `loss` over seeds, 95% CI half-width (`reach`) and `may_be_best` |
+| `records.jsonl` | the records of all runs; `run` refers to `runs.jsonl` |
+| `configs/RUN.yaml` | each run's full config, to reproduce it |
 
 ```python
 import pandas as pd
@@ -42,56 +42,55 @@ runs = pd.read_json("runs.jsonl", lines=True)
 records = pd.read_json("records.jsonl", lines=True).merge(runs, on="run", suffixes=("", "_of_run"))
 ```
 
-They differ in: {keys}.
+The runs differ in: {keys}.
 
 `sha256sum -c SHA256SUMS` checks every file. No licence is stated here; add yours.
 """
 
 
 def publish_study(folder: Path, to: Path) -> int:
-    """Write the tables of all runs at or below a folder; runs that still go on are taken as far as they are.
+    """Export the tables of all runs in or below a folder. Unfinished runs are exported up to their current progress.
 
     Args:
-        folder: It holds run folders.
-        to: The folder to make.
+        to: The folder to create.
     Raises:
-        CheckpointError: There is no run, or one is damaged; the folder to make exists.
-        TrainingError: It cannot be written.
+        CheckpointError: There are no runs, a run is corrupt, or `to` already exists.
+        TrainingError: The export cannot be written.
     """
     runs = scan(folder)
     if not runs:
-        raise CheckpointError(f"{folder}: holds no run folder; `llama-c4 runs` lists the runs")
-    if faults := [fault for run in runs for fault in run.faults]:
-        raise CheckpointError("\n".join([*faults, "damaged runs are not published; mend them, or move them elsewhere"]))
+        raise CheckpointError(f"{folder}: contains no run folder; `llama-c4 runs` lists the runs")
+    if errors := [error for run in runs for error in run.faults]:
+        raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
     keys = differing([run.settings for run in runs])
-    with new_publication(to, source=folder) as side:
-        (side / "recipes.jsonl").write_bytes(b"".join(map(to_line, _recipes(runs, folder))))
-        with (side / "runs.jsonl").open("wb") as index, (side / "records.jsonl").open("wb") as records:
+    with new_publication(to, source=folder) as temp_folder:
+        (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, _build_recipe_rows(runs, folder))))
+        with (temp_folder / "runs.jsonl").open("wb") as index, (temp_folder / "records.jsonl").open("wb") as records:
             for run in runs:
-                name = _name(run.place, folder)
-                index.write(to_line(_row(name, run, keys)))
+                name = _get_run_name(run.place, folder)
+                index.write(to_line(_build_run_row(name, run, keys)))
                 records.writelines(to_line({"run": name, **record}) for record in run.records)
-                config = side / "configs" / f"{name}.yaml"
+                config = temp_folder / "configs" / f"{name}.yaml"
                 config.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copyfile(run.path / "config.yaml", config)
         title = folder.resolve().name
-        shown = ", ".join(map(escape_markdown, keys)) or "their seeds and names alone"
-        card = README.format(header=card_header(title), count=f"{len(runs):,}", keys=shown)
-        (side / "README.md").write_text(card, encoding="utf-8")
+        listed_keys = ", ".join(map(escape_markdown, keys)) or "only their seeds and names"
+        card = README.format(header=card_header(title), count=f"{len(runs):,}", keys=listed_keys)
+        (temp_folder / "README.md").write_text(card, encoding="utf-8")
     return 0
 
 
-def _name(run: Path, folder: Path) -> str:
+def _get_run_name(run: Path, folder: Path) -> str:
     return run.resolve().relative_to(folder.resolve()).as_posix()
 
 
-def _recipes(runs: Sequence[RunSummary], folder: Path) -> Iterator[dict[str, Any]]:
-    """The rows of `llama_c4.recipes`, their runs by the names of the other tables."""
+def _build_recipe_rows(runs: Sequence[RunSummary], folder: Path) -> Iterator[dict[str, Any]]:
+    """Yield the rows of `llama_c4.recipes`, with run paths replaced by the names used in the other tables."""
     for row in recipe_rows(runs):
-        yield row | {"runs": [_name(Path(run), folder) for run in row["runs"]]}
+        yield row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]}
 
 
-def _row(name: str, run: RunSummary, keys: list[str]) -> dict[str, Any]:
+def _build_run_row(name: str, run: RunSummary, keys: list[str]) -> dict[str, Any]:
     return {
         "run": name,
         "state": run.state,

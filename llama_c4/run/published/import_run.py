@@ -1,4 +1,4 @@
-"""What commands take for a published run, or for a checkpoint in it, where they need a run folder or a state."""
+"""Resolve a published run, or a checkpoint in it, to the run folder or checkpoint file that commands expect."""
 
 from __future__ import annotations
 
@@ -21,11 +21,14 @@ from llama_c4.checkpoint.paths import (
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.identity import run_folder
+from llama_c4.log import get_logger
 from llama_c4.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
 from llama_c4.published.readers.files import RECORDS_FILE
 from llama_c4.results.run_summary import run_folders
 from llama_c4.run.data_checks import is_finished
 from llama_c4.runtime.atomic_io import new_folder, write_failure
+
+logger = get_logger(__name__)
 
 Updates = Collection[int] | Literal["all"] | None
 """The checkpoints that a command will read, by their update counts; None is the latest."""
@@ -34,8 +37,8 @@ Updates = Collection[int] | Literal["all"] | None
 def opened(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
     """Resolve a published run to its run folder of links, or a checkpoint in it to a checkpoint file.
 
-    Other paths are returned unchanged. Weights that were published without a checkpoint of ours are converted, which
-    copies them, so only the requested ones are.
+    Other paths are returned unchanged. Weights published without a llama_c4 checkpoint must be converted, which copies
+    them, so only the requested checkpoints are converted.
 
     Args:
         path: A published run, a folder that holds exactly one, or a checkpoint in it.
@@ -69,7 +72,7 @@ def _locate(path: Path) -> tuple[Path | None, int | None]:
         if folder.name == EXPORT_FOLDER and is_published(folder.parent):
             names = map(STEP_NAME.fullmatch, absolute.relative_to(folder).parts)
             return folder.parent, next((int(name[1]) for name in names if name), None)
-    return _only_run(path), None
+    return _find_single_run(path), None
 
 
 def _remove_stale_conversions(view: Path, weights: dict[int, Path]) -> None:
@@ -105,57 +108,58 @@ def opened_weights(path: Path, *, at: Updates = None, rebuild: int | None = None
     Raises:
         CheckpointError: The published run has no weights.
     """
-    place = opened(path, at=at, rebuild=rebuild)
-    if place != path and place.is_dir() and not state_files(place):
+    resolved = opened(path, at=at, rebuild=rebuild)
+    if resolved != path and resolved.is_dir() and not state_files(resolved):
         raise CheckpointError(f"{path}: a published run without weights; `llama-c4 report` shows its records")
-    return place
+    return resolved
 
 
 def continued(path: Path) -> Path:
-    """The run folder in which a published run goes on, made where there is none; any other path as it is.
+    """Return the run folder in which a published run resumes, creating it if necessary.
 
-    It has copies of the states and records, which grow, and links to the measurements.
+    The folder has copies of the checkpoints and records, which training modifies, and links to the measurements.
 
     Args:
-        path: As of `opened`.
+        path: A published run or a folder that holds exactly one. Other paths are returned unchanged.
     Raises:
-        CheckpointError: Another program's state, or none; the folder of its name holds another run, or cannot be made.
+        CheckpointError: The run is another program's or has no checkpoint, or its run folder holds another run or
+            cannot be created.
     """
-    published = path if is_published(path) else _only_run(path)
+    published = path if is_published(path) else _find_single_run(path)
     if published is None:
         return path
     if is_foreign(published):
         raise CheckpointError(
-            f"--resume={path}: the run of another program, of which only weights and records are read"
+            f"--resume={path}: cannot resume another program's run; only its weights and records can be read"
         )
     config = load_config(published, ["run.on_finished=skip"])
-    place = run_folder(config)
-    if place.exists():
-        is_finished(config, place)
-        return place
+    folder = run_folder(config)
+    if folder.exists():
+        is_finished(config, folder)
+        return folder
     try:
-        with new_folder(place) as side:
-            link_run(published.resolve(), side)
-            for link in (*state_files(side), side / RECORDS_FILE, side / SCALARS_FILE):
+        with new_folder(folder) as temp_folder:
+            link_run(published.resolve(), temp_folder)
+            for link in (*state_files(temp_folder), temp_folder / RECORDS_FILE, temp_folder / SCALARS_FILE):
                 if link.is_symlink():
                     file = link.readlink()
                     link.unlink()
                     shutil.copyfile(file, link)
-            if not state_files(side):
-                raise CheckpointError(f"--resume={path}: was published without a state to go on from")
+            if not state_files(temp_folder):
+                raise CheckpointError(f"--resume={path}: the run was published without a checkpoint to resume from")
     except OSError as error:
-        raise TrainingError(write_failure(place, error, needed_bytes=0)) from error
-    print(f"{published} goes on in {place}", flush=True)
-    return place
+        raise TrainingError(write_failure(folder, error, needed_bytes=0)) from error
+    logger.info(f"resuming {published} in {folder}")
+    return folder
 
 
-def _only_run(folder: Path) -> Path | None:
-    """The published run in a folder that holds no other runs."""
+def _find_single_run(folder: Path) -> Path | None:
+    """Return the only published run in a folder, or None if the folder holds no runs or holds unpublished runs."""
     if not folder.is_dir() or (folder / CONFIG_FILE).is_file() or state_files(folder):
         return None
-    found = list(run_folders(folder))
-    if not found or not all(map(is_published, found)):
+    runs = list(run_folders(folder))
+    if not runs or not all(map(is_published, runs)):
         return None
-    if len(found) > 1:
-        raise CheckpointError(f"{folder}: holds {len(found)} runs; name one, such as {found[0]}")
-    return found[0]
+    if len(runs) > 1:
+        raise CheckpointError(f"{folder}: contains {len(runs)} runs; choose one, such as {runs[0]}")
+    return runs[0]

@@ -1,4 +1,4 @@
-"""Weights that were published without a state, as states that every command reads."""
+"""Convert published weight files to llama_c4 checkpoints, so that every command can read them."""
 
 from __future__ import annotations
 
@@ -28,63 +28,63 @@ from llama_c4.published.readers.nanogpt_fullbatch import check_architecture
 from llama_c4.run.estimate import plan_of
 
 THEIRS = ["experiment=speedrun_full_batch"]
-"""The run whose weights another program has published."""
-_COPY = "embed"
-"""A tensor that `lm_head` holds too."""
+"""The overrides that describe the run whose weights another program published."""
+_TIED_EMBEDDING = "embed"
+"""A published tensor that duplicates `lm_head`."""
 
 
 def write_states(files: Mapping[int, Path], run_dir: Path, *, published: Path) -> None:
-    """Make a state of every file of weights, without an optimizer and as old as the file.
+    """Convert each weight file to a checkpoint that has no optimizer state and keeps the file's mtime.
 
     Args:
-        files: Updates made before → file.
-        run_dir: Where the states go.
+        files: Number of completed updates → weight file.
+        run_dir: The folder for the checkpoints.
         published: The published run. Another program's run must have trained the speedrun model.
     Raises:
-        CheckpointError: A file is damaged, or holds another model.
-        TrainingError: A state cannot be written.
+        CheckpointError: A file is corrupt or holds a different model.
+        TrainingError: A checkpoint cannot be written.
     """
     foreign = is_foreign(published)
     if foreign:
         check_architecture(RunFiles(published))
     config = compose_config(THEIRS) if foreign else load_config(published)
-    read = read_their_weights if foreign else read_weights_file
-    header = _header(config).to_json()
+    read = read_foreign_weights if foreign else read_weights_file
+    header = _build_header(config).to_json()
     for update, file in files.items():
-        changed = file.stat().st_mtime_ns
-        parts = {"engine": {"model": read(file, config.model), "optimizer": None}}
+        mtime_ns = file.stat().st_mtime_ns
+        state_dicts = {"engine": {"model": read(file, config.model), "optimizer": None}}
         sequences = update * config.training.batch_tokens // config.model.context_length
         progress = {"update": update, "sequences": sequences, "micro_step": 0}
-        with TemporaryDirectory(dir=run_dir) as side:  # several processes may do this at once
-            write_state(Path(side) / "state.pt", parts, header=header, progress=progress)
-            os.utime(Path(side) / "state.pt", ns=(changed, changed))
-            (Path(side) / "state.pt").replace(run_dir / final_path(update))
+        with TemporaryDirectory(dir=run_dir) as temp_folder:  # several processes may do this at once
+            write_state(Path(temp_folder) / "state.pt", state_dicts, header=header, progress=progress)
+            os.utime(Path(temp_folder) / "state.pt", ns=(mtime_ns, mtime_ns))
+            (Path(temp_folder) / "state.pt").replace(run_dir / final_path(update))
 
 
-def read_their_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
-    """Published weights of the speedrun model by our names and in our shapes, as precise as they are stored.
+def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
+    """Read published speedrun weights and convert them to llama_c4's names and shapes, keeping their dtypes.
 
     Raises:
-        CheckpointError: The file is damaged, or holds another model.
+        CheckpointError: The file is corrupt or holds a different model.
     """
     try:
-        found = {name.removesuffix(".weight"): tensor for name, tensor in load_file(file).items()}
+        tensors = {name.removesuffix(".weight"): tensor for name, tensor in load_file(file).items()}
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file}: cannot be read as safetensors ({error})") from error
     assert isinstance(model, SpeedrunConfig)
     shapes, weights = parameter_shapes(model), dict[str, Tensor]()
     for name, shape in shapes.items():
-        tensor = unpadded(found[name], shape) if name in found else None
+        tensor = unpadded(tensors[name], shape) if name in tensors else None
         if tensor is None:
-            there = f"{name} is {list(found[name].shape)}" if name in found else f"there is no {name}"
-            raise CheckpointError(f"{file}: holds another model than the speedrun's: {there}, not {list(shape)}")
+            actual = f"has shape {list(tensors[name].shape)}" if name in tensors else "is missing"
+            raise CheckpointError(f"{file}: not the speedrun model: {name} {actual}, expected shape {list(shape)}")
         weights[name] = tensor
-    if surplus := found.keys() - {*shapes, _COPY}:
-        raise CheckpointError(f"{file}: holds another model than the speedrun's, with {', '.join(sorted(surplus))}")
+    if unexpected := tensors.keys() - {*shapes, _TIED_EMBEDDING}:
+        raise CheckpointError(f"{file}: not the speedrun model: unexpected tensors {', '.join(sorted(unexpected))}")
     return weights
 
 
-def _header(config: RunConfig) -> StateHeader:
+def _build_header(config: RunConfig) -> StateHeader:
     return StateHeader(
         recipe_identity=recipe_identity(config),
         recipe=settings_of_kind(config, "recipe"),

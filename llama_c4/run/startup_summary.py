@@ -1,0 +1,64 @@
+"""The summary that a run logs before its first update: model, budget, resolved settings, data and warm-up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from llama_c4.config.formatting import counted
+from llama_c4.config.schema import RunConfig
+from llama_c4.config.workers import num_workers
+from llama_c4.data.cache import describe_cache
+from llama_c4.model.accounting import num_parameters
+from llama_c4.model.ops.linear import cpu_multiplies_bfloat16
+from llama_c4.optim.lr_schedule import warmup_targets
+from llama_c4.run.build import micro_batch_size
+from llama_c4.run.estimate import loss_form_of
+from llama_c4.run.probes import Shared
+from llama_c4.runtime.device_and_precision import Runtime
+
+
+def describe_run(config: RunConfig, shared: Shared, run_dir: Path) -> Iterator[str]:
+    """Yield the lines of the summary, including a hint if the warm-up takes more than half of the run."""
+    plan, runtime = shared.plan, shared.runtime
+    parameters, workers = num_parameters(config.model), num_workers(config.topology)
+    worker_prefix = "" if workers is None else f"{counted(workers, 'worker')} of "
+    yield (
+        f"{run_dir}: {worker_prefix}{parameters:,} parameters, {plan.total_targets:,} targets in "
+        f"{counted(plan.num_updates, 'update')} and {counted(plan.num_epochs, 'epoch')}, on "
+        f"{runtime.device} in {runtime.precision} with {counted(runtime.threads, 'thread')}"
+    )
+    yield from runtime.notes
+    yield _describe_runtime(config, runtime)
+
+    fixed, total = config.data.fixed_tokens, plan.total_targets
+    passes = total / max(1, shared.cache.train.num_tokens)
+    usage = f"{100 * passes:.3g}% of the training tokens" if passes <= 1 else f"the training tokens {passes:.2f} times"
+    if fixed is not None:
+        usage = f"a fixed set (the first {fixed:,} targets) {total / fixed:.4g} times"
+    yield f"{describe_cache(shared.cache)}; training reads {usage}"
+
+    batch = plan.batch_blocks * plan.context_length
+    warmup = warmup_targets(config.lr_schedule, batch_tokens=batch, total_targets=total)
+    if 2 * warmup > total:
+        problem = f"the warm-up takes {float(warmup / total):.0%} of the run"
+        if warmup > total:
+            problem = f"the run ends during its warm-up, at {float(total / warmup):.0%} of the peak learning rate"
+        yield f"{problem}; lower lr_schedule.warmup_steps or raise the budget"
+
+
+def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:
+    """Format the resolved values of the performance settings."""
+    compiled = "false" if runtime.compile_mode is None else f"true ({runtime.compile_mode})"
+    size = micro_batch_size(config, runtime.ranks)
+    line = (
+        f"micro-batches of {size} x {config.model.context_length}, runtime.compile={compiled}, "
+        f"loss={loss_form_of(config, runtime.device.type)}, allocator={runtime.allocator}, mkl={runtime.mkl}"
+    )
+    if runtime.device.type == "cuda":
+        line += f", cuda_graph={str(runtime.cuda_graph).lower()}"
+    if num_workers(config.topology) is not None:
+        line += f", batch_workers={str(runtime.batch_workers).lower()}"
+    if runtime.device.type == "cpu" and runtime.precision == "float32" and cpu_multiplies_bfloat16():
+        line += "; this CPU supports bfloat16: runtime.precision=bfloat16 is faster, but changes the recipe"
+    return line
