@@ -1,4 +1,4 @@
-"""The files that docs/extending.md writes, in a copy of the checkout, and nothing else: they train."""
+"""Add the example files of docs/extending.md to a copy of the checkout and check that they work as written."""
 
 from __future__ import annotations
 
@@ -36,42 +36,42 @@ SMALL = [
 
 @pytest.fixture(scope="module")
 def copy(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The checkout with the files of the page."""
-    place = tmp_path_factory.mktemp("extended")
+    """A copy of the checkout that contains the example files."""
+    checkout = tmp_path_factory.mktemp("extended")
     for folder in ("llama_c4", "conf", "sweeps", "tests"):
-        shutil.copytree(ROOT / folder, place / folder, ignore=shutil.ignore_patterns("__pycache__"))
-    written = FILE.findall((ROOT / "docs" / "extending.md").read_text(encoding="utf-8"))
-    for name, text in written:
-        assert not (place / name).exists()
-        (place / name).write_text(dedent(text), encoding="utf-8")
-    assert len(written) == 4
-    return place
+        shutil.copytree(ROOT / folder, checkout / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    examples = FILE.findall((ROOT / "docs" / "extending.md").read_text(encoding="utf-8"))
+    for name, text in examples:
+        assert not (checkout / name).exists()
+        (checkout / name).write_text(dedent(text), encoding="utf-8")
+    assert len(examples) == 4
+    return checkout
 
 
-def python(copy: Path, *words: str, cwd: Path) -> str:
-    done = subprocess.run(
-        [sys.executable, *words],
+def run_python(copy: Path, *args: str, cwd: Path) -> str:
+    process = subprocess.run(
+        [sys.executable, *args],
         cwd=cwd,
         env={**os.environ, "PYTHONPATH": str(copy), "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    assert process.returncode == 0, process.stdout + process.stderr
+    return process.stdout
 
 
 @pytest.mark.slow
-def test_the_optimizer_keeps_the_promises_of_all_optimizers(copy: Path) -> None:
+def test_example_optimizer_passes_the_contract_tests(copy: Path) -> None:
     with (copy / "tests" / "optim" / "references.py").open("a", encoding="utf-8") as file:
         file.write(FORMULA)
-    words = ["-m", "pytest", "tests/optim/test_contract.py", "-k", "lion", "-p", "no:cacheprovider"]
-    assert " passed" in python(copy, *words, cwd=copy)
+    args = ["-m", "pytest", "tests/optim/test_contract.py", "-k", "lion", "-p", "no:cacheprovider"]
+    assert " passed" in run_python(copy, *args, cwd=copy)
 
 
 @pytest.mark.slow
-def test_the_source_is_prepared_and_trained_on(copy: Path, tmp_path: Path) -> None:
+def test_example_source_can_be_prepared_and_trained_on(copy: Path, tmp_path: Path) -> None:
     texts = [" ".join(f"{number * word * 7919 % 99991:x}" for word in range(100)) for number in range(40)]
     (tmp_path / "texts.csv").write_text("\n".join(["text", *texts]), encoding="utf-8")
     commands = f"from llama_c4.commands.main import main; print([main([c, *{SMALL}]) for c in ('prepare', 'train')])"
-    assert "[0, 0]" in python(copy, "-c", commands, cwd=tmp_path)
+    assert "[0, 0]" in run_python(copy, "-c", commands, cwd=tmp_path)
     assert (tmp_path / "outputs" / "one" / "result.json").is_file()

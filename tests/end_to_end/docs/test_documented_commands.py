@@ -1,7 +1,7 @@
-"""Commands in the documents that are too long to run, need a network, a GPU or a cluster, or stand in the prose.
+"""Check documented commands that are not run: inline ones, and those that need hours, a network, a GPU or a cluster.
 
-Each is given to the program that it starts, as far as that goes without doing the work: overrides are composed and
-checked, options are parsed by the real parser, targets of make are looked up. A command that no rule knows fails.
+Each command is validated without doing its work: overrides are composed, options go through the real parser, and make
+targets are looked up. A command for which no check exists fails.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from tests.end_to_end.docs.test_documentation import DOCUMENTS, commands
 
 MODES = ("no-run", "console")
 NOT_RUN = [(document.name, line) for document in DOCUMENTS for mode in MODES for line in commands(document, mode)]
-PLACES = {"C4": "/data/c4/en", "TOKENIZER": "/data/tokenizer.json"}
+EXAMPLE_PATHS = {"C4": "/data/c4/en", "TOKENIZER": "/data/tokenizer.json"}
 
 
 @pytest.fixture(scope="module")
 def run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Any run folder, for commands that name one."""
+    """A finished run, for commands that take a run folder."""
     runs = tmp_path_factory.mktemp("runs")
     assert train_main([*micro_overrides(micro_cache, runs), "logging.progress=off"]) == 0
     return runs / "micro"
@@ -49,34 +49,34 @@ def run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def full_batch(run: Path, micro_cache: Path) -> Path:
-    """A full-batch run of eleven updates beside it, with the files that the documents read."""
+    """A sibling full-batch run of eleven updates, with the files that the documented examples read."""
     length = ["training.total_tokens=null", "training.total_updates=11", "training.epoch_tokens=null"]
     words = ["trainer=full_batch", "data.fixed_tokens=560", "training.batch_tokens=560", "dynamics.token_losses=10"]
-    own = [*length, "training.epoch_updates=11", "run.name=exact", "logging.progress=off"]
-    assert train_main([*micro_overrides(micro_cache, run.parent), *words, *own]) == 0
+    settings = [*length, "training.epoch_updates=11", "run.name=exact", "logging.progress=off"]
+    assert train_main([*micro_overrides(micro_cache, run.parent), *words, *settings]) == 0
     return run.parent / "exact"
 
 
 @pytest.fixture(scope="module")
-def on_text(run: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run on text beside it, under the name of the demo."""
-    place = tmp_path_factory.mktemp("texts")
-    words = [*text_overrides(place / "corpus", place / "cache", run.parent), "run.name=demo"]
+def text_run(run: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A sibling run named `demo` that was trained on text."""
+    folder = tmp_path_factory.mktemp("texts")
+    words = [*text_overrides(folder / "corpus", folder / "cache", run.parent), "run.name=demo"]
     assert main(["prepare", *words]) == 0 and train_main(words) == 0
     return run.parent / "demo"
 
 
-# --- what the programs make of their arguments ------------------------------------------------------------------------
+# --- argument checks, one per program ---------------------------------------------------------------------------------
 
 
 def check_train_py(words: list[str], run: Path) -> None:
-    words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # made by `llama-c4 benchmark`
+    words = ["runtime=cpu" if word == "runtime=tuned" else word for word in words]  # created by `llama-c4 benchmark`
     if "--config-dir" in words:
-        place = words.index("--config-dir")
-        experiment = run.parent / words[place + 1] / "experiment"
+        index = words.index("--config-dir")
+        experiment = run.parent / words[index + 1] / "experiment"
         experiment.mkdir(parents=True, exist_ok=True)
         (experiment / "short.yaml").write_text(PRESETS[0][1])
-        words[place : place + 2] = [f"--config-dir={experiment.parent}"]
+        words[index : index + 2] = [f"--config-dir={experiment.parent}"]
     if "-m" not in words:
         compose_config(words)
         return
@@ -111,17 +111,17 @@ def check_llama_c4(words: list[str], run: Path) -> None:
 
 
 def check_module(words: list[str], run: Path) -> None:
-    """`python -m MODULE …`, up to where its parser has read the options."""
+    """Run `python -m MODULE` until its options have been parsed."""
     module, *options = words
 
     class Parsed(Exception):
         pass
 
     def stop(parser: argparse.ArgumentParser, *_: object) -> None:
-        true_parse(parser, options)
+        original_parse(parser, options)
         raise Parsed
 
-    true_parse = argparse.ArgumentParser.parse_args
+    original_parse = argparse.ArgumentParser.parse_args
     with pytest.MonkeyPatch.context() as patch, pytest.raises(Parsed):
         patch.setattr(argparse.ArgumentParser, "parse_args", stop)
         patch.setattr(argparse.ArgumentParser, "parse_intermixed_args", stop)
@@ -129,12 +129,12 @@ def check_module(words: list[str], run: Path) -> None:
 
 
 def check_make(words: list[str], run: Path) -> None:
-    done = subprocess.run(["make", "-n", *words], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    process = subprocess.run(["make", "-n", *words], cwd=ROOT, capture_output=True, text=True)
+    assert process.returncode == 0, process.stderr
 
 
 def check_pip(words: list[str], run: Path) -> None:
-    """By pip's own parser, nothing looked up; in a process of its own, as pip replaces distutils."""
+    """Parse the arguments with pip's parser, in a subprocess because importing pip replaces distutils."""
     parse = "import sys, pip._internal.commands as c; c.create_command('install').parse_args(sys.argv[1:])"
     subprocess.run([sys.executable, "-c", parse, *words], check=True)
 
@@ -156,23 +156,21 @@ CHECKS: dict[str, Callable[[list[str], Path], None]] = {
 
 
 def check(command: str, run: Path) -> None:
-    words = shlex.split(re.sub(r"\$\{?(C4|TOKENIZER)\b\}?", lambda m: PLACES[m[1]], command), comments=True)
-    while re.match(r"[A-Z_]+=", words[0]):  # a variable for this command alone
+    words = shlex.split(re.sub(r"\$\{?(C4|TOKENIZER)\b\}?", lambda m: EXAMPLE_PATHS[m[1]], command), comments=True)
+    while re.match(r"[A-Z_]+=", words[0]):  # skip environment assignments
         words.pop(0)
-    if words[0] == "torchrun":  # starts the program several times
+    if words[0] == "torchrun":  # check only the program that it starts
         words = ["python", *words[words.index("train.py") :]]
-    starts = [start for start in CHECKS if words[: len(start.split())] == start.split()]
-    assert starts, f"{command}: starts nothing that a test knows; known are {', '.join(CHECKS)}"
+    programs = [program for program in CHECKS if words[: len(program.split())] == program.split()]
+    assert programs, f"{command}: no check for this program; expected one of {', '.join(CHECKS)}"
     try:
-        CHECKS[starts[0]](words[len(starts[0].split()) :], run)
+        CHECKS[programs[0]](words[len(programs[0].split()) :], run)
     except SystemExit as stop:
-        pytest.fail(f"{command}: its options are refused ({stop.code})")
+        pytest.fail(f"{command}: options were rejected (exit code {stop.code})")
 
 
 @pytest.mark.parametrize(("document", "command"), NOT_RUN)
-def test_a_command_that_is_not_run_is_understood_by_the_program_that_it_starts(
-    document: str, command: str, run: Path
-) -> None:
+def test_unexecuted_commands_are_valid(document: str, command: str, run: Path) -> None:
     check(command, run)
 
 
@@ -191,7 +189,7 @@ def test_a_command_that_is_not_run_is_understood_by_the_program_that_it_starts(
         "rm outputs",
     ],
 )
-def test_a_wrong_command_would_be_found(command: str, run: Path) -> None:
+def test_invalid_commands_fail_the_check(command: str, run: Path) -> None:
     with pytest.raises((Exception, pytest.fail.Exception)):
         check(command, run)
 
@@ -200,14 +198,14 @@ FENCED = re.compile(r"^```(?P<kind>[^\n]*)\n(?P<text>.*?)^```$", re.MULTILINE | 
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda d: d.name)
-def test_every_block_is_of_a_kind_that_is_tested_and_a_plain_one_holds_no_command(document: Path) -> None:
+def test_code_blocks_have_a_tested_language_or_contain_no_command(document: Path) -> None:
     blocks = [(match["kind"].strip(), match["text"]) for match in FENCED.finditer(document.read_text())]
     assert {kind for kind, _ in blocks} <= {"bash", "bash no-run", "console", "python", "yaml", ""}
     plain = "\n".join(text for kind, text in blocks if not kind)
     assert not re.search(r"^(\$ )?(llama-c4|python|make|source|eval) ", plain, re.MULTILINE)
 
 
-# --- in the prose -----------------------------------------------------------------------------------------------------
+# --- inline commands --------------------------------------------------------------------------------------------------
 
 SPAN = re.compile(r"(?<!`)`((?:llama-c4|python|make) [^`]+)`")
 INLINE = sorted({(document.name, span) for document in DOCUMENTS for span in SPAN.findall(document.read_text())})
@@ -219,12 +217,12 @@ def subcommands() -> dict[str, argparse.ArgumentParser]:
 
 
 @pytest.mark.parametrize(("document", "span"), INLINE)
-def test_a_command_in_the_prose_has_a_name_and_options_that_there_are(document: str, span: str, run: Path) -> None:
+def test_inline_commands_are_valid(document: str, span: str, run: Path) -> None:
     program, *words = shlex.split(span.replace("\n", " "))
     if program == "llama-c4":
         name, *rest = words
-        known = subcommands()[name]._option_string_actions
-        assert [word for word in rest if word.startswith("-") and word not in known] == []
+        options = subcommands()[name]._option_string_actions
+        assert [word for word in rest if word.startswith("-") and word not in options] == []
         overrides = [word for word in rest if re.match(r"[a-z_./]+=", word)]
         assert not overrides or compose_config(overrides)
     else:
@@ -240,7 +238,7 @@ def blocks(language: str) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize(("document", "text"), blocks("python"))
-def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
+def test_python_blocks_parse_and_complete_examples_run(
     document: str,
     text: str,
     run: Path,
@@ -251,21 +249,21 @@ def test_a_block_of_python_is_python_and_runs_if_it_imports_what_it_uses(
 ) -> None:
     tree = ast.parse(text)
     if not isinstance(tree.body[0], ast.Import | ast.ImportFrom):
-        return  # a part of a file
+        return  # a fragment
     if "@hydra.main" in text:
         return  # needs its own process and config file; config/test_dict_config.py runs it
     if "outputs/exact" in text:
         request.getfixturevalue("full_batch")
     if "outputs/demo" in text:
-        request.getfixturevalue("on_text")
+        request.getfixturevalue("text_run")
     (tmp_path / "outputs").symlink_to(run.parent)
     monkeypatch.chdir(tmp_path)
     capsys.readouterr()
     exec(compile(text, document, "exec"), {"__name__": "__main__"})
-    said = capsys.readouterr().out
-    names_the_run = "micro" in said or "outputs/exact" in text or "outputs/demo" in text
-    assert said
-    assert names_the_run or "outputs" not in text, "it reads runs and does not name the one there is"
+    output = capsys.readouterr().out
+    mentions_run = "micro" in output or "outputs/exact" in text or "outputs/demo" in text
+    assert output
+    assert mentions_run or "outputs" not in text, "the example reads outputs/ but does not print the run in it"
 
 
 CAMPAIGNS = [(document, text) for document, text in blocks("yaml") if "\nstages:" in text]
@@ -293,21 +291,21 @@ def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path:
 
 
 @pytest.mark.parametrize(("document", "text"), CAMPAIGNS)
-def test_a_campaign_of_the_documents_is_one(document: str, text: str, tmp_path: Path) -> None:
+def test_documented_campaigns_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "campaign.yaml").write_text(text)
     definition = load_definition(tmp_path / "campaign.yaml")
     assert all_candidates(definition, tmp_path) and stages_of(definition, on="slurm")
 
 
 @pytest.mark.parametrize(("document", "text"), SWEEPS)
-def test_a_sweep_of_the_documents_is_one(document: str, text: str, tmp_path: Path) -> None:
+def test_documented_sweeps_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "sweep").mkdir()
     (tmp_path / "sweep" / "mine.yaml").write_text(text)
     assert len(read_sweep([f"--config-dir={tmp_path}", "sweep=mine"]).jobs) > 1
 
 
 @pytest.mark.parametrize(("document", "text"), PRESETS)
-def test_a_preset_of_the_documents_composes_under_its_name(document: str, text: str, tmp_path: Path) -> None:
+def test_documented_experiment_files_compose(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment" / "short.yaml").write_text(text)
     assert compose_config([f"--config-dir={tmp_path}", "experiment=short"]).run.name == "short-50m"

@@ -1,4 +1,4 @@
-"""What "From C4 files to text" in docs/training.md promises, by its own commands, on texts that take seconds."""
+"""Run the commands of "Example: the 20M model on a CPU" in docs/training.md, with a tiny model and corpus."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.warm_start import Started, WarmStart
 
 pytestmark = pytest.mark.slow
 
-# What makes it small, typed behind the words of the document: the last of a repeated override counts.
+# These overrides are appended to the documented commands to shrink the run. The last occurrence of a key wins.
 BUDGET = ["training.epoch_tokens=2080", "training.total_tokens=2080"]
 PREPARED = [*SHAPE, "model.vocab_size=320", *BUDGET, "data.shard_tokens=512", "data.prepare_processes=1"]
 STEPS = ["training.batch_tokens=128", "training.micro_batch_size=1", "training.rescue.every_minutes=0"]
@@ -34,85 +34,85 @@ TRAINED = [*PREPARED, *STEPS, "runtime.threads=1"]
 PROMPT = "The president"
 
 
-def documented(start: str) -> list[list[str]]:
-    """The words of the document's commands that start so, without what stands around them."""
+def find_commands(prefix: str) -> list[list[str]]:
+    """Return the arguments of the documented commands with this prefix, without the `timeout` wrapper."""
     lines = commands(ROOT / "docs" / "training.md", "")
-    cut = [re.sub(r"^timeout -s KILL \d+ | \|\| echo killed$", "", line) for line in lines]
-    return [shlex.split(line) for line in cut if line.startswith(start)]
+    unwrapped = [re.sub(r"^timeout -s KILL \d+ | \|\| echo killed$", "", line) for line in lines]
+    return [shlex.split(line) for line in unwrapped if line.startswith(prefix)]
 
 
-class Walk:
-    """A folder in which the commands are given; `said` is what the second start printed."""
+class Walkthrough:
+    """A working directory for the commands. `resume_output` is the stdout of the resumed attempt."""
 
     def __init__(self, folder: Path, warm: WarmStart) -> None:
         self.folder, self._warm = folder, warm
         self.run = folder / "outputs" / "walkthrough"
-        self.said = ""
+        self.resume_output = ""
         data = write_corpus(folder / "corpus", documents=150)
-        self._places = {"$C4": data.files or "", "$TOKENIZER": data.tokenizer}
+        self._paths = {"$C4": data.files or "", "$TOKENIZER": data.tokenizer}
 
-    def start(self, words: list[str], *more: str, pauses_at: Path | None = None) -> Started:
-        """A command of the document, `train.py` or `llama-c4`; the 20M model makes way for the tests' own."""
-        for place, path in self._places.items():
-            words = [word.replace(place, path) for word in words]
-        words = [word for word in words if word not in ("python", "model=20m")]
+    def start(self, args: list[str], *extra: str, pauses_at: Path | None = None) -> Started:
+        """Start a documented command, with the test model instead of the 20M model."""
+        for variable, path in self._paths.items():
+            args = [word.replace(variable, path) for word in args]
+        args = [word for word in args if word not in ("python", "model=20m")]
         environment = quiet_environment()
-        return self._warm.start([*words, *more], cwd=self.folder, environment=environment, pauses_at=pauses_at)
+        return self._warm.start([*args, *extra], cwd=self.folder, environment=environment, pauses_at=pauses_at)
 
-    def do(self, words: list[str], *more: str) -> str:
-        """What a command printed; it must succeed."""
-        done = self.start(words, *more).completed()
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+    def execute(self, args: list[str], *extra: str) -> str:
+        """Run a command, check that it succeeds and return its stdout."""
+        process = self.start(args, *extra).completed()
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
 
 @pytest.fixture(scope="module")
-def walk(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Walk:
-    """Prepared, killed in the middle, and resumed to the end."""
-    walk = Walk(tmp_path_factory.mktemp("walk"), warm)
-    (prepare,), (first,) = documented("llama-c4 prepare"), documented("python train.py")
-    (again,) = documented("llama-c4 train")
-    walk.do(prepare, *PREPARED)
+def walk(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Walkthrough:
+    """A run that was killed midway and then resumed to completion."""
+    walk = Walkthrough(tmp_path_factory.mktemp("walk"), warm)
+    (prepare,), (first,) = find_commands("llama-c4 prepare"), find_commands("python train.py")
+    (resume,) = find_commands("llama-c4 train")
+    walk.execute(prepare, *PREPARED)
     process = walk.start(first, *TRAINED, pauses_at=walk.run / "rescue" / "*.pt")
     process.until_paused()
     process.send_signal(signal.SIGKILL)
     assert process.wait() == -signal.SIGKILL
-    walk.said = walk.do(again)
+    walk.resume_output = walk.execute(resume)
     return walk
 
 
-def test_the_second_start_goes_on_from_the_rescue_state_that_the_kill_left(walk: Walk) -> None:
+def test_killed_run_resumes_from_its_recovery_checkpoint(walk: Walkthrough) -> None:
     first, second = (json.loads(line) for line in (walk.run / "lineage.jsonl").read_text().splitlines())
     assert first["resumed_from"] is None and second["resumed_from"].startswith("rescue/update-")
     assert second["sequences"] > 0
-    place = f"outputs/walkthrough/{second['resumed_from']}"
-    assert f"continuing from {place} (update {second['update']}" in walk.said
+    checkpoint = f"outputs/walkthrough/{second['resumed_from']}"
+    assert checkpoint in walk.resume_output and f"update {second['update']}" in walk.resume_output
     assert json.loads((walk.run / "status.json").read_text())["state"] == "finished"
     assert not (walk.run / "rescue").exists()
 
 
-def test_losses_do_not_depend_on_the_kill(walk: Walk) -> None:
-    walk.do(documented("python train.py")[0], *TRAINED, "run.name=undisturbed")
+def test_losses_do_not_depend_on_the_kill(walk: Walkthrough) -> None:
+    walk.execute(find_commands("python train.py")[0], *TRAINED, "run.name=undisturbed")
     undisturbed = walk.run.with_name("undisturbed")
     assert records(walk.run) == records(undisturbed)
     assert_same(final_parts(walk.run), final_parts(undisturbed))
     losses = [r["loss"] for r in records(walk.run) if r["kind"] == "train"]
-    assert len(losses) == 17 and losses[-1] < losses[0]  # one a logged update, 128 targets each
+    assert len(losses) == 17 and losses[-1] < losses[0]  # one record per update of 128 targets
 
 
-def test_an_evaluation_by_hand_with_another_batch_gives_the_loss_of_the_run(walk: Walk) -> None:
-    (evaluate,) = documented("llama-c4 evaluate")
+def test_evaluate_reproduces_the_logged_loss_at_another_batch_size(walk: Walkthrough) -> None:
+    (evaluate,) = find_commands("llama-c4 evaluate")
     assert "--subset" in evaluate and any(word.startswith("evaluation.batch_size=") for word in evaluate)
-    said = walk.do(evaluate)
+    output = walk.execute(evaluate)
     (logged,) = [r["loss"] for r in records(walk.run) if r["kind"] == "validation"]
-    told = re.search(r"subset validation loss (\S+) nats per target", said)
-    assert told and float(told[1]) == pytest.approx(logged, rel=1e-6)  # another batch moves it by rounding alone
+    match = re.search(r"validation loss:? (\d+\.\d+)", output)
+    assert match and float(match[1]) == pytest.approx(logged, rel=1e-6)  # batch size affects only rounding
 
 
-def test_transformers_loads_the_export_gives_our_logits_and_writes_text(walk: Walk) -> None:
+def test_export_matches_our_logits_and_generates_in_transformers(walk: Walkthrough) -> None:
     transformers = pytest.importorskip("transformers")
-    (export,), (_, generate) = documented("llama-c4 export"), documented("python")
-    walk.do(export)
+    (export,), (_, generate) = find_commands("llama-c4 export"), find_commands("python")
+    walk.execute(export)
     folder = walk.run.with_name("walkthrough-hf")
     assert {"config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"} <= {
         path.name for path in folder.iterdir()
@@ -121,21 +121,21 @@ def test_transformers_loads_the_export_gives_our_logits_and_writes_text(walk: Wa
     text = subprocess.run(command, cwd=walk.folder, env=quiet_environment(), capture_output=True, text=True).stdout
     assert text.startswith(PROMPT) and len(text.strip()) > len(PROMPT)
 
-    theirs = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    hf_model = transformers.AutoModelForCausalLM.from_pretrained(folder)
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     ids = tokenizer(PROMPT, return_tensors="pt").input_ids
-    ours = read_tokenizer(folder, eos_token=EOS)
-    assert ids[0].tolist() == [ours.eos_id, *ours.encoder.encode([PROMPT.encode()])[0].tolist()[:-1]]
-    assert tokenizer.eos_token_id == ours.eos_id == theirs.generation_config.eos_token_id
+    our_tokenizer = read_tokenizer(folder, eos_token=EOS)
+    assert ids[0].tolist() == [our_tokenizer.eos_id, *our_tokenizer.encoder.encode([PROMPT.encode()])[0].tolist()[:-1]]
+    assert tokenizer.eos_token_id == our_tokenizer.eos_id == hf_model.generation_config.eos_token_id
     config = load_config(walk.run)
     model = model_of(config, build_runtime(config.runtime))
     model.load_state_dict(dict(load_weights(walk.run).weights))
     with torch.no_grad():
-        torch.testing.assert_close(theirs(ids).logits, model(ids), rtol=0, atol=1e-4)
+        torch.testing.assert_close(hf_model(ids).logits, model(ids), rtol=0, atol=1e-4)
 
 
-def test_the_report_is_beside_the_run(walk: Walk) -> None:
-    (report,) = documented("llama-c4 report")
-    walk.do(report)
+def test_report_is_written_to_the_run_folder(walk: Walkthrough) -> None:
+    (report,) = find_commands("llama-c4 report")
+    walk.execute(report)
     page = (walk.run / "report.html").read_text()
-    assert "walkthrough" in page and "Starts of this run: 2" in page
+    assert "walkthrough" in page and "Attempts: 2" in page
