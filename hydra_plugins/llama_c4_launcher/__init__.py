@@ -19,7 +19,7 @@ class TrainingLauncher(Launcher):
     """Train a sweeper's batches. Used directly for Hydra's basic launcher and for third-party launchers.
 
     Jobs are stored as configurations rather than pickled functions, which lets them be requeued and resumed. An
-    arbitrary task function therefore cannot run here: the task must be llama_c4's `launch.search.Search`.
+    arbitrary task function therefore cannot run here: the task must be llama_c4's `launch.search.search.Search`.
     """
 
     def __init__(self, **settings: Any) -> None:
@@ -49,7 +49,7 @@ class LocalLauncher(TrainingLauncher):
 
 
 class DebugLauncher(TrainingLauncher):
-    """Run the jobs in this process, with the bookkeeping of a cluster."""
+    """Run the jobs in this process, with the same job records as the SLURM and local launchers."""
 
 
 class PackedLauncher(TrainingLauncher):

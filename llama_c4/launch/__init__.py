@@ -1,1 +1,1 @@
-"""Stages of jobs on this machine or on SLURM."""
+"""Launch sweeps and multi-stage jobs on this machine or on SLURM."""

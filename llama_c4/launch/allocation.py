@@ -1,4 +1,4 @@
-"""What a job's process finds around it: its cores and its variables."""
+"""The CPU allocation and environment variables of a job's process."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from collections.abc import Mapping, MutableMapping
 
 from llama_c4.launch.settings.schema import LaunchConfig
 
-CACHES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
+CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
 ANY = "any"
 
 
 def allocated_cores(environ: Mapping[str, str]) -> int | None:
-    """Cores that the scheduler gave to this process; None where it does not say."""
+    """Return the number of cores that SLURM allocated to this process, or None if it is unknown."""
     for name in ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):
         if environ.get(name, "").isdigit():
             return int(environ[name])
@@ -21,22 +21,22 @@ def allocated_cores(environ: Mapping[str, str]) -> int | None:
 
 
 def keep_to_cores(cores: int | None, environ: MutableMapping[str, str]) -> None:
-    """Let libraries use no more threads than there are cores; fewer that were asked for stay.
+    """Cap `OMP_NUM_THREADS` at `cores`, keeping a smaller value that is already set.
 
-    To be called before torch is imported. A cluster that does not bind jobs to cores shows them all of the machine.
+    Call this before importing torch. If a cluster does not bind jobs to cores, each job sees all cores of the node.
     """
-    asked = environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
-    if cores is not None and not (asked.isdigit() and 0 < int(asked) <= cores):
+    requested = environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
+    if cores is not None and not (requested.isdigit() and 0 < int(requested) <= cores):
         environ["OMP_NUM_THREADS"] = str(cores)
 
 
 def passing_caches(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Variables of caches that no job may inherit: they are of this process alone, whether torch or a job set them."""
-    return tuple(name for name in CACHES if environ.get(name, "").startswith(tempfile.gettempdir()))
+    """List the compiler cache variables that point to temporary folders, which jobs must not inherit."""
+    return tuple(name for name in CACHE_VARIABLES if environ.get(name, "").startswith(tempfile.gettempdir()))
 
 
 def variables(resources: LaunchConfig, architecture: str | None = None) -> dict[str, str]:
-    """The environment that jobs have on an architecture, by default this machine's."""
-    tree = resources.environment or {}
-    here = platform.machine() if architecture is None else architecture
-    return {name: str(value) for key in (ANY, here) for name, value in tree.get(key, {}).items()}
+    """Return the variables that `resources.environment` sets for an architecture (default: this machine's)."""
+    by_architecture = resources.environment or {}
+    machine = platform.machine() if architecture is None else architecture
+    return {name: str(value) for key in (ANY, machine) for name, value in by_architecture.get(key, {}).items()}

@@ -1,4 +1,4 @@
-"""Which clusters there are. Each is imported when it is asked for, so that nothing waits for what it does not use."""
+"""Registry of the launchers that have a job queue. Each is imported on demand to keep startup fast."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ CLUSTERS = {
     "local": "llama_c4.launch.local:LocalCluster",
     "debug": "llama_c4.launch.debug:DebugCluster",
 }
-"""Name → `module:class`."""
+"""Launcher name → `module:class`."""
 
 
 def cluster_named(name: str) -> Cluster:
-    """A cluster.
+    """Import and instantiate the launcher called `name`.
 
     Raises:
-        ConfigError: There is none of that name.
+        ConfigError: The name is unknown.
     """
     if name not in CLUSTERS:
-        raise ConfigError(f"{name}: there is no such cluster; choose one of {', '.join(CLUSTERS)}")
+        raise ConfigError(f"{name}: unknown launcher. Choose one of {', '.join(CLUSTERS)}.")
     module, cls = CLUSTERS[name].split(":")
     cluster: Cluster = getattr(importlib.import_module(module), cls)()
     return cluster

@@ -1,6 +1,6 @@
-"""The cluster `debug`: every slot in this process, one after another, in the order of the stages.
+"""The `debug` launcher: run all jobs sequentially in this process, in stage order.
 
-For toys, and to see with a debugger what a job does.
+Use it for toy runs, or to step through a job with a debugger.
 """
 
 from __future__ import annotations
@@ -11,15 +11,18 @@ from pathlib import Path
 from llama_c4.launch.file_queue import end_without_start, enqueue, statuses
 from llama_c4.launch.job import begin, perform
 from llama_c4.launch.paths import SlotPlace
-from llama_c4.launch.stages import SlotStatus, Stage, Tell, hindrance, is_ready, silent
+from llama_c4.launch.stages import SlotStatus, Stage, hindrance, is_ready
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 class DebugCluster:
-    """Runs slots while `wait` is called; see `llama_c4.launch.stages.Cluster`."""
+    """A `Cluster` that runs its jobs inside `wait`."""
 
     is_here = True
 
-    def refusals(self, stages: Sequence[Stage]) -> list[str]:
+    def check_stages(self, stages: Sequence[Stage]) -> list[str]:
         return []
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
@@ -32,39 +35,39 @@ class DebugCluster:
         return set()
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
-        """Slots that wait are not started; one that runs is ended where it runs, with Ctrl-C."""
+        """Cancel the pending jobs. A running job must be stopped with Ctrl-C in the process that runs it."""
         for status in self.statuses(folder, stages):
             if status.state == "pending":
                 end_without_start(folder, status, "cancelled", "cancelled")
 
     def leave(self, folder: Path) -> None:
-        """Nothing can go on; no setting asks for it."""
+        """Do nothing: jobs cannot outlive this process, and this launcher has no `detach` setting."""
 
-    def wait(self, folder: Path, stages: Sequence[Stage], *, tell: Tell = silent) -> None:
-        """Run what is ready.
+    def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
+        """Run the jobs whose dependencies are satisfied.
 
         Raises:
-            SystemExit: A signal stopped a run; the same command goes on.
+            SystemExit: A signal stopped a run. The same command resumes it.
         """
         for stage in stages:
             for status in self.statuses(folder, [stage]):
                 if status.state != "pending":
                     continue
-                now = self.statuses(folder, stages)
-                hindered = hindrance(stage, now)
-                if hindered:
-                    end_without_start(folder, status, "cancelled", hindered)
-                elif is_ready(stage, now):
-                    tell(f"{stage.name} {status.slot} starts")
+                current = self.statuses(folder, stages)
+                blocker = hindrance(stage, current)
+                if blocker:
+                    end_without_start(folder, status, "cancelled", blocker)
+                elif is_ready(stage, current):
+                    logger.info(f"{log_prefix}starting {stage.name} {status.slot}")
                     self._run(folder, status)
 
     def _run(self, folder: Path, status: SlotStatus) -> None:
-        start = begin(folder, status.stage, status.slot, job=None)
-        ending = perform(start)
-        start.write(ending)
-        if ending.state == "stopped":
-            raise SystemExit(ending.code)
+        attempt = begin(folder, status.stage, status.slot, job=None)
+        result = perform(attempt)
+        attempt.write(result)
+        if result.state == "stopped":
+            raise SystemExit(result.code)
 
 
-def _is_alive(place: SlotPlace) -> bool:
-    return False  # what runs here has ended before anybody can ask
+def _is_alive(paths: SlotPlace) -> bool:
+    return False  # jobs run synchronously, so none is running when this is called

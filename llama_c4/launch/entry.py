@@ -1,7 +1,7 @@
-"""The process of a job: from (call, folder, stage, slot) to an honest exit code.
+"""Entry points of a job's process: run one job and exit with a code that reflects its outcome.
 
-`slurm_job` is what SLURM starts; `python -m llama_c4.launch.entry` what this machine starts. Exit codes are those of
-training: 0 ended well, 1 or 2 failed, 75 or 130 stopped with a state to go on from.
+SLURM starts `slurm_job`; the local launcher starts `python -m llama_c4.launch.entry`. The exit codes match those of
+training: 0 for success, 1 or 2 for failure, and 75 or 130 if the job was stopped and can resume.
 """
 
 from __future__ import annotations
@@ -18,25 +18,29 @@ from llama_c4.launch.job import Ending, Start, begin, perform, was_cancelled
 from llama_c4.launch.paths import SlotPlace, read_record
 from llama_c4.launch.slurm.requeue import count_timeout, requeue, restarts_so_far
 from llama_c4.launch.stages import GOOD
+from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
 from llama_c4.runtime.torch_import import importing_torch
 
+logger = get_logger(__name__)
+
 
 def train_slot(folder: Path, stage: str, slot: int) -> None:
-    """Train what the plan of the stage has for a slot, on from where it stands; a complete run is left as it is.
+    """Train or resume the run at index `slot` of the stage's plan. A finished run is skipped.
 
     Raises:
-        SystemExit: 75 or 130, a signal or a deadline stopped it.
-        UserError, TrainingError: As `llama_c4.run.train.run_training`.
+        SystemExit: A signal or a deadline stopped the run (code 75 or 130).
+        UserError: See `llama_c4.run.train.run_training`.
+        TrainingError: See `llama_c4.run.train.run_training`.
     """
     from llama_c4.launch.stored_jobs import load_job
     from llama_c4.run.hydra.job import run_hydra_job
 
-    place = SlotPlace(folder, stage, slot)
-    job = load_job(folder / read_json(place.plan)["runs"][slot]["config"])
-    if (record := read_record(place)) is not None:
+    paths = SlotPlace(folder, stage, slot)
+    job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"])
+    if (record := read_record(paths)) is not None:
         job = dataclasses.replace(job, scheduler_id=record.job)
 
     def train() -> int:
@@ -53,106 +57,110 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
 
 
 def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
-    """A job of SLURM. The call stands in the manifest as well; here it names the job in what SLURM keeps of it.
+    """Run one job under SLURM, and requeue it if a signal stops it.
+
+    The function to run is read from the manifest. `call` only identifies the job in submitit's files.
 
     Raises:
-        SystemExit: Unless the slot ended well.
+        SystemExit: The job did not succeed.
     """
-    _listen()
+    _catch_stop_signals()
     environ = os.environ
-    number = environ["SLURM_JOB_ID"]
-    array = environ.get("SLURM_ARRAY_JOB_ID")
-    job = number if array is None else f"{array}_{environ['SLURM_ARRAY_TASK_ID']}"
-    place = SlotPlace(Path(folder), stage, slot)
-    _write_console_to(place.log)
-    before = read_record(place)
-    if before is not None and before.job == job and before.state in GOOD:
-        # SLURM 24 does so after a preemption with grace, however long the job went on after that.
-        print("started again, but it has ended well; nothing is left to do", flush=True)
+    job_id = environ["SLURM_JOB_ID"]
+    array_id = environ.get("SLURM_ARRAY_JOB_ID")
+    job = job_id if array_id is None else f"{array_id}_{environ['SLURM_ARRAY_TASK_ID']}"
+    paths = SlotPlace(Path(folder), stage, slot)
+    _redirect_output(paths.log)
+    previous = read_record(paths)
+    if previous is not None and previous.job == job and previous.state in GOOD:
+        # SLURM 24 restarts a job that was preempted with a grace period, even if the job then ran to completion.
+        logger.info("SLURM restarted this job, but it is already finished")
         return
-    start = begin(Path(folder), stage, slot, job=job)
-    _announce(start)
+    attempt = begin(Path(folder), stage, slot, job=job)
+    _log_attempt(attempt)
     keep_to_cores(allocated_cores(environ), os.environ)
-    restarts, most = restarts_so_far(environ), start.submission.resources.restarts or 0
-    ending = _too_often(restarts) if restarts > most else perform(start)
-    start.write(ending)
-    if ending.state == "stopped":
-        ending = _again(start, ending, job, restarts=restarts, most=most)
-    _leave(ending)
+    restarts, max_restarts = restarts_so_far(environ), attempt.submission.resources.restarts or 0
+    result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
+    attempt.write(result)
+    if result.state == "stopped":
+        result = _requeue_or_fail(attempt, result, job, restarts=restarts, max_restarts=max_restarts)
+    _exit_with(result)
 
 
-def _again(start: Start, ending: Ending, job: str, *, restarts: int, most: int) -> Ending:
-    """Put a stopped job back into the queue, if that is what is wanted; its record says already that it waits."""
-    if restarts >= most:
-        final = _too_often(restarts)
+def _requeue_or_fail(attempt: Start, result: Ending, job: str, *, restarts: int, max_restarts: int) -> Ending:
+    """Requeue a stopped job, or mark it as failed if that is impossible. Its record already has the state `stopped`."""
+    if restarts >= max_restarts:
+        failure = _fail_at_restart_limit(restarts)
     else:
-        reason = count_timeout(start, job) or requeue(job)
+        reason = count_timeout(attempt, job) or requeue(job)
         if not reason:
-            print("left to SLURM, which starts it again unless it is cancelled", flush=True)
-            return ending
-        final = Ending("failed", reason, ending.code)
-    start.write(final)
-    print(final.reason, file=sys.stderr)
-    return final
+            logger.info("SLURM will restart this job unless it is cancelled")
+            return result
+        failure = Ending("failed", reason, result.code)
+    attempt.write(failure)
+    logger.error(failure.reason)
+    return failure
 
 
-def _too_often(restarts: int) -> Ending:
-    reason = f"was started again {restarts} times, the limit of hydra.launcher.restarts; repeat the command to resume"
+def _fail_at_restart_limit(restarts: int) -> Ending:
+    reason = f"restarted {restarts} times, the limit set by hydra.launcher.restarts; run the same command to resume"
     return Ending("failed", reason, EXIT_STOPPED)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    """A job of this machine."""
+    """Run one job of the local launcher."""
     parser = argparse.ArgumentParser(prog="python -m llama_c4.launch.entry")
     parser.add_argument("folder", type=Path)
     parser.add_argument("stage")
     parser.add_argument("slot", type=int)
     parser.add_argument("--device", type=int, default=None)
     args = parser.parse_args(argv)
-    place = SlotPlace(args.folder, args.stage, args.slot)
+    paths = SlotPlace(args.folder, args.stage, args.slot)
     try:
-        lock = FolderLock(place.lock.parent, place.lock.name)  # to the end of the process
+        lock = FolderLock(paths.lock.parent, paths.lock.name)  # held until the process exits
     except FolderBusy:
-        return  # it runs already, started by a driver that has died since
-    if was_cancelled(place):
+        return  # already running: it was started by a driver that has since died
+    if was_cancelled(paths):
         lock.release()
         return
-    _listen()
-    start = begin(args.folder, args.stage, args.slot, job=None, device=args.device)
-    _announce(start)
-    ending = perform(start)
-    start.write(ending)
-    _leave(ending)
+    _catch_stop_signals()
+    attempt = begin(args.folder, args.stage, args.slot, job=None, device=args.device)
+    _log_attempt(attempt)
+    result = perform(attempt)
+    attempt.write(result)
+    _exit_with(result)
 
 
-def _listen() -> None:
-    """Catch the signals to stop from now on to the end of the process. What comes before training counts there, and
-    what comes after it must not kill the process on its way out."""
+def _catch_stop_signals() -> None:
+    """Catch stop signals for the rest of the process's life.
+
+    A signal that arrives before training takes effect once training starts. A later signal must not kill the process
+    while it exits.
+    """
     StopRequest().__enter__()
 
 
-def _write_console_to(path: Path) -> None:
-    """Everything that this process and its children print goes to the end of a file."""
-    print(f"console: {path}", flush=True)
+def _redirect_output(path: Path) -> None:
+    """Append the stdout and stderr of this process and its children to a file."""
+    logger.info(f"job log: {path}")
     with path.open("ab") as file:
         for stream in (sys.stdout, sys.stderr):
             stream.flush()
             os.dup2(file.fileno(), stream.fileno())
 
 
-def _announce(start: Start) -> None:
-    record = start.record
-    print(
-        f"--- {start.place.stage} {start.place.slot}, start {record.starts}, job {record.job or record.pid}, "
-        f"{record.host}, {record.time}",
-        flush=True,
+def _log_attempt(attempt: Start) -> None:
+    record = attempt.record
+    logger.info(
+        f"--- {attempt.place.stage} {attempt.place.slot}, attempt {record.starts}, job {record.job or record.pid}, "
+        f"{record.host}, {record.time}"
     )
 
 
-def _leave(ending: Ending) -> None:
+def _exit_with(result: Ending) -> None:
     sys.stdout.flush()
-    if ending.code:
-        raise SystemExit(ending.code)
+    if result.code:
+        raise SystemExit(result.code)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""A slot in the process that computes it, whatever the cluster: what it is to do, how it ends, what it leaves written.
+"""Run one attempt of a job inside its process, for any launcher, and record the outcome.
 
-Whoever starts a slot gives (call, folder, stage, slot) and nothing else. A record is written when the slot begins and
-when it ends, so that the files alone tell how it went.
+A launcher passes only (call, folder, stage, slot). The job writes its record when it starts and when it ends, so its
+status can be read from the files alone.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import importlib
 import os
 import signal
 import socket
-import sys
 import threading
 import traceback
 from collections.abc import Callable
@@ -24,13 +23,16 @@ from llama_c4.config.formatting import now
 from llama_c4.launch.manifest import Submission, latest, read_manifest
 from llama_c4.launch.paths import SlotPlace, SlotRecord, planned_slots, read_record, write_record
 from llama_c4.launch.stages import SlotState
+from llama_c4.log import get_logger
 from llama_c4.runtime.code_version import source_sha256
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXITS_OF_STOPPED
+
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
 class Ending:
-    """How a start of a slot ended: its state, why, and the exit code of its process."""
+    """The final state of an attempt, the reason for it, and the process's exit code."""
 
     state: SlotState
     reason: str = ""
@@ -39,78 +41,78 @@ class Ending:
 
 @dataclass(frozen=True)
 class Start:
-    """One start of a slot.
+    """One attempt of a job.
 
     Attributes:
-        record: As it was written at the beginning.
+        record: The job's record as written when the attempt began.
     """
 
     place: SlotPlace
     submission: Submission
     record: SlotRecord
 
-    def write(self, ending: Ending) -> None:
-        """Write down how it ended."""
-        write_record(self.place, dataclasses.replace(self.record, state=ending.state, reason=ending.reason))
+    def write(self, result: Ending) -> None:
+        """Write the attempt's result to the job's record."""
+        write_record(self.place, dataclasses.replace(self.record, state=result.state, reason=result.reason))
 
 
 def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int | None = None) -> Start:
-    """Find out what a slot belongs to, and write down that it runs.
+    """Look up the job's submission and record the job as running.
 
     Raises:
-        CheckpointError: The folder holds no submission of it.
+        CheckpointError: The manifest has no submission of this job.
     """
-    place = SlotPlace(Path(folder), stage, slot)
-    submission = latest(read_manifest(place.folder), stage, slot)
+    paths = SlotPlace(Path(folder), stage, slot)
+    submission = latest(read_manifest(paths.folder), stage, slot)
     if submission is None:
-        raise CheckpointError(f"{folder}: its manifest has no slot {slot} of {stage}; submit it first")
-    before = read_record(place)
+        raise CheckpointError(f"{folder}: the manifest has no job {slot} of stage {stage}. Submit it first.")
+    previous = read_record(paths)
     record = SlotRecord(
         state="running",
         submission=submission.name,
-        starts=1 + (0 if before is None else before.starts),
+        starts=1 + (0 if previous is None else previous.starts),
         job=job,
         device=device,
         host=socket.gethostname(),
         pid=os.getpid(),
         time=now(),
     )
-    write_record(place, record)
-    return Start(place, submission, record)
+    write_record(paths, record)
+    return Start(paths, submission, record)
 
 
-def was_cancelled(place: SlotPlace) -> bool:
-    """Whether somebody cancelled a slot before it began."""
-    record, submission = read_record(place), latest(read_manifest(place.folder), place.stage, place.slot)
-    is_of_now = record is not None and submission is not None and record.submission == submission.name
-    return is_of_now and record is not None and record.state == "cancelled"
+def was_cancelled(paths: SlotPlace) -> bool:
+    """Check whether the job's latest submission was cancelled before the job began."""
+    record, submission = read_record(paths), latest(read_manifest(paths.folder), paths.stage, paths.slot)
+    is_current = record is not None and submission is not None and record.submission == submission.name
+    return is_current and record is not None and record.state == "cancelled"
 
 
 def perform(start: Start) -> Ending:
-    """Do what the slot is for. No exception gets past: each becomes an ending, and its message is printed."""
-    place = start.place
+    """Run the job's function. Exceptions are logged and converted to a result instead of propagating."""
+    paths = start.place
     try:
-        planned = planned_slots(place)
-        if planned is not None and place.slot >= planned:
-            return Ending("skipped", "not needed by its stage")
-        refused = changed_code(start.submission)
-        if refused:
-            print(refused, file=sys.stderr)
-            return Ending("failed", refused, UserError.exit_code)
+        num_planned = planned_slots(paths)
+        if num_planned is not None and paths.slot >= num_planned:
+            return Ending("skipped", "not needed: the stage's plan has fewer runs")
+        rejection = check_code_version(start.submission)
+        if rejection:
+            logger.error(rejection)
+            return Ending("failed", rejection, UserError.exit_code)
         if minutes := start.submission.resources.timeout_min:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [start.submission])
             timer.daemon = True
             timer.start()
-        function_named(start.submission.call)(place.folder, place.stage, place.slot)
+        function_named(start.submission.call)(paths.folder, paths.stage, paths.slot)
     except SystemExit as stop:
-        return _ending_of_code(stop.code)
+        return _interpret_exit_code(stop.code)
     except KeyboardInterrupt:
         return Ending("stopped", "interrupted", EXIT_INTERRUPTED)
     except DivergedError as error:
-        print(error, file=sys.stderr)
+        logger.error(str(error))
         return Ending("diverged", str(error), error.exit_code)
     except (UserError, TrainingError) as error:
-        print(error, file=sys.stderr)
+        logger.error(str(error))
         return Ending("failed", str(error), error.exit_code)
     except Exception as error:
         traceback.print_exc()
@@ -119,32 +121,32 @@ def perform(start: Start) -> Ending:
 
 
 def _stop_at_time_limit(submission: Submission) -> None:
-    print(f"{submission.resources.describe('timeout_min')}: time limit reached", flush=True)
+    logger.info(f"{submission.resources.describe('timeout_min')}: time limit reached")
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _ending_of_code(code: object) -> Ending:
+def _interpret_exit_code(code: object) -> Ending:
     if code in EXITS_OF_STOPPED:
-        return Ending("stopped", "stopped by a signal or deadline; it goes on from its last state", int(str(code)))
+        return Ending("stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", int(str(code)))
     if code in (None, 0):
         return Ending("succeeded")
     return Ending("failed", f"exit code {code}", code if isinstance(code, int) and 0 < code < 256 else 1)
 
 
 def function_named(call: str) -> Callable[..., Any]:
-    """The function of `module:function`."""
+    """Import a function given as `module:function`."""
     module, name = call.split(":")
     function: Callable[..., Any] = getattr(importlib.import_module(module), name)
     return function
 
 
-def changed_code(submission: Submission) -> str:
-    """Why a job must not start with the code as it is now; empty where it may. A change that is allowed is printed."""
+def check_code_version(submission: Submission) -> str:
+    """Return an error message if the code changed since submission and `code_change` forbids that; otherwise ""."""
     if source_sha256() == submission.code:
         return ""
-    text = f"the code of llama_c4 is not the one that {submission.name} was submitted with"
+    message = f"the llama_c4 source code has changed since {submission.name} was submitted"
     if submission.resources.code_change == "refuse":
         setting = submission.resources.describe("code_change")
-        return f"{text}, and {setting}. Restore the code, or repeat the command to resume with the new code"
-    print(f"{text}; going on with what is here", flush=True)
+        return f"{message} ({setting}). Restore the code, or run the same command to resume with the new code"
+    logger.info(f"{message}; continuing with the current code")
     return ""

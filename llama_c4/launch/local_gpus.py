@@ -14,7 +14,7 @@ CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_D
 
 
 def visible_gpus() -> list[str]:
-    """List the GPUs named in the environment, or else all NVIDIA GPUs, each MIG instance as a GPU of its own."""
+    """List the GPUs named in the environment, or else all NVIDIA GPUs, counting each MIG instance separately."""
     has_nvidia = shutil.which("nvidia-smi") is not None
     if HIP in os.environ and not has_nvidia:
         return named_gpus(os.environ[HIP])

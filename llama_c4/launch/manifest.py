@@ -1,7 +1,7 @@
-"""What was submitted: a line of `manifest.jsonl` before and one after each submission.
+"""The submission log `manifest.jsonl`, with one line before and one line after each submission.
 
-The line before holds a name that no other submission has. Where the line after is missing, the scheduler is asked for a
-job of that name, so a submitter that died at any moment submits nothing twice.
+The first line holds a unique job name. If the second line is missing, the scheduler is queried for that name, so no
+job is submitted twice even if the submitting process dies.
 """
 
 from __future__ import annotations
@@ -26,17 +26,18 @@ SubmissionStep = Literal["submitting", "submitted", "abandoned"]
 
 @dataclass(frozen=True, kw_only=True)
 class Submission:
-    """Some slots of a stage, submitted at one time.
+    """The jobs of a stage that were submitted together.
 
     Attributes:
-        name: Unlike all others.
-        stage, num_slots, call, after, condition, resources: Of the stage, as in `Stage`.
-        slots: Which of its slots; slot `slots[k]` is task k of the array.
-        code: Digest of the code.
-        step: How far it came; `abandoned` never became a job.
-        slurm_cluster: Where a site has several, the one of them; None is the one of the submitting machine.
-        job: The scheduler's number, once it is submitted.
-        cancelled: Slots that somebody cancelled.
+        name: The unique job name.
+        cluster: The launcher's name.
+        stage: The stage's name. `num_slots`, `call`, `after`, `condition` and `resources` are copied from the `Stage`.
+        slots: The submitted job indices; `slots[k]` is task k of the job array.
+        code: Hash of the source code at submission.
+        step: Progress of the submission. An `abandoned` submission never became a job.
+        slurm_cluster: The target cluster on a multi-cluster site; None means the submitting machine's cluster.
+        job: The scheduler's job id, once submitted.
+        cancelled: The indices of the jobs that the user cancelled.
     """
 
     name: str
@@ -56,14 +57,14 @@ class Submission:
     cancelled: frozenset[int] = frozenset()
 
     def job_of(self, slot: int) -> str | None:
-        """The scheduler's name of a slot's job: a lone job is no array."""
+        """Return the scheduler's id of one job. A single job is not an array, so its id has no task suffix."""
         if self.job is None or len(self.slots) == 1:
             return self.job
         return f"{self.job}_{self.slots.index(slot)}"
 
     @property
     def as_stage(self) -> Stage:
-        """The stage as it was described at the submission."""
+        """The stage as it was defined at submission."""
         return Stage(
             name=self.stage,
             num_slots=self.num_slots,
@@ -77,10 +78,10 @@ class Submission:
 def new_submission(
     folder: Path, stage: Stage, slots: Sequence[int], *, cluster: str, code: str, slurm_cluster: str | None = None
 ) -> Submission:
-    """Describe a submission of some slots, under a name of its own."""
-    word = "".join(c if c.isalnum() or c in "._-" else "-" for c in stage.resources.name or folder.resolve().name)
+    """Create a uniquely named submission of some of a stage's jobs."""
+    prefix = "".join(c if c.isalnum() or c in "._-" else "-" for c in stage.resources.name or folder.resolve().name)
     return Submission(
-        name=f"{word[:100]}-{stage.name}-{secrets.token_hex(4)}",
+        name=f"{prefix[:100]}-{stage.name}-{secrets.token_hex(4)}",
         cluster=cluster,
         stage=stage.name,
         num_slots=stage.num_slots,
@@ -96,69 +97,69 @@ def new_submission(
 
 
 def note_submitting(folder: Path, submission: Submission) -> None:
-    """The line before."""
-    tree = {k: v for k, v in _plain(submission).items() if k not in ("step", "job", "cancelled")}
-    append_json_line(folder / MANIFEST, {"event": "submitting", "time": now(), **tree})
+    """Append the line that precedes a submission."""
+    fields = {k: v for k, v in _to_dict(submission).items() if k not in ("step", "job", "cancelled")}
+    append_json_line(folder / MANIFEST, {"event": "submitting", "time": now(), **fields})
 
 
-def note(folder: Path, event: str, submission: Submission, **more: Any) -> None:
-    """What became of it: `submitted` as a `job`, `abandoned` for a `reason`, `cancelled` in some `slots`."""
-    append_json_line(folder / MANIFEST, {"event": event, "time": now(), "name": submission.name, **more})
+def note(folder: Path, event: str, submission: Submission, **details: Any) -> None:
+    """Append an event: `submitted` (with `job`), `abandoned` (with `reason`) or `cancelled` (with `slots`)."""
+    append_json_line(folder / MANIFEST, {"event": event, "time": now(), "name": submission.name, **details})
 
 
-def _plain(submission: Submission) -> dict[str, Any]:
-    tree = dataclasses.asdict(submission)
-    return tree | {"slots": list(submission.slots), "after": list(submission.after)}
+def _to_dict(submission: Submission) -> dict[str, Any]:
+    fields = dataclasses.asdict(submission)
+    return fields | {"slots": list(submission.slots), "after": list(submission.after)}
 
 
 def read_manifest(folder: Path) -> list[Submission]:
-    """All submissions of a folder, in their order, as far as each came.
+    """Read a folder's submissions in order, each with all of its events applied.
 
     Raises:
-        CheckpointError: A line is damaged.
+        CheckpointError: A line is corrupt.
     """
     path = folder / MANIFEST
     if not path.exists():
         return []
-    found: dict[str, Submission] = {}
-    whole, _, _ = path.read_bytes().rpartition(b"\n")  # what a killed writer left behind it is no line
-    for number, text in enumerate(whole.splitlines(), start=1):
+    submissions: dict[str, Submission] = {}
+    complete_lines, _, _ = path.read_bytes().rpartition(b"\n")  # ignore a partial line left by a killed writer
+    for number, text in enumerate(complete_lines.splitlines(), start=1):
         try:
-            _read_line(json.loads(text), found)
+            _apply_event(json.loads(text), submissions)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise CheckpointError(f"{path}: line {number} is damaged ({error}); put it back as it was") from error
-    return list(found.values())
+            raise CheckpointError(f"{path}: line {number} is corrupt ({error}). Restore the file.") from error
+    return list(submissions.values())
 
 
-def _read_line(line: dict[str, Any], found: dict[str, Submission]) -> None:
+def _apply_event(line: dict[str, Any], submissions: dict[str, Submission]) -> None:
     event = line["event"]
     if event == "submitting":
-        found[line["name"]] = Submission(
+        submissions[line["name"]] = Submission(
             **{k: v for k, v in line.items() if k not in ("event", "time", "resources", "slots", "after")},
             resources=load_resources(line["resources"]),
             slots=tuple(line["slots"]),
             after=tuple(line["after"]),
         )
         return
-    submission = found[line["name"]]
+    submission = submissions[line["name"]]
     if event == "cancelled":
         changed = dataclasses.replace(submission, cancelled=submission.cancelled | set(line["slots"]))
     else:
         changed = dataclasses.replace(submission, step=event, job=line.get("job", submission.job))
-    found[line["name"]] = changed
+    submissions[line["name"]] = changed
 
 
 def num_submitted(folder: Path) -> int:
-    """How many jobs a folder has been given so far; one that was submitted again counts again."""
+    """Count the jobs submitted so far, including resubmissions."""
     return sum(len(submission.slots) for submission in read_manifest(folder) if submission.step == "submitted")
 
 
 def latest(submissions: Iterable[Submission], stage: str, slot: int) -> Submission | None:
-    """The submission that a slot belongs to now; None where there is none."""
-    own = [s for s in submissions if s.stage == stage and slot in s.slots and s.step != "abandoned"]
-    return own[-1] if own else None
+    """Return a job's latest submission that was not abandoned, or None."""
+    matches = [s for s in submissions if s.stage == stage and slot in s.slots and s.step != "abandoned"]
+    return matches[-1] if matches else None
 
 
 def stages_of(submissions: Iterable[Submission]) -> list[Stage]:
-    """The stages that were submitted, in their order."""
+    """List the submitted stages in order."""
     return list({s.stage: s.as_stage for s in submissions}.values())

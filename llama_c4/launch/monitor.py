@@ -1,8 +1,7 @@
-"""What sweeps and other work share: stages are submitted, and watched to their end unless they are to be left alone."""
+"""Submit stages and monitor them until they end. Shared by sweeps, analyses and evaluations."""
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
@@ -10,79 +9,82 @@ from pathlib import Path
 from llama_c4.config.formatting import counted, path_word
 from llama_c4.launch.manifest import latest, num_submitted, read_manifest
 from llama_c4.launch.settings.schema import FIELDS
-from llama_c4.launch.stages import ENDED, GOOD, Cluster, SlotStatus, Stage, Tell
+from llama_c4.launch.stages import ENDED, GOOD, Cluster, SlotStatus, Stage
+from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
+
+logger = get_logger(__name__)
 
 
 def follow(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) -> list[SlotStatus]:
     """Submit stages and wait for them.
 
     Returns:
-        How every slot ended; empty where `detach` leaves alone what has not.
+        The final status of every job, or an empty list if `detach` is set and some jobs have not ended.
     Raises:
-        TrainingError: The scheduler refused.
+        TrainingError: The scheduler rejected a submission.
     """
-    before = num_submitted(folder)
+    num_before = num_submitted(folder)
     cluster.submit(folder, stages)
-    new, total = num_submitted(folder) - before, sum(stage.num_slots for stage in stages)
-    where, others = path_word(folder), "" if new == total else " (the others wait, run or are done)"
-    ways = f"`llama-c4 jobs {where}` shows all, with --cancel it ends them"
-    print(f"{new} of {counted(total, 'job')} submitted to {on}{others}; {ways}", flush=True)
-    found = cluster.statuses(folder, stages)
-    if not cluster.is_here and (kept := _kept(folder, stages, found)):
-        way = f"`llama-c4 jobs {where} --cancel` and the same command submit them anew"
-        print(f"jobs that have not ended keep {', '.join(kept)}; {way}", flush=True)
-    is_over = all(status.state in ENDED for status in found)
-    if not is_over and any(stage.resources.detach for stage in stages):
+    num_new, total = num_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
+    command = f"llama-c4 jobs {path_word(folder)}"
+    remark = "" if num_new == total else " (the others are pending, running or finished)"
+    hint = f"list them with `{command}`, and add --cancel to cancel them"
+    logger.info(f"{num_new} of {counted(total, 'job')} submitted to {on}{remark}; {hint}")
+    statuses = cluster.statuses(folder, stages)
+    if not cluster.is_here and (outdated := _list_outdated_settings(folder, stages, statuses)):
+        hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
+        logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
+    all_ended = all(status.state in ENDED for status in statuses)
+    if not all_ended and any(stage.resources.detach for stage in stages):
         cluster.leave(folder)
         return []
     try:
-        cluster.wait(folder, stages, tell=lambda line: print(f"{on}: {line}", flush=True))
+        cluster.wait(folder, stages, log_prefix=f"{on}: ")
     except KeyboardInterrupt:
-        ways = f"the same command watches them, llama-c4 jobs {where} --cancel ends them"
-        print(f"the jobs that run go on; {ways}", file=sys.stderr)
+        logger.error(f"running jobs continue; run the same command to monitor them, or `{command} --cancel`")
         raise
     return cluster.statuses(folder, stages)
 
 
-def _kept(folder: Path, stages: Sequence[Stage], found: Sequence[SlotStatus]) -> list[str]:
-    """Settings that jobs were submitted with and that are others now."""
-    known, wanted = read_manifest(folder), {stage.name: stage.resources for stage in stages}
-    kept: dict[str, None] = {}
-    for status in found:
-        submission = latest(known, status.stage, status.slot)
+def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Sequence[SlotStatus]) -> list[str]:
+    """List the submitted settings of pending and running jobs that differ from the current settings."""
+    submissions, requested = read_manifest(folder), {stage.name: stage.resources for stage in stages}
+    outdated: dict[str, None] = {}
+    for status in statuses:
+        submission = latest(submissions, status.stage, status.slot)
         if submission is not None and status.state not in ENDED:
-            old, new = submission.resources, wanted[status.stage]
-            others = [key for key in FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
-            kept |= {old.describe(key): None for key in others}
-    return list(kept)
+            old, new = submission.resources, requested[status.stage]
+            changed = [key for key in FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
+            outdated |= {old.describe(key): None for key in changed}
+    return list(outdated)
 
 
-def outcome(found: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
-    """The exit code (0, 1 where a slot failed, 75 where one was stopped), and the slots that failed."""
-    bad = [status for status in found if status.state not in GOOD]
-    stopped = [status for status in bad if status.state == "stopped"]
-    failed = [status for status in bad if status.state != "stopped"]
+def outcome(statuses: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
+    """Return the exit code (0, 1 if a job failed, or 75 if a job was stopped) and the statuses of the failed jobs."""
+    unsuccessful = [status for status in statuses if status.state not in GOOD]
+    stopped = [status for status in unsuccessful if status.state == "stopped"]
+    failed = [status for status in unsuccessful if status.state != "stopped"]
     if stopped:
-        print(f"{summary(stopped)}; the same command goes on", file=sys.stderr)
+        logger.error(f"{summary(stopped)}; run the same command to resume")
     return (EXIT_STOPPED if stopped else 1 if failed else 0), failed
 
 
 def summary(statuses: Sequence[SlotStatus]) -> str:
-    """How many slots stand how, such as `4 running, 1 failed, 1 succeeded`."""
+    """Format the number of jobs in each state, such as `1 failed, 4 running, 1 succeeded`."""
     counts = Counter(status.state for status in statuses)
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()))
 
 
 class Changes:
-    """Tells the summary when it is another one than before."""
+    """Logs the summary of job states whenever it changes."""
 
-    def __init__(self, tell: Tell) -> None:
-        self._tell = tell
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix
         self._last = ""
 
     def look(self, statuses: Sequence[SlotStatus]) -> None:
-        now = summary(statuses)
-        if now != self._last:
-            self._last = now
-            self._tell(now)
+        current = summary(statuses)
+        if current != self._last:
+            self._last = current
+            logger.info(f"{self._prefix}{current}")

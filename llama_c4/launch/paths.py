@@ -1,4 +1,4 @@
-"""Where a folder of stages keeps what, and the record that a slot writes about itself."""
+"""The layout of a job folder, and the status record that each job writes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MANIFEST = "manifest.jsonl"
 
 @dataclass(frozen=True)
 class SlotPlace:
-    """The files of one slot."""
+    """The paths of one job's files."""
 
     folder: Path
     stage: str
@@ -44,15 +44,17 @@ class SlotPlace:
 
 @dataclass(frozen=True, kw_only=True)
 class SlotRecord:
-    """What a slot last wrote about itself.
+    """The status that a job last recorded.
 
     Attributes:
-        state: `running` from its start to its end.
-        submission: Name of the submission that it was started by; a later one begins anew.
-        starts: How often it was started, by all submissions.
-        job: The scheduler's name of it.
-        device: Number of the place on this machine that it takes, on the local cluster.
-        host, pid, time: Of the latest start.
+        state: `running` from the start of an attempt to its end.
+        submission: Name of the submission that started the job. A later submission supersedes this record.
+        starts: Number of attempts, across all submissions.
+        job: The scheduler's job id.
+        device: Index of the device (or group of GPUs) that the local launcher assigned.
+        host: Host of the latest attempt.
+        pid: Process id of the latest attempt.
+        time: Start time of the latest attempt.
     """
 
     state: SlotState
@@ -67,7 +69,7 @@ class SlotRecord:
 
 
 def jobs_folder(folder: Path) -> Path:
-    """Where submitit keeps its files: flat, so that a job finds them whatever its number."""
+    """Return submitit's default folder. It is flat, so that a job finds its files whatever its job id."""
     return folder / "jobs"
 
 
@@ -98,42 +100,44 @@ def make_submitit_folder(folder: Path, resources: LaunchConfig) -> None:
 
 
 def make_folders(folder: Path, stage: str) -> None:
-    """All folders that a job of a stage writes to. Raises CheckpointError where they cannot be made."""
-    place = SlotPlace(folder, stage, 0)
-    for needed in (jobs_folder(folder), place.record.parent, place.log.parent):
+    """Create all folders that a stage's jobs write to. Raises CheckpointError on failure."""
+    paths = SlotPlace(folder, stage, 0)
+    for path in (jobs_folder(folder), paths.record.parent, paths.log.parent):
         try:
-            needed.mkdir(parents=True, exist_ok=True)
+            path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            way = "jobs keep their files there; make it a folder that you may write to"
-            raise CheckpointError(f"{needed}: cannot be made ({error.strerror}); {way}") from error
+            hint = "Jobs store their files there, so it must be a writable folder."
+            raise CheckpointError(f"{path}: cannot create the folder ({error.strerror}). {hint}") from error
 
 
-def read_record(place: SlotPlace) -> SlotRecord | None:
-    """The record of a slot; None where it never started.
+def read_record(paths: SlotPlace) -> SlotRecord | None:
+    """Read a job's record, or return None if the job never started.
 
     Raises:
-        CheckpointError: The file is no record.
+        CheckpointError: The file is not a valid record.
     """
-    if not place.record.exists():
+    if not paths.record.exists():
         return None
-    tree = read_json(place.record)
+    fields = read_json(paths.record)
     try:
-        return SlotRecord(**tree)
+        return SlotRecord(**fields)
     except TypeError as error:
-        raise CheckpointError(f"{place.record}: is no record of a job ({error}); remove it to run it again") from error
+        raise CheckpointError(
+            f"{paths.record}: not a valid job record ({error}). Delete it to rerun the job."
+        ) from error
 
 
-def write_record(place: SlotPlace, record: SlotRecord) -> None:
-    """Write the record of a slot, in one piece."""
-    write_json(place.record, dataclasses.asdict(record))
+def write_record(paths: SlotPlace, record: SlotRecord) -> None:
+    """Write a job's record atomically."""
+    write_json(paths.record, dataclasses.asdict(record))
 
 
-def planned_slots(place: SlotPlace) -> int | None:
-    """How many slots the stage needs after all; None while no plan says."""
-    if not place.plan.exists():
+def planned_slots(paths: SlotPlace) -> int | None:
+    """Return the number of jobs in the stage's plan, or None if the plan does not exist yet."""
+    if not paths.plan.exists():
         return None
-    plan: Any = read_json(place.plan)
+    plan: Any = read_json(paths.plan)
     try:
         return len(plan["runs"])
     except (KeyError, TypeError) as error:
-        raise CheckpointError(f"{place.plan}: is no plan of a stage (no list of runs)") from error
+        raise CheckpointError(f"{paths.plan}: not a valid stage plan (expected a list of runs).") from error

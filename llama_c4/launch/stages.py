@@ -1,18 +1,18 @@
-"""What a cluster is asked to do: stages of slots, one after another, in one folder that holds all there is to know.
+"""Stages of jobs, and the interface of the launchers that run them.
 
-A slot is one job of an array. Its whole payload is (call, folder, stage, slot): everything else lies in files, so a
-slot may be started again at any time and finds out by itself what is left to do.
+A stage is a job array, and a *slot* is the index of one job (array task) in it. A job receives only (call, folder,
+stage, slot) and reads everything else from the folder, so it can be restarted at any time and resumes by itself.
 
-    FOLDER/manifest.jsonl           what was submitted: a line before and a line after each submission
-    FOLDER/stages/NAME/plan.json    what the slots of a stage do; may be written by an earlier stage
-    FOLDER/stages/NAME/slots/007.json    how slot 7 stands, written by the slot itself
-    FOLDER/stages/NAME/logs/007.log      its console, of all its starts
-    FOLDER/jobs/                    submitit's own files, flat
+    FOLDER/manifest.jsonl                the submission log: one line before and one after each submission
+    FOLDER/stages/NAME/plan.json         the work of the stage's jobs; may be written by an earlier stage
+    FOLDER/stages/NAME/slots/007.json    the status of job 7, written by the job
+    FOLDER/stages/NAME/logs/007.log      its stdout and stderr, across all attempts
+    FOLDER/jobs/                         submitit's files, without subfolders
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
@@ -20,35 +20,31 @@ from typing import Literal, Protocol
 from llama_c4.launch.settings.schema import LaunchConfig
 
 TRAIN_CALL = "llama_c4.launch.entry:train_slot"
-"""The `call` of a stage that trains what its plan names."""
-
-Tell = Callable[[str], None]
-"""Gets a line for people."""
+"""The `call` of a stage that trains the runs in its plan."""
 
 Condition = Literal["ended", "succeeded"]
-"""What a stage waits for in the stages before it: that all slots have ended in any way, or that all ended well."""
+"""The dependency type: all jobs of the earlier stages have ended in any state, or all have succeeded."""
 
 SlotState = Literal[
     "pending", "running", "succeeded", "failed", "diverged", "stopped", "cancelled", "skipped", "unknown"
 ]
-"""Of a slot. `stopped` is one that was preempted and waits for its next start; `skipped` one that its stage did not
-need after all; `unknown` one of which no record is found, which is never taken for a failure."""
+"""The state of a job.
 
-
-def silent(line: str) -> None:
-    """Tell nobody."""
+`stopped`: preempted or interrupted, and waiting for its next attempt. `skipped`: not needed by the stage's plan.
+`unknown`: no record was found, which never counts as a failure.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stage:
-    """An array of slots.
+    """A job array and its dependencies.
 
     Attributes:
-        name: Of the stage within its folder; letters, digits and `-_`.
-        num_slots: Most jobs that the stage can need; those beyond its plan end at once as `skipped`.
-        call: `module:function`, called as function(folder, stage, slot) in the job; raises where the slot fails.
-        after: Names of the stages that it waits for.
-        condition: What it waits for in them.
+        name: Unique within the folder; letters, digits, `-` and `_`.
+        num_slots: Maximum number of jobs. Jobs beyond the stage's plan end immediately as `skipped`.
+        call: `module:function`. Each job calls `function(folder, stage, slot)`, which raises on failure.
+        after: Names of the stages that this stage depends on.
+        condition: The type of that dependency.
     """
 
     name: str
@@ -61,12 +57,12 @@ class Stage:
 
 @dataclass(frozen=True, kw_only=True)
 class SlotStatus:
-    """How a slot stands.
+    """The current status of a job.
 
     Attributes:
-        state: As far as files and scheduler know.
-        job: The scheduler's name of it, such as `123_7`; None before it was submitted.
-        starts: How often it was started.
+        state: The state according to the files and the scheduler.
+        job: The scheduler's job id, such as `123_7`; None before submission.
+        starts: Number of attempts.
     """
 
     stage: str
@@ -78,64 +74,68 @@ class SlotStatus:
 
     @property
     def told(self) -> str:
-        """State and reason."""
-        return self.state if self.reason == self.state else f"{self.state}: {self.reason or 'no reason known'}"
+        """The state and its reason, formatted for messages."""
+        return self.state if self.reason == self.state else f"{self.state}: {self.reason or 'reason unknown'}"
 
 
 class Cluster(Protocol):
-    """Where stages run: SLURM, or this machine."""
+    """A launcher with a job queue, on SLURM or on this machine."""
 
     is_here: bool
-    """Whether jobs compute on this machine, and start only while somebody waits for them."""
+    """True if jobs run on this machine and start only while some process is in `wait`."""
 
-    def refusals(self, stages: Sequence[Stage]) -> list[str]:
-        """What of these stages would be refused or could never start, as far as can be told now; one line each."""
+    def check_stages(self, stages: Sequence[Stage]) -> list[str]:
+        """Return one message per known reason why these stages would be rejected or could never start."""
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
-        """Submit what the manifest does not hold yet; the same call again submits nothing twice.
+        """Submit the jobs that are not in the manifest yet. Repeated calls never submit a job twice.
 
-        Slots that failed or were cancelled are submitted again, and so are stages that could not start for them. A slot
-        that succeeded, was not needed or diverged is done. Stages stand behind those that they wait for.
+        Failed and cancelled jobs are resubmitted, and so are the stages that they blocked. Jobs that succeeded, were
+        skipped or diverged are done. In `stages`, each stage must come after its dependencies.
 
         Raises:
-            TrainingError: the scheduler refused; what was submitted stands in the manifest.
+            TrainingError: The scheduler rejected a submission. The earlier submissions are in the manifest.
         """
 
     def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
-        """How every slot stands, from the scheduler and the files."""
+        """Read the status of every job from the scheduler and the files."""
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
         """Return the slots that are running or will start without another command."""
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
-        """End all slots that have not ended."""
+        """Cancel all jobs that have not ended."""
 
     def leave(self, folder: Path) -> None:
-        """Have the jobs go on without this process."""
+        """Let the jobs continue after this process exits."""
 
-    def wait(self, folder: Path, stages: Sequence[Stage], *, tell: Tell = silent) -> None:
-        """Return when every slot has ended, or will not move without another command; `tell` gets a line a change."""
+    def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
+        """Block until every job has ended or needs another command. Log each status change after `log_prefix`."""
 
 
 GOOD = ("succeeded", "skipped")
 DONE = (*GOOD, "diverged")
-"""What the same command does not run again: a recipe that diverged does so every time."""
+"""States that are not resubmitted. A recipe that diverged would diverge again."""
 ENDED = (*DONE, "failed", "cancelled")
 
 
 def hindrance(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
-    """Why a stage can never start as things stand; empty where it can or may still.
+    """Return the reason why a failed dependency keeps a stage from ever starting, or "" if it may still start.
 
     Args:
-        statuses: Of all slots of all stages.
+        statuses: The statuses of all jobs of all stages.
     """
     if stage.condition != "succeeded":
         return ""
-    bad = [s for s in statuses if s.stage in stage.after and s.state in ENDED and s.state not in GOOD]
-    return f"{bad[0].stage} did not succeed: slot {bad[0].slot} {bad[0].state}" if bad else ""
+    unsuccessful = [s for s in statuses if s.stage in stage.after and s.state in ENDED and s.state not in GOOD]
+    return (
+        f"{unsuccessful[0].stage} did not succeed: job {unsuccessful[0].slot} {unsuccessful[0].state}"
+        if unsuccessful
+        else ""
+    )
 
 
 def is_ready(stage: Stage, statuses: Sequence[SlotStatus]) -> bool:
-    """Whether what a stage waits for has come."""
-    before = [s for s in statuses if s.stage in stage.after]
-    return all(s.state in (ENDED if stage.condition == "ended" else GOOD) for s in before)
+    """Check whether a stage's dependencies are satisfied."""
+    dependencies = [s for s in statuses if s.stage in stage.after]
+    return all(s.state in (ENDED if stage.condition == "ended" else GOOD) for s in dependencies)

@@ -1,4 +1,4 @@
-"""What tests on a real SLURM share."""
+"""Fixtures for the tests on a real SLURM."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ from tests.launch.slurm.cluster import TestCluster
 
 @pytest.fixture
 def cluster(slurm: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[SlurmCluster]:
-    """Looks often, and gives up soon what leaves the queue without a word."""
+    """A SLURM launcher that polls often and gives up quickly on jobs that leave the queue without a result."""
     monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 0.5)
-    yield SlurmCluster(patience_seconds=5)
+    yield SlurmCluster(accounting_timeout_seconds=5)

@@ -1,4 +1,4 @@
-"""What the slots of tests do, in place of training: quick, and each leaves in the folder what it did."""
+"""Fast job functions that replace training in tests. Each logs its progress to a file in the job folder."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ GO = "go"
 
 
 def rows(folder: Path, stage: str, slot: int) -> list[str]:
-    """What a slot has written, over all its starts."""
+    """Read the rows that a job has written across all attempts."""
     path = folder / f"{stage}-{slot}.txt"
     return path.read_text().splitlines() if path.exists() else []
 
@@ -31,12 +31,12 @@ def _write(folder: Path, stage: str, slot: int, row: object) -> None:
 
 
 def note(folder: Path, stage: str, slot: int) -> None:
-    """One row, and done."""
+    """Write one row."""
     _write(folder, stage, slot, "done")
 
 
 def overlaps(folder: Path, stage: str, slot: int) -> None:
-    """When it began and when it ended: not before its neighbour, 0 of 1 or 2 of 3, has begun."""
+    """Write the start and end times, waiting in between until the paired job (0 with 1, 2 with 3) has started."""
     _write(folder, stage, slot, time.time())
     while not rows(folder, stage, slot ^ 1):
         time.sleep(0.02)
@@ -44,22 +44,21 @@ def overlaps(folder: Path, stage: str, slot: int) -> None:
 
 
 def one_fails(folder: Path, stage: str, slot: int) -> None:
-    """Slot 1 fails at its first start."""
+    """Fail the first attempt of job 1."""
     _write(folder, stage, slot, "started")
     if slot == 1 and len(rows(folder, stage, slot)) == 1:
         raise TrainingError("the disk is full")
 
 
 def one_diverges(folder: Path, stage: str, slot: int) -> None:
-    """Slot 1 diverges."""
+    """Diverge in job 1."""
     _write(folder, stage, slot, "started")
     if slot == 1:
         raise DivergedError("the loss of update 7 is not finite")
 
 
 def steps(folder: Path, stage: str, slot: int) -> None:
-    """Twenty rows, on from where it was stopped. The first start waits half way, until a signal stops it or the folder
-    has a file `go`."""
+    """Write twenty rows, resumably. The first attempt waits halfway for a stop signal or for a file named `go`."""
     is_first = starts(folder, stage, slot) == 1
     with StopRequest() as stop:
         for step in range(len(rows(folder, stage, slot)), STEPS):
@@ -71,12 +70,15 @@ def steps(folder: Path, stage: str, slot: int) -> None:
 
 
 FAILS, LATE = 1, 2
-"""Slots of `thirds` with an end of their own."""
+"""The jobs of `thirds` that do not succeed."""
 
 
 def thirds(folder: Path, stage: str, slot: int) -> None:
-    """Thirty rows, on from where it was stopped. The first start waits for a signal after the tenth, the second after
-    the twentieth. The third of `FAILS` fails; that of `LATE` waits half way until somebody ends it."""
+    """Write thirty rows, resumably.
+
+    The first attempt waits for a signal after row 10, and the second after row 20. In the third attempt, job `FAILS`
+    fails and job `LATE` waits after row 25 until it is cancelled.
+    """
     start = starts(folder, stage, slot)
     if start == 3 and slot == FAILS:
         raise TrainingError("the disk is full")
@@ -91,63 +93,63 @@ def thirds(folder: Path, stage: str, slot: int) -> None:
 
 
 def starts(folder: Path, stage: str, slot: int) -> int:
-    """How often a slot was started, this time counted."""
+    """Count a job's attempts, including the current one."""
     record = read_record(SlotPlace(folder, stage, slot))
     return 0 if record is None else record.starts
 
 
-WAITS_AT = {1: 10, 2: 25}
-"""Start of a training slot → the moment, of those at which a run may stop, where it waits for what happens to it."""
+WAIT_POINTS = {1: 10, 2: 25}
+"""Attempt → the index of the stop check at which a training job waits to be interrupted."""
 
 
 def trains(folder: Path, stage: str, slot: int) -> None:
-    """Train `stage.yaml` of the folder. The first two starts wait in the midst of an update, for a signal or a kill."""
+    """Train the config `STAGE.yaml` in the folder. The first two attempts wait mid-update for a signal or a kill."""
     from llama_c4.config.compose import load_config
     from llama_c4.run.train import run_training
 
-    with _Waiting(WAITS_AT.get(starts(folder, stage, slot)), lambda: _write(folder, stage, slot, "waits")) as stop:
+    with _Waiting(WAIT_POINTS.get(starts(folder, stage, slot)), lambda: _write(folder, stage, slot, "waits")) as stop:
         code = run_training(load_config(folder / f"{stage}.yaml"), stop=stop)
     if code:
         raise SystemExit(code)
 
 
 class _Waiting(StopRequest):
-    """Holds a run at the k-th question whether to stop until the answer is yes."""
+    """Blocks a run at its k-th stop check until a stop is requested."""
 
-    def __init__(self, k: int | None, tell: Callable[[], None]) -> None:
+    def __init__(self, k: int | None, on_wait: Callable[[], None]) -> None:
         super().__init__()
-        self._k, self._tell, self._asked = k, tell, 0
+        self._k, self._on_wait, self._checks = k, on_wait, 0
 
     @property
     def requested(self) -> bool:
-        self._asked += 1
-        if self._asked == self._k:
-            self._tell()
+        self._checks += 1
+        if self._checks == self._k:
+            self._on_wait()
             while not super().requested:
                 time.sleep(0.02)
         return super().requested
 
 
 def is_stopped(folder: Path, stage: str, slot: int) -> None:
-    """At once, with a state to go on from."""
+    """Exit immediately with the code of a stopped run."""
     raise SystemExit(75)
 
 
 def environment(folder: Path, stage: str, slot: int) -> None:
-    """The environment of the process."""
-    print("to the console")
-    print("and its errors", file=sys.stderr)
+    """Write the process's environment, and print to both streams."""
+    print("to stdout")
+    print("to stderr", file=sys.stderr)
     _write(folder, stage, slot, json.dumps({**os.environ, "cwd": str(Path.cwd())}))
 
 
-def stands_still(folder: Path, stage: str, slot: int) -> None:
-    """Until it is killed; a signal to stop is heard too late."""
+def hangs(folder: Path, stage: str, slot: int) -> None:
+    """Hang until killed, without reacting to stop signals."""
     _write(folder, stage, slot, os.getpid())
     time.sleep(600)
 
 
-def dies_of_signals(folder: Path, stage: str, slot: int) -> None:
-    """Until one comes, before it could save."""
+def dies_on_signal(folder: Path, stage: str, slot: int) -> None:
+    """Hang until a signal kills the process, without saving."""
     for number in (signal.SIGTERM, signal.SIGUSR2):
         signal.signal(number, signal.SIG_DFL)
     _write(folder, stage, slot, os.getpid())
@@ -155,7 +157,7 @@ def dies_of_signals(folder: Path, stage: str, slot: int) -> None:
 
 
 def submits(folder: Path, stage: str, slot: int) -> None:
-    """A job that submits jobs and does not wait for them."""
+    """Submit jobs from inside a job, without waiting for them."""
     from llama_c4.launch.slurm.cluster import SlurmCluster
     from tests.launch.stages import stage_of
 

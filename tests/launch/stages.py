@@ -1,4 +1,4 @@
-"""Stages for tests, and waiting for what they do."""
+"""Helpers that build test stages, run them and wait for their effects."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def stage_of(
     condition: Condition = "ended",
     **resources: Any,
 ) -> Stage:
-    """A stage whose slots call a function of `tests.launch.slots`."""
+    """Build a stage whose jobs call a function of `tests.launch.slots`."""
     launch = read_resources("slurm", resources, key="test")
     return Stage(
         name=name, num_slots=num_slots, call=f"{PREFIX}:{call}", after=after, condition=condition, resources=launch
@@ -29,28 +29,28 @@ def stage_of(
 
 
 def states(cluster: Cluster, folder: Path, stages: Sequence[Stage]) -> dict[str, list[str]]:
-    """Stage → states of its slots."""
-    found: dict[str, list[str]] = {}
+    """Return stage name → states of its jobs."""
+    by_stage: dict[str, list[str]] = {}
     for status in cluster.statuses(folder, stages):
-        found.setdefault(status.stage, []).append(status.state)
-    return found
+        by_stage.setdefault(status.stage, []).append(status.state)
+    return by_stage
 
 
 def run(cluster: Cluster, folder: Path, stages: Sequence[Stage]) -> dict[str, list[str]]:
-    """The same command once: submit, wait, and how all ended."""
+    """Submit the stages, wait for them and return their final states, as one command would."""
     cluster.submit(folder, stages)
     cluster.wait(folder, stages)
     return states(cluster, folder, stages)
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 240) -> None:
-    """Until something has happened; it is an error if it does not."""
+    """Poll until a condition is true, and fail after `seconds`."""
     end = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < end, "it did not happen"
+        assert time.monotonic() < end, "timed out"
         time.sleep(0.2)
 
 
-def kinds(found: dict[str, list[str]]) -> set[str]:
-    """The states that occur."""
-    return {state for of_stage in found.values() for state in of_stage}
+def kinds(by_stage: dict[str, list[str]]) -> set[str]:
+    """Return the set of states that occur."""
+    return {state for stage_states in by_stage.values() for state in stage_states}

@@ -1,4 +1,4 @@
-"""The clusters of this machine: processes that outlive their driver, a queue in files, and slots in this process."""
+"""The `local` and `debug` launchers: the file-based queue, and processes that outlive their driver."""
 
 from __future__ import annotations
 
@@ -31,28 +31,28 @@ NOBODY = 65534
 
 @pytest.fixture(autouse=True)
 def _importable(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Jobs find the calls of these tests."""
+    """Let jobs import the test job functions."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """A folder of stages whose processes are ended with the test."""
-    place = tmp_path / "jobs of ä sweep"
-    place.mkdir()
-    yield place
-    for record in place.rglob("slots/*.lock"):
-        slot = SlotPlace(place, record.parents[1].name, int(record.stem))
-        found = read_record(slot)
-        if found is not None and found.state == "running" and found.pid not in (None, os.getpid()):
+    """A job folder whose remaining processes are killed after the test."""
+    path = tmp_path / "jobs of ä sweep"
+    path.mkdir()
+    yield path
+    for lock in path.rglob("slots/*.lock"):
+        paths = SlotPlace(path, lock.parents[1].name, int(lock.stem))
+        record = read_record(paths)
+        if record is not None and record.state == "running" and record.pid not in (None, os.getpid()):
             try:
-                os.kill(int(found.pid or 0), signal.SIGKILL)
+                os.kill(int(record.pid or 0), signal.SIGKILL)
             except ProcessLookupError:
                 continue
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
-def test_every_slot_runs_once_and_the_same_command_runs_nothing_again(cluster: type[Cluster], folder: Path) -> None:
+def test_every_job_runs_once_even_if_the_command_is_repeated(cluster: type[Cluster], folder: Path) -> None:
     stages = [stage_of("a", 3, "note", slots=2)]
     assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 3}
     assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 3}
@@ -76,14 +76,14 @@ def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Clust
         "last": ["cancelled"],
     }
     reasons = {s.stage: s.reason for s in cluster().statuses(folder, stages)}
-    assert reasons["runs"] == "the disk is full" and reasons["needs"] == "runs did not succeed: slot 1 failed"
-    again = run(cluster(), folder, stages)  # what failed and what hung on it runs again, and nothing else
+    assert reasons["runs"] == "the disk is full" and reasons["needs"] == "runs did not succeed: job 1 failed"
+    again = run(cluster(), folder, stages)  # reruns only the failed job and its dependents
     assert kinds(again) == {"succeeded"}
     assert len(rows(folder, "runs", 0)) == 1 and len(rows(folder, "selects", 0)) == 1
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
-def test_a_recipe_that_diverged_is_done(cluster: type[Cluster], folder: Path) -> None:
+def test_a_diverged_job_is_not_rerun(cluster: type[Cluster], folder: Path) -> None:
     stages = [stage_of("a", 2, "one_diverges", slots=2)]
     assert run(cluster(), folder, stages) == run(cluster(), folder, stages) == {"a": ["succeeded", "diverged"]}
     assert len(rows(folder, "a", 1)) == 1
@@ -100,7 +100,7 @@ def test_slots_beyond_the_plan_are_skipped(cluster: type[Cluster], folder: Path)
 
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
-def test_what_is_cancelled_does_not_start_until_it_is_submitted_again(cluster: type[Cluster], folder: Path) -> None:
+def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], folder: Path) -> None:
     stages = [stage_of("a", 2, "note")]
     cluster().submit(folder, stages)
     cluster().cancel(folder, stages)
@@ -109,7 +109,7 @@ def test_what_is_cancelled_does_not_start_until_it_is_submitted_again(cluster: t
     assert run(cluster(), folder, stages) == {"a": ["succeeded"] * 2}
 
 
-def test_the_job_of_a_colleague_is_seen_running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stages, cluster = [stage_of("a", 1, "note")], LocalCluster()
     run(cluster, folder, stages)
     lock = SlotPlace(folder, "a", 0).lock
@@ -117,21 +117,21 @@ def test_the_job_of_a_colleague_is_seen_running(folder: Path, monkeypatch: pytes
         fcntl.flock(held, fcntl.LOCK_EX)
         lock.chmod(0o444)
         folder.chmod(0o755)
-        monkeypatch.chdir(folder)  # from which another user finds the files, whatever the folders above it allow
-        own = os.geteuid()
-        if own == 0:  # who may write to any file
+        monkeypatch.chdir(folder)  # another user may lack access to the parent folders
+        uid = os.geteuid()
+        if uid == 0:  # root can write to any file
             try:
                 os.seteuid(NOBODY)
             except OSError:
-                pytest.skip("needs another user, and this container has root alone")
+                pytest.skip("needs another user, but this container has only root")
         try:
             assert states(cluster, Path(), stages) == {"a": ["running"]}
         finally:
-            os.seteuid(own)
+            os.seteuid(uid)
 
 
 @pytest.mark.parametrize("choice", ["tell", "refuse"])
-def test_other_code_than_at_the_submission_is_told_or_refused(
+def test_a_code_change_after_submission_is_logged_or_rejected(
     choice: str, folder: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stages, cluster = [stage_of("a", 1, "note", code_change=choice)], DebugCluster()
@@ -140,43 +140,43 @@ def test_other_code_than_at_the_submission_is_told_or_refused(
     cluster.wait(folder, stages)
     (status,) = cluster.statuses(folder, stages)
     assert status.state == ("succeeded" if choice == "tell" else "failed")
-    told = capsys.readouterr()
-    assert "is not the one that" in told.out + told.err
+    captured = capsys.readouterr()
+    assert "code has changed" in (captured.out if choice == "tell" else captured.err)
 
 
-def test_no_more_jobs_than_places_and_a_device_each(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_jobs_are_limited_to_one_per_gpu(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,7")
     stages = [stage_of("a", 4, "overlaps"), stage_of("b", 2, "environment")]
     assert kinds(run(LocalCluster(), folder, stages)) == {"succeeded"}
     spans = [[float(row) for row in rows(folder, "a", slot)] for slot in range(4)]
     assert max(sum(begin <= moment < end for begin, end in spans) for moment, _ in spans) == 2
-    found = [json.loads(rows(folder, "b", slot)[0]) for slot in range(2)]
-    assert {one["CUDA_VISIBLE_DEVICES"] for one in found} == {"5", "7"}
+    environments = [json.loads(rows(folder, "b", slot)[0]) for slot in range(2)]
+    assert {environment["CUDA_VISIBLE_DEVICES"] for environment in environments} == {"5", "7"}
 
 
-def test_devices_are_dealt_out_in_groups_where_a_job_takes_several(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_multi_gpu_jobs_get_disjoint_groups_of_gpus(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3,4")
     queue = _Queue(folder, [stage_of("a", 4, "note", gpus=2, environment={"any": {"X": 1}})])
-    found = [queue._environment(stage_of("a", 4, "note", gpus=2), place)["CUDA_VISIBLE_DEVICES"] for place in (0, 1)]
-    assert found == ["0,1", "2,3"]
+    devices = [
+        queue._build_environment(stage_of("a", 4, "note", gpus=2), index)["CUDA_VISIBLE_DEVICES"] for index in (0, 1)
+    ]
+    assert devices == ["0,1", "2,3"]
 
 
-def test_jobs_share_the_cores_that_the_container_has(
+def test_jobs_share_the_cpu_quota_of_the_container(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "400000 100000"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     stage = stage_of("a", 4, "note", slots=2)
-    assert _Queue(folder, [stage])._environment(stage, 0)["OMP_NUM_THREADS"] == "2"
+    assert _Queue(folder, [stage])._build_environment(stage, 0)["OMP_NUM_THREADS"] == "2"
 
 
 @pytest.mark.parametrize(
     ("chosen", "gpus"), [("-1", []), ("NoDevFiles", []), ("", []), ("2, -1, 0", ["2"]), ("GPU-8a,3", ["GPU-8a", "3"])]
 )
-def test_devices_end_at_the_first_that_is_none_as_cuda_reads_them(
+def test_the_gpu_list_ends_at_the_first_invalid_entry_as_in_cuda(
     chosen: str, gpus: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", chosen)
@@ -194,7 +194,7 @@ LocalCluster().wait(Path(sys.argv[1]), stages)
 """
 
 
-def test_jobs_survive_their_driver_and_the_same_command_goes_on(folder: Path) -> None:
+def test_jobs_survive_their_driver_and_the_next_command_resumes(folder: Path) -> None:
     driver = subprocess.Popen([sys.executable, "-c", DRIVE, str(folder)], cwd=ROOT)
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
     driver.kill()
@@ -209,26 +209,24 @@ def test_jobs_survive_their_driver_and_the_same_command_goes_on(folder: Path) ->
     assert [s.starts for s in LocalCluster().statuses(folder, stages)] == [1] * 3
 
 
-def test_a_job_that_ends_right_after_the_look_for_free_places_makes_place_for_the_next(
-    folder: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     driver = subprocess.Popen([sys.executable, "-c", DRIVE, str(folder)], cwd=ROOT)
     wait_until(lambda: len(rows(folder, "a", 0)) == len(rows(folder, "a", 1)) == HALF)
     driver.kill()
     driver.wait()
-    stages, start_what_can = [stage_of("a", 3, "steps", slots=2)], _Queue.start_what_can
+    stages, start_ready_jobs = [stage_of("a", 3, "steps", slots=2)], _Queue.start_ready_jobs
 
-    def and_both_end(queue: _Queue) -> None:
-        start_what_can(queue)
+    def start_then_finish_both(queue: _Queue) -> None:
+        start_ready_jobs(queue)
         (folder / GO).touch()
         wait_until(lambda: states(LocalCluster(), folder, stages)["a"][:2] == ["succeeded"] * 2)
 
-    monkeypatch.setattr(_Queue, "start_what_can", and_both_end)
+    monkeypatch.setattr(_Queue, "start_ready_jobs", start_then_finish_both)
     assert run(LocalCluster(), folder, stages) == {"a": ["succeeded"] * 3}
 
 
-def test_a_killed_job_has_failed_and_a_stopped_one_goes_on_with_the_next_command(folder: Path) -> None:
-    stages = [stage_of("killed", 1, "stands_still", slots=2), stage_of("stopped", 1, "steps")]
+def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(folder: Path) -> None:
+    stages = [stage_of("killed", 1, "hangs", slots=2), stage_of("stopped", 1, "steps")]
     stages.append(stage_of("last", 1, "note", after=("stopped",)))
     driver = LocalCluster()
     driver.submit(folder, stages)
@@ -244,21 +242,21 @@ def test_a_killed_job_has_failed_and_a_stopped_one_goes_on_with_the_next_command
     assert rows(folder, "stopped", 0) == [str(i) for i in range(STEPS)]
 
 
-def test_a_job_that_was_stopped_and_submitted_again_has_not_failed_before_it_began(folder: Path) -> None:
+def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(folder: Path) -> None:
     stages, cluster = [stage_of("a", 1, "steps")], LocalCluster()
     cluster.submit(folder, stages)
     queue = _Queue(folder, stages)
-    queue.start_what_can()
+    queue.start_ready_jobs()
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
     os.kill(int(cluster.statuses(folder, stages)[0].job or 0), signal.SIGTERM)
-    wait_until(lambda: not queue._starting())
-    cluster.submit(folder, stages)  # by another process, before this one has seen the end of its own
-    queue.start_what_can()
+    wait_until(lambda: not queue._list_live_children())
+    cluster.submit(folder, stages)  # as if by another process, before this driver has reaped its child
+    queue.start_ready_jobs()
     cluster.wait(folder, stages)
     assert states(cluster, folder, stages) == {"a": ["succeeded"]}
 
 
-def test_a_running_job_that_is_cancelled_saves_and_is_cancelled(folder: Path) -> None:
+def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
     stages, cluster = [stage_of("a", 2, "steps", slots=1)], LocalCluster()
     cluster.submit(folder, stages)
     cluster.leave(folder)
@@ -281,7 +279,7 @@ def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Pa
     cluster.cancel(folder, stages)
 
 
-def test_a_process_that_cannot_begin_is_started_once(
+def test_a_process_that_fails_at_startup_is_not_restarted(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     python, starts = tmp_path / "python", tmp_path / "starts"
@@ -291,4 +289,4 @@ def test_a_process_that_cannot_begin_is_started_once(
     stages = [stage_of("a", 1, "note")]
     assert run(LocalCluster(), folder, stages) == {"a": ["failed"]} and starts.read_text() == "start\n"
     (status,) = LocalCluster().statuses(folder, stages)
-    assert "exit code 1 before it began" in status.reason
+    assert "exit code 1 during startup" in status.reason

@@ -30,12 +30,12 @@ def test_mig_instances_count_separately_and_do_not_shift_later_gpus(tmp_path: Pa
 
 
 @pytest.mark.parametrize(("name", "expected"), [(HIP, ["2", "5"]), (ROCR, ["0", "1"])])
-def test_each_job_gets_its_own_amd_gpu(
+def test_each_job_gets_a_separate_amd_gpu(
     name: str, expected: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(name, "2,5")
     stage = stage_of("a", 2, "note")
-    assert [_Queue(tmp_path, [stage])._environment(stage, index)[HIP] for index in (0, 1)] == expected
+    assert [_Queue(tmp_path, [stage])._build_environment(stage, index)[HIP] for index in (0, 1)] == expected
 
 
 @pytest.mark.parametrize(("processes", "warns"), [(1, True), (4, False)])

@@ -1,4 +1,4 @@
-"""Units of work dealt out to jobs: each is done once, faults are named and stay alone, and the same command goes on."""
+"""Work units distributed over jobs: each runs once, failures are isolated, and the same command resumes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Run = Callable[..., int]
 
 @pytest.fixture
 def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """`run("works", "fails_once", …, on="local")`: a unit for each word, named a, b, …, and one behind them."""
+    """`run("works", "fails_once", …, on="local")` runs one unit per function, named a, b, …, and then a final unit."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "state").touch()
 
@@ -29,13 +29,13 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
         arguments = {"folder": str(tmp_path), "name": name}
         return Unit(label=name, call=f"tests.launch.units:{call}", arguments=arguments, reads=tmp_path / "state")
 
-    def run(*names: str, on: str = "debug", num_jobs: int = 2, words: tuple[str, ...] = ()) -> int:
-        work = {"measure": [unit(chr(97 + i), call) for i, call in enumerate(names)], "tell": [unit("last", "works")]}
+    def run(*names: str, on: str = "debug", num_jobs: int = 2, overrides: tuple[str, ...] = ()) -> int:
+        work = {"measure": [unit(chr(97 + i), call) for i, call in enumerate(names)], "report": [unit("last", "works")]}
         return run_work(
             work,
             num_jobs=num_jobs,
             on=on,
-            launch=select_launcher([f"hydra/launcher={on}", *words]).resources,
+            launch=select_launcher([f"hydra/launcher={on}", *overrides]).resources,
             outputs=tmp_path,
         )
 
@@ -43,48 +43,46 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 @pytest.mark.parametrize("on", ["debug", "local"])
-def test_units_are_done_once_and_the_same_command_tells_the_last_ones_again(
+def test_units_run_once_and_a_repeated_command_prints_the_results_again(
     on: str, run: Run, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     for _ in range(2):
         assert run("works", "works", "works", on=on) == 0
-        said = capfd.readouterr().out.splitlines()
-        assert "measure: 3 pieces of work in 2 jobs" in said and said[-1] == "last is done"
+        lines = capfd.readouterr().out.splitlines()
+        assert "measure: 3 work units in 2 jobs" in lines and lines[-1] == "last is done"
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1] * 4
 
 
-def test_a_unit_that_fails_is_named_and_alone_is_done_again(
-    run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_only_failed_units_are_reported_and_rerun(run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("works", "fails_once", "breaks", "works", num_jobs=1) == 1
-    told = capsys.readouterr()
-    assert "b: the disk is full\nc: ZeroDivisionError: of ours" in told.err and "last is done" in told.out
+    captured = capsys.readouterr()
+    assert "b: the disk is full\nc: ZeroDivisionError: a bug" in captured.err and "last is done" in captured.out
     assert run("works", "fails_once", "breaks", "works", num_jobs=1) == 1
-    told = capsys.readouterr()
-    assert "measure 0: failed: c: ZeroDivisionError" in told.err and "the disk" not in told.err
+    captured = capsys.readouterr()
+    assert "measure 0: failed: c: ZeroDivisionError" in captured.err and "the disk" not in captured.err
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "d", "last")] == [1, 2, 2, 1, 1]
 
 
-def test_a_signal_ends_a_unit_and_the_same_command_goes_on_with_it(run: Run, tmp_path: Path) -> None:
+def test_a_unit_stopped_by_a_signal_is_rerun_by_the_next_command(run: Run, tmp_path: Path) -> None:
     assert run("works", "is_stopped_once", "works", on="local", num_jobs=1) == EXIT_STOPPED
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1, 1, 0, 0]
     assert run("works", "is_stopped_once", "works", on="local", num_jobs=1) == 0
     assert [calls(tmp_path, name) for name in ("a", "b", "c", "last")] == [1, 2, 1, 1]
 
 
-def test_jobs_that_are_left_alone_end_with_the_last_stage_and_are_shown(
+def test_detached_jobs_run_to_the_last_stage_and_are_listed(
     run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert run("works", "works", on="local", words=("launch.detach=true",)) == 0
+    assert run("works", "works", on="local", overrides=("launch.detach=true",)) == 0
     wait_until(lambda: calls(tmp_path, "last"))
     (folder,) = (tmp_path / "jobs").iterdir()
     wait_until(lambda: show_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out)
     assert cancel_jobs(folder) == 0 and "3 succeeded" in capsys.readouterr().out
     assert show_all(tmp_path) == 0 and capsys.readouterr().out == f"{folder}\t3 succeeded\n"
-    assert show_all(folder) == 0 and capsys.readouterr().out == f"no folder in {folder} has jobs\n"
+    assert show_all(folder) == 0 and capsys.readouterr().out == f"no job folders in {folder}\n"
 
 
-def test_another_content_of_the_state_is_other_work(run: Run, tmp_path: Path) -> None:
+def test_a_modified_checkpoint_is_processed_again(run: Run, tmp_path: Path) -> None:
     assert run("works") == 0
     os.utime(tmp_path / "state", (1, 1))
     assert run("works") == 0 and calls(tmp_path, "a") == 2

@@ -1,4 +1,4 @@
-"""What the units of tests do, in place of analyses: quick, and each leaves in a folder what it did."""
+"""Fast work units that replace analyses in tests. Each counts its calls in a file."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from llama_c4.config.errors import TrainingError
 
 
 def calls(folder: Path, name: str) -> int:
-    """How often a unit was called."""
-    place = folder / name
-    return len(place.read_text()) if place.exists() else 0
+    """Return the number of times that a unit was called."""
+    path = folder / name
+    return len(path.read_text()) if path.exists() else 0
 
 
 def _call(folder: str, name: str) -> int:
@@ -34,12 +34,12 @@ def fails_once(folder: str, name: str) -> str:
 
 def breaks(folder: str, name: str) -> str:
     _call(folder, name)
-    raise ZeroDivisionError("of ours")
+    raise ZeroDivisionError("a bug")
 
 
 def is_stopped_once(folder: str, name: str) -> str:
-    """As by a scheduler, with a signal that nobody waits for."""
+    """Receive a scheduler's stop signal during the first call."""
     if _call(folder, name) == 1:
         os.kill(os.getpid(), signal.SIGUSR2)
-        raise AssertionError("the signal has not ended it")
+        raise AssertionError("the signal did not stop the unit")
     return f"{name} is done"

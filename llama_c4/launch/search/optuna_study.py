@@ -46,7 +46,7 @@ def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str
 def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> History:
     """Requeue the stored study's interrupted trials, and reduce `sweeper.n_trials` to the number still missing.
 
-    Left alone, the sweeper would abandon those trials and add `n_trials` new ones with every command.
+    Without this, the sweeper would abandon those trials and add `n_trials` new ones with every command.
 
     Raises:
         ConfigError: The storage cannot be opened, or its study has another objective or other fixed settings.
@@ -91,6 +91,8 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Histo
         if trial.state is TrialState.COMPLETE
     }
     sweeper.n_trials = max(0, sweeper.n_trials - len(completed))
-    if not any("grid_id" in trial.system_attrs for trial in trials):  # a grid sampler's seed numbers its cells
+    if not any(
+        "grid_id" in trial.system_attrs for trial in trials
+    ):  # a grid sampler's seed determines the order of its cells
         seed_sampler(sweeper, offset=len(trials))  # the original seed would propose the first points again
     return History(sum(trial.state.is_finished() for trial in trials), completed)

@@ -11,7 +11,6 @@ import hashlib
 import json
 import math
 import random
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
@@ -41,11 +40,14 @@ from llama_c4.launch.search.optuna_study import reopen_study, seed_sampler
 from llama_c4.launch.search.search_space import SearchSpace
 from llama_c4.launch.search.sweeper_config import OPTUNA_SWEEPER
 from llama_c4.launch.settings.launcher_config import SelectedLauncher
-from llama_c4.launch.sweeps.cost_forecast import data_faults
+from llama_c4.launch.sweeps.cost_forecast import check_data
+from llama_c4.log import get_logger
 from llama_c4.run.hydra.job import read_loss
 from llama_c4.run.hydra.settings import importable_launch_directory
 from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
 from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED, ended_by_signals
+
+logger = get_logger(__name__)
 
 RunBatch = Callable[[Sequence[Job]], tuple[int, list[str]]]
 """Runs jobs, and returns the exit code and one line per failed job."""
@@ -69,7 +71,7 @@ def _find_shared_dir(examples: Sequence[Job]) -> Path:
 
 
 class Search:
-    """A validated search, and the task that the launchers in `hydra_plugins.llama_c4_launcher` serve.
+    """A validated search, which is also the task function of the launchers in `hydra_plugins.llama_c4_launcher`.
 
     Attributes:
         num_trials: The trial budget; 1 if the sweeper has no `n_trials`.
@@ -79,7 +81,7 @@ class Search:
     def __init__(
         self, config: DictConfig, space: SearchSpace, examples: Sequence[Job], launcher: SelectedLauncher
     ) -> None:
-        """Raise ConfigError if the sweeper rejects its settings. Writes nothing."""
+        """Validate the search without writing anything. Raises ConfigError if the sweeper rejects its settings."""
         self._config = config = copy.deepcopy(config)
         self._space, self._examples, self._resources = space, examples, launcher.resources
         self._has_fixed_name = len({job.config.run.name for job in examples}) == 1
@@ -120,7 +122,7 @@ class Search:
             seed_sampler(sweeper)
 
     def _derive_name(self) -> str:
-        """Name the search after its study or its points; the trial budget and the launcher do not count."""
+        """Derive the search's name from its study or its search space, ignoring the trial budget and the launcher."""
         sweeper = cast("dict[str, Any]", OmegaConf.to_container(self._config.hydra.sweeper))
         content = [sweeper.get("storage"), sweeper.get("study_name")]
         if not all(content):
@@ -145,7 +147,7 @@ class Search:
             SystemExit: The search was stopped (75 or 130), or it submitted a batch and detached (0).
         """
         self._run_batch = run_batch
-        if not self.folder.exists() and (errors := data_faults(self._examples)):
+        if not self.folder.exists() and (errors := check_data(self._examples)):
             raise ConfigError(*errors)
         with ended_by_signals(), ExitStack() as stack:
             try:
@@ -157,7 +159,7 @@ class Search:
                 ) from error
             if self._has_storage:
                 self._load_study()
-            print(f"search over {' '.join(self._space.arguments) or 'hydra.sweeper'} in {self.folder}", flush=True)
+            logger.info(f"search over {' '.join(self._space.arguments) or 'hydra.sweeper'} in {self.folder}")
             stack.callback(random.setstate, random.getstate())
             random.seed(0)  # shuffle() and Optuna 2's grid sampler use the global generator
             try:
@@ -172,7 +174,9 @@ class Search:
         sweeper = self._config.hydra.sweeper
         sweeper.study_name = sweeper.study_name or self._name
         self._first_number, completed = reopen_study(sweeper, self._space, self._examples[0])
-        print(f"study {sweeper.study_name}: {counted(len(completed), 'completed trial')}, {sweeper.n_trials} to run")
+        logger.info(
+            f"study {sweeper.study_name}: {counted(len(completed), 'completed trial')}, {sweeper.n_trials} to run"
+        )
         for number, (point, loss) in completed.items():
             self._trials.append(trial := _Trial(number, point, loss=loss))
             with suppress(ConfigError):  # an invalid point has no run folder
@@ -185,7 +189,7 @@ class Search:
             try:
                 trial.job = self._plan(trial)
             except ConfigError as error:
-                print(f"trial {trial.number} is invalid and counts as loss inf: {error}", file=sys.stderr)
+                logger.error(f"trial {trial.number} is invalid and counts as loss inf: {error}")
         sampler_state = random.getstate()  # training in this process reseeds the global generator
         failures = self._train([trial.job for trial in trials if trial.job and trial.job.hydra_job_num == trial.number])
         random.setstate(sampler_state)
@@ -193,7 +197,7 @@ class Search:
         return [self._collect(trial, failures) for trial in trials]
 
     def _plan(self, trial: _Trial) -> Job:
-        """Plan a trial in a run folder of its own; a repeated point gets the earlier trial's job."""
+        """Plan a trial with a separate run folder. A repeated point reuses the earlier trial's job."""
         job = self._space.plan(trial.point, trial.number)
         identity, config = recipe_identity(job.config), cast("Any", job.config)
         if identity not in self._jobs:
@@ -221,7 +225,9 @@ class Search:
             raise SystemExit(code)
         is_detached = self._resources is not None and self._resources.detach and not code
         if is_detached and any(read_loss(job.config) is None for job in pending):
-            print("the search needs these results to continue; run the same command again when the jobs have ended")
+            logger.info(
+                "the search needs these results to continue; run the same command again when the jobs have ended"
+            )
             raise SystemExit(0)
         return failures
 
@@ -238,12 +244,12 @@ class Search:
             reason = reasons[0] if reasons else f"{result.working_dir} has no final validation loss"
             result.status = JobStatus.FAILED
             result.return_value = TrainingError(
-                f"{name} failed: {reason}\nThe same command resumes the search. Raise hydra.sweeper.max_failure_rate "
+                f"{name} failed: {reason}\nRun the same command to resume. Raise hydra.sweeper.max_failure_rate "
                 "to tolerate failed trials."
             )
         outcome = "failed" if trial.loss is None else "diverged" if trial.loss == math.inf else f"loss {trial.loss:.4f}"
         repeated = "" if job.hydra_job_num == trial.number else f" (same run as trial {job.hydra_job_num})"
-        print(f"{name}: {outcome}{repeated}", flush=True)
+        logger.info(f"{name}: {outcome}{repeated}")
         return result
 
     def _report_best(self) -> None:

@@ -40,14 +40,14 @@ def check_plugin(config: DictConfig, kind: str) -> None:
             f"with hydra/{kind}=NAME."
         )
     parameters = inspect.signature(plugin).parameters
-    known = list(parameters)
+    valid_keys = list(parameters)
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
-        known = list(getattr(OmegaConf.get_type(node), "__dataclass_fields__", node))
+        valid_keys = list(getattr(OmegaConf.get_type(node), "__dataclass_fields__", node))
     errors = []
     for key in map(str, node):
-        if key not in known and not key.startswith("_"):
-            similar = get_close_matches(key, known, n=1)
-            fix = f"Use one of {', '.join(known)}, or select another plugin with hydra/{kind}=NAME."
+        if key not in valid_keys and not key.startswith("_"):
+            similar = get_close_matches(key, valid_keys, n=1)
+            fix = f"Use one of {', '.join(valid_keys)}, or select another plugin with hydra/{kind}=NAME."
             fix = f"Did you mean hydra.{kind}.{similar[0]}?" if similar else fix
             errors.append(f"hydra.{kind}.{key}: not a setting of {plugin.__name__}. {fix}")
     if errors:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
@@ -29,10 +28,13 @@ from llama_c4.launch.settings.launcher_config import (
     select_launcher,
 )
 from llama_c4.launch.settings.schema import LAUNCHER
+from llama_c4.log import get_logger
 
-CHOOSE = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or your own launcher file"
+logger = get_logger(__name__)
+
+CHOOSE = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or a custom launcher file"
 _ENVIRONMENT = "hydra.job.env_set"
-_APPLIED = (
+_SUPPORTED_PREFIXES = (
     *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENVIRONMENT, "hydra.job.env_copy"),
     *("hydra.runtime.", "hydra.overrides.", "hydra.run.", "hydra.sweep.", "hydra.job.config."),
     "hydra.job.override_dirname",
@@ -71,7 +73,7 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
 
 
 def list_custom_groups(overrides: Sequence[str]) -> list[str]:
-    """List the overrides that select a file of the user's own config groups, such as `+launcher=mila`."""
+    """List the overrides that select a file from a custom config group, such as `+launcher=mila`."""
     return [choice.text for group, choice in read_overrides(overrides).choices.items() if group not in group_choices()]
 
 
@@ -80,8 +82,8 @@ def _reject_run_settings(folders: Sequence[str], choices: Sequence[str]) -> None
     composition = compose_command([*folders, *choices])
     if composition.errors:
         raise ConfigError(*composition.errors)
-    plain = compose_command(folders)
-    defaults, default_files = _flatten(plain.config), {file.path for file in plain.defaults.files}
+    baseline = compose_command(folders)
+    defaults, default_files = _flatten(baseline.config), {file.path for file in baseline.defaults.files}
     explicit = {key for file in composition.defaults.files if file.path not in default_files for key in file.settings}
     if settings := [
         f"{key}={show(value)}"
@@ -104,12 +106,12 @@ def check_backend(name: str | None, overrides: Sequence[str], on: str | None) ->
     return name
 
 
-def warn_about_directories(config: DictConfig, used: str) -> None:
+def warn_about_directories(config: DictConfig, explanation: str) -> None:
     """Warn if a file sets Hydra's output folders. This is not an error, as sweeps share the same launcher file."""
     for section in ("run", "sweep"):
         folder = _flatten(config.hydra[section])["dir"]
         if folder != UNSET_DIR:
-            print(f"warning: hydra.{section}.dir={folder}: applies only to train; {used}.", file=sys.stderr)
+            logger.warning(f"hydra.{section}.dir={folder}: applies only to train; {explanation}.")
 
 
 def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLauncher:
@@ -123,12 +125,12 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
         return selected
     check_backend(selected.name, overrides, on)
     config = compose_hydra([override for override in overrides if not is_launcher_setting(override)])
-    plain = compose_hydra([])
-    defaults = _flatten(plain)
+    baseline = compose_hydra([])
+    defaults = _flatten(baseline)
     errors = [
         f"{key}={show(value)}: applies only to training. Move it from the launcher file to an experiment file."
         for key, value in _flatten(config).items()
-        if value != defaults.get(key) and key.partition(".")[0] in plain and not key.startswith(_APPLIED)
+        if value != defaults.get(key) and key.partition(".")[0] in baseline and not key.startswith(_SUPPORTED_PREFIXES)
     ]
     if errors:
         raise ConfigError(*errors)

@@ -82,7 +82,7 @@ def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) 
     for other in others:
         if other.name != first.name:
             choices = " or ".join(sorted(f"{GROUP}={launcher.name or 'PLUGIN'}" for launcher in (first, other)))
-            raise ConfigError(f"The config files of the jobs select several launchers; add {choices}")
+            raise ConfigError(f"The jobs' config files select different launchers. Add {choices}.")
         layers = [merge_layers(launcher.files, launcher.typed) for launcher in (first, other)]
         for field in sorted({*layers[0], *layers[1]}.difference(_LABELS)):
             values = [layer[field].value if field in layer else None for layer in layers]
@@ -101,7 +101,7 @@ def parse_key(override: str) -> str:
 
 
 def is_launcher_setting(override: str) -> bool:
-    """Check whether an override sets a launcher setting, in either spelling."""
+    """Check whether an override sets a launcher setting, as `hydra.launcher.*` or `launch.*`."""
     key = parse_key(override)
     return key.startswith((LAUNCHER, f"{LAUNCH}.")) and key != f"{LAUNCHER}_target_"
 
@@ -134,11 +134,14 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
     name = TARGETS.get(str(node.pop("_target_")))
     if name is None:  # a third-party plugin validates its own node
         node, overrides = {}, [override for override in overrides if not parse_key(override).startswith(LAUNCHER)]
-    standard, older = (_parse_overrides(overrides, prefix) for prefix in (LAUNCHER, f"{LAUNCH}."))
-    node = _merge_nested(node, standard)  # other settings may interpolate the overridden values
+    hydra_overrides, launch_overrides = (_parse_overrides(overrides, prefix) for prefix in (LAUNCHER, f"{LAUNCH}."))
+    node = _merge_nested(node, hydra_overrides)  # other settings may interpolate the overridden values
     resolved = _resolve(config, "hydra.launcher", node)
     launch_node = _resolve(config, LAUNCH, config.get(LAUNCH) or {})
-    typed = [(LAUNCHER, _select_nested(resolved, standard)), (f"{LAUNCH}.", _resolve(config, LAUNCH, older))]
+    typed = [
+        (LAUNCHER, _select_nested(resolved, hydra_overrides)),
+        (f"{LAUNCH}.", _resolve(config, LAUNCH, launch_overrides)),
+    ]
     resolved = {key: value for key, value in resolved.items() if value is not None}
     sources = [(LAUNCHER, resolved), (f"{LAUNCH}.", launch_node), *typed]
     if name is None or name not in CLUSTERS:
@@ -219,7 +222,7 @@ def _merge_nested(base: Any, update: Any) -> Any:
 
 
 def _select_nested(resolved: Mapping[str, Any], typed: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the resolved values of the typed settings, without the sbatch options that came from files."""
+    """Return the resolved values of the command-line settings, without the sbatch options that came from files."""
     selected = {key: resolved[key] for key in typed}
     if isinstance(typed.get(CUSTOM), dict):
         selected[CUSTOM] = {option: resolved[CUSTOM][option] for option in typed[CUSTOM]}

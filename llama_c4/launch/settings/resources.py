@@ -67,7 +67,7 @@ Layer = dict[str, Setting]
 
 @cache
 def read_defaults(backend: str) -> Mapping[str, Any]:
-    """Return the fields that a back end supports, with their defaults."""
+    """Return the fields that a backend supports, with their defaults."""
     return read_tree(conf_dir() / LAUNCH / f"{backend}.yaml")
 
 
@@ -152,10 +152,10 @@ def dump_layer(layer: Layer) -> dict[str, Any]:
 
 
 def build_resources(backend: str, layer: Layer, *, portable: bool = False) -> LaunchConfig:
-    """Validate settings and fill in the back end's defaults.
+    """Validate settings and fill in the backend's defaults.
 
     Args:
-        portable: Accept settings of other back ends, as a campaign file may hold them.
+        portable: Accept settings of other backends, which a campaign file may contain.
     Raises:
         ConfigError: With one message per invalid setting.
     """
@@ -184,22 +184,22 @@ def read_resources(backend: str, settings: Mapping[str, Any], *, key: str) -> La
 
 
 def check_keys(backend: str, layer: Layer, *, portable: bool = False) -> dict[str, str]:
-    """Return field → error for the settings that are unknown or, unless `portable`, that the back end lacks."""
-    standard = {field: name for name, field in ALIASES.items()}
-    supported = [standard.get(field, field) for field in read_defaults(backend)]
+    """Return field → error for unknown settings and, unless `portable`, those that the backend lacks."""
+    submitit_names = {field: name for name, field in ALIASES.items()}
+    supported = [submitit_names.get(field, field) for field in read_defaults(backend)]
     errors = {}
     for field, setting in layer.items():
-        head = CUSTOM if field.startswith(f"{CUSTOM}.") else field
-        if head not in FIELDS:
+        base_field = CUSTOM if field.startswith(f"{CUSTOM}.") else field
+        if base_field not in FIELDS:
             prefix = setting.key.removesuffix(field)
-            near = get_close_matches(field, [*supported, *read_defaults(backend)], n=1, cutoff=0.7)
-            hint = f"Did you mean {prefix}{near[0]}?" if near else f"Available: {', '.join(supported)}."
+            similar = get_close_matches(field, [*supported, *read_defaults(backend)], n=1, cutoff=0.7)
+            hint = f"Did you mean {prefix}{similar[0]}?" if similar else f"Available: {', '.join(supported)}."
             if CUSTOM in supported:
                 hint += f" Other sbatch options belong in {prefix}{CUSTOM}."
             errors[field] = f"{setting}: unknown launcher setting. {hint}"
         elif portable or setting.value is None:
             continue
-        elif head not in read_defaults(backend):
+        elif base_field not in read_defaults(backend):
             errors[field] = f"{setting}: not supported by the {backend} launcher. Available: {', '.join(supported)}."
         elif backend == "local" and field == "gpus" and isinstance(setting.value, str):
             errors[field] = f"{setting}: expected a number. Select local GPUs with CUDA_VISIBLE_DEVICES."

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Annotated, Any, Literal
@@ -15,6 +14,9 @@ from llama_c4.config.conf_files import LAUNCH
 from llama_c4.config.fields import leaves_of
 from llama_c4.config.formatting import show
 from llama_c4.config.schema import RunConfig, frozen, observation
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 LAUNCHER = "hydra.launcher."
 MEMORY = r"^[0-9]+[KMGT]?$"
@@ -23,44 +25,44 @@ Gpus = Annotated[int, Field(ge=0)] | Annotated[str, Field(pattern=r"^[\w.+-]+:[1
 
 @frozen
 class LaunchConfig:
-    """A job of a sweep or campaign and how its cluster treats it; no part of a run's configuration or identity.
+    """The resources and launcher options of a job. They are not part of a run's config or identity.
 
-    `conf/launch/NAME.yaml` has the settings that mean something on the cluster NAME; the others are null there.
+    `conf/launch/NAME.yaml` lists the settings that the launcher NAME supports; the others are null for that launcher.
     """
 
     account: str | None = observation(min_length=1)
     partition: str | None = observation(min_length=1)
     qos: str | None = observation(min_length=1)
     constraint: str | None = observation(min_length=1)
-    """Features that a node must have, as sbatch takes them."""
+    """Required node features, in sbatch's syntax."""
     gpus: Gpus | None = observation()
     """GPUs reserved for a job, as COUNT or TYPE:COUNT. Training uses `runtime.processes` of them."""
     cpus: int | None = observation(gt=0)
-    """Cores of a job; null takes its GPUs' share of them."""
+    """CPU cores per job; null requests the share of a node's cores that matches the job's GPUs."""
     mem: str | None = observation(pattern=MEMORY)
-    """Memory of a job, in MiB without a letter."""
+    """Memory per job; a number without a unit is in MiB."""
     time: str | None = observation(pattern=r"^([0-9]+-)?[0-9]+(:[0-9]+){0,2}$")
-    """Time limit of one start: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 asks for none."""
+    """Time limit per attempt: MINUTES, HOURS:MINUTES:SECONDS or DAYS-HOURS; 0 means no limit."""
     signal_seconds: int | None = observation(gt=0)
-    """So long before the time limit a job is told to save its state, and goes back into the queue."""
+    """Seconds before the time limit at which a job is signalled to save a checkpoint and requeue itself."""
     restarts: int | None = observation(ge=0)
-    """How often a job that was preempted or met its time limit starts again."""
+    """Maximum number of requeues after a preemption or at the time limit."""
     parallel: int | None = observation(gt=0)
-    """Most jobs of one stage at a time."""
+    """Maximum number of concurrent jobs per stage."""
     max_array_size: int | None = observation(gt=0)
-    """Most jobs of one array; null asks the scheduler."""
+    """Maximum number of tasks per job array; null uses the scheduler's limit."""
     slots: int | None = observation(gt=0)
-    """Most jobs on this machine at a time."""
+    """Maximum number of concurrent jobs on this machine."""
     python: str | None = observation(min_length=1)
-    """Interpreter of the jobs, a word of bash that may hold variables of `environment`; null takes this one."""
+    """The jobs' Python interpreter, expanded by bash and so able to use `environment`; null uses the current one."""
     setup: tuple[str, ...] | None = observation()
-    """Lines of bash that a job begins with."""
+    """Bash commands to run at the start of a job."""
     environment: dict[str, dict[str, str | int]] | None = observation()
-    """Architecture as `uname -m` tells it, or `any` → variables that a job has there."""
+    """Architecture (the output of `uname -m`, or `any`) → environment variables of the jobs on it."""
     code_change: Literal["tell", "refuse"] | None = observation()
-    """What a job does that finds other code than it was submitted with."""
+    """Action if the source code changed after submission: log a message (`tell`) or fail the job (`refuse`)."""
     detach: bool | None = observation()
-    """A sweep is submitted and left alone."""
+    """Exit after submitting a sweep instead of waiting for its jobs."""
     exclude: str | None = observation(min_length=1)
     gres: str | None = observation(min_length=1)
     gpus_per_task: Gpus | None = observation()
@@ -157,7 +159,7 @@ def warn_about_idle_gpus(launch: LaunchConfig, runs: Sequence[RunConfig] = ()) -
     used = min((run.runtime.processes for run in runs), default=1)
     field, reserved = max(launch.gpu_requests.items(), key=lambda request: request[1], default=("gpus", 0))
     if reserved > used:
-        fix = f"Set {LAUNCHER}gpus_per_node={used}"
+        hint = f"Set {LAUNCHER}gpus_per_node={used}"
         if runs and all(run.topology.name == "sync" for run in runs):
-            fix += f", or runtime.processes={reserved} for data-parallel training"
-        print(f"warning: {launch.describe(field)}: a job uses only {used} of these GPUs. {fix}.", file=sys.stderr)
+            hint += f", or runtime.processes={reserved} for data-parallel training"
+        logger.warning(f"{launch.describe(field)}: a job uses only {used} of these GPUs. {hint}.")

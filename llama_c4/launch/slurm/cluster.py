@@ -1,8 +1,8 @@
-"""The cluster `slurm`: all stages are submitted at once, and nothing has to stay alive.
+"""The `slurm` launcher: submit all stages at once with job dependencies, so that no driver process must keep running.
 
-A submission is a line in the manifest, an array that is held, its release, and a second line. A submitter that dies in
-between leaves at most a held array, which never runs: the next command finds it by its name, cancels it and submits
-anew. One that was released already is taken over. So every slot is in the queue exactly once.
+A submission writes a manifest line, submits a held job array, releases it, and writes a second line. If the submitting
+process dies in between, it leaves at most a held array, which never runs: the next command finds it by name, cancels it
+and submits it again. An array that was already released is adopted. Every job is therefore queued exactly once.
 """
 
 from __future__ import annotations
@@ -37,153 +37,176 @@ from llama_c4.launch.slurm import limits, scheduler
 from llama_c4.launch.slurm.environment import cluster_of
 from llama_c4.launch.slurm.job_states import Observed, see
 from llama_c4.launch.slurm.scheduler import Queued, SchedulerError
-from llama_c4.launch.stages import DONE, ENDED, GOOD, SlotStatus, Stage, Tell, hindrance, silent
+from llama_c4.launch.stages import DONE, ENDED, GOOD, SlotStatus, Stage, hindrance
 from llama_c4.runtime.code_version import source_sha256
 from llama_c4.runtime.folder_lock import FolderLock
 
 FIRST_POLL_SECONDS = 0.5
 LAST_POLL_SECONDS = 15.0
 PATIENCE_SECONDS = 60.0
-"""How long a job may be out of the queue before its end is no longer waited for: accounts and files come late."""
+"""Time to wait for the final state of a job that has left the queue. Accounting and shared file systems lag behind."""
 
 
 class SlurmCluster:
-    """See `llama_c4.launch.stages.Cluster`."""
+    """A `Cluster` that submits job arrays to SLURM."""
 
     is_here = False
 
-    def __init__(self, *, patience_seconds: float = PATIENCE_SECONDS) -> None:
-        self._patience = patience_seconds
+    def __init__(self, *, accounting_timeout_seconds: float = PATIENCE_SECONDS) -> None:
+        self._accounting_timeout = accounting_timeout_seconds
 
-    def refusals(self, stages: Sequence[Stage]) -> list[str]:
-        return _missing_commands() or limits.refusals(stages)
+    def check_stages(self, stages: Sequence[Stage]) -> list[str]:
+        return _check_commands() or limits.check_stages(stages)
 
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
-        """As in `Cluster`.
+        """Submit the missing jobs; see `Cluster.submit`.
 
         Raises:
-            SchedulerError: SLURM refused, or does not answer; says which jobs are missing if others are submitted.
+            SchedulerError: SLURM rejected a job or did not respond. After a partial submission, the message lists the
+                missing jobs.
         """
-        missing = _missing_commands()
+        missing = _check_commands()
         if missing:
             raise ConfigError(*missing)
         for stage in stages:
             make_folders(folder, stage.name)
             make_submitit_folder(folder, stage.resources)
         with FolderLock(jobs_folder(folder)):
-            _settle(folder)
-            code = source_sha256()
-            before = {submission.name for submission in read_manifest(folder)}
+            _reconcile(folder)
+            code_hash = source_sha256()
+            earlier_names = {submission.name for submission in read_manifest(folder)}
             try:
                 for stage in stages:
-                    _submit_stage(folder, stage, stages, code)
+                    _submit_stage(folder, stage, stages, code_hash)
             except SchedulerError as error:
-                new = [s for s in read_manifest(folder) if s.name not in before and s.step == "submitted"]
+                new = [s for s in read_manifest(folder) if s.name not in earlier_names and s.step == "submitted"]
                 if not new:
                     raise
-                raise SchedulerError(f"{error}; {_missing_jobs(folder, stages, new)}", reason=error.reason) from error
+                raise SchedulerError(
+                    f"{error}; {_describe_unsubmitted(folder, stages, new)}", reason=error.reason
+                ) from error
 
     def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
-        """As in `Cluster`; a slot whose stage can never start is cancelled."""
-        return [one.status for one in _with_hindered(_look(folder, stages), stages)]
+        """Read the status of every job. The jobs of a stage that can never start are reported as cancelled."""
+        return [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
-        """As in `Cluster`; empty on a machine without SLURM. Raises SchedulerError if squeue does not answer."""
-        seen = [] if _missing_commands() else _look(folder, [stage], must_answer=True)
-        return {one.status.slot for one in seen if one.is_live and one.status.state not in DONE}
+        """Return the queued and running slots (none without SLURM). Raises SchedulerError if squeue fails."""
+        observations = [] if _check_commands() else _observe(folder, [stage], require_squeue=True)
+        return {
+            observation.status.slot
+            for observation in observations
+            if observation.is_live and observation.status.state not in DONE
+        }
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
-        _settle(folder)
-        known = read_manifest(folder)
+        _reconcile(folder)
+        submissions = read_manifest(folder)
         live: dict[str, list[int]] = {}
-        for one in _look(folder, stages):
-            if one.is_live is not False and one.status.state not in ENDED:
-                submission = latest(known, one.status.stage, one.status.slot)
+        for observation in _observe(folder, stages):
+            if observation.is_live is not False and observation.status.state not in ENDED:
+                submission = latest(submissions, observation.status.stage, observation.status.slot)
                 assert submission is not None
-                live.setdefault(submission.name, []).append(one.status.slot)
-        for submission in known:
+                live.setdefault(submission.name, []).append(observation.status.slot)
+        for submission in submissions:
             slots = live.get(submission.name, [])
-            whole = set(slots) == set(submission.slots)
-            jobs = [submission.job] if whole else [submission.job_of(slot) for slot in slots]
+            is_whole_array = set(slots) == set(submission.slots)
+            jobs = [submission.job] if is_whole_array else [submission.job_of(slot) for slot in slots]
             scheduler.cancel([job for job in jobs if job is not None], submission.slurm_cluster)
             if slots:
                 note(folder, "cancelled", submission, slots=list(slots))
 
     def leave(self, folder: Path) -> None:
-        """Nothing to do: SLURM has them."""
+        """Do nothing: SLURM jobs do not depend on this process."""
 
-    def wait(self, folder: Path, stages: Sequence[Stage], *, tell: Tell = silent) -> None:
-        """Look ever less often. A job that left the queue without a word is given up after a while, as unknown."""
-        changes, pause = Changes(tell), FIRST_POLL_SECONDS
+    def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
+        """Poll with exponential backoff. Give up on a job that left the queue without a result after a timeout."""
+        progress, pause = Changes(log_prefix), FIRST_POLL_SECONDS
         gone_since: dict[tuple[str, int], float] = {}
         while True:
             now = time.monotonic()
-            seen = _with_hindered(_look(folder, stages), stages)
-            changes.look([one.status for one in seen])
-            open_ones = [one for one in seen if one.status.state not in ENDED]
-            gone = [(one.status.stage, one.status.slot) for one in open_ones if one.is_live is False]
+            observations = _cancel_blocked(_observe(folder, stages), stages)
+            progress.look([observation.status for observation in observations])
+            unfinished = [observation for observation in observations if observation.status.state not in ENDED]
+            gone = [
+                (observation.status.stage, observation.status.slot)
+                for observation in unfinished
+                if observation.is_live is False
+            ]
             gone_since = {key: gone_since.get(key, now) for key in gone}
-            if len(gone) == len(open_ones) and all(now - gone_since[key] >= self._patience for key in gone):
+            if len(gone) == len(unfinished) and all(now - gone_since[key] >= self._accounting_timeout for key in gone):
                 return
             time.sleep(pause)
             pause = min(LAST_POLL_SECONDS, pause * 1.2)
 
 
-def _missing_commands() -> list[str]:
+def _check_commands() -> list[str]:
     missing = [name for name in ("sbatch", "srun", "squeue", "scontrol") if shutil.which(name) is None]
-    return [f"{', '.join(missing)}: no such commands here; is this a machine of a SLURM cluster?"] if missing else []
+    return [f"{', '.join(missing)}: not found. Is this machine part of a SLURM cluster?"] if missing else []
 
 
-def _with_hindered(seen: Sequence[Observed], stages: Sequence[Stage]) -> list[Observed]:
-    """The slots, those cancelled that were not submitted because their stage can never start."""
-    reasons = {stage.name: hindrance(stage, [one.status for one in seen]) for stage in stages}
+def _cancel_blocked(observations: Sequence[Observed], stages: Sequence[Stage]) -> list[Observed]:
+    """Report jobs as cancelled if they were never submitted because a failed dependency blocks their stage."""
+    reasons = {stage.name: hindrance(stage, [observation.status for observation in observations]) for stage in stages}
 
-    def told(one: Observed) -> Observed:
-        reason = reasons[one.status.stage]
-        if one.status.job is not None or not reason:
-            return one
-        return dataclasses.replace(one, status=dataclasses.replace(one.status, state="cancelled", reason=reason))
+    def cancel_if_blocked(observation: Observed) -> Observed:
+        reason = reasons[observation.status.stage]
+        if observation.status.job is not None or not reason:
+            return observation
+        return dataclasses.replace(
+            observation, status=dataclasses.replace(observation.status, state="cancelled", reason=reason)
+        )
 
-    return [told(one) for one in seen]
+    return [cancel_if_blocked(observation) for observation in observations]
 
 
-def _submit_stage(folder: Path, stage: Stage, stages: Sequence[Stage], code: str) -> None:
-    seen = _look(folder, stages, must_answer=True)
-    todo = _todo(seen, stage)
-    if not todo or hindrance(stage, [_expected(one) for one in seen]):
+def _submit_stage(folder: Path, stage: Stage, stages: Sequence[Stage], code_hash: str) -> None:
+    observations = _observe(folder, stages, require_squeue=True)
+    slots_to_submit = _list_unsubmitted(observations, stage)
+    if not slots_to_submit or hindrance(stage, [_assume_pending(observation) for observation in observations]):
         return
-    known = read_manifest(folder)
-    cluster = _cluster(stage, seen, known)
+    submissions = read_manifest(folder)
+    cluster = _choose_cluster(stage, observations, submissions)
     size = stage.resources.max_array_size or scheduler.max_array_size(cluster)
-    before = dependency(stage, seen, known)
+    dependencies = dependency(stage, observations, submissions)
     jobs: list[str] = []
-    for slots, parallel, behind in chunks(todo, size, stage.resources.parallel):
-        conditions = [*before, *([] if behind is None else [f"afterany:{jobs[behind]}"])]
-        jobs.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code, cluster))
+    for slots, parallel, predecessor in chunks(slots_to_submit, size, stage.resources.parallel):
+        conditions = [*dependencies, *([] if predecessor is None else [f"afterany:{jobs[predecessor]}"])]
+        jobs.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
 
 
-def _todo(seen: Sequence[Observed], stage: Stage) -> list[int]:
-    """The slots of a stage that are to be submitted."""
-    own = [one for one in seen if one.status.stage == stage.name]
-    return [one.status.slot for one in own if not one.is_live and one.status.state not in DONE]
+def _list_unsubmitted(observations: Sequence[Observed], stage: Stage) -> list[int]:
+    """List the slots of a stage that are neither queued nor done."""
+    in_stage = [observation for observation in observations if observation.status.stage == stage.name]
+    return [
+        observation.status.slot
+        for observation in in_stage
+        if not observation.is_live and observation.status.state not in DONE
+    ]
 
 
-def _missing_jobs(folder: Path, stages: Sequence[Stage], new: Sequence[Submission]) -> str:
-    """Which jobs were not submitted, where these were."""
-    seen, sent = _look(folder, stages), {(submission.stage, slot) for submission in new for slot in submission.slots}
-    left = {stage.name: [slot for slot in _todo(seen, stage) if (stage.name, slot) not in sent] for stage in stages}
-    named = ", ".join(f"{name} {spans(slots)}" for name, slots in left.items() if slots)
+def _describe_unsubmitted(folder: Path, stages: Sequence[Stage], new: Sequence[Submission]) -> str:
+    """Format the message that lists the jobs still missing after the partial submission `new`."""
+    observations, submitted = (
+        _observe(folder, stages),
+        {(submission.stage, slot) for submission in new for slot in submission.slots},
+    )
+    unsubmitted = {
+        stage.name: [slot for slot in _list_unsubmitted(observations, stage) if (stage.name, slot) not in submitted]
+        for stage in stages
+    }
+    listing = ", ".join(f"{name} {spans(slots)}" for name, slots in unsubmitted.items() if slots)
     return (
-        f"these jobs were not submitted: {named}. The others go on (llama-c4 jobs {path_word(folder)}), and the same "
-        "command submits the missing ones"
+        f"these jobs were not submitted: {listing}. The others continue (see `llama-c4 jobs {path_word(folder)}`). "
+        "Run the same command to submit the missing jobs."
     )
 
 
-def _cluster(stage: Stage, seen: Sequence[Observed], known: Sequence[Submission]) -> str | None:
-    """Where a stage is submitted to: a job can wait only for jobs of its own cluster."""
-    for one in seen:
-        submission = latest(known, one.status.stage, one.status.slot)
-        if one.is_live and one.status.stage in stage.after and submission is not None:
+def _choose_cluster(stage: Stage, observations: Sequence[Observed], submissions: Sequence[Submission]) -> str | None:
+    """Choose the SLURM cluster for a stage. A job can depend only on jobs of the same cluster."""
+    for observation in observations:
+        submission = latest(submissions, observation.status.stage, observation.status.slot)
+        if observation.is_live and observation.status.stage in stage.after and submission is not None:
             return submission.slurm_cluster
     return cluster_of(os.environ)
 
@@ -191,50 +214,50 @@ def _cluster(stage: Stage, seen: Sequence[Observed], known: Sequence[Submission]
 def chunks(
     slots: Sequence[int], size: int, parallel: int | None
 ) -> Iterator[tuple[Sequence[int], int | None, int | None]]:
-    """Deal slots out to arrays of at most `size` tasks, at most `parallel` of them at a time over all arrays.
+    """Split slots into job arrays of at most `size` tasks, with at most `parallel` concurrent tasks in total.
 
     Yields:
-        Slots; most at a time; the array, by its place here, that this one waits for, None where it need not.
+        For each array: its slots, its concurrency limit, and the index of the array that it waits for (or None).
     """
     parts = [slots[i : i + size] for i in range(0, len(slots), size)]
     if parallel is None:
         yield from ((part, None, None) for part in parts)
         return
-    # As many chains of arrays side by side as the cap allows, each with its share of it.
+    # Run as many chains of dependent arrays as the limit allows, and divide the limit among them.
     chains = min(len(parts), parallel)
     for number, part in enumerate(parts):
         share = parallel // chains + (number % chains < parallel % chains)
         yield part, share, number - chains if number >= chains else None
 
 
-def dependency(stage: Stage, seen: Sequence[Observed], known: Sequence[Submission]) -> list[str]:
-    """What sbatch is told to wait for: the jobs of the stages before that are still in the queue.
+def dependency(stage: Stage, observations: Sequence[Observed], submissions: Sequence[Submission]) -> list[str]:
+    """Build sbatch's `--dependency` on the jobs of earlier stages that are still in the queue.
 
-    What has ended counted already. Where a part of an array has ended or was submitted again, its tasks are named one
-    by one.
+    Jobs that have ended are left out, because the caller has already checked them. If part of an array has ended or was
+    resubmitted, its remaining tasks are listed individually.
     """
-    word = "afterok" if stage.condition == "succeeded" else "afterany"
+    dependency_type = "afterok" if stage.condition == "succeeded" else "afterany"
     live: dict[str, list[int]] = {}
-    for one in seen:
-        if one.status.stage in stage.after and one.is_live:
-            submission = latest(known, one.status.stage, one.status.slot)
+    for observation in observations:
+        if observation.status.stage in stage.after and observation.is_live:
+            submission = latest(submissions, observation.status.stage, observation.status.slot)
             assert submission is not None
-            live.setdefault(submission.name, []).append(one.status.slot)
+            live.setdefault(submission.name, []).append(observation.status.slot)
     jobs: list[str] = []
-    for submission in known:
+    for submission in submissions:
         slots = live.get(submission.name, [])
         if set(slots) == set(submission.slots) and submission.job is not None:
             jobs.append(submission.job)
         else:
             jobs += [job for slot in slots if (job := submission.job_of(slot)) is not None]
-    return [f"{word}:{':'.join(jobs)}"] if jobs else []
+    return [f"{dependency_type}:{':'.join(jobs)}"] if jobs else []
 
 
-def _expected(one: Observed) -> SlotStatus:
-    """A slot that is in the queue may still end well, whatever its record says of an earlier start."""
-    if one.is_live and one.status.state not in GOOD:
-        return dataclasses.replace(one.status, state="pending")
-    return one.status
+def _assume_pending(observation: Observed) -> SlotStatus:
+    """Treat a queued job as pending: it may still succeed, whatever an earlier attempt recorded."""
+    if observation.is_live and observation.status.state not in GOOD:
+        return dataclasses.replace(observation.status, state="pending")
+    return observation.status
 
 
 def _submit(
@@ -243,12 +266,12 @@ def _submit(
     slots: Sequence[int],
     parallel: int | None,
     dependency: str | None,
-    code: str,
+    code_hash: str,
     cluster: str | None,
 ) -> str:
     from llama_c4.launch.slurm.submitit_adapter import submit_held
 
-    submission = new_submission(folder, stage, slots, cluster="slurm", code=code, slurm_cluster=cluster)
+    submission = new_submission(folder, stage, slots, cluster="slurm", code=code_hash, slurm_cluster=cluster)
     note_submitting(folder, submission)
     try:
         job = submit_held(
@@ -263,65 +286,67 @@ def _submit(
             cluster=cluster,
         )
     except SchedulerError as error:
-        _settle_one(folder, submission, _queue([submission]), reason=str(error))
+        _reconcile_submission(folder, submission, _query_queue([submission]), reason=str(error))
         raise
     scheduler.release(job, cluster)
     note(folder, "submitted", submission, job=job)
     return job
 
 
-def _settle(folder: Path) -> None:
-    """Find out what became of submissions whose second line is missing."""
-    known = read_manifest(folder)
-    open_ones = [submission for submission in known if submission.step == "submitting"]
-    strays = [submission for submission in known if submission.step == "abandoned"]
-    rows = _queue([*open_ones, *strays])
-    for submission in strays:  # an sbatch that outlived its submitter may have come through after it was given up
-        held = {_number(row) for row in rows if row.is_held and row.name == submission.name}
+def _reconcile(folder: Path) -> None:
+    """Resolve the submissions whose second manifest line is missing."""
+    submissions = read_manifest(folder)
+    unconfirmed = [submission for submission in submissions if submission.step == "submitting"]
+    abandoned = [submission for submission in submissions if submission.step == "abandoned"]
+    rows = _query_queue([*unconfirmed, *abandoned])
+    for submission in abandoned:  # an orphaned sbatch may have succeeded after the submission was abandoned
+        held = {_parse_array_id(row) for row in rows if row.is_held and row.name == submission.name}
         scheduler.cancel(sorted(held), submission.slurm_cluster)
-    for submission in open_ones:
-        _settle_one(folder, submission, [row for row in rows if row.name == submission.name], reason="no job of it")
+    for submission in unconfirmed:
+        _reconcile_submission(
+            folder, submission, [row for row in rows if row.name == submission.name], reason="no such job in the queue"
+        )
 
 
-def _settle_one(folder: Path, submission: Submission, rows: Sequence[Queued], *, reason: str) -> None:
+def _reconcile_submission(folder: Path, submission: Submission, rows: Sequence[Queued], *, reason: str) -> None:
     if rows and not all(row.is_held for row in rows if row.is_live):
-        note(folder, "submitted", submission, job=_number(rows[0]))
+        note(folder, "submitted", submission, job=_parse_array_id(rows[0]))
         return
-    started = _job_in_records(folder, submission)
-    if started is not None:
-        note(folder, "submitted", submission, job=started)
+    job_id = _find_recorded_job_id(folder, submission)
+    if job_id is not None:
+        note(folder, "submitted", submission, job=job_id)
         return
-    scheduler.cancel(sorted({_number(row) for row in rows if row.is_live}), submission.slurm_cluster)
+    scheduler.cancel(sorted({_parse_array_id(row) for row in rows if row.is_live}), submission.slurm_cluster)
     note(folder, "abandoned", submission, reason="was never released" if rows else reason)
 
 
-def _queue(submissions: Iterable[Submission]) -> list[Queued]:
-    """Their jobs, each from the cluster that it was submitted to."""
-    found = _by_cluster(submissions).items()
-    return [row for cluster, group in found for row in scheduler.queue([s.name for s in group], cluster)]
+def _query_queue(submissions: Iterable[Submission]) -> list[Queued]:
+    """Query squeue for the submissions' jobs, on the cluster of each submission."""
+    groups = _group_by_cluster(submissions).items()
+    return [row for cluster, group in groups for row in scheduler.queue([s.name for s in group], cluster)]
 
 
-def _accounting(submissions: Iterable[Submission]) -> dict[str, str]:
-    """Job → its last state in the accounts of its cluster."""
-    found: dict[str, str] = {}
-    for cluster, group in _by_cluster(submissions).items():
-        found |= scheduler.accounting([s.job for s in group if s.job is not None], cluster)
-    return found
+def _query_accounting(submissions: Iterable[Submission]) -> dict[str, str]:
+    """Return job id → latest state in the accounting database of its cluster."""
+    states: dict[str, str] = {}
+    for cluster, group in _group_by_cluster(submissions).items():
+        states |= scheduler.accounting([s.job for s in group if s.job is not None], cluster)
+    return states
 
 
-def _by_cluster(submissions: Iterable[Submission]) -> dict[str | None, list[Submission]]:
-    found: dict[str | None, list[Submission]] = {}
+def _group_by_cluster(submissions: Iterable[Submission]) -> dict[str | None, list[Submission]]:
+    groups: dict[str | None, list[Submission]] = {}
     for submission in submissions:
-        found.setdefault(submission.slurm_cluster, []).append(submission)
-    return found
+        groups.setdefault(submission.slurm_cluster, []).append(submission)
+    return groups
 
 
-def _number(row: Queued) -> str:
+def _parse_array_id(row: Queued) -> str:
     return row.job.split("_")[0]
 
 
-def _job_in_records(folder: Path, submission: Submission) -> str | None:
-    """The job that a slot of a submission has written down; None where none has started."""
+def _find_recorded_job_id(folder: Path, submission: Submission) -> str | None:
+    """Return the array's job id from the record of any of its jobs, or None if none has started."""
     for slot in submission.slots:
         record = read_record(SlotPlace(folder, submission.stage, slot))
         if record is not None and record.submission == submission.name and record.job is not None:
@@ -329,41 +354,53 @@ def _job_in_records(folder: Path, submission: Submission) -> str | None:
     return None
 
 
-def _look(folder: Path, stages: Sequence[Stage], *, must_answer: bool = False) -> list[Observed]:
-    """Every slot of the stages, by the files, the queue, and where that is not enough the accounts."""
-    known = read_manifest(folder)
+def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = False) -> list[Observed]:
+    """Determine the status of every job from its record and squeue, and from sacct where those are inconclusive."""
+    submissions = read_manifest(folder)
     slots = [(stage.name, slot) for stage in stages for slot in range(stage.num_slots)]
-    of = {key: latest(known, *key) for key in slots}
-    submissions = {submission.name: submission for submission in of.values() if submission is not None}
+    submission_by_slot = {key: latest(submissions, *key) for key in slots}
+    by_name = {submission.name: submission for submission in submission_by_slot.values() if submission is not None}
     queue: Mapping[str, Queued] | None
     try:
-        queue = {row.job: row for row in _queue(submissions.values())}
+        queue = {row.job: row for row in _query_queue(by_name.values())}
     except SchedulerError:
-        if must_answer:
+        if require_squeue:
             raise
         queue = None
     records = {key: read_record(SlotPlace(folder, *key)) for key in slots}
 
-    def look(accounts: Mapping[str, str]) -> list[Observed]:
-        seen = [see(*key, submission=of[key], record=records[key], queue=queue, accounts=accounts) for key in slots]
-        return [_with_console(folder, one, of[one.status.stage, one.status.slot]) for one in seen]
+    def observe_all(accounting: Mapping[str, str]) -> list[Observed]:
+        observations = [
+            see(*key, submission=submission_by_slot[key], record=records[key], queue=queue, accounts=accounting)
+            for key in slots
+        ]
+        return [
+            _add_log_hint(folder, observation, submission_by_slot[observation.status.stage, observation.status.slot])
+            for observation in observations
+        ]
 
-    seen = look({})
-    asked = {s.name: s for key, one in zip(slots, seen, strict=True) if _is_open(one) and (s := of[key]) is not None}
-    return look(_accounting(asked.values())) if asked else seen
+    observations = observe_all({})
+    unresolved = {
+        s.name: s
+        for key, observation in zip(slots, observations, strict=True)
+        if _needs_accounting(observation) and (s := submission_by_slot[key]) is not None
+    }
+    return observe_all(_query_accounting(unresolved.values())) if unresolved else observations
 
 
-def _with_console(folder: Path, one: Observed, submission: Submission | None) -> Observed:
-    """A job that failed before our program began in it, such as for want of a module, has said why to SLURM alone."""
+def _add_log_hint(folder: Path, observation: Observed, submission: Submission | None) -> Observed:
+    """Point to SLURM's output file if a job failed before llama_c4 started, for example because of a missing module."""
     if submission is None:
-        return one
-    status, stream = one.status, "out" if submission.resources.stderr_to_stdout else "err"
-    console = locate_submitit_folder(folder, submission.resources) / f"{status.job}_0_log.{stream}"
-    if status.state != "failed" or SlotPlace(folder, status.stage, status.slot).log.exists() or not console.exists():
-        return one
-    return dataclasses.replace(one, status=dataclasses.replace(status, reason=f"{status.reason}; see {console}"))
+        return observation
+    status, stream = observation.status, "out" if submission.resources.stderr_to_stdout else "err"
+    slurm_log = locate_submitit_folder(folder, submission.resources) / f"{status.job}_0_log.{stream}"
+    if status.state != "failed" or SlotPlace(folder, status.stage, status.slot).log.exists() or not slurm_log.exists():
+        return observation
+    return dataclasses.replace(
+        observation, status=dataclasses.replace(status, reason=f"{status.reason}; see {slurm_log}")
+    )
 
 
-def _is_open(one: Observed) -> bool:
-    """Whether only the accounts can tell how a slot ended."""
-    return one.status.state in ("unknown", "stopped") and not one.is_live
+def _needs_accounting(observation: Observed) -> bool:
+    """Check whether only sacct can determine the job's final state."""
+    return observation.status.state in ("unknown", "stopped") and not observation.is_live

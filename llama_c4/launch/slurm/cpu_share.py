@@ -1,4 +1,4 @@
-"""The cores of a job on SLURM that asks for GPUs alone: the same share of a node."""
+"""Give a SLURM job that requests GPUs but no CPUs a proportional share of a node's cores."""
 
 from __future__ import annotations
 
@@ -10,45 +10,45 @@ from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm import scheduler
 
 _GPUS = re.compile(r"(?:^|,)gpu(?::[^:,(]+)?:(\d+)")
-"""In a node's `Gres`, such as `gpu:a100:4(S:0-1),nvme:1`."""
-_OWN_RULE = "DefCpuPerGPU"
+"""Matches the GPU counts in a node's `Gres`, such as `gpu:a100:4(S:0-1),nvme:1`."""
+_SITE_DEFAULT = "DefCpuPerGPU"
 
 
 def with_share_of_cores(resources: LaunchConfig, environ: Mapping[str, str], cluster: str | None) -> LaunchConfig:
-    """What a job is submitted with, cores among it.
+    """Return the resources with `cpus` set in proportion to the requested GPUs.
 
-    Each GPU brings the least that it can on any node of the partition, so that one job for each GPU fits. Cores that
-    are typed, or follow from SBATCH_CPUS_PER_GPU or from a rule of the cluster's own, stay.
+    The number of cores per GPU is the minimum over the partition's nodes, so that one job per GPU always fits. Nothing
+    changes if the user, `SBATCH_CPUS_PER_GPU` or the cluster's `DefCpuPerGPU` already determines the cores.
 
     Args:
-        environ: Of sbatch.
-        cluster: As `cluster_of` tells it.
+        environ: The environment of sbatch.
+        cluster: The SLURM cluster; None means this machine's.
     """
-    wanted = resources.num_gpus
-    if resources.cpus or resources.cpus_per_gpu or not wanted or "SBATCH_CPUS_PER_GPU" in environ:
+    requested_gpus = resources.num_gpus
+    if resources.cpus or resources.cpus_per_gpu or not requested_gpus or "SBATCH_CPUS_PER_GPU" in environ:
         return resources
     shares: list[int] = []
     for partition in scheduler.partitions_named(environ.get("SBATCH_PARTITION", resources.partition), cluster):
-        if _OWN_RULE in partition.get("JobDefaults", ""):
+        if _SITE_DEFAULT in partition.get("JobDefaults", ""):
             return resources
         for node in scheduler.nodes(partition.get("Nodes", ""), cluster):
             gpus = gpus_of(node)
-            if gpus >= wanted:
-                threads = int(node.get("ThreadsPerCore", 1))  # a core goes to one job whole
+            if gpus >= requested_gpus:
+                threads = int(node.get("ThreadsPerCore", 1))  # a core's threads cannot be split between jobs
                 shares.append(max(1, cores_of(node, partition) // gpus // threads * threads))
-    if not shares or _OWN_RULE in scheduler.job_defaults(cluster):
+    if not shares or _SITE_DEFAULT in scheduler.job_defaults(cluster):
         return resources
-    cpus = wanted * min(shares)
-    return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # mypy knows no pydantic dataclass
+    cpus = requested_gpus * min(shares)
+    return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # a pydantic dataclass, unknown to mypy
 
 
 def cores_of(node: Mapping[str, str], partition: Mapping[str, str]) -> int:
-    """How many cores of a node the jobs of a partition can have: not those that the system keeps."""
-    most = partition.get("MaxCPUsPerNode", "")
+    """Count the cores of a node that a partition's jobs can use, excluding those reserved for the system."""
+    limit = partition.get("MaxCPUsPerNode", "")
     cores = int(node.get("CPUEfctv") or node["CPUTot"])
-    return min(cores, int(most)) if most.isdigit() else cores
+    return min(cores, int(limit)) if limit.isdigit() else cores
 
 
 def gpus_of(node: Mapping[str, str]) -> int:
-    """How many GPUs a node has, by `scontrol show node`."""
+    """Count the GPUs of a node, given its fields from `scontrol show node`."""
     return sum(map(int, _GPUS.findall(node.get("Gres", ""))))

@@ -1,7 +1,7 @@
-"""Which variables SLURM's commands get.
+"""Select the environment variables that SLURM commands receive.
 
-What a user has set for sbatch holds for our jobs too, where nothing else is typed. Filters are for eyes and left out: a
-job that squeue does not show counts as gone, and is submitted again.
+The user's `SBATCH_*` defaults apply unless a launcher setting overrides them. Display filters such as `SQUEUE_*` are
+removed, because a job that squeue does not list counts as gone and would be submitted again.
 """
 
 from __future__ import annotations
@@ -13,27 +13,27 @@ from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.runtime.torchrun_env import VARIABLES
 
-CONTROLLER = ("SLURM_CONF", "SLURM_CONF_SERVER")
-"""Say where the controller is."""
-FILTERS = ("SQUEUE_", "SACCT_", "SCONTROL_", "SCANCEL_", "SLURM_CLUSTERS", "SLURM_TIME_FORMAT")
-"""Beginnings of variables that change which jobs a command is about, or how it writes."""
-WIDER = ("_ALL", "_FEDERATION")
-"""Ends of those that only show more."""
-OF_A_JOB = ("SLURM_", "SLURMD_", "SRUN_", "SUBMITIT_")
-"""Beginnings of variables that SLURM and submitit give to a job, or srun takes in one."""
-BINDING = "SBATCH_MEM_BIND"
-"""Beginning of those that a user may have set, and that SLURM gives to a job."""
-PROMISED = {
+CONTROLLER_VARIABLES = ("SLURM_CONF", "SLURM_CONF_SERVER")
+"""Variables that locate the SLURM controller."""
+FILTER_PREFIXES = ("SQUEUE_", "SACCT_", "SCONTROL_", "SCANCEL_", "SLURM_CLUSTERS", "SLURM_TIME_FORMAT")
+"""Prefixes of the variables that change a command's job selection or output format."""
+WIDENING_SUFFIXES = ("_ALL", "_FEDERATION")
+"""Suffixes of the filter variables that only list more jobs, and are therefore kept."""
+JOB_PREFIXES = ("SLURM_", "SLURMD_", "SRUN_", "SUBMITIT_")
+"""Prefixes of the variables that SLURM and submitit set inside a job, or that srun reads there."""
+MEMORY_BINDING_PREFIX = "SBATCH_MEM_BIND"
+"""Prefix of the variables that can come either from the user or from SLURM inside a job."""
+RESERVED_VARIABLES = {
     f"SBATCH_{name}"
     for name in (
         *("ARRAY_INX", "CLUSTERS", "ERROR", "JOB_NAME", "NO_REQUEUE", "OPEN_MODE", "OUTPUT", "REQUEUE", "SIGNAL"),
-        "EXPORT",  # srun would take nothing over from `launch.environment` and `launch.setup`
-        "WAIT",  # for the end of a job that is held until sbatch returns
+        "EXPORT",  # srun would not inherit the variables from `launch.environment` and `launch.setup`
+        "WAIT",  # would deadlock: the job is held until sbatch returns
     )
 }
-"""What every submission decides itself. sbatch puts variables above the options of a batch script."""
+"""Variables for the options that the launcher sets itself. In sbatch they would override the batch script."""
 GPU_VARIABLES = ("GPUS", "GPUS_PER_NODE", "GPUS_PER_SOCKET", "GPUS_PER_TASK")
-REPLACED = {
+REPLACED_VARIABLES = {
     "cpus-per-task": ("CPUS_PER_GPU",),
     **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), ("MEM_PER_NODE", "MEM_PER_CPU", "MEM_PER_GPU")),
     "time": ("TIMELIMIT",),
@@ -42,36 +42,40 @@ REPLACED = {
 
 
 def cluster_of(environ: Mapping[str, str]) -> str | None:
-    """The cluster that jobs are submitted to, where a site has several; None is the one of this machine.
+    """Return the target cluster on a multi-cluster site, or None for this machine's cluster.
 
-    Jobs of a sweep or campaign wait for one another, which they can on one cluster only: of several it is the first.
+    If the variables list several clusters, the first is used, because job dependencies work only within one cluster.
     """
-    named = environ.get("SLURM_CLUSTERS") or environ.get("SBATCH_CLUSTERS") or "all"
-    first = named.split(",")[0].strip()
+    clusters = environ.get("SLURM_CLUSTERS") or environ.get("SBATCH_CLUSTERS") or "all"
+    first = clusters.split(",")[0].strip()
     return None if first == "all" else first
 
 
 def for_clients(environ: Mapping[str, str]) -> dict[str, str]:
-    """The environment of commands that look at jobs or change them; they are told the cluster in words."""
-    return {name: value for name, value in environ.items() if not name.startswith(FILTERS) or name.endswith(WIDER)}
+    """Build the environment of the commands that query or modify jobs. They get the cluster through `--clusters`."""
+    return {
+        name: value
+        for name, value in environ.items()
+        if not name.startswith(FILTER_PREFIXES) or name.endswith(WIDENING_SUFFIXES)
+    }
 
 
 def for_sbatch(environ: Mapping[str, str], resources: LaunchConfig, cluster: str | None) -> dict[str, str]:
-    """The environment of sbatch, which its jobs inherit. A job that submits jobs gives them nothing of its own.
+    """Build the environment of sbatch, which its jobs inherit. Inside a job, that job's SLURM variables are removed.
 
     Args:
-        cluster: Where to, as `cluster_of` tells it.
+        cluster: The target cluster; None means this machine's.
     """
-    foreign = (*OF_A_JOB, BINDING) if "SLURM_JOB_ID" in environ else OF_A_JOB
-    names = [name for option in build_options(resources) for name in REPLACED.get(option, (option,))]
+    excluded_prefixes = (*JOB_PREFIXES, MEMORY_BINDING_PREFIX) if "SLURM_JOB_ID" in environ else JOB_PREFIXES
+    names = [name for option in build_options(resources) for name in REPLACED_VARIABLES.get(option, (option,))]
     if resources.num_gpus is not None:
         names += [*GPU_VARIABLES, *(["GRES"] if "gpu" in environ.get("SBATCH_GRES", "") else [])]
     replaced = {f"SBATCH_{name.upper().replace('-', '_')}" for name in names}
-    left_out = {*VARIABLES, *passing_caches(environ), *PROMISED, *replaced}
-    found = {
+    excluded = {*VARIABLES, *passing_caches(environ), *RESERVED_VARIABLES, *replaced}
+    inherited = {
         name: value
         for name, value in environ.items()
-        if name in CONTROLLER or not (name.startswith(foreign) or name in left_out)
+        if name in CONTROLLER_VARIABLES or not (name.startswith(excluded_prefixes) or name in excluded)
     }
-    # With SLURM_CLUSTERS in its place, srun would need the accounting daemon at every start of a job.
-    return found if cluster is None else {**found, "SBATCH_CLUSTERS": cluster}
+    # With SLURM_CLUSTERS instead, srun would need the accounting daemon whenever a job starts.
+    return inherited if cluster is None else {**inherited, "SBATCH_CLUSTERS": cluster}

@@ -1,7 +1,7 @@
-"""How a slot stands, from its record, the queue and the accounts; pure.
+"""Derive a job's status from its record, the queue (squeue) and accounting (sacct). Does no I/O.
 
-The slot's own word about its end counts most, then the queue, then the accounts, which come late. What none of them
-knows is unknown and never a failure.
+A final state in the job's record takes precedence, then the queue, then accounting, which lags behind. A job that none
+of them lists is `unknown`, never `failed`.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from llama_c4.launch.stages import ENDED, SlotState, SlotStatus
 
 @dataclass(frozen=True)
 class Observed:
-    """A slot.
+    """A job's status and its presence in the queue.
 
     Attributes:
-        is_live: Whether it is in the queue; None where squeue did not answer.
+        is_live: True if the job is queued or running; None if squeue did not respond.
     """
 
     status: SlotStatus
@@ -36,58 +36,65 @@ def see(
     queue: Mapping[str, Queued] | None,
     accounts: Mapping[str, str],
 ) -> Observed:
-    """How a slot stands.
+    """Combine the sources of information about one job into its status.
 
     Args:
-        submission: The one it belongs to now; None before any.
-        record: What it wrote last.
-        queue: Job → its row in the queue; None where squeue did not answer.
-        accounts: Job → its last state in the accounts.
+        submission: The job's latest submission; None if it was never submitted.
+        record: The job's latest record.
+        queue: Job id → squeue row; None if squeue did not respond.
+        accounts: Job id → latest state in sacct.
     """
     starts = 0 if record is None else record.starts
     if submission is None or submission.job is None:
         return Observed(SlotStatus(stage=stage, slot=slot, state="pending", starts=starts), is_live=False)
     job = submission.job_of(slot) or ""
-    own = record if record is not None and record.submission == submission.name else None
+    current_record = record if record is not None and record.submission == submission.name else None
     row = None if queue is None else queue.get(job)
     is_live = None if queue is None else row is not None and row.is_live
-    if own is not None and own.state in ENDED:
-        state, reason = own.state, own.reason
+    if current_record is not None and current_record.state in ENDED:
+        state, reason = current_record.state, current_record.reason
     elif row is not None:
-        state, reason = _of_scheduler(row.state, own)
+        state, reason = _translate_slurm_state(row.state, current_record)
         reason = reason or (row.reason if state == "pending" and row.reason != "None" else "")
-    elif job in accounts and not (queue is None and accounts[job] == PREEMPTED):  # which may be back in the queue
-        state, reason = _of_scheduler(accounts[job], own)
+    elif job in accounts and not (queue is None and accounts[job] == PREEMPTED):  # it may have been requeued
+        state, reason = _translate_slurm_state(accounts[job], current_record)
         if state in ("pending", "running"):
-            # The accounts are behind the queue, which has this job no more, or it did not answer.
-            state, reason = ("stopped" if own else "unknown"), "no longer in the queue; the accounts are not up to date"
+            # Either accounting lags behind the queue, which no longer lists the job, or squeue did not respond.
+            state, reason = (
+                ("stopped" if current_record else "unknown"),
+                "no longer in the queue; sacct is not up to date",
+            )
     else:
-        state, reason = _of_nothing(submission, slot, own, is_queue_known=queue is not None)
+        state, reason = _infer_unlisted_state(submission, slot, current_record, has_queue=queue is not None)
     return Observed(SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=starts, reason=reason), is_live)
 
 
-def _of_scheduler(word: str, own: SlotRecord | None) -> tuple[SlotState, str]:
-    if word in WAITING:
-        return ("pending", "") if own is None else ("stopped", own.reason or "waits for its next start")
-    if word in AT_WORK:
+def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) -> tuple[SlotState, str]:
+    if slurm_state in WAITING:
+        return (
+            ("pending", "")
+            if current_record is None
+            else ("stopped", current_record.reason or "waiting for its next attempt")
+        )
+    if slurm_state in AT_WORK:
         return "running", ""
-    if word == "COMPLETED":
+    if slurm_state == "COMPLETED":
         return "succeeded", ""
-    if word == PREEMPTED:
-        return "cancelled", "preempted, and SLURM starts it no more; the same command submits it again"
-    if word.startswith("CANCELLED"):
+    if slurm_state == PREEMPTED:
+        return "cancelled", "preempted and not requeued by SLURM; run the same command to resubmit it"
+    if slurm_state.startswith("CANCELLED"):
         return "cancelled", "cancelled"
-    how = "it was killed, or its process died" if word == "FAILED" else "as SLURM calls it"
-    return "failed", f"{word}: {how}"
+    explanation = "the process was killed or crashed" if slurm_state == "FAILED" else "reported by SLURM"
+    return "failed", f"{slurm_state}: {explanation}"
 
 
-def _of_nothing(
-    submission: Submission, slot: int, own: SlotRecord | None, *, is_queue_known: bool
+def _infer_unlisted_state(
+    submission: Submission, slot: int, current_record: SlotRecord | None, *, has_queue: bool
 ) -> tuple[SlotState, str]:
     if slot in submission.cancelled:
         return "cancelled", "cancelled"
-    if not is_queue_known:
-        return "unknown", "squeue does not answer"
-    if own is not None and own.state == "stopped":
-        return "stopped", f"{own.reason}; it is in the queue no more"
-    return "unknown", "neither the queue nor the accounts know its job"
+    if not has_queue:
+        return "unknown", "squeue did not respond"
+    if current_record is not None and current_record.state == "stopped":
+        return "stopped", f"{current_record.reason}; no longer in the queue"
+    return "unknown", "neither squeue nor sacct lists the job"

@@ -1,11 +1,10 @@
-"""What a SLURM would refuse, or keep in its queue for ever, asked before anything is submitted."""
+"""Check before submission whether SLURM would reject a job or keep it pending forever."""
 
 from __future__ import annotations
 
 import math
 import os
 import re
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 
 from llama_c4.launch.settings.schema import LAUNCHER, LaunchConfig
@@ -14,74 +13,89 @@ from llama_c4.launch.slurm.cpu_share import cores_of, gpus_of, with_share_of_cor
 from llama_c4.launch.slurm.environment import GPU_VARIABLES, cluster_of, for_sbatch
 from llama_c4.launch.slurm.sbatch import build_arguments
 from llama_c4.launch.stages import Stage
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 _UNITS = {1: (60,), 2: (60, 1), 3: (3600, 60, 1)}
-"""Number of parts of a time without days → seconds of each: MINUTES, MINUTES:SECONDS, HOURS:MINUTES:SECONDS."""
+"""Number of fields → seconds per field, for the formats MINUTES, MINUTES:SECONDS and HOURS:MINUTES:SECONDS."""
 _MEBIBYTES = {"K": 2**-10, "G": 2**10, "T": 2**20}
-PASSING = (
+TRANSIENT_ERRORS = (
     "Requested node configuration is not available",
     "Requested nodes are busy",
     "Job can not start due to maintenance reservation",
     "Invalid time specified",  # a reservation that begins later
 )
-"""What `sbatch --test-only` says of a job that no node can take now, while sbatch would keep it in the queue. All else
-that it says, sbatch says too."""
+"""Errors of `sbatch --test-only` for a job that no node can run right now, but that sbatch would queue.
 
-NEEDS = ("cpus", "gpus", "mem", "constraint", "gres", "gpus_per_task", "cpus_per_gpu", "mem_per_cpu", "mem_per_gpu")
-"""Settings that a node has to meet."""
-CHOICES = ("account", "partition", "qos", "constraint", "gres", "exclude")
-"""Settings that name something of the cluster."""
+Any other error also makes the real sbatch fail.
+"""
+
+NODE_REQUIREMENTS = (
+    "cpus",
+    "gpus",
+    "mem",
+    "constraint",
+    "gres",
+    "gpus_per_task",
+    "cpus_per_gpu",
+    "mem_per_cpu",
+    "mem_per_gpu",
+)
+"""Settings that a node must satisfy."""
+SITE_NAMES = ("account", "partition", "qos", "constraint", "gres", "exclude")
+"""Settings whose values are names defined by the site."""
 
 
-def refusals(stages: Sequence[Stage]) -> list[str]:
-    """A line for every stage and reason; stages that are submitted alike share theirs.
+def check_stages(stages: Sequence[Stage]) -> list[str]:
+    """Return one error per stage and reason. Stages with identical resources share their messages.
 
-    What only lets jobs wait, such as nodes that are drained, is printed. So is it where no GPU is asked for and
-    nodes have some.
+    Conditions that only delay jobs, such as drained nodes, are logged instead. So is a job that requests no GPU
+    although the nodes have GPUs.
     """
     for setting in {s.resources.describe("max_num_timeout") for s in stages if s.resources.max_num_timeout == 0}:
-        print(
-            f"warning: {setting}: a job that reaches its time limit saves a checkpoint but is not requeued. "
-            f"Set {LAUNCHER}max_num_timeout=null to resume automatically.",
-            file=sys.stderr,
+        logger.warning(
+            f"{setting}: a job that reaches its time limit saves a checkpoint but is not requeued. "
+            f"Set {LAUNCHER}max_num_timeout=null to resume automatically."
         )
-    alike: dict[str, list[Stage]] = {}
+    groups: dict[str, list[Stage]] = {}
     for stage in stages:
-        words = [*build_arguments(stage.resources), str(stage.resources.signal_seconds)]
-        alike.setdefault(" ".join(words), []).append(stage)
+        arguments = [*build_arguments(stage.resources), str(stage.resources.signal_seconds)]
+        groups.setdefault(" ".join(arguments), []).append(stage)
     return [
         f"{names}: {reason}"
-        for group in alike.values()
+        for group in groups.values()
         for names in [", ".join(stage.name for stage in group)]
-        for reason in _reasons(names, group[0].resources)
+        for reason in _check_resources(names, group[0].resources)
     ]
 
 
-def _reasons(names: str, resources: LaunchConfig) -> Iterator[str]:
+def _check_resources(names: str, resources: LaunchConfig) -> Iterator[str]:
     cluster = cluster_of(os.environ)
     environ = for_sbatch(os.environ, resources, cluster)
     partitions = scheduler.partitions_named(environ.get("SBATCH_PARTITION", resources.partition), cluster)
     nodes = [(node, row) for row in partitions for node in scheduler.nodes(row.get("Nodes", ""), cluster)]
-    asked = with_share_of_cores(resources, environ, cluster)
-    refused = scheduler.refusal(build_arguments(asked), environ)
-    if refused:
-        is_for_nodes = any(words in refused for words in PASSING)
-        if not (is_for_nodes and any(_is_enough(*node, asked) for node in nodes)):
-            is_for_choice = re.search("invalid|account|partition|qos", refused, re.IGNORECASE)
-            keys = NEEDS if is_for_nodes else CHOICES if is_for_choice else ()
-            wishes = ", ".join(asked.describe(key) for key in keys if getattr(asked, key))
-            lack = f"no node has {wishes}: ask for less" if is_for_nodes else f"it has {wishes}: change or leave out"
-            lack = f"; {lack}" if wishes else ""
-            share = "" if asked == resources else f" (with cpus={asked.cpus}, its share of a node; set cpus_per_task)"
-            yield f"sbatch would refuse such a job: {refused}{lack}{share}"
+    requested = with_share_of_cores(resources, environ, cluster)
+    rejection = scheduler.refusal(build_arguments(requested), environ)
+    if rejection:
+        is_node_error = any(message in rejection for message in TRANSIENT_ERRORS)
+        if not (is_node_error and any(_fits_on_node(*node, requested) for node in nodes)):
+            is_name_error = re.search("invalid|account|partition|qos", rejection, re.IGNORECASE)
+            keys = NODE_REQUIREMENTS if is_node_error else SITE_NAMES if is_name_error else ()
+            settings = ", ".join(requested.describe(key) for key in keys if getattr(requested, key))
+            hint = f"no node has {settings}, so request less" if is_node_error else f"change or remove {settings}"
+            hint = f"; {hint}" if settings else ""
+            share = f" (with cpus={requested.cpus}, the job's share of a node; set cpus_per_task to change it)"
+            yield f"sbatch would reject this job: {rejection}{hint}{'' if requested == resources else share}"
             return
-        print(f"{names}: no node can take such a job now; SLURM keeps it waiting until one can", flush=True)
-    is_open = resources.num_gpus is None and not any(f"SBATCH_{name}" in environ for name in (*GPU_VARIABLES, "GRES"))
-    if is_open and any(gpus_of(node) for node, _ in nodes):
-        print(
-            f"{names}: no GPU is asked for, and there are nodes with GPUs; "
-            f"set {LAUNCHER}gpus_per_node=1, or 0 for none",
-            flush=True,
+        logger.info(f"{names}: no node can run this job right now; it will stay pending until one can")
+    gpus_unspecified = resources.num_gpus is None and not any(
+        f"SBATCH_{name}" in environ for name in (*GPU_VARIABLES, "GRES")
+    )
+    if gpus_unspecified and any(gpus_of(node) for node, _ in nodes):
+        logger.info(
+            f"{names}: no GPU was requested, but some nodes have GPUs. "
+            f"Set {LAUNCHER}gpus_per_node=1, or 0 for a CPU job."
         )
     key = "SBATCH_TIMELIMIT" if "SBATCH_TIMELIMIT" in environ else "time"
     time = environ.get(key, resources.time)
@@ -89,60 +103,59 @@ def _reasons(names: str, resources: LaunchConfig) -> Iterator[str]:
         return
     limit = resources.describe(key) if key == "time" else f"{key}={time}"
     seconds, qos = seconds_of(time), environ.get("SBATCH_QOS", resources.qos)
-    # A job that asks for more than its partition allows is taken by many clusters, and never starts.
+    # Many clusters accept a job that exceeds its partition's time limit, and then never start it.
     is_too_long = bool(partitions) and all(seconds_of(row["MaxTime"]) < seconds for row in partitions)
     if is_too_long and not (qos is not None and scheduler.may_exceed_partitions(qos)):
         allowed = ", ".join(f"{row['PartitionName']} allows {row['MaxTime']}" for row in partitions)
         yield (
-            f"{limit} is more than its partition has ({allowed}), so it would never start; set less, or a qos "
-            "that allows it"
+            f"{limit}: exceeds the partition's time limit ({allowed}), so the job would never start. Set a shorter "
+            "time, or a qos that allows it."
         )
     if resources.signal_seconds is not None and seconds <= resources.signal_seconds:
         yield (
-            f"{limit} is not longer than {resources.describe('signal_seconds')}, which a job gets to "
-            "save its state: it would be told to stop when it begins; set more time or a lower signal_delay_s"
+            f"{limit}: must exceed {resources.describe('signal_seconds')}, the time reserved for saving a checkpoint, "
+            "or the job would be stopped as soon as it starts. Increase the time or reduce signal_delay_s."
         )
 
 
-def _is_enough(node: Mapping[str, str], partition: Mapping[str, str], wanted: LaunchConfig) -> bool:
-    """Whether a node has what a job asks for, as far as its settings say, whatever state it is in."""
-    gpus, free = wanted.num_gpus or 0, int(node["RealMemory"]) - int(node.get("MemSpecLimit", 0))
-    cpus = wanted.cpus or (wanted.cpus_per_gpu or 0) * gpus or 1
-    memory = wanted.mem or wanted.mem_per_cpu or wanted.mem_per_gpu or "0"
-    multiplier = cpus if wanted.mem_per_cpu else gpus if wanted.mem_per_gpu else 1
-    gpu_types = re.findall(r"([^:,]+):", ",".join(wanted.gpu_specs.values()))
-    features = set(re.split(r"[][&|,()*]+", wanted.constraint or ""))
+def _fits_on_node(node: Mapping[str, str], partition: Mapping[str, str], requested: LaunchConfig) -> bool:
+    """Check whether a node's configuration satisfies a job's request, ignoring the node's current state."""
+    gpus, usable_mib = requested.num_gpus or 0, int(node["RealMemory"]) - int(node.get("MemSpecLimit", 0))
+    cpus = requested.cpus or (requested.cpus_per_gpu or 0) * gpus or 1
+    memory = requested.mem or requested.mem_per_cpu or requested.mem_per_gpu or "0"
+    multiplier = cpus if requested.mem_per_cpu else gpus if requested.mem_per_gpu else 1
+    gpu_types = re.findall(r"([^:,]+):", ",".join(requested.gpu_specs.values()))
+    features = set(re.split(r"[][&|,()*]+", requested.constraint or ""))
     return (
         cores_of(node, partition) >= cpus
         and gpus_of(node) >= gpus
         and all(f"gpu:{gpu_type}:" in node.get("Gres", "") for gpu_type in gpu_types)
-        and free >= multiplier * int(memory.rstrip("KMGT")) * _MEBIBYTES.get(memory[-1], 1)
-        and (wanted.constraint is None or bool(features & set(node["AvailableFeatures"].split(","))))
+        and usable_mib >= multiplier * int(memory.rstrip("KMGT")) * _MEBIBYTES.get(memory[-1], 1)
+        and (requested.constraint is None or bool(features & set(node["AvailableFeatures"].split(","))))
     )
 
 
 def too_short(resources: LaunchConfig, seconds: float) -> str | None:
-    """Why a run of so many seconds would not end in a job and all the starts that it may have; None where it would."""
+    """Return an error if a run that takes `seconds` cannot finish within all permitted attempts; otherwise None."""
     restarts, timeouts = resources.restarts or 0, resources.max_num_timeout
     field, requeues = (
         ("restarts", restarts) if timeouts is None or timeouts > restarts else ("max_num_timeout", timeouts)
     )
-    starts = 1 + requeues
-    if resources.time is None or seconds <= starts * (seconds_of(resources.time) - (resources.signal_seconds or 0)):
+    attempts = 1 + requeues
+    if resources.time is None or seconds <= attempts * (seconds_of(resources.time) - (resources.signal_seconds or 0)):
         return None
     return (
-        f"a run takes about {seconds / 3600:.3g} hours, and {resources.describe('time')} "
-        f"with {resources.describe(field)} "
-        "ends it before; set more of either"
+        f"a run takes about {seconds / 3600:.3g} hours, more than {resources.describe('time')} "
+        f"with {resources.describe(field)} allows. Increase either setting."
     )
 
 
 def seconds_of(text: str) -> float:
-    """A time as SLURM writes and takes it, in seconds; zero and words stand for no limit."""
-    found = re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)
-    if found is None:
+    """Convert a SLURM time to seconds. Zero and keywords such as UNLIMITED become infinity."""
+    match = re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)
+    if match is None:
         return math.inf
-    parts = [int(part) for part in found[2].split(":")]
-    units = (3600, 60, 1)[: len(parts)] if found[1] else _UNITS[len(parts)]
-    seconds = int(found[1] or 0) * 86_400 + sum(part * unit for part, unit in zip(parts, units, strict=True))
+    parts = [int(part) for part in match[2].split(":")]
+    units = (3600, 60, 1)[: len(parts)] if match[1] else _UNITS[len(parts)]
+    seconds = int(match[1] or 0) * 86_400 + sum(part * unit for part, unit in zip(parts, units, strict=True))
     return seconds or math.inf

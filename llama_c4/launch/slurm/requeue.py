@@ -1,4 +1,4 @@
-"""A job of SLURM that was told to stop puts itself back into the queue, whatever the scheduler did meanwhile."""
+"""Requeue a SLURM job from inside after a stop signal, unless it was cancelled."""
 
 from __future__ import annotations
 
@@ -15,37 +15,37 @@ from llama_c4.runtime.atomic_io import read_json, write_json
 
 ATTEMPTS = 5
 PAUSE_SECONDS = 2.0
-ENDING = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "PENDING")
-"""States of a job whose end SLURM has begun."""
+TERMINATING_STATES = ("COMPLETING", "CANCELLED", "PREEMPTED", "REQUEUED", "PENDING")
+"""States of a job that SLURM has begun to terminate."""
 TIME_LIMIT = "TimeLimit"
 EARLY_SIGNAL_SECONDS = 60
 """SLURM may send the warning signal this much earlier than requested."""
 
 
 def restarts_so_far(environ: Mapping[str, str]) -> int:
-    """How often SLURM has started this job again."""
+    """Return the number of times that SLURM has restarted this job."""
     text = environ.get("SLURM_RESTART_COUNT", "")
     return int(text) if text.isdigit() else 0
 
 
 def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
-    """Put a running job back into the queue, unless SLURM is ending it.
+    """Requeue a running job, unless SLURM is already cancelling or requeueing it.
 
-    A job that is cancelled must stay so. One that is ended by its time limit, as it had no time to save before, is over
-    for SLURM unless it is put back, and so is one that is preempted where PreemptMode is CANCEL.
+    A cancelled job must stay cancelled. But SLURM does not restart a job that hit its time limit before it finished
+    saving, or one that was preempted under PreemptMode=CANCEL, so these are requeued here.
 
     Args:
-        job: `ARRAY_TASK` in an array. One of its tasks has the array's own number as SLURM_JOB_ID, which means all of
-            them to scontrol: cancelled and finished ones would start again.
-        pause_seconds: Between two attempts, for a scheduler that is busy.
+        job: The job id, as `ARRAY_TASK` for an array task. One task has the array's id as its SLURM_JOB_ID, and
+            scontrol would apply that id to the whole array, restarting cancelled and finished tasks.
+        pause_seconds: Delay between retries if the controller is busy.
     Returns:
-        Why it is not in the queue; empty where it is, or SLURM decides.
+        An error message if requeueing failed; "" if the job was requeued or is left to SLURM.
     """
     reason = ""
     for attempt in range(ATTEMPTS):
         if attempt:
             time.sleep(pause_seconds)
-        if _is_ended_for_good(job):
+        if _is_terminating_for_good(job):
             return ""
         try:
             scheduler.requeue(job)
@@ -54,16 +54,16 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
             if "pending" not in reason.lower():
                 continue
         return ""
-    return f"its state is saved, but scontrol requeue {job} failed: {reason}; the same command goes on"
+    return f"the checkpoint is saved, but `scontrol requeue {job}` failed: {reason}; run the same command to resume"
 
 
-def count_timeout(start: Start, job: str) -> str:
+def count_timeout(attempt: Start, job: str) -> str:
     """Count a stop at the time limit against `max_num_timeout`.
 
     Returns:
         The reason not to requeue the job; empty if the limit allows it or the job stopped for another reason.
     """
-    resources = start.submission.resources
+    resources = attempt.submission.resources
     if resources.max_num_timeout is None:
         return ""
     details = _show_task(job)
@@ -72,16 +72,16 @@ def count_timeout(start: Start, job: str) -> str:
         return ""
     if seconds_of(times[2]) - seconds_of(times[1]) > (resources.signal_seconds or 0) + EARLY_SIGNAL_SECONDS:
         return ""
-    path, name = start.place.record.with_suffix(".timeouts"), start.submission.name
+    path, name = attempt.place.record.with_suffix(".timeouts"), attempt.submission.name
     timeouts = 1 + (read_json(path).get(name, 0) if path.exists() else 0)
     write_json(path, {name: timeouts})
     if timeouts <= resources.max_num_timeout:
         return ""
-    return f"reached its time limit and {resources.describe('max_num_timeout')}; repeat the command to resume"
+    return f"reached its time limit and {resources.describe('max_num_timeout')}; run the same command to resume"
 
 
 def _show_task(job: str) -> str:
-    """Return the job's line of `scontrol show job`; empty if the controller does not answer."""
+    """Return the job's line of `scontrol show job`; empty if the controller does not respond."""
     try:
         text = scheduler.show(job)
     except SchedulerError:
@@ -91,17 +91,22 @@ def _show_task(job: str) -> str:
     return next((line for line in text.splitlines() if re.match(pattern, line)), "")
 
 
-def _is_ended_for_good(job: str) -> bool:
-    """Whether the scheduler is ending the job, and neither for its time limit nor for another job."""
-    own = _show_task(job)
-    found = re.search(r"\bJobState=(\w+)(?: Reason=(\w+))?", own)
-    return found is not None and found[1] in ENDING and found[2] != TIME_LIMIT and not _ends_for_another(own)
+def _is_terminating_for_good(job: str) -> bool:
+    """Check whether SLURM is terminating the job for a reason other than its time limit or a preemption."""
+    details = _show_task(job)
+    match = re.search(r"\bJobState=(\w+)(?: Reason=(\w+))?", details)
+    return (
+        match is not None
+        and match[1] in TERMINATING_STATES
+        and match[2] != TIME_LIMIT
+        and not _is_ended_by_preemption(details)
+    )
 
 
-def _ends_for_another(job: str) -> bool:
-    """Whether a preemption ends a job. One that is cancelled in the grace of one ends later than that began."""
-    found = re.search(r" EndTime=([\dT:-]{19}) .* PreemptTime=([\dT:-]{19})", job)
-    if found is None:
+def _is_ended_by_preemption(details: str) -> bool:
+    """Check whether a preemption ended the job. A job cancelled in the grace period has EndTime after PreemptTime."""
+    match = re.search(r" EndTime=([\dT:-]{19}) .* PreemptTime=([\dT:-]{19})", details)
+    if match is None:
         return False
-    ended, preempted = map(datetime.fromisoformat, found.groups())
-    return ended - preempted <= timedelta(seconds=1)  # SLURM looks at its clock twice
+    ended, preempted = map(datetime.fromisoformat, match.groups())
+    return ended - preempted <= timedelta(seconds=1)  # SLURM reads the clock separately for each timestamp

@@ -1,6 +1,7 @@
-"""What SLURM's commands say, as plain values. A command that fails is an error; what it does not mention is absent.
+"""Wrappers around SLURM's commands that parse the output into plain values.
 
-Where a site has several clusters, `cluster` names the one that is asked; None is the one of this machine.
+A failed command raises SchedulerError unless a fallback is documented. On a multi-cluster site, `cluster` selects the
+cluster to query; None means this machine's.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from dataclasses import dataclass
 from llama_c4.config.errors import TrainingError
 from llama_c4.launch.slurm.environment import for_clients
 
-COMMAND_SECONDS = 60.0
+TIMEOUT_SECONDS = 60.0
 ATTEMPTS = 3
 PAUSE_SECONDS = 1.0
-USUAL_ARRAY_SIZE = 1001
-"""SLURM's own default of MaxArraySize."""
+DEFAULT_MAX_ARRAY_SIZE = 1001
+"""SLURM's default for MaxArraySize."""
 
 WAITING = (
     "PENDING",
@@ -32,13 +33,13 @@ WAITING = (
     "STOPPED",
 )
 PREEMPTED = "PREEMPTED"
-"""In the queue the end of a job that comes back no more: one that does is PENDING in the same moment."""
+"""In squeue, the final state of a job that is not requeued. A requeued job becomes PENDING immediately."""
 AT_WORK = ("RUNNING", "COMPLETING", "CONFIGURING", "SIGNALING", "STAGE_OUT", "RESIZING")
-HELD = "JobHeldUser"
+HELD_REASON = "JobHeldUser"
 
 
 class SchedulerError(TrainingError):
-    """A command of SLURM is missing, failed or did not answer; `reason` is what it said."""
+    """A SLURM command is missing, failed or timed out. `reason` holds its error output."""
 
     def __init__(self, message: str, *, reason: str = "") -> None:
         super().__init__(message)
@@ -47,7 +48,7 @@ class SchedulerError(TrainingError):
 
 @dataclass(frozen=True)
 class Queued:
-    """A job as squeue shows it: its name for people (`12_3` in an array), state, reason, and the name it was given."""
+    """One row of squeue: the job id (`12_3` for an array task), state, reason and job name."""
 
     job: str
     state: str
@@ -60,153 +61,151 @@ class Queued:
 
     @property
     def is_held(self) -> bool:
-        return self.state == "PENDING" and self.reason == HELD
+        return self.state == "PENDING" and self.reason == HELD_REASON
 
 
 def queue(names: Collection[str], cluster: str | None = None) -> list[Queued]:
-    """The jobs with one of these names that the controller still knows, ended ones too.
+    """List the jobs with one of these names that the controller still tracks, including ended jobs.
 
     Raises:
-        SchedulerError: squeue does not answer.
+        SchedulerError: squeue did not respond.
     """
     if not names:
         return []
-    # Without --all there are no jobs of hidden partitions; with it also those that went to another cluster.
-    wanted = ("--noheader", "--array", "--all", "--states=all", "--format=%i|%T|%r|%j")
-    text = _command("squeue", *wanted, f"--name={','.join(sorted(names))}", cluster=cluster)
+    # --all includes hidden partitions, but also the REVOKED jobs that moved to another cluster.
+    options = ("--noheader", "--array", "--all", "--states=all", "--format=%i|%T|%r|%j")
+    text = _run_command("squeue", *options, f"--name={','.join(sorted(names))}", cluster=cluster)
     rows = [line.strip().split("|", 3) for line in text.splitlines()]
     return [Queued(*row) for row in rows if len(row) == 4 and row[3] in names and row[1] != "REVOKED"]
 
 
 def accounting(jobs: Collection[str], cluster: str | None = None) -> dict[str, str]:
-    """Job → its last state in the accounts, such as `FAILED`; empty where this cluster keeps none.
+    """Return job id → latest state in sacct, such as `FAILED`. The result is empty if accounting is unavailable.
 
     Args:
-        jobs: Numbers of jobs and arrays.
+        jobs: Ids of jobs and job arrays.
     """
     if not jobs:
         return {}
-    wanted = ("--noheader", "--parsable2", "--allocations", "--format=JobID,State")
+    options = ("--noheader", "--parsable2", "--allocations", "--format=JobID,State")
     try:
-        text = _command("sacct", *wanted, f"--jobs={','.join(sorted(jobs))}", cluster=cluster)
+        text = _run_command("sacct", *options, f"--jobs={','.join(sorted(jobs))}", cluster=cluster)
     except SchedulerError:
         return {}
     rows = [line.split("|") for line in text.splitlines()]
-    plain = [row for row in rows if len(row) == 2 and re.fullmatch(r"\d+(_\d+)?", row[0])]
-    return {job: state.split(" ")[0].rstrip("+") for job, state in plain if state}
+    job_rows = [row for row in rows if len(row) == 2 and re.fullmatch(r"\d+(_\d+)?", row[0])]
+    return {job: state.split(" ")[0].rstrip("+") for job, state in job_rows if state}
 
 
 def max_array_size(cluster: str | None = None) -> int:
-    """Most tasks of an array; SLURM's usual number where the controller does not say."""
-    site = _site(cluster)
-    tasks = re.findall(r"\bmax_array_tasks=(\d+)", site.get("SchedulerParameters", ""))
-    return max(1, min(map(int, (site.get("MaxArraySize", USUAL_ARRAY_SIZE), *tasks))))
+    """Return the maximum number of tasks per array, or SLURM's default if the controller does not report it."""
+    config = _query_config(cluster)
+    tasks = re.findall(r"\bmax_array_tasks=(\d+)", config.get("SchedulerParameters", ""))
+    return max(1, min(map(int, (config.get("MaxArraySize", DEFAULT_MAX_ARRAY_SIZE), *tasks))))
 
 
 def job_defaults(cluster: str | None = None) -> str:
-    """What jobs of all partitions get unless they ask, such as `DefCpuPerGPU=8`; empty where the cluster has none."""
-    return _site(cluster).get("JobDefaults", "")
+    """Return the cluster-wide `JobDefaults`, such as `DefCpuPerGPU=8`, or "" if there are none."""
+    return _query_config(cluster).get("JobDefaults", "")
 
 
-def _site(cluster: str | None) -> dict[str, str]:
-    """The settings of a cluster; none where the controller does not say."""
+def _query_config(cluster: str | None) -> dict[str, str]:
+    """Return the cluster's configuration, which is empty if the controller does not respond."""
     try:
-        text = _command("scontrol", "show", "config", cluster=cluster)
+        text = _run_command("scontrol", "show", "config", cluster=cluster)
     except SchedulerError:
         return {}
     return dict(re.findall(r"^(\w+) *= *(.*)$", text, re.MULTILINE))
 
 
 def refusal(options: Sequence[str], environ: Mapping[str, str]) -> str:
-    """Why sbatch would not take a job with these options; empty where it would. Nothing is submitted."""
+    """Run `sbatch --test-only` with these options, and return its error or "". Nothing is submitted."""
     try:
-        _command("sbatch", "--test-only", *options, "--wrap=true", environ=environ)
+        _run_command("sbatch", "--test-only", *options, "--wrap=true", environ=environ)
     except SchedulerError as error:
         return error.reason
     return ""
 
 
 def partitions_named(names: str | None, cluster: str | None = None) -> list[dict[str, str]]:
-    """What `scontrol show partition` says of some.
+    """Return the fields of `scontrol show partition` for the given partitions.
 
     Args:
-        names: As sbatch takes them; None is the default one.
+        names: Comma-separated partition names; None selects the default partition.
     """
-    wanted = None if names is None else names.split(",")
+    selected = None if names is None else names.split(",")
     return [
         row
-        for row in _shown("partition", cluster=cluster)
-        if (row.get("Default") == "YES" if wanted is None else row.get("PartitionName") in wanted)
+        for row in _query_scontrol("partition", cluster=cluster)
+        if (row.get("Default") == "YES" if selected is None else row.get("PartitionName") in selected)
     ]
 
 
 def nodes(names: str, cluster: str | None = None) -> list[dict[str, str]]:
-    """What `scontrol show node` says of nodes, named as SLURM writes lists of them."""
-    return [row for row in _shown("node", names, cluster=cluster) if "NodeName" in row]
+    """Return the fields of `scontrol show node` for a SLURM host list, such as `n[1-4]`."""
+    return [row for row in _query_scontrol("node", names, cluster=cluster) if "NodeName" in row]
 
 
-def _shown(*words: str, cluster: str | None) -> list[dict[str, str]]:
-    """A row for each line of `scontrol show`; none where the controller does not say."""
+def _query_scontrol(*args: str, cluster: str | None) -> list[dict[str, str]]:
+    """Parse each line of `scontrol show` into a dict. The list is empty if the controller does not respond."""
     try:
-        text = _command("scontrol", "--all", "--oneliner", "show", *words, cluster=cluster)
+        text = _run_command("scontrol", "--all", "--oneliner", "show", *args, cluster=cluster)
     except SchedulerError:
         return []
-    return [dict(word.partition("=")[::2] for word in line.split()) for line in text.splitlines()]
+    return [dict(field.partition("=")[::2] for field in line.split()) for line in text.splitlines()]
 
 
 def may_exceed_partitions(qos: str) -> bool:
-    """Whether jobs of a quality of service may take longer than their partition allows."""
+    """Check whether a quality of service (QOS) lets jobs exceed their partition's time limit."""
     try:
-        text = _command("sacctmgr", "--noheader", "--parsable2", "show", "qos", qos, "format=Flags")
+        text = _run_command("sacctmgr", "--noheader", "--parsable2", "show", "qos", qos, "format=Flags")
     except SchedulerError:
         return False
     return "PartitionTimeLimit" in text
 
 
 def release(job: str, cluster: str | None = None) -> None:
-    """Let a job run that was submitted held. Raises SchedulerError."""
-    _command("scontrol", "release", job, cluster=cluster, attempts=ATTEMPTS)
+    """Release a held job. Raises SchedulerError."""
+    _run_command("scontrol", "release", job, cluster=cluster, attempts=ATTEMPTS)
 
 
 def show(job: str) -> str:
-    """What the controller knows of a job of this cluster, a line for each task. Raises SchedulerError."""
-    return _command("scontrol", "--oneliner", "show", "job", job)
+    """Return `scontrol show job` for a job on this cluster, with one line per task. Raises SchedulerError."""
+    return _run_command("scontrol", "--oneliner", "show", "job", job)
 
 
 def requeue(job: str) -> None:
-    """Put a running job of this cluster back into the queue. Raises SchedulerError."""
-    _command("scontrol", "requeue", job)
+    """Requeue a running job on this cluster. Raises SchedulerError."""
+    _run_command("scontrol", "requeue", job)
 
 
 def cancel(jobs: Sequence[str], cluster: str | None = None) -> None:
-    """End jobs. Raises SchedulerError."""
+    """Cancel jobs. Raises SchedulerError."""
     if jobs:
-        _command("scancel", *jobs, cluster=cluster, attempts=ATTEMPTS)
+        _run_command("scancel", *jobs, cluster=cluster, attempts=ATTEMPTS)
 
 
-def _command(
-    *words: str, cluster: str | None = None, environ: Mapping[str, str] | None = None, attempts: int = 1
+def _run_command(
+    *args: str, cluster: str | None = None, environ: Mapping[str, str] | None = None, attempts: int = 1
 ) -> str:
-    where = [] if cluster is None else [f"--clusters={cluster}"]
-    command = [words[0], *where, *words[1:]]
+    cluster_option = [] if cluster is None else [f"--clusters={cluster}"]
+    command = [args[0], *cluster_option, *args[1:]]
     environ = for_clients(os.environ) if environ is None else environ
     for attempt in range(attempts):
         if attempt:
             time.sleep(PAUSE_SECONDS)
         try:
-            done = subprocess.run(
-                command, capture_output=True, text=True, timeout=COMMAND_SECONDS, errors="replace", env=environ
+            process = subprocess.run(
+                command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, errors="replace", env=environ
             )
         except FileNotFoundError as error:
-            raise SchedulerError(
-                f"{words[0]}: there is no such command here; is this a machine of a SLURM cluster?"
-            ) from error
+            raise SchedulerError(f"{args[0]}: command not found. Is this machine part of a SLURM cluster?") from error
         except (OSError, subprocess.TimeoutExpired) as error:
             reason = str(error)
         else:
-            if done.returncode == 0:
-                return done.stdout
-            reason = done.stderr.strip() or f"exit code {done.returncode}"
-    reason = "; ".join(line.removeprefix(f"{words[0]}: error: ") for line in reason.splitlines())
-    text = f"{' '.join(words[:2])} failed: {reason}; give the same command again once SLURM answers"
+            if process.returncode == 0:
+                return process.stdout
+            reason = process.stderr.strip() or f"exit code {process.returncode}"
+    reason = "; ".join(line.removeprefix(f"{args[0]}: error: ") for line in reason.splitlines())
+    text = f"{' '.join(args[:2])} failed: {reason}; run the same command again once SLURM responds"
     raise SchedulerError(text, reason=reason)

@@ -1,7 +1,7 @@
-"""The one file that knows submitit: an array of jobs from a call and the slots it is for.
+"""Submit job arrays with submitit. This is the only module that imports it.
 
-submitit writes the batch script, pickles (call, folder, stage, slot) of each task and starts it under srun, so that
-signals reach python. Its own answer to signals is replaced by ours, and its results are not read.
+submitit writes the batch script, pickles each task's (call, folder, stage, slot), and starts the task under srun so
+that signals reach Python. We replace submitit's signal handlers and do not read its result files.
 """
 
 from __future__ import annotations
@@ -26,9 +26,11 @@ from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.runtime.torchrun_env import environment_with
 
-DEAF = """bash -c 'trap "" USR2; exec "$@"' bash"""
-"""Starts a program that the signal to stop cannot kill before it listens: there is nothing to save yet, and a job that
-died of the signal would be a failed one."""
+IGNORE_USR2 = """bash -c 'trap "" USR2; exec "$@"' bash"""
+"""Command prefix that ignores the stop signal until Python installs its handler.
+
+There is nothing to save before that, and a job killed by the signal would count as failed.
+"""
 
 
 def submit_held(
@@ -43,46 +45,48 @@ def submit_held(
     dependency: str | None,
     cluster: str | None,
 ) -> str:
-    """Submit an array of jobs that do not start before they are released.
+    """Submit a job array on hold, so that it does not start until it is released.
 
     Args:
-        parallel: Most at a time; None for all.
-        dependency: In sbatch's words.
-        cluster: Where to, if a site has several; None is the one of this machine.
+        parallel: Maximum number of concurrent tasks; None means no limit.
+        dependency: The value of sbatch's `--dependency`.
+        cluster: The target cluster on a multi-cluster site; None means this machine's.
     Returns:
-        The number of the array.
+        The array's job id.
     Raises:
-        SchedulerError: sbatch refused.
-        ConfigError: There is no SLURM here.
+        SchedulerError: sbatch rejected the job.
+        ConfigError: SLURM is not installed on this machine.
     """
     environ = for_sbatch(os.environ, resources, cluster)
     resources = with_share_of_cores(resources, environ, cluster)
-    python = f"{DEAF} {resources.python or shlex.quote(sys.executable)}"
+    python = f"{IGNORE_USR2} {resources.python or shlex.quote(sys.executable)}"
     if not resources.use_srun:
         python = f"exec {python}"  # replaces the batch shell, which is the only process that gets the signal
     try:
         executor = submitit.SlurmExecutor(folder=locate_submitit_folder(folder, resources).resolve(), python=python)
     except RuntimeError as error:
-        raise ConfigError("there is no srun here, so this is no machine of a SLURM cluster; choose local") from error
+        raise ConfigError(
+            "srun: command not found, so this machine is not part of a SLURM cluster. Use the local launcher."
+        ) from error
     executor.update_parameters(
-        **_parameters(resources, len(slots), name=name, parallel=parallel, dependency=dependency)
+        **_build_parameters(resources, len(slots), name=name, parallel=parallel, dependency=dependency)
     )
-    where = str(folder.resolve())
+    job_folder = str(folder.resolve())
     try:
-        # submitit has no way to be given another environment for what it starts.
+        # submitit has no parameter for the environment of sbatch.
         with environment_with(dict.fromkeys(os.environ) | environ):
             jobs = executor.map_array(
-                slurm_job, [call] * len(slots), [where] * len(slots), [stage] * len(slots), list(slots)
+                slurm_job, [call] * len(slots), [job_folder] * len(slots), [stage] * len(slots), list(slots)
             )
     except (submitit.core.utils.FailedJobError, submitit.core.utils.FailedSubmissionError) as error:
-        raise SchedulerError(f"sbatch refused {name}: {' '.join(str(error).split())}") from error
+        raise SchedulerError(f"sbatch rejected {name}: {' '.join(str(error).split())}") from error
     return str(jobs[0].job_id).split("_")[0]
 
 
-def _parameters(
+def _build_parameters(
     resources: LaunchConfig, num_jobs: int, *, name: str, parallel: int | None, dependency: str | None
 ) -> dict[str, Any]:
-    """What submitit is told; None leaves an option out, also one that submitit has a number of its own for."""
+    """Build the executor's parameters. None omits an option, even one for which submitit has a default."""
     options = build_options(resources) | {
         "signal": f"{'' if resources.use_srun else 'B:'}USR2@{resources.signal_seconds}",
         "requeue": True,
@@ -90,7 +94,7 @@ def _parameters(
         "hold": True,
     }
     dependencies = [str(condition) for condition in (dependency, options.pop("dependency", None)) if condition]
-    # Newer srun does not take the number of cores over from sbatch.
+    # Recent versions of srun do not inherit --cpus-per-task from sbatch.
     srun_args = [] if resources.cpus is None else [f"--cpus-per-task={resources.cpus}"]
     if "export" in options:  # srun would apply the same filter to the variables that the setup commands export
         srun_args.append("--export=ALL")
@@ -100,7 +104,7 @@ def _parameters(
         "dependency": ",".join(dependencies) or None,
         "wckey": None,
         "array_parallelism": num_jobs if parallel is None else parallel,
-        "setup": _setup(resources),
+        "setup": _build_setup(resources),
         "stderr_to_stdout": resources.stderr_to_stdout,
         "use_srun": resources.use_srun,
         "srun_args": [*srun_args, *(resources.srun_args or ())],
@@ -108,15 +112,17 @@ def _parameters(
     }
 
 
-def _setup(resources: LaunchConfig) -> list[str]:
-    """Lines of bash in front of srun: the variables of the node's architecture, then what was asked for."""
-    tree = dict(resources.environment or {})
-    lines = _exports(tree.pop(ANY, {}))
-    if tree:
-        cases = [line for key, values in tree.items() for line in (f"{key})", *_exports(values), ";;")]
+def _build_setup(resources: LaunchConfig) -> list[str]:
+    """Build the bash commands that precede srun: the exports for the node's architecture, then the user's `setup`."""
+    by_architecture = dict(resources.environment or {})
+    lines = _format_exports(by_architecture.pop(ANY, {}))
+    if by_architecture:
+        cases = [
+            line for key, values in by_architecture.items() for line in (f"{key})", *_format_exports(values), ";;")
+        ]
         lines += ['case "$(uname -m)" in', *cases, "esac"]
     return [*lines, *(resources.setup or ())]
 
 
-def _exports(values: dict[str, str | int]) -> list[str]:
+def _format_exports(values: dict[str, str | int]) -> list[str]:
     return [f"export {name}={shlex.quote(str(value))}" for name, value in values.items()]

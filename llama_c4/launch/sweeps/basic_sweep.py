@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import traceback
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -10,32 +9,37 @@ from functools import partial
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
+from llama_c4.log import get_logger
 from llama_c4.run.data_checks import Prepared
 from llama_c4.run.hydra.job import HydraJob, describe_job, run_hydra_job
 from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+
+logger = get_logger(__name__)
 
 Train = Callable[[RunConfig, Prepared | None], int]
 """Trains one configuration, given its plan and token cache if they are open, and returns the exit code."""
 
 
-def run_basic_sweep(jobs: Sequence[Job], works: Sequence[Prepared | None], train: Train) -> tuple[int, list[str]]:
+def run_basic_sweep(
+    jobs: Sequence[Job], prepared_runs: Sequence[Prepared | None], train: Train
+) -> tuple[int, list[str]]:
     """Train all jobs, and return the exit code and one line per failed job.
 
     Raises:
         SystemExit: A signal or a deadline stopped a job.
     """
     failed = []
-    for job, work in zip(jobs, works, strict=True):
+    for job, prepared_run in zip(jobs, prepared_runs, strict=True):
         name = f"job {job.hydra_job_num}"
-        print(f"[{job.number + 1}/{len(jobs)}] {name}: {job.label}", flush=True)
+        logger.info(f"[{job.number + 1}/{len(jobs)}] {name}: {job.label}")
         hydra_job = describe_job(job.config, job.overrides, job_num=job.hydra_job_num)
-        code, reason = try_job(hydra_job, partial(train, job.config, work))
+        code, reason = try_job(hydra_job, partial(train, job.config, prepared_run))
         if code in EXITS_OF_STOPPED:
-            print(f"{name} was stopped; the same command resumes the sweep", file=sys.stderr)
+            logger.error(f"{name} was stopped; run the same command to resume")
             raise SystemExit(code)
         if code:
             failed.append(f"{name} ({job.label}): {reason}")
-            print(f"{name} failed: {reason}", file=sys.stderr)
+            logger.error(f"{name} failed: {reason}")
     return (1 if failed else 0), failed
 
 

@@ -1,11 +1,11 @@
-"""`-m hydra/launcher=slurm|local|debug`: the jobs of a sweep as one stage of a cluster.
+"""Run a sweep with `hydra/launcher=slurm|local|debug`, as a single stage of jobs.
 
 All jobs are composed and validated first. Their resolved configurations and Hydra settings are stored as files, and a
 submitted job receives only its index.
 
-The folder of a sweep is named after what it trains, so the same command finds it again: it submits what did not end
-well, watches what still runs, and starts nothing twice. Runs that another sweep has submitted stay in that sweep; the
-remaining runs get a folder of their own.
+The sweep's folder is named by a hash of its runs. Running the same command again therefore resubmits the unsuccessful
+jobs, monitors the running ones, and starts nothing twice. Runs that another sweep has submitted stay in that sweep; the
+remaining runs get a separate folder.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from llama_c4.launch.paths import SlotPlace, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, SlotStatus, Stage
 from llama_c4.launch.stored_jobs import store_jobs
-from llama_c4.launch.sweeps.cost_forecast import data_faults, expected_device, forecast_table, forecasts, known_rates
+from llama_c4.launch.sweeps.cost_forecast import check_data, expected_device, forecast_table, forecasts, known_rates
 from llama_c4.launch.sweeps.submitted_runs import (
     STAGE,
     SubmittedRun,
@@ -37,32 +37,35 @@ from llama_c4.launch.sweeps.submitted_runs import (
     read_planned_runs,
     wait_for_slots,
 )
+from llama_c4.log import get_logger
 from llama_c4.run.data_checks import is_finished
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.settings import check_jobs
 from llama_c4.runtime.atomic_io import write_json, write_text
 
+logger = get_logger(__name__)
+
 
 def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> tuple[int, list[str]]:
-    """Submit all jobs and, unless they are to be left alone, wait until they have ended.
+    """Submit all jobs and, unless `launch.detach` is set, wait until they have ended.
 
     Returns:
-        The exit code (0, 1 where a job failed, 75 where one was stopped) and a line for every job that failed.
+        The exit code (0, 1 if a job failed, or 75 if a job was stopped) and one line per failed job.
     Raises:
         ConfigError: A job cannot run, or its run folder belongs to another recipe.
-        TrainingError: The scheduler refused.
+        TrainingError: The scheduler rejected the jobs.
     """
-    folder, cluster = sweep_folder(jobs, on=on), cluster_named(on)
+    folder, cluster = locate_sweep_folder(jobs, on=on), cluster_named(on)
     stage = Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
-    _look_ahead(jobs, stage, cluster)
+    _preflight(jobs, stage, cluster)
     submitted = find_submitted(jobs, folder, on=on)
     if all(run.folder == folder for run in submitted):
-        submitted = []  # the cluster itself resumes a folder
-    others = _report_submitted(submitted, len(jobs))
-    numbers = {run.job.number for run in submitted}
+        submitted = []  # `Cluster.submit` resumes this sweep's own folder
+    other_sweeps = _report_submitted(submitted, len(jobs))
+    submitted_numbers = {run.job.number for run in submitted}
     ended: list[tuple[SlotStatus, Job, Path]] = []
-    if remaining := [job for job in jobs if job.number not in numbers]:
-        folder = sweep_folder(remaining, on=on)
+    if remaining := [job for job in jobs if job.number not in submitted_numbers]:
+        folder = locate_sweep_folder(remaining, on=on)
         remaining = _restore_order(folder, remaining)
         write_plan(folder, remaining)
         _link_folder(folder, remaining)
@@ -70,32 +73,32 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
         ended = [(status, remaining[status.slot], folder) for status in statuses]
     if launch.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
         return 0, []
-    for other, slots in others.items():
-        ended += [(status, slots[status.slot], other) for status in wait_for_slots(other, set(slots))]
+    for other_folder, slots in other_sweeps.items():
+        ended += [(status, slots[status.slot], other_folder) for status in wait_for_slots(other_folder, set(slots))]
     code, failed = outcome([status for status, _, _ in ended])
-    return code, [_line(status, job, owner) for status, job, owner in ended if status in failed]
+    return code, [_format_failure(status, job, owner) for status, job, owner in ended if status in failed]
 
 
 def _report_submitted(submitted: Sequence[SubmittedRun], total: int) -> dict[Path, dict[int, Job]]:
-    """Print which sweeps have some of the jobs, and return sweep folder → slot → job."""
+    """Log which sweeps already have some of the jobs, and return sweep folder → slot → job."""
     folders: dict[Path, dict[int, Job]] = {}
     for run in submitted:
         folders.setdefault(run.folder, {})[run.slot] = run.job
     for folder, slots in folders.items():
         count = f"{len(slots)} of {counted(total, 'job')}"
-        print(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {path_word(folder)}`", flush=True)
+        logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {path_word(folder)}`")
     return folders
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
     """Order jobs as in the folder's plan, because the states of slots are stored by index."""
-    place = SlotPlace(folder, STAGE, 0)
-    if not place.plan.exists():
+    paths = SlotPlace(folder, STAGE, 0)
+    if not paths.plan.exists():
         return list(jobs)
     by_run = {str(run_folder(job.config)): job for job in jobs}
     stored = [run["run"] for run in read_planned_runs(folder)]
     if sorted(stored) != sorted(by_run):
-        raise CheckpointError(f"{place.plan}: lists other runs. Restore it, or remove {folder} once its jobs end.")
+        raise CheckpointError(f"{paths.plan}: lists other runs. Restore it, or remove {folder} once its jobs end.")
     return [by_run[run] for run in stored]
 
 
@@ -114,23 +117,23 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
             ) from error
 
 
-def _look_ahead(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
-    """Tell what the jobs will take, and refuse those that could not run."""
-    known = known_rates(Path(jobs[0].config.run.output_dir))
-    device = expected_device(is_here=cluster.is_here, gpus=stage.resources.num_gpus)
-    print(forecast_table(forecasts({STAGE: len(jobs)}, {STAGE: jobs}, given={}, known=known, device=device)))
-    refused = [*cluster.refusals([stage]), *data_faults(jobs)]
+def _preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
+    """Print the cost forecast, and raise ConfigError if any job could not run."""
+    throughputs = known_rates(Path(jobs[0].config.run.output_dir))
+    device = expected_device(is_local=cluster.is_here, gpus=stage.resources.num_gpus)
+    print(forecast_table(forecasts({STAGE: len(jobs)}, {STAGE: jobs}, given={}, history=throughputs, device=device)))
+    errors = [*cluster.check_stages([stage]), *check_data(jobs)]
     for job in jobs:
         try:
             is_finished(job.config, run_folder(job.config))
         except UserError as error:
-            refused.append(f"job {job.number} ({job.label}): {error}")
-    if refused:
-        raise ConfigError(*refused)
+            errors.append(f"job {job.number} ({job.label}): {error}")
+    if errors:
+        raise ConfigError(*errors)
 
 
-def sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
-    """Where a sweep keeps its jobs: beside its runs, under a name that follows from them and the cluster."""
+def locate_sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
+    """Return the sweep's job folder: next to its runs, and named by a hash of the runs and the launcher."""
     runs = sorted((str(run_folder(job.config)), recipe_identity(job.config)) for job in jobs)
     digest = hashlib.sha256(json.dumps([on, runs]).encode()).hexdigest()
     candidates = [directory / f"{on}-{digest[:8]}" for directory in list_sweep_dirs(jobs)]
@@ -139,16 +142,16 @@ def sweep_folder(jobs: Sequence[Job], *, on: str) -> Path:
 
 
 def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
-    """The resolved configuration of every job, and the list of them, which comes last."""
+    """Write each job's resolved config, and then the plan that lists them."""
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
     make_folders(folder, STAGE)
-    place = SlotPlace(folder, STAGE, 0)
-    configs = place.plan.parent / "configs"
+    paths = SlotPlace(folder, STAGE, 0)
+    configs = paths.plan.parent / "configs"
     configs.mkdir(exist_ok=True)
     for slot, job in enumerate(jobs):
         write_text(configs / f"{slot:03d}.yaml", to_yaml(job.config))
-    store_jobs(place.plan.parent, hydra_jobs)
+    store_jobs(paths.plan.parent, hydra_jobs)
     runs = [
         {
             "config": str((configs / f"{slot:03d}.yaml").relative_to(folder)),
@@ -158,11 +161,11 @@ def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
         }
         for slot, job in enumerate(jobs)
     ]
-    write_json(place.plan, {"runs": runs})
+    write_json(paths.plan, {"runs": runs})
 
 
-def _line(status: SlotStatus, job: Job, folder: Path) -> str:
+def _format_failure(status: SlotStatus, job: Job, folder: Path) -> str:
     log = SlotPlace(folder, status.stage, status.slot).log
-    place = log if log.exists() else run_folder(job.config)
-    where = f"; see {place}" if place.exists() else ""
-    return f"job {job.number} ({job.label}): {status.told.splitlines()[0]}{where}"
+    path = log if log.exists() else run_folder(job.config)
+    hint = f"; see {path}" if path.exists() else ""
+    return f"job {job.number} ({job.label}): {status.told.splitlines()[0]}{hint}"

@@ -1,7 +1,7 @@
-"""What runs would take, told before they start: hours, disk, memory, and whether their tokens are there.
+"""Forecast the time, disk space and memory of runs before they start, and check their token caches.
 
-Nothing here is a promise. Hours come from a rate that is given, that of finished runs of the same size, or one that was
-measured for such a run, and are those of training alone; where there is none, they are unknown.
+All numbers are estimates. Times cover training only, and derive from a throughput that is given by the user, taken from
+finished runs of the same size, or benchmarked. Without any of these, the time is unknown.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from llama_c4.run.loggers import check_loggers
 
 MOMENTS = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
 """Optimizer → state values per parameter, if not two as in AdamW."""
-ROLLING_STATES = 2
-"""Kept of a run that goes on; inside an update each holds the gradient too."""
-CORPUS = ("data.", "model.vocab_size")
-READING = (
+NUM_RECOVERY_CHECKPOINTS = 2
+"""Recovery checkpoints that a run keeps while it trains. A mid-update checkpoint also holds the gradients."""
+CACHE_KEY_PREFIXES = ("data.", "model.vocab_size")
+LOADER_KEYS = (
     "data.loader",
     "data.shuffle_group_size",
     "data.buffer_size_mib",
@@ -44,22 +44,22 @@ READING = (
     "data.passes",
     "data.shuffle_blocks",
 )
-"""Of the recipe, what decides the tokens of a cache, and what of that only decides how they are read."""
+"""Recipe keys that match `CACHE_KEY_PREFIXES` but only affect how a token cache is read, not its contents."""
 
 Device = Literal["cpu", "cuda"]
-Rates = Mapping[tuple[int, int], Sequence[float]]
-"""(Parameters of a model, packed workers or 1) → targets per second of finished runs."""
-Measured = Callable[[RunConfig], float | None]
-"""Run → targets per second as a benchmark on the machine of the jobs found them, if there was one."""
+Throughputs = Mapping[tuple[int, int], Sequence[float]]
+"""(Number of parameters, number of packed workers or 1) → throughputs of finished runs, in targets per second."""
+BenchmarkLookup = Callable[[RunConfig], float | None]
+"""Returns a run's throughput in targets per second, if it was benchmarked on the jobs' machine."""
 
 
 def never_measured(config: RunConfig) -> float | None:
-    """Of a machine that is not this one."""
+    """Return None. Use this for jobs on another machine, to which local benchmarks do not apply."""
     return None
 
 
 class Planned(Protocol):
-    """A run that could be submitted: its configuration, the overrides that it was composed of, its name for people."""
+    """A run that could be submitted: its config, the overrides that compose it, and its label."""
 
     @property
     def config(self) -> RunConfig: ...
@@ -72,19 +72,19 @@ class Planned(Protocol):
 
 @dataclass(frozen=True, kw_only=True)
 class Forecast:
-    """Of one stage; each number is that of its largest run, times its jobs where it says so.
+    """The forecast for one stage, based on its largest run.
 
     Attributes:
-        num_jobs: Most runs.
-        num_parameters: Of a model.
-        num_workers: Packed workers, or 1.
-        targets: Of a run.
-        rate: Targets per second; None where it is not known.
-        source: Where the rate comes from.
-        disk_bytes: What the runs leave, all together.
-        working_bytes: What one run takes beside that while it goes on.
-        memory_bytes: Of the device, for one run.
-        device: On which that was reckoned.
+        num_jobs: Maximum number of runs.
+        num_parameters: Parameters per model.
+        num_workers: Number of packed workers, or 1.
+        targets: Targets per run.
+        rate: Throughput in targets per second; None if unknown.
+        source: The origin of `rate`, for messages.
+        disk_bytes: Total disk space of all finished runs.
+        working_bytes: Additional disk space of one run while it trains.
+        memory_bytes: Device memory per run.
+        device: The device type that the memory estimate assumes.
     """
 
     stage: str
@@ -105,7 +105,7 @@ class Forecast:
 
     @property
     def hours(self) -> float | None:
-        """Of all runs, one after another."""
+        """Total hours if the runs train sequentially."""
         return None if self.hours_of_a_run is None else self.num_jobs * self.hours_of_a_run
 
 
@@ -114,49 +114,51 @@ def forecasts(
     runs: Mapping[str, Sequence[Planned]],
     *,
     given: Mapping[str, float],
-    known: Rates,
+    history: Throughputs,
     device: Device,
-    measured: Measured = never_measured,
+    measured: BenchmarkLookup = never_measured,
 ) -> list[Forecast]:
-    """What each stage takes.
+    """Forecast the cost of each stage.
 
     Args:
-        num_jobs: Stage → most runs of it.
-        runs: Stage → every run that it could have.
-        given: Stage → targets per second; the stage "" stands for all.
-        known: Rates of finished runs.
-        device: Of the jobs, where `runtime.device` leaves it open.
-        measured: Where no run of the size has finished.
+        num_jobs: Stage → maximum number of runs.
+        runs: Stage → all candidate runs.
+        given: Stage → throughput from `--rate`, in targets per second. The key "" applies to all stages.
+        history: Throughputs of finished runs.
+        device: The jobs' device, for runs whose `runtime.device` does not specify it.
+        measured: The fallback if no run of the same size has finished.
     """
     unknown = sorted(set(given) - {"", *runs})
     if unknown:
-        raise ConfigError(f"--rate {unknown[0]}=…: there is no such stage; the stages are {', '.join(runs)}")
+        raise ConfigError(f"--rate {unknown[0]}=…: unknown stage. Choose one of {', '.join(runs)}.")
     return [
-        _forecast(stage, num_jobs[stage], [run.config for run in planned], given, known, device, measured)
+        _forecast_stage(stage, num_jobs[stage], [run.config for run in planned], given, history, device, measured)
         for stage, planned in runs.items()
     ]
 
 
-def expected_device(*, is_here: bool, gpus: int | None = None) -> Device:
-    """What runs on this machine, or in jobs elsewhere with so many GPUs, compute on, as far as can be told."""
-    return "cpu" if gpus == 0 or (is_here and not visible_gpus()) else "cuda"
+def expected_device(*, is_local: bool, gpus: int | None = None) -> Device:
+    """Predict the device type of local runs, or of remote jobs that request `gpus` GPUs."""
+    return "cpu" if gpus == 0 or (is_local and not visible_gpus()) else "cuda"
 
 
-def _forecast(
+def _forecast_stage(
     stage: str,
     num_jobs: int,
     configs: Sequence[RunConfig],
     given: Mapping[str, float],
-    known: Rates,
+    history: Throughputs,
     device: Device,
-    measured: Measured,
+    measured: BenchmarkLookup,
 ) -> Forecast:
     largest = max(configs, key=lambda config: plan_of(config).total_targets * num_parameters(config.model))
     parameters, workers = num_parameters(largest.model), num_workers(largest.topology) or 1
-    rate, source = _rate(stage, given, known.get((parameters, workers), ()))
+    rate, source = _choose_throughput(stage, given, history.get((parameters, workers), ()))
     if rate is None and (rate := measured(largest)) is not None:
-        source = "a benchmark of such a run on this machine"
-    kind: Device = "cpu" if largest.runtime.device == "cpu" else "cuda" if largest.runtime.device == "cuda" else device
+        source = "benchmark on this machine"
+    run_device: Device = (
+        "cpu" if largest.runtime.device == "cpu" else "cuda" if largest.runtime.device == "cuda" else device
+    )
     return Forecast(
         stage=stage,
         num_jobs=num_jobs,
@@ -166,13 +168,13 @@ def _forecast(
         rate=rate,
         source=source,
         disk_bytes=num_jobs * max(kept_bytes(config) for config in configs),
-        working_bytes=max(ROLLING_STATES * state_bytes(config, in_update=True) for config in configs),
-        memory_bytes=max(memory_bytes(config, kind) for config in configs),
-        device=kind,
+        working_bytes=max(NUM_RECOVERY_CHECKPOINTS * state_bytes(config, in_update=True) for config in configs),
+        memory_bytes=max(memory_bytes(config, run_device) for config in configs),
+        device=run_device,
     )
 
 
-def _rate(stage: str, given: Mapping[str, float], rates: Sequence[float]) -> tuple[float | None, str]:
+def _choose_throughput(stage: str, given: Mapping[str, float], rates: Sequence[float]) -> tuple[float | None, str]:
     for name in (stage, ""):
         if name in given:
             return given[name], "given"
@@ -181,27 +183,27 @@ def _rate(stage: str, given: Mapping[str, float], rates: Sequence[float]) -> tup
     return median(rates), f"median of {len(rates)} finished runs of this size"
 
 
-def rates_of(words: Sequence[str]) -> dict[str, float]:
-    """`1.6e6` or `20m=1.6e6` → stage, or "" for all, → targets per second. Raises ConfigError where it is neither."""
-    found: dict[str, float] = {}
-    for word in words:
-        stage, _, number = word.rpartition("=")
+def rates_of(arguments: Sequence[str]) -> dict[str, float]:
+    """Parse `--rate` values such as `1.6e6` or `20m=1.6e6` into stage ("" for all) → throughput. Raises ConfigError."""
+    rates: dict[str, float] = {}
+    for argument in arguments:
+        stage, _, number = argument.rpartition("=")
         try:
             rate = float(number)
         except ValueError:
             rate = 0.0
         if not 0 < rate < float("inf"):
             raise ConfigError(
-                f"--rate {word}: is no number of targets per second; type --rate 1.6e6 or --rate 20m=1.6e6"
+                f"--rate {argument}: expected targets per second > 0, such as --rate 1.6e6 or --rate 20m=1.6e6."
             )
-        found[stage] = rate
-    return found
+        rates[stage] = rate
+    return rates
 
 
-def known_rates(place: Path) -> Rates:
-    """Rates of the finished runs below a folder; none where it is missing."""
+def known_rates(folder: Path) -> Throughputs:
+    """Read the throughputs of the finished runs below a folder, which may be missing."""
     try:
-        runs = scan(place)
+        runs = scan(folder)
     except CheckpointError:
         return {}
     rates: dict[tuple[int, int], list[float]] = {}
@@ -209,38 +211,42 @@ def known_rates(place: Path) -> Rates:
         if run.published is not None:  # measured on someone else's hardware
             continue
         if run.state.startswith("finished") and run.rate is not None and run.num_parameters is not None:
-            rates.setdefault((run.num_parameters, _workers(run)), []).append(run.rate)
+            rates.setdefault((run.num_parameters, _count_workers(run)), []).append(run.rate)
     return rates
 
 
-def _workers(run: RunSummary) -> int:
+def _count_workers(run: RunSummary) -> int:
     return int(run.settings.get("topology.num_workers") or 1)
 
 
 def state_bytes(config: RunConfig, *, in_update: bool = False) -> int:
-    """Of a state: weights and moments of every worker, inside an update their gradients too."""
-    width = 8 if config.runtime.precision == "float64" else 4
+    """Estimate a checkpoint's size: every worker's weights and optimizer state, plus the gradients mid-update."""
+    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     values = (1 + MOMENTS.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
     if config.optim.name in ("muon", "normuon"):  # one momentum for the layers, AdamW for the embeddings
         values -= num_non_embedding(config.model)
-    return width * values * (num_workers(config.topology) or 1)
+    return bytes_per_value * values * (num_workers(config.topology) or 1)
 
 
 def kept_bytes(config: RunConfig) -> int:
-    """What a finished run keeps: final.pt and exports by its checkpoint policy, and the files of its dynamics."""
+    """Estimate a finished run's size: final.pt and epoch checkpoints (per its policy), plus the dynamics files."""
     training = config.training
-    exports = len(export_epochs(training, num_epochs=plan_of(config).num_epochs))
+    num_epoch_checkpoints = len(export_epochs(training, num_epochs=plan_of(config).num_epochs))
     workers = num_workers(config.topology) or 1
-    width = 8 if config.runtime.precision == "float64" else 4
-    weights = width * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
-    states = (training.checkpoint_policy != "none") * state_bytes(config) + exports * (state_bytes(config) + weights)
-    return states + dynamics_bytes(config)
+    bytes_per_value = 8 if config.runtime.precision == "float64" else 4
+    weights = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
+    checkpoint_bytes = (training.checkpoint_policy != "none") * state_bytes(config) + num_epoch_checkpoints * (
+        state_bytes(config) + weights
+    )
+    return checkpoint_bytes + dynamics_bytes(config)
 
 
 def dynamics_bytes(config: RunConfig) -> int:
-    """Files of gradients, updates and token losses; what else `dynamics` writes is small."""
+    """Estimate the size of the stored gradients, updates and token losses. Other `dynamics` output is negligible."""
     dynamics, updates = config.dynamics, range(1, plan_of(config).num_updates + 1)
-    excluded = sum(size for name, size in _parameter_sizes(config.model).items() if name in dynamics.files_without)
+    excluded = sum(
+        size for name, size in _count_parameter_elements(config.model).items() if name in dynamics.files_without
+    )
     stored = num_parameters(config.model) - excluded
     vector = (2 if dynamics.stored_dtype == "bfloat16" else 4) * stored
     losses = 2 * (config.data.fixed_tokens or 0)
@@ -248,7 +254,7 @@ def dynamics_bytes(config: RunConfig) -> int:
     return sum(size * sum(is_due(cadence, number) for number in updates) for cadence, size in files if cadence)
 
 
-def _parameter_sizes(model: ModelConfig) -> dict[str, int]:
+def _count_parameter_elements(model: ModelConfig) -> dict[str, int]:
     """Count the elements of each named parameter without building the model, which would import torch."""
     if isinstance(model, SpeedrunConfig):
         return {name: math.prod(shape) for name, shape in parameter_shapes(model).items()}
@@ -262,67 +268,77 @@ def _parameter_sizes(model: ModelConfig) -> dict[str, int]:
     return {"embedding.weight": model.vocab_size * width, **layers, "norm.weight": width}
 
 
-def data_faults(runs: Sequence[Planned]) -> list[str]:
-    """Why runs would find no tokens, as `open_data` tells it."""
+def check_data(runs: Sequence[Planned]) -> list[str]:
+    """Return the errors that `open_data` finds in the runs' token caches."""
     return open_data(runs)[1]
 
 
 def open_data(runs: Sequence[Planned]) -> tuple[list[Prepared | None], list[str]]:
-    """Look for the tokens of all runs that are not finished, and open them once for those that read them alike.
+    """Open the token caches of all unfinished runs. Runs with the same data settings share one open cache.
 
     Returns:
-        Plan and tokens of every run, None where it is finished or finds none; and one fault for each cache that will
-        not do, with the command that prepares it for the run that takes most of it.
+        Each run's plan and token cache (None if the run is finished or its cache is unusable), and one error per
+        unusable cache. The error includes the command that prepares the cache for the run that needs the most tokens.
     """
-    works: list[Prepared | None] = [None] * len(runs)
-    opened: dict[object, TokenCache] = {}
-    faults: dict[str, tuple[dict[str, object], str]] = {}
-    left = [number for number, run in enumerate(runs) if not is_done(run.config)]
-    for logging in dict.fromkeys(runs[number].config.logging for number in left):
+    prepared_runs: list[Prepared | None] = [None] * len(runs)
+    caches: dict[object, TokenCache] = {}
+    errors: dict[str, tuple[dict[str, object], str]] = {}
+    unfinished = [number for number, run in enumerate(runs) if not is_done(run.config)]
+    for logging in dict.fromkeys(runs[number].config.logging for number in unfinished):
         check_loggers(logging)
-    plans = {number: plan_of(runs[number].config) for number in left}
-    for number in sorted(left, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
+    plans = {number: plan_of(runs[number].config) for number in unfinished}
+    for number in sorted(unfinished, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
         config, plan = runs[number].config, plans[number]
-        place, need = config.data.cache_dir, (repr(config.data), config.model, plan.total_blocks)
+        cache_dir, cache_key = config.data.cache_dir, (repr(config.data), config.model, plan.total_blocks)
         try:
-            opened[need] = opened.get(need) or prepared(config, runs[number].overrides).cache
-            works[number] = Prepared(plan, opened[need])
+            caches[cache_key] = caches.get(cache_key) or prepared(config, runs[number].overrides).cache
+            prepared_runs[number] = Prepared(plan, caches[cache_key])
         except DataError as error:
             recipe = settings_of_kind(config, "recipe")
-            first, _ = faults.setdefault(place, (recipe, str(error)))
-            other = [key for key in differences(first, recipe) if key.startswith(CORPUS) and key not in READING]
-            if other:
-                key = "data.name" if "data.name" in other else other[0]
-                way = f"name one for each, such as data.cache_dir='{place}-${{{key}}}'"
-                faults[place] = first, f"data.cache_dir={place}: cannot hold the tokens of each {key} at once; {way}"
-    return works, [fault for _, fault in faults.values()]
+            first_recipe, _ = errors.setdefault(cache_dir, (recipe, str(error)))
+            conflicts = [
+                key
+                for key in differences(first_recipe, recipe)
+                if key.startswith(CACHE_KEY_PREFIXES) and key not in LOADER_KEYS
+            ]
+            if conflicts:
+                key = "data.name" if "data.name" in conflicts else conflicts[0]
+                hint = f"Use one cache per value, such as data.cache_dir='{cache_dir}-${{{key}}}'"
+                message = f"data.cache_dir={cache_dir}: one cache cannot serve several values of {key}. {hint}"
+                errors[cache_dir] = first_recipe, message
+    return prepared_runs, [message for _, message in errors.values()]
 
 
 def forecast_table(forecasts: Sequence[Forecast]) -> str:
-    """Jobs, size, targets, hours, disk and memory of each stage, and their sum."""
-    head = ("stage", "jobs", "parameters", "targets each", "targets/s", "time each", "time", "disk", "memory each")
-    rows = [head, *(_forecast_row(f) for f in forecasts)]
+    """Format a table of each stage's jobs, model size, targets, time, disk space and memory, with totals."""
+    header = ("stage", "jobs", "parameters", "targets/run", "targets/s", "time/run", "time", "disk", "memory/run")
+    rows = [header, *(_format_row(f) for f in forecasts)]
     hours = [f.hours for f in forecasts]
     total = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
     jobs = sum(f.num_jobs for f in forecasts)
     targets = sum(f.num_jobs * f.targets for f in forecasts)
     disk = formatting.memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
-        rows.append(("all", str(jobs), "", formatting.count(targets), "", "", _time(total), disk, ""))
+        rows.append(("all", str(jobs), "", formatting.count(targets), "", "", _format_hours(total), disk, ""))
     sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
     working = formatting.memory(max(f.working_bytes for f in forecasts))
     return (
         f"{aligned(rows)}\n"
-        f"rates: {sources}. Times are of training alone, one run after another.\n"
-        f"disk: what the runs leave; a run that goes on takes up to {working} more. memory: tensors of training on "
-        f"{forecasts[0].device}, within a third."
+        f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
+        f"disk: finished runs; a run needs up to {working} more while it trains. memory: training tensors on "
+        f"{forecasts[0].device}, accurate to within a third."
     )
 
 
-def _forecast_row(f: Forecast) -> tuple[str, ...]:
-    each, workers = f.hours_of_a_run, "" if f.num_workers == 1 else f" x {f.num_workers}"
+def _format_row(f: Forecast) -> tuple[str, ...]:
+    per_run, workers = f.hours_of_a_run, "" if f.num_workers == 1 else f" x {f.num_workers}"
     size = f"{formatting.count(f.num_parameters)}{workers}"
-    costs = (_time(each), _time(f.hours), formatting.memory(f.disk_bytes), formatting.memory(f.memory_bytes))
+    costs = (
+        _format_hours(per_run),
+        _format_hours(f.hours),
+        formatting.memory(f.disk_bytes),
+        formatting.memory(f.memory_bytes),
+    )
     return (f.stage, str(f.num_jobs), size, formatting.count(f.targets), _format_rate(f.rate), *costs)
 
 
@@ -330,5 +346,5 @@ def _format_rate(rate: float | None) -> str:
     return "unknown" if rate is None else formatting.count(rate)
 
 
-def _time(hours: float | None) -> str:
+def _format_hours(hours: float | None) -> str:
     return "unknown" if hours is None else duration(3600 * hours)

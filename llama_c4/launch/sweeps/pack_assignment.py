@@ -1,4 +1,4 @@
-"""Dealing the runs of a sweep out to packs that fit into memory."""
+"""Group the runs of a sweep into packs that fit in memory."""
 
 from __future__ import annotations
 
@@ -12,54 +12,54 @@ from llama_c4.config.workers import num_workers
 from llama_c4.run.estimate import memory_bytes, plan_of
 from llama_c4.runtime.child_process import in_own_process
 
-if TYPE_CHECKING:  # it imports torch, which the processes that are started here import for themselves
+if TYPE_CHECKING:  # it imports torch, which only the child processes need
     from llama_c4.run.packed_runs import PackedRun
 
-Share = Callable[[RunConfig], float | None]
-"""Configuration of a pack → part of the memory that it takes; None where that cannot be told."""
+MemoryFraction = Callable[[RunConfig], float | None]
+"""Maps a pack's config to the fraction of device memory that it needs, or None if that is unknown."""
 
-SURE = 0.5
-"""Estimates are within a third: below this part of the memory a pack fits without a trial."""
-FULL = 0.9
-"""More than this part of the memory is not taken, as caches and other processes need some."""
+SAFE_FRACTION = 0.5
+"""A pack estimated below this fraction fits without a measurement, since estimates are accurate to within a third."""
+MAX_FRACTION = 0.9
+"""The largest fraction that a pack may use, leaving room for caches and other processes."""
 
 
 def plan_packs(
-    jobs: Sequence[PackedRun], *, share: Share | None = None, trial: Share | None = None
+    jobs: Sequence[PackedRun], *, share: MemoryFraction | None = None, trial: MemoryFraction | None = None
 ) -> list[list[PackedRun]]:
-    """Runs that can share a process, as many together as fit; the order within a pack is that of the jobs.
+    """Group compatible runs into packs that fit in memory, keeping the order of the jobs within each pack.
 
-    A pack that is estimated at more than half of the memory makes one update in a process of its own first. One that
-    does not fit is halved.
+    A pack that is estimated at more than half of the memory first runs one trial update in a child process. A pack that
+    does not fit is split in half.
 
     Args:
-        share: Estimates a pack; None does it for this machine, in a process of its own, as torch is set up by it.
-        trial: Measures a pack; None tries it on this machine, in a process of its own.
+        share: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
+        trial: Measures a pack's memory. By default this runs in a child process on this machine.
     """
     share, trial = share or partial(in_own_process, estimated_share), trial or partial(in_own_process, measured_share)
-    alike: dict[str, list[PackedRun]] = {}
+    groups: dict[str, list[PackedRun]] = {}
     for job in jobs:
-        alike.setdefault(pack_key(job.config) or job.label, []).append(job)
-    return [pack for together in alike.values() for pack in _fitting(together, share, trial)]
+        groups.setdefault(pack_key(job.config) or job.label, []).append(job)
+    return [pack for group in groups.values() for pack in _split_to_fit(group, share, trial)]
 
 
-def _fitting(jobs: list[PackedRun], share: Share, trial: Share) -> list[list[PackedRun]]:
-    if len(jobs) == 1 or _fits(pack_config([job.config for job in jobs]), share, trial):
+def _split_to_fit(jobs: list[PackedRun], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackedRun]]:
+    if len(jobs) == 1 or _fits(pack_config([job.config for job in jobs]), estimate, measure):
         return [jobs]
     middle = (len(jobs) + 1) // 2
-    return [*_fitting(jobs[:middle], share, trial), *_fitting(jobs[middle:], share, trial)]
+    return [*_split_to_fit(jobs[:middle], estimate, measure), *_split_to_fit(jobs[middle:], estimate, measure)]
 
 
-def _fits(config: RunConfig, share: Share, trial: Share) -> bool:
-    expected = share(config)
-    if expected is None or expected <= SURE:
+def _fits(config: RunConfig, estimate: MemoryFraction, measure: MemoryFraction) -> bool:
+    expected = estimate(config)
+    if expected is None or expected <= SAFE_FRACTION:
         return True
-    measured = trial(config) if expected <= 1 else None
-    return measured is not None and measured <= FULL
+    measured = measure(config) if expected <= 1 else None
+    return measured is not None and measured <= MAX_FRACTION
 
 
 def estimated_share(config: RunConfig) -> float | None:
-    """From the sizes alone."""
+    """Estimate the fraction of device memory that a pack needs from its tensor sizes."""
     from llama_c4.run.memory_fit import resolve_auto
     from llama_c4.runtime.device_and_precision import build_runtime
     from llama_c4.runtime.hardware.memory import total_memory_bytes
@@ -70,7 +70,7 @@ def estimated_share(config: RunConfig) -> float | None:
 
 
 def measured_share(config: RunConfig) -> float | None:
-    """By one full update on random tokens; None where the device has not enough."""
+    """Measure the fraction of device memory with one full update on random tokens; None if it runs out of memory."""
     import torch
 
     from llama_c4.data.batch import Batch

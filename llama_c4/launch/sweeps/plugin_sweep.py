@@ -31,8 +31,11 @@ from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.sweep import Job
 from llama_c4.launch.search.sweeper_config import check_plugin
 from llama_c4.launch.sweeps.basic_sweep import Train, try_job
+from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, EXITS_OF_STOPPED, SIGNALS, StopRequest
+
+logger = get_logger(__name__)
 
 JOBLIB_LAUNCHER = "hydra_plugins.hydra_joblib_launcher.joblib_launcher.JoblibLauncher"
 
@@ -76,7 +79,7 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]
             if not stop_codes:
                 raise TrainingError(
                     f"{config.hydra.launcher._target_} failed: {type(error).__name__}: {error}\n"
-                    "Check hydra.launcher; the same command resumes the sweep."
+                    "Check hydra.launcher, then run the same command to resume."
                 ) from error
         finally:
             Singleton._instances[HydraConfig] = hydra_config
@@ -87,7 +90,7 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]
     ]
     stop_codes += [code for code, _ in outcomes if code in EXITS_OF_STOPPED]
     if stop_codes:
-        print("the sweep was stopped; the same command resumes it", file=sys.stderr)
+        logger.error("the sweep was stopped; run the same command to resume")
         return stop_codes[0], failed
     return (1 if failed else 0), failed
 
@@ -136,7 +139,7 @@ class _Task:
         if self._stop_code:
             return self._stop_code, "not started"
         job, hydra_job = self._jobs[placeholder.job]
-        print(f"[{job.number + 1}/{len(self._jobs)}] job {job.hydra_job_num}: {job.label}", flush=True)
+        logger.info(f"[{job.number + 1}/{len(self._jobs)}] job {job.hydra_job_num}: {job.label}")
         code, reason = try_job(hydra_job, partial(self._train, job.config, None))
         sys.stdout.flush()
         if code in EXITS_OF_STOPPED:

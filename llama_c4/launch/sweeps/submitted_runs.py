@@ -5,7 +5,6 @@ Every output directory of a sweep has the sweep's folder, or a link to it, in `s
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -23,16 +22,19 @@ from llama_c4.launch.paths import MANIFEST, SlotPlace, read_record
 from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.launch.stages import DONE, SlotStatus
+from llama_c4.log import get_logger
 from llama_c4.run.data_checks import is_done
 from llama_c4.run.hydra.job import read_loss
 from llama_c4.runtime.atomic_io import read_json
+
+logger = get_logger(__name__)
 
 STAGE = "sweep"
 
 
 @dataclass(frozen=True)
 class SubmittedRun:
-    """A job of this command and the slot that has its run. An inactive slot has finished or diverged."""
+    """A job of this command, and the sweep folder and slot that own its run. An inactive run finished or diverged."""
 
     job: Job
     folder: Path
@@ -55,29 +57,29 @@ def read_planned_runs(folder: Path) -> list[dict[str, str]]:
     raise CheckpointError(f"{path}: expected a list of runs. Restore the file, or remove {folder} once its jobs end.")
 
 
-def find_submitted(jobs: Sequence[Job], own_folder: Path, *, on: str) -> list[SubmittedRun]:
-    """Find the jobs that any sweep has queued or running, or that a sweep on the back end `on` has completed.
+def find_submitted(jobs: Sequence[Job], current_folder: Path, *, on: str) -> list[SubmittedRun]:
+    """Find the jobs that any sweep has queued or running, or that a sweep on the launcher `on` has completed.
 
     Raises:
         ConfigError: A queued or running job will train another recipe in one of the run folders.
-        SchedulerError: SLURM does not answer.
+        SchedulerError: SLURM did not respond.
     """
-    folders = {own_folder.resolve(): own_folder}
+    folders = {current_folder.resolve(): current_folder}
     for directory in list_sweep_dirs(jobs):
         for folder in sorted(manifest.parent for manifest in directory.glob(f"*/{MANIFEST}")):
             folders.setdefault(folder.resolve(), folder.resolve() if folder.is_symlink() else folder)
     by_run = {run_folder(job.config).resolve(): job for job in jobs}
-    found: dict[int, SubmittedRun] = {}
+    by_job_number: dict[int, SubmittedRun] = {}
     for folder in folders.values():
         try:
             for run in _match_slots(folder, by_run, on):
-                if run.job.number not in found or run.is_active > found[run.job.number].is_active:
-                    found[run.job.number] = run
+                if run.job.number not in by_job_number or run.is_active > by_job_number[run.job.number].is_active:
+                    by_job_number[run.job.number] = run
         except CheckpointError as error:  # one corrupt folder must not block every later sweep
-            if folder == own_folder:
+            if folder == current_folder:
                 raise
-            print(f"warning: cannot check {folder} for queued runs: {error}", file=sys.stderr)
-    return list(found.values())
+            logger.warning(f"cannot check {folder} for queued runs: {error}")
+    return list(by_job_number.values())
 
 
 def _match_slots(folder: Path, by_run: dict[Path, Job], on: str) -> Iterator[SubmittedRun]:
@@ -114,10 +116,10 @@ def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
             if slots & cluster.find_active(folder, last.as_stage):
                 last_active = time.monotonic()
             else:
-                found = [status for status in cluster.statuses(folder, [last.as_stage]) if status.slot in slots]
+                statuses = [status for status in cluster.statuses(folder, [last.as_stage]) if status.slot in slots]
                 is_overdue = time.monotonic() - last_active > slurm.PATIENCE_SECONDS  # accounting lags the queue
-                if is_overdue or all(status.state != "unknown" for status in found):
+                if is_overdue or all(status.state != "unknown" for status in statuses):
                     # A local slot stays pending if its driver has died.
-                    return [replace(s, state="stopped") if s.state == "pending" else s for s in found]
+                    return [replace(s, state="stopped") if s.state == "pending" else s for s in statuses]
         time.sleep(pause)
         pause = min(slurm.LAST_POLL_SECONDS, pause * 1.2)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,12 +29,15 @@ from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import open_data
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
 from llama_c4.launch.sweeps.widen_grid import Widening, split_widen, widening_of, wider
+from llama_c4.log import get_logger
 from llama_c4.run.data_checks import Prepared
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra.job import check_job_settings, load_callbacks
 from llama_c4.run.hydra.job_logging import configure_logging
 from llama_c4.run.hydra.settings import read_logging
 from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+
+logger = get_logger(__name__)
 
 LAUNCHERS = ("basic", "packed")
 """The launchers that train in this process."""
@@ -47,10 +49,10 @@ class Sweep:
 
     Attributes:
         launcher: One of `LAUNCHERS` or `CLUSTERS`; None for a third-party launcher.
-        launch: The jobs' resources, if the launcher is a cluster.
+        launch: The jobs' resources, if the launcher has a job queue.
         jobs: A grid's jobs. For a search, one stand-in per trial, for estimates only.
         config: The full Hydra config without the swept values.
-        widening: How the grid may be extended.
+        widening: The key and limit for extending the grid, if `widen` is set.
         search: The search, if `hydra/sweeper` selects a sweeper plugin.
     """
 
@@ -109,14 +111,14 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
     the others continue; a job that a signal stopped ends the sweep.
 
     Args:
-        overrides: As typed.
+        overrides: The command-line overrides.
         train: Trains one job with the basic launcher or a third-party launcher.
     Returns:
         0, 1 if a job failed, or the exit code of a stopped job.
     Raises:
-        ConfigError: As `read_sweep`, or a token cache is missing.
+        ConfigError: `read_sweep` rejected the sweep, or a token cache is missing.
         TrainingError: A search or a third-party launcher failed.
-        SystemExit: A signal stopped a job in this process, or as `Search.run`.
+        SystemExit: A signal stopped a job in this process, or a search stopped or detached (see `Search.run`).
     """
     sweep = read_sweep(overrides)
     config = sweep.config
@@ -133,21 +135,25 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
 
 
 def _run_grid(sweep: Sweep, train: Train) -> int:
-    print(f"sweep of {counted(len(sweep.jobs), 'job')}; a run that is finished already is skipped", flush=True)
+    logger.info(f"sweep of {counted(len(sweep.jobs), 'job')}; runs that are already finished are skipped")
     code, failed = _run_in_batches(sweep, sweep.jobs, train)
     jobs, widening = list(sweep.jobs), sweep.widening
-    left = widening.times if widening else 0
-    while widening and code not in EXITS_OF_STOPPED and (more := wider(jobs, widening.key, may_grow=left > 0)):
+    rounds_left = widening.times if widening else 0
+    while (
+        widening
+        and code not in EXITS_OF_STOPPED
+        and (new_overrides := wider(jobs, widening.key, may_grow=rounds_left > 0))
+    ):
         try:
-            new = plan_jobs(more, check=check_job, earlier=jobs)
+            new_jobs = plan_jobs(new_overrides, check=check_job, earlier=jobs)
         except ConfigError as error:
-            print(f"the grid ends here, since such runs are refused: {error}", file=sys.stderr)
+            logger.error(f"cannot extend the grid, because the new runs are invalid: {error}")
             break
-        new_code, new_failed = _run_in_batches(sweep, new, train)
-        code, failed, left = new_code or code, failed + new_failed, left - 1
-        jobs += new
+        new_code, new_failed = _run_in_batches(sweep, new_jobs, train)
+        code, failed, rounds_left = new_code or code, failed + new_failed, rounds_left - 1
+        jobs += new_jobs
     if failed:
-        print(f"{len(failed)} of {len(jobs)} jobs failed:", *failed, sep="\n  ", file=sys.stderr)
+        logger.error("\n  ".join([f"{len(failed)} of {len(jobs)} jobs failed:", *failed]))
     return code
 
 
@@ -171,18 +177,18 @@ def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, li
     logging.getLogger("hydra").info("Launching %s", counted(len(jobs), "job"))
     if sweep.launcher is not None and sweep.launch is not None:
         return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
-    works = _open_caches(jobs)
+    prepared_runs = _open_caches(jobs)
     if sweep.launcher is None:
         return run_plugin_sweep(jobs, train)
     if sweep.launcher == "packed":
         from llama_c4.launch.sweeps.packed_sweep import run_packed_sweep
 
-        return run_packed_sweep(jobs, works)
-    return run_basic_sweep(jobs, works, train)
+        return run_packed_sweep(jobs, prepared_runs)
+    return run_basic_sweep(jobs, prepared_runs, train)
 
 
 def _open_caches(jobs: Sequence[Job]) -> list[Prepared | None]:
-    works, errors = open_data(jobs)
+    prepared_runs, errors = open_data(jobs)
     if errors:
         raise ConfigError(*errors)
-    return works
+    return prepared_runs

@@ -1,7 +1,6 @@
-"""`widen=N` beside -m: where the optimum of a sweep may lie outside its grid, the grid grows there, at most N times.
+"""`widen=N` in a sweep: extend the grid, at most N times, where the optimum may be outside it.
 
-What is added follows from the losses alone, so a command that was killed, or that left its jobs to a cluster, goes on
-where it was when it is typed again.
+The new points depend only on the losses, so running the same command again resumes a killed or detached sweep.
 """
 
 from __future__ import annotations
@@ -15,22 +14,25 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import counted
 from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
+from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.results.final_losses import final_loss
 from llama_c4.results.run_summary import SEED, RunSummary, read_run
 from llama_c4.studies.optima import optima
 from llama_c4.studies.optima_output import format_optimum
 
+logger = get_logger(__name__)
+
 LR = "optim.lr"
 
 
 @dataclass(frozen=True)
 class Widening:
-    """A grid that may grow.
+    """The rule for extending a grid.
 
     Attributes:
         key: The setting that gets new values.
-        times: How often at most.
+        times: Maximum number of extensions.
     """
 
     key: str
@@ -38,44 +40,46 @@ class Widening:
 
 
 def split_widen(overrides: Sequence[str]) -> tuple[str | None, list[str]]:
-    """What `widen=N` says, None where it is not typed, and the other overrides."""
-    typed = [word.partition("=")[2] for word in overrides if word.startswith(f"{WIDEN}=")]
-    return typed[-1] if typed else None, [word for word in overrides if not word.startswith(f"{WIDEN}=")]
+    """Return the value of the `widen=N` override (None if absent) and the other overrides."""
+    values = [override.partition("=")[2] for override in overrides if override.startswith(f"{WIDEN}=")]
+    return values[-1] if values else None, [override for override in overrides if not override.startswith(f"{WIDEN}=")]
 
 
-def widening_of(typed: str | None, jobs: Sequence[Job]) -> Widening | None:
-    """The learning rate where it varies, else the only number that does; None where no grid may grow.
+def widening_of(override_value: str | None, jobs: Sequence[Job]) -> Widening | None:
+    """Choose the key to extend: the learning rate if it is swept, else the only swept numeric key. Return None if off.
 
     Args:
-        typed: Goes before what a file of the sweep says.
+        override_value: The command line's value of `widen`, which takes precedence over the sweep file's.
     Raises:
-        ConfigError: It is no whole number, no such setting varies, or the runs will have no loss to judge by.
+        ConfigError: The value is not an integer, no suitable key is swept, or the runs have no final loss.
     """
-    said = widen_of(jobs[0].overrides) if typed is None else typed
-    if said is None or str(said) == "0":
+    times = widen_of(jobs[0].overrides) if override_value is None else override_value
+    if times is None or str(times) == "0":
         return None
-    word = f"{WIDEN}={said}"
-    if not str(said).isdecimal():
-        raise ConfigError(f"{word}: is no whole number; type how often the grid may grow, such as {WIDEN}=3")
-    numbers = [key for key in _varying(jobs) if key != SEED]
-    if LR not in numbers and len(numbers) != 1:
-        others = f"of {' and '.join(numbers)} it could be any" if numbers else "no number above 0 varies"
-        raise ConfigError(f"{word}: lets the grid of one number grow, and {others}; sweep one, such as {LR}=2e-3,4e-3")
+    setting = f"{WIDEN}={times}"
+    if not str(times).isdecimal():
+        raise ConfigError(f"{setting}: expected the maximum number of grid extensions, such as {WIDEN}=3.")
+    keys = [key for key in _list_swept_numeric_keys(jobs) if key != SEED]
+    if LR not in keys and len(keys) != 1:
+        problem = f"{' and '.join(keys)} are swept" if keys else "no positive number is swept"
+        raise ConfigError(
+            f"{setting}: needs one numeric key to extend, but {problem}. Sweep one, such as {LR}=2e-3,4e-3."
+        )
     if not all(job.config.evaluation.full_at_end for job in jobs):
-        raise ConfigError(f"{word}: needs the final loss of every run; set evaluation.full_at_end=true")
-    return Widening(LR if LR in numbers else numbers[0], int(str(said)))
+        raise ConfigError(f"{setting}: needs the final loss of every run. Set evaluation.full_at_end=true.")
+    return Widening(LR if LR in keys else keys[0], int(str(times)))
 
 
-def _varying(jobs: Sequence[Job]) -> list[str]:
-    """Keys that have several numbers above zero."""
+def _list_swept_numeric_keys(jobs: Sequence[Job]) -> list[str]:
+    """List the keys that are swept over several non-negative numbers."""
     values: dict[str, set[str]] = {}
-    for word in (word for job in jobs for word in job.overrides):
-        key, _, value = word.lstrip("+").partition("=")
+    for override in (override for job in jobs for override in job.overrides):
+        key, _, value = override.lstrip("+").partition("=")
         values.setdefault(key, set()).add(value)
-    return [key for key, own in values.items() if len(own) > 1 and all(map(_is_positive, own))]
+    return [key for key, swept in values.items() if len(swept) > 1 and all(map(_is_non_negative, swept))]
 
 
-def _is_positive(text: str) -> bool:
+def _is_non_negative(text: str) -> bool:
     try:
         return float(text) >= 0
     except ValueError:
@@ -83,38 +87,38 @@ def _is_positive(text: str) -> bool:
 
 
 def wider(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
-    """Print the optimum of each response, and return the overrides of the jobs that extend its grid.
+    """Print the optimum of each response curve, and return the overrides of the jobs that extend its grid.
 
     Args:
-        jobs: All of the sweep so far.
-        may_grow: Whether it may grow once more; otherwise the lines say where it ends too early.
+        jobs: All jobs of the sweep so far.
+        may_grow: If False, only print the optima, which show where the grid is still too narrow.
     """
-    found = [run for run in map(_run_of, jobs) if run is not None]
-    if len(found) < len(jobs):
-        lacking = counted(len(jobs) - len(found), "run")
-        print(f"{WIDEN}: {lacking} without a final loss; the same command goes on once they have one", flush=True)
+    runs = [run for run in map(_read_finished_run, jobs) if run is not None]
+    if len(runs) < len(jobs):
+        missing = counted(len(jobs) - len(runs), "run")
+        logger.info(f"{WIDEN}: {missing} without a final loss; run the same command to resume once they have one")
         return []
-    judged, more = optima(found, key), list[list[str]]()
-    for one in judged.responses:
-        best = {run.path for run in one.runs}
-        cell = [job for job, run in zip(jobs, found, strict=True) if run.path in best]
-        new = [_with_value(job, key, value) for value in one.beyond for job in cell] if may_grow else []
-        where = f"{key} ({formatting.printable(one.others)})" if one.others else key
-        added = f"; {counted(len(new), 'more job')} with {', '.join(map(str, one.beyond))}" if new else ""
-        print(f"{where}: optimum {format_optimum(one)}{added}", flush=True)
-        more += new
-    return more
+    analysis, new_overrides = optima(runs, key), list[list[str]]()
+    for response in analysis.responses:
+        best = {run.path for run in response.runs}
+        cell = [job for job, run in zip(jobs, runs, strict=True) if run.path in best]
+        new = [_replace_value(job, key, value) for value in response.beyond for job in cell] if may_grow else []
+        label = f"{key} ({formatting.printable(response.others)})" if response.others else key
+        added = f"; {counted(len(new), 'more job')} with {', '.join(map(str, response.beyond))}" if new else ""
+        print(f"{label}: optimum {format_optimum(response)}{added}", flush=True)
+        new_overrides += new
+    return new_overrides
 
 
-def _run_of(job: Job) -> RunSummary | None:
-    """The run of a job where it has a final loss, or diverged."""
+def _read_finished_run(job: Job) -> RunSummary | None:
+    """Read a job's run if it has a final loss or diverged; otherwise return None."""
     folder = run_folder(job.config)
     run = read_run(folder) if (folder / "config.yaml").is_file() else None
     return None if run is None or final_loss(run) is None else run
 
 
-def _with_value(job: Job, key: str, value: float) -> list[str]:
+def _replace_value(job: Job, key: str, value: float) -> list[str]:
     return [
-        f"{word.partition('=')[0]}={value}" if word.lstrip("+").startswith(f"{key}=") else word
-        for word in job.overrides
+        f"{override.partition('=')[0]}={value}" if override.lstrip("+").startswith(f"{key}=") else override
+        for override in job.overrides
     ]

@@ -55,7 +55,7 @@ class Objective:
 def _without_data(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
-    monkeypatch.setattr("llama_c4.launch.search.search.data_faults", lambda jobs: [])
+    monkeypatch.setattr("llama_c4.launch.search.search.check_data", lambda jobs: [])
 
 
 def search(train, trials, *overrides):
@@ -183,7 +183,7 @@ def test_invalid_points_are_skipped(capsys):
 
 
 @pytest.mark.parametrize("name", ["demo", "wd${optim.weight_decay}", "lr${optim.lr}"])
-def test_every_trial_gets_its_own_folder(name):
+def test_every_trial_gets_a_separate_folder(name):
     train, overrides = Objective(), [LR, "optim.weight_decay=0,0.1", f"run.name={name}"]
     assert search(train, 3, *overrides) == search(train, 3, *overrides) == 0
     names = [config.run.name for config in train.configs]

@@ -212,7 +212,7 @@ def test_settings_win_over_sbatch_variables_and_dependencies_combine(fake, monke
 
 
 def test_checks_before_submission_use_the_typed_names(fake, capsys):
-    (error,) = SlurmCluster().refusals([build_stage(read("timeout_min=1", "max_num_timeout=0"))])
+    (error,) = SlurmCluster().check_stages([build_stage(read("timeout_min=1", "max_num_timeout=0"))])
     assert "hydra.launcher.timeout_min=1" in error and "hydra.launcher.signal_delay_s=120" in error
     assert "hydra.launcher.max_num_timeout=0" in capsys.readouterr().err
     Path("file").touch()
@@ -268,7 +268,7 @@ def test_random_settings_are_rejected_or_survive_storage_as_single_line_options(
         try:
             resources = build_resources("slurm", merge_layers(*layers))
         except ConfigError as error:
-            assert all(fault.startswith("x.") for fault in error.faults)
+            assert all(message.startswith("x.") for message in error.faults)
             continue
         accepted += 1
         stored = build_resources("slurm", read_layer("slurm", dump_layer(merge_layers(*layers)), "x."))

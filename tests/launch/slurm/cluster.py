@@ -1,18 +1,18 @@
-"""A real SLURM of two nodes for tests, on loopback: munged, mariadbd, slurmdbd, slurmctld, two slurmd, in one folder.
+"""A real two-node SLURM cluster on loopback: munged, mariadbd, slurmdbd, slurmctld and two slurmd, in one folder.
 
-Needs root, no systemd, and the packages `PACKAGES` of Debian 12 or 13, which allow several nodes on one machine. Each
-of them pretends to have twelve cores and two GPUs. Only processes that were started here are ended, by their pids.
+It needs root, no systemd, and the `PACKAGES` of Debian 12 or 13, which allow several nodes on one machine. Each node
+advertises twelve cores and two GPUs. Only processes that were started here are killed, by pid.
 
-| partition | its jobs, when `main` needs their place |
+| partition | its jobs, when preempted by `main` |
 |---|---|
-| `main` | stay: they are never preempted |
-| `low` | get their own signal and a minute, and go back into the queue |
-| `lowhard` | end at once, and go back into the queue |
-| `cancel` | get their own signal and a minute, and are cancelled |
-| `cancelhard` | are cancelled at once |
+| `main` | are never preempted |
+| `low` | get their stop signal and a minute of grace, and are requeued |
+| `lowhard` | are killed immediately and requeued |
+| `cancel` | get their stop signal and a minute of grace, and are cancelled |
+| `cancelhard` | are cancelled immediately |
 
-    python -m tests.launch.slurm.cluster up|down        for a session by hand, one for each checkout; prints what to
-                                                        export for clients
+    python -m tests.launch.slurm.cluster up|down        start or stop this checkout's cluster for manual use; `up`
+                                                        prints the variable that clients need
 """
 
 from __future__ import annotations
@@ -60,25 +60,26 @@ DAEMONS = ("slurmctld", ANOTHER, "slurmdbd", "mariadbd", "munged")
 
 
 class CannotStart(Exception):
-    """Why there is no SLURM here."""
+    """SLURM cannot be started on this machine."""
 
 
 class TestCluster:
-    """The daemons in a folder. Unix sockets lie in it, so its path is to be short.
+    """The daemons of one cluster. Its folder holds Unix sockets, so the path must be short.
 
     Attributes:
-        nodes: Their names.
-        environment: What clients need.
+        nodes: The node names.
+        environment: The environment variables that clients need.
     """
 
     __test__ = False
 
     def __init__(self, folder: Path, *, port: int, accounts: bool = True) -> None:
-        """
+        """Describe a cluster without starting it.
+
         Args:
-            folder: To be made.
-            port: Of the controller, one of `PORTS`.
-            accounts: Whether the cluster keeps any; without them sacct knows no job.
+            folder: The folder to create.
+            port: The controller's port, one of `PORTS`.
+            accounts: Enable accounting. Without it, sacct lists no jobs.
         """
         self.nodes = node_names(port)
         self.environment = {"SLURM_CONF": str(folder / "etc" / "slurm.conf")}
@@ -86,7 +87,7 @@ class TestCluster:
         self._daemons = Daemons(folder, self.environment)
 
     def start(self) -> None:
-        """Bring everything up; what runs already stays.
+        """Start all daemons that are not running yet.
 
         Raises:
             CannotStart: A program is missing, or a daemon does not come up.
@@ -105,14 +106,14 @@ class TestCluster:
         self._start_nodes(*self.nodes)
 
     def start_another(self) -> None:
-        """A second cluster of the site: a controller whose nodes are down, so that its jobs wait."""
+        """Start a second cluster of the site, whose nodes are down so that its jobs stay pending."""
         self.run("sacctmgr", "-i", "-Q", "add", "cluster", ANOTHER)
         self._daemons.spawn(ANOTHER, "slurmctld", "-D", "-f", str(self._folder / "etc" / f"{ANOTHER}.conf"))
         client = ("scontrol", f"--clusters={ANOTHER}", "show", "config")
         self._wait(ANOTHER, self._port + ANOTHER_CONTROLLER, *client)
 
     def stop(self) -> None:
-        """End the daemons and all jobs; none needs time to save what is removed here."""
+        """Kill the daemons and all jobs, and remove the folder."""
         jobs = self._jobs() if self._daemons.is_alive("slurmctld") else []
         for name in (*self.nodes, *DAEMONS):
             self._daemons.kill(name)
@@ -121,28 +122,28 @@ class TestCluster:
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def run(self, *command: str, seconds: float = 60) -> subprocess.CompletedProcess[str]:
-        """A client command; one that hangs has failed."""
+        """Run a client command. A timeout counts as a failure."""
         environment = {**os.environ, **self.environment}
         try:
             return subprocess.run(command, capture_output=True, text=True, timeout=seconds, env=environment)
         except subprocess.TimeoutExpired:
             return subprocess.CompletedProcess(command, 124, "", "no answer")
 
-    # --- what happens to clusters -------------------------------------------------------------------------------------
+    # --- simulated cluster events -------------------------------------------------------------------------------------
 
-    def change(self, *words: str) -> None:
-        """Tell scontrol, which must obey."""
-        done = self.run("scontrol", *words)
-        assert done.returncode == 0, done.stderr
+    def change(self, *args: str) -> None:
+        """Run scontrol and assert that it succeeds."""
+        process = self.run("scontrol", *args)
+        assert process.returncode == 0, process.stderr
 
     def preempt(self) -> None:
-        """A short job of `main` needs all nodes; returns when it has ended."""
+        """Preempt all jobs with a short job in `main` that needs every node, and wait for it."""
         whole = ("--partition=main", f"--nodes={len(self.nodes)}", "--ntasks-per-node=1", f"--cpus-per-task={CPUS}")
-        done = self.run("srun", *whole, "true", seconds=240)
-        assert done.returncode == 0, done.stderr
+        process = self.run("srun", *whole, "true", seconds=240)
+        assert process.returncode == 0, process.stderr
 
     def lose(self, *nodes: str) -> None:
-        """Nodes die as without power: nothing on them says goodbye. Then they come back."""
+        """Kill nodes without warning, as in a power failure, and then restart them."""
         names, jobs = ",".join(nodes), self._jobs(*nodes)
         for node in nodes:
             self._daemons.kill(node)
@@ -152,7 +153,7 @@ class TestCluster:
 
     @contextlib.contextmanager
     def drained(self, *nodes: str) -> Iterator[None]:
-        """Nodes, all where none is named, that end what they run and take nothing new."""
+        """Drain nodes (default: all), so that they finish their jobs and accept no new ones."""
         names = f"nodename={','.join(nodes or self.nodes)}"
         self.change("update", names, "state=drain", "reason=test")
         try:
@@ -162,7 +163,7 @@ class TestCluster:
 
     @contextlib.contextmanager
     def maintained(self) -> Iterator[None]:
-        """All nodes are reserved for a maintenance that has begun."""
+        """Reserve all nodes for a maintenance that has already begun."""
         when = ("starttime=now", "duration=60", "user=root", "flags=maint,ignore_jobs", "nodes=ALL")
         self.change("create", "reservation=maintenance", *when)
         try:
@@ -170,10 +171,10 @@ class TestCluster:
         finally:
             self.change("delete", "reservation=maintenance")
 
-    # --- parts --------------------------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------------------------
 
     def _jobs(self, *nodes: str) -> list[str]:
-        """The numbers of jobs that are in the queue, or on some nodes."""
+        """List the ids of all queued jobs, or of the jobs on the given nodes."""
         where = [f"--nodelist={','.join(nodes)}"] if nodes else []
         return self.run("squeue", "--noheader", "--format=%A", *where).stdout.split()
 
@@ -183,18 +184,18 @@ class TestCluster:
             key.touch(mode=0o600)
             key.write_bytes(secrets.token_bytes(1024))
             key.chmod(0o400)
-        own = [f"--pid-file={self._folder}/run/munged.own-pid", f"--seed-file={self._folder}/munge/seed"]
+        state_files = [f"--pid-file={self._folder}/run/munged.own-pid", f"--seed-file={self._folder}/munge/seed"]
         files = [f"--key-file={key}", f"--socket={munge_socket}", f"--log-file={self._folder}/log/munged.log"]
-        self._daemons.spawn("munged", "munged", "--foreground", "--num-threads=2", *files, *own)
+        self._daemons.spawn("munged", "munged", "--foreground", "--num-threads=2", *files, *state_files)
         self._wait("munged", None, "munge", "-n", "-S", str(munge_socket))
 
     def _start_accounts(self) -> None:
         defaults, port = f"--defaults-file={self._folder}/etc/my.cnf", self._port + DATABASE
         if not (self._folder / "mysql" / "mysql").exists():
-            more = ("--user=root", "--auth-root-authentication-method=normal", "--skip-test-db")
-            done = self.run("mariadb-install-db", defaults, *more, seconds=300)
-            if done.returncode:
-                raise CannotStart(f"mariadb-install-db failed: {done.stdout}{done.stderr}")
+            options = ("--user=root", "--auth-root-authentication-method=normal", "--skip-test-db")
+            process = self.run("mariadb-install-db", defaults, *options, seconds=300)
+            if process.returncode:
+                raise CannotStart(f"mariadb-install-db failed: {process.stdout}{process.stderr}")
         self._daemons.spawn("mariadbd", "mariadbd", defaults)
         client = ("mariadb", "--no-defaults", "-h127.0.0.1", f"-P{port}", "-uslurm", "-pslurm")
         self._wait("mariadbd", port, *client, "-e", "use slurm_acct_db")
@@ -216,20 +217,19 @@ class TestCluster:
         return state.startswith(("idle", "mix", "alloc", "comp"))
 
     def _wait(self, name: str, port: int | None, *client: str) -> None:
-        """Until a client of a daemon succeeds. It is not asked before the port is there, as many wait long for it."""
+        """Wait until a daemon's client succeeds. Check the port first, as many clients retry for long."""
         self._wait_until(name, lambda: (port is None or _is_taken(port)) and self.run(*client).returncode == 0)
 
     def _wait_until(self, name: str, is_up: Callable[[], bool]) -> None:
-        """Until a daemon is up; one that has ended never will be."""
+        """Wait until a daemon is up, and fail early if it exits."""
         is_alive = self._daemons.is_alive
         if not (poll(300, lambda: not is_alive(name) or is_up()) and is_alive(name)):
-            raise CannotStart(f"{name} did not come up; its last words:\n{self._daemons.last_words(name)}")
+            raise CannotStart(f"{name} did not come up; the end of its log:\n{self._daemons.last_words(name)}")
 
 
 @contextlib.contextmanager
 def free_ports() -> Iterator[int]:
-    """The first of `PORTS` that no other session on this machine has, which a socket says above it; nor may daemons
-    listen there that outlived theirs."""
+    """Bind a socket to reserve the first of `PORTS` that no other test session or leftover daemon uses."""
     for port in PORTS:
         if any(_is_taken(port + offset) for offset in range(LAST + 1)):
             continue
@@ -244,11 +244,11 @@ def free_ports() -> Iterator[int]:
 
 
 def _has_no_groups(node: str) -> bool:
-    """Remove the control groups of a node's jobs; whether none is left. One goes when its last process has."""
+    """Remove the empty cgroups of a node's jobs, and return True if none is left."""
     groups = FREEZER / f"slurm_{node}"
-    for place in sorted([groups, *groups.rglob("*/")], key=lambda p: -len(p.parts)):
+    for path in sorted([groups, *groups.rglob("*/")], key=lambda p: -len(p.parts)):
         with contextlib.suppress(OSError):
-            place.rmdir()
+            path.rmdir()
     return not groups.exists()
 
 
@@ -258,15 +258,15 @@ def _is_taken(port: int) -> bool:
 
 
 def main() -> None:
-    """A cluster for a session by hand."""
+    """Start or stop a cluster for manual use."""
     checkout = Path(__file__).resolve().parents[3]
     folder = Path(f"/tmp/llama_c4-slurm-{hashlib.sha256(str(checkout).encode()).hexdigest()[:8]}")
-    own = folder / "port"
-    with contextlib.nullcontext(int(own.read_text())) if own.exists() else free_ports() as port:
+    port_file = folder / "port"
+    with contextlib.nullcontext(int(port_file.read_text())) if port_file.exists() else free_ports() as port:
         cluster = TestCluster(folder, port=port)
         if sys.argv[1:] == ["up"]:
             cluster.start()
-            own.write_text(str(port))
+            port_file.write_text(str(port))
             print(f"export SLURM_CONF={cluster.environment['SLURM_CONF']}")
         else:
             cluster.stop()

@@ -1,4 +1,4 @@
-"""The files of a SLURM for tests: what its daemons read, for the ports and the folder of one cluster."""
+"""The configuration files of a test SLURM cluster, for a given port and folder."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from pathlib import Path
 
 CLUSTER, ANOTHER = "testcluster", "another"
 CPUS, GPUS, GRACE_SECONDS = 12, 2, 60
-"""The first two are those of a node."""
+"""`CPUS` and `GPUS` are per node."""
 PORTS = range(18800, 32000, 600)
-"""Where a controller may listen: below the ports that the system gives to clients."""
+"""Candidate controller ports, below the ephemeral port range."""
 NODES, ACCOUNTS, DATABASE, ANOTHER_CONTROLLER, LAST = (1, 2), 3, 4, 5, 7
-"""What listens how far above it. The nodes of the other controller, above that one, are down."""
+"""Port offsets from the controller. The second controller's nodes have ports above it, and are down."""
 JOBS = 10_000
-"""Numbers of jobs that a cluster has for itself: two clusters of one machine share the place for scratch."""
+"""Size of each cluster's range of job ids. Clusters on one machine share a scratch directory."""
 FREEZER = Path("/sys/fs/cgroup/freezer")
 
-# cred_expire is also how long a requeued job waits before it may start again, and 5 seconds are its least. The name of
-# the option that sends a job's own signal when it is preempted is that of SLURM 22.05.
+# cred_expire is also the delay before a requeued job may restart; its minimum is 5 seconds. The option that sends a
+# job's stop signal on preemption is spelled as in SLURM 22.05.
 SLURM_CONF = """\
 ClusterName={cluster}
 SlurmctldHost={host}(127.0.0.1)
@@ -98,7 +98,7 @@ StoragePass=slurm
 StorageLoc=slurm_acct_db
 CommunicationParameters=NoInAddrAny
 """
-# A server that starts removes the temporary tables of all others from the folder for them, which is /tmp by default.
+# A starting server deletes all temporary tables in its tmpdir (default /tmp), including those of other servers.
 MY_CNF = """\
 [mysqld]
 datadir={folder}/mysql
@@ -129,16 +129,16 @@ GRANT ALL ON slurm_acct_db.* TO 'slurm'@'127.0.0.1';
 
 
 def node_names(port: int) -> tuple[str, ...]:
-    """The nodes of the controller with this port. Control groups are named after them, so no two clusters share any."""
+    """Return the node names for a controller port. They must be unique per cluster, as cgroups are named after them."""
     return tuple(f"node{port + offset}" for offset in NODES)
 
 
 def write_files(folder: Path, port: int, *, accounts: bool) -> None:
-    """Everything that the daemons of a cluster read.
+    """Write all files that a cluster's daemons read.
 
     Args:
-        port: Of the controller, one of `PORTS`.
-        accounts: Whether the cluster keeps any.
+        port: The controller's port, one of `PORTS`.
+        accounts: Enable accounting.
     """
     for name in ("run", "log", "etc", "state", "spool", "dev", "munge", "mysql", "tmp"):
         (folder / name).mkdir(parents=True, exist_ok=True)
@@ -158,7 +158,7 @@ def write_files(folder: Path, port: int, *, accounts: bool) -> None:
     # Autodetection of the plugin fails where both versions of cgroups are mounted.
     (etc / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\nCgroupMountpoint=/sys/fs/cgroup\nCgroupAutomount=no\n")
     (etc / "plugstack.conf").touch()
-    for number in range(GPUS):  # devices have to be character devices; links to one are
+    for number in range(GPUS):  # must be character devices; a link to one works
         link = folder / "dev" / f"nvidia{number}"
         if not link.is_symlink():
             link.symlink_to("/dev/null")
@@ -166,8 +166,8 @@ def write_files(folder: Path, port: int, *, accounts: bool) -> None:
 
 
 def _values(folder: Path, port: int) -> dict[str, object]:
-    found = re.search(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())
-    assert found is not None
+    match = re.search(r"MemTotal:\s+(\d+)", Path("/proc/meminfo").read_text())
+    assert match is not None
     return {
         "cluster": CLUSTER,
         "host": _host(),
@@ -182,7 +182,7 @@ def _values(folder: Path, port: int) -> dict[str, object]:
         "cpus": CPUS,
         "gpus": GPUS,
         "grace": GRACE_SECONDS,
-        "memory": int(int(found[1]) / 1024 * 0.9 / len(NODES)),
+        "memory": int(int(match[1]) / 1024 * 0.9 / len(NODES)),
     }
 
 
@@ -204,5 +204,5 @@ def _resolves(host: str) -> bool:
 
 
 def _proctrack() -> str:
-    """The freezer of cgroups ends every process of a job at once; the other way loses children of a dead parent."""
+    """Prefer the cgroup freezer, which kills all processes of a job at once. linuxproc misses orphaned children."""
     return "proctrack/cgroup" if os.access(FREEZER, os.W_OK) else "proctrack/linuxproc"

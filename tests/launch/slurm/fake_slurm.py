@@ -1,4 +1,4 @@
-"""SLURM's commands as one script: what they print is in files that a test writes, what they were told in a log."""
+"""A mock of SLURM's commands: one script that prints what a test has configured, and logs its arguments."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 SCRIPT = """#!/bin/bash
-# Called as sbatch, squeue, …: logs its words, fails while FOLDER/NAME.fail has lines left, else prints FOLDER/NAME.out.
+# Called as sbatch, squeue, …: logs its arguments, fails while FOLDER/NAME.fail has lines, else prints FOLDER/NAME.out.
 folder={folder}
 name=$(basename "$0")
 case " $* " in *" --test-only "*) name=test-only ;; esac
@@ -31,7 +31,7 @@ NAMES = ("sbatch", "srun", "squeue", "sacct", "scontrol", "scancel", "sacctmgr")
 
 @dataclass(frozen=True)
 class FakeSlurm:
-    """The folder of the commands and of their files."""
+    """The folder that holds the mock commands and their files."""
 
     folder: Path
 
@@ -43,30 +43,30 @@ class FakeSlurm:
             path.chmod(0o755)
 
     def says(self, name: str, text: str) -> None:
-        """What a command prints from now on."""
+        """Set the output of a command."""
         (self.folder / f"{name}.out").write_text(text)
 
     def fails(self, name: str, *reasons: str) -> None:
-        """A command fails at its next calls, with these reasons, and works after that; it works where one is empty."""
+        """Make a command's next calls fail with these messages. An empty message lets that call succeed."""
         (self.folder / f"{name}.fail").write_text("".join(f"{reason}\n" for reason in reasons))
 
     def calls(self, name: str) -> list[str]:
-        """What a command was told, one text a call."""
+        """Return the arguments of each call of a command."""
         path = self.folder / "calls"
         lines = path.read_text().splitlines() if path.exists() else []
         return [line.removeprefix(f"{name} ") for line in lines if line.startswith(f"{name} ")]
 
     def variables(self, name: str) -> dict[str, str]:
-        """Those of SLURM that a command had at its latest call."""
+        """Return the SLURM environment variables of a command's latest call."""
         pairs = (line.partition("=")[::2] for line in (self.folder / f"{name}.env").read_text().splitlines())
         return {key: value for key, value in pairs if key.startswith(("SLURM", "SB", "SQ", "SA", "SC", "SRUN"))}
 
     def scripts(self) -> list[dict[str, str]]:
-        """The options of every batch script that was submitted."""
+        """Return the options of every submitted batch script."""
         paths = sorted(self.folder.glob("*.sh"), key=lambda path: int(path.stem))
         return [_options(path.read_text()) for path in paths]
 
 
 def _options(text: str) -> dict[str, str]:
-    words = [line.removeprefix("#SBATCH --") for line in text.splitlines() if line.startswith("#SBATCH --")]
-    return {key: value for key, _, value in (word.partition("=") for word in words)}
+    options = [line.removeprefix("#SBATCH --") for line in text.splitlines() if line.startswith("#SBATCH --")]
+    return {key: value for key, _, value in (option.partition("=") for option in options)}

@@ -1,4 +1,4 @@
-"""SLURM for the tests marked `slurm`: started once, ended with the session."""
+"""Session-scoped SLURM clusters for the tests marked `slurm`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @contextmanager
 def _started(folder: str, *, accounts: bool) -> Iterator[TestCluster]:
-    """Where none can be started tests are skipped; with REQUIRE_SLURM set they fail."""
+    """Start a cluster. If that is impossible, skip the test, or fail it if REQUIRE_SLURM is set."""
     with free_ports() as port:
         cluster = TestCluster(Path(f"/tmp/llama_c4-{folder}-{os.getpid()}"), port=port, accounts=accounts)
         try:
@@ -37,14 +37,14 @@ def slurm_daemons() -> Iterator[TestCluster]:
 
 @pytest.fixture(scope="session")
 def slurm_daemons_without_accounts() -> Iterator[TestCluster]:
-    """Another one, whose sacct knows nothing."""
+    """A real SLURM without accounting."""
     with _started("slurm-plain", accounts=False) as cluster:
         yield cluster
 
 
 @contextmanager
 def _for_clients(cluster: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[TestCluster]:
-    """The clients of one test ask this SLURM; what the test leaves in the queue is cancelled."""
+    """Point one test's clients at a cluster, and cancel the jobs that the test leaves in the queue."""
     for name, value in cluster.environment.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -65,6 +65,6 @@ def slurm(slurm_daemons: TestCluster, monkeypatch: pytest.MonkeyPatch) -> Iterat
 def slurm_without_accounts(
     slurm_daemons_without_accounts: TestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[TestCluster]:
-    """The one without accounts for one test."""
+    """The SLURM without accounting, for one test."""
     with _for_clients(slurm_daemons_without_accounts, monkeypatch) as cluster:
         yield cluster

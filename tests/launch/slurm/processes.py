@@ -1,4 +1,4 @@
-"""Daemons that are started here and ended by their pids, and the processes of jobs."""
+"""Start daemons, and kill them and the processes of jobs by pid."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ from pathlib import Path
 
 
 class Daemons:
-    """Those of one cluster. A later process that names the same folder finds them again."""
+    """The daemons of one cluster. A later process finds them again through the same folder."""
 
     def __init__(self, folder: Path, environment: Mapping[str, str]) -> None:
-        """
+        """Track the daemons in a folder.
+
         Args:
-            folder: With `run` for their pids and `log` for what they print.
-            environment: More of it than this process has.
+            folder: Has `run` for pid files and `log` for output.
+            environment: Additional environment variables.
         """
         self._folder, self._environment = folder, environment
 
     def spawn(self, name: str, *command: str) -> None:
-        """Start a daemon, unless it runs."""
+        """Start a daemon, unless it is already running."""
         if self.is_alive(name):
             return
         with (self._folder / "log" / f"{name}.out").open("ab") as out:
@@ -40,7 +41,7 @@ class Daemons:
         self._pid_file(name).write_text(json.dumps([process.pid, _start_time(process.pid)]))
 
     def is_alive(self, name: str) -> bool:
-        """Whether the process that was started is there; its start time tells it from another one of that pid."""
+        """Check whether a daemon is running. Its start time guards against pid reuse."""
         if not self._pid_file(name).exists():
             return False
         pid, started = json.loads(self._pid_file(name).read_text())
@@ -49,13 +50,13 @@ class Daemons:
         return started is not None and _start_time(pid) == started
 
     def kill(self, name: str) -> None:
-        """End it at once, and return when it is gone."""
+        """Kill a daemon and wait until it is gone."""
         if self.is_alive(name):
             os.kill(json.loads(self._pid_file(name).read_text())[0], signal.SIGKILL)
             poll(10, lambda: not self.is_alive(name))
 
     def last_words(self, name: str) -> str:
-        """The end of what it has printed and logged."""
+        """Return the last lines of a daemon's output and log."""
         paths = [path for end in ("out", "log") if (path := self._folder / "log" / f"{name}.{end}").exists()]
         return "\n".join(line for path in paths for line in path.read_text(errors="replace").splitlines()[-20:])
 
@@ -64,7 +65,7 @@ class Daemons:
 
 
 def poll(seconds: float, condition: Callable[[], bool]) -> bool:
-    """Whether a condition comes true in so many seconds; returns as soon as it does."""
+    """Poll a condition for up to `seconds`, and return whether it became true."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         if condition():
@@ -74,18 +75,18 @@ def poll(seconds: float, condition: Callable[[], bool]) -> bool:
 
 
 def kill_jobs(numbers: Sequence[str]) -> None:
-    """Kill all processes of jobs on this machine, so that none of them can tell anybody."""
+    """Kill all processes of the given jobs, without letting any of them report to SLURM."""
     steps = {pid for pid in _pids() if _job_of_step(pid) in numbers}
-    lost = [*steps, *(_with_descendants(steps) - steps)]
-    # Stopped first, those that report before those they look after: the death of one is no news for another.
+    victims = [*steps, *(_with_descendants(steps) - steps)]
+    # Stop all processes first, supervisors before their children, so that none observes another's death.
     for number in (signal.SIGSTOP, signal.SIGKILL):
-        for pid in lost:
+        for pid in victims:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, number)
 
 
 def _start_time(pid: int) -> int | None:
-    """Clock ticks from boot to the start of a process; None where it is gone or a zombie."""
+    """Return a process's start time in clock ticks since boot, or None if it is gone or a zombie."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     except OSError:
@@ -94,25 +95,25 @@ def _start_time(pid: int) -> int | None:
 
 
 def _pids() -> list[int]:
-    return [int(place.name) for place in Path("/proc").glob("[0-9]*")]
+    return [int(path.name) for path in Path("/proc").glob("[0-9]*")]
 
 
 def _job_of_step(pid: int) -> str | None:
-    """The number of the job that a slurmstepd looks after; None for any other process."""
+    """Return the job id that a slurmstepd supervises, or None for any other process."""
     try:
-        found = re.match(rb"slurmstepd: \[(\d+)\.", Path(f"/proc/{pid}/cmdline").read_bytes())
+        match = re.match(rb"slurmstepd: \[(\d+)\.", Path(f"/proc/{pid}/cmdline").read_bytes())
     except OSError:
         return None
-    return None if found is None else found[1].decode()
+    return None if match is None else match[1].decode()
 
 
 def _with_descendants(pids: set[int]) -> set[int]:
-    """These processes, their children, the children of these, …."""
+    """Return the given processes and all their descendants."""
     parents: dict[int, int] = {}
     for pid in _pids():
         with contextlib.suppress(OSError):
             parents[pid] = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
-    found = set(pids)
-    while more := {pid for pid, parent in parents.items() if parent in found} - found:
-        found |= more
-    return found
+    family = set(pids)
+    while children := {pid for pid, parent in parents.items() if parent in family} - family:
+        family |= children
+    return family

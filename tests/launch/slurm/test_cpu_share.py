@@ -1,4 +1,4 @@
-"""A job that asks for GPUs alone gets the same share of a node's cores."""
+"""A job that requests only GPUs gets a proportional share of a node's cores."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.slurm.cpu_share import with_share_of_cores
-from llama_c4.launch.slurm.limits import refusals
+from llama_c4.launch.slurm.limits import check_stages
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
 from tests.launch.stages import stage_of
 
 __all__ = ["fake"]  # a fixture
-# The fake answers every question to scontrol with all of this.
+# The mock returns all of this for every scontrol call.
 SITE = """\
 PartitionName=gpu Default=YES Nodes=n[1-4] MaxCPUsPerNode={most} JobDefaults={rule}
 PartitionName=other Default=NO Nodes=m1 MaxCPUsPerNode=UNLIMITED JobDefaults=DefCpuPerGPU=3
@@ -41,29 +41,31 @@ NodeName=n4 CPUTot=256 ThreadsPerCore=1 Gres=(null)
         ({"gpus": 2}, {"SBATCH_CPUS_PER_GPU": "9"}, None),
     ],
 )
-def test_cores_follow_from_gpus_unless_somebody_says_otherwise(
+def test_cores_are_proportional_to_gpus_unless_set_elsewhere(
     resources: dict[str, object], environ: dict[str, str], cpus: int | None, fake: FakeSlurm
 ) -> None:
     fake.says("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
     assert with_share_of_cores(stage_of("a", 1, "note", **resources).resources, environ, None).cpus == cpus
 
 
-def test_a_partitions_cap_and_the_clusters_rule_count(fake: FakeSlurm) -> None:
-    asked = stage_of("a", 1, "note", gpus=2).resources
+def test_the_partition_limit_and_the_site_default_apply(fake: FakeSlurm) -> None:
+    requested = stage_of("a", 1, "note", gpus=2).resources
     site = SITE.format(most="48", rule="(null)")
     fake.says("scontrol", site)
-    assert with_share_of_cores(asked, {}, None).cpus == 24
+    assert with_share_of_cores(requested, {}, None).cpus == 24
     fake.says("scontrol", f"{site}JobDefaults             = DefCpuPerGPU=8\n")
-    assert with_share_of_cores(asked, {}, None) == asked
+    assert with_share_of_cores(requested, {}, None) == requested
     fake.fails("scontrol", "no answer")
-    assert with_share_of_cores(asked, {}, None) == asked
+    assert with_share_of_cores(requested, {}, None) == requested
 
 
-def test_the_job_is_checked_and_submitted_with_them(fake: FakeSlurm, tmp_path: Path) -> None:
+def test_the_cpu_share_is_used_for_the_check_and_the_submission(fake: FakeSlurm, tmp_path: Path) -> None:
     fake.says("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
     stage = stage_of("a", 1, "note", gpus=2)
     fake.fails("test-only", "sbatch: error: QOSMaxCpuPerJobLimit")
-    told = "QOSMaxCpuPerJobLimit (with cpus=28, its share of a node; set cpus_per_task)"
-    assert refusals([stage]) == [f"a: sbatch would refuse such a job: {told}"]
+    (error,) = check_stages([stage])
+    assert error.startswith("a: ") and all(
+        part in error for part in ("QOSMaxCpuPerJobLimit", "cpus=28", "cpus_per_task")
+    )
     SlurmCluster().submit(tmp_path, [stage])
     assert "--cpus-per-task=28" in fake.calls("test-only")[0] and fake.scripts()[0]["cpus-per-task"] == "28"

@@ -1,4 +1,4 @@
-"""What a real SLURM refuses, keeps waiting or ends for good, and what we say of it."""
+"""Jobs that a real SLURM rejects, keeps pending or cancels, and how they are reported."""
 
 from __future__ import annotations
 
@@ -22,41 +22,43 @@ from tests.launch.stages import run, stage_of, states, wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
 
-def test_where_preemption_cancels_a_job_that_saved_goes_on_and_another_is_submitted_by_the_same_command(
+def test_under_cancelling_preemption_a_saved_job_resumes_and_an_unsaved_job_is_resubmitted(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
     node = {"partition": "cancelhard", "cpus": CPUS}
-    stages = [stage_of("saves", 1, "steps", **node), stage_of("deaf", 1, "dies_of_signals", **node)]
+    stages = [stage_of("saves", 1, "steps", **node), stage_of("deaf", 1, "dies_on_signal", **node)]
     cluster.submit(tmp_path, stages)
     wait_until(lambda: len(rows(tmp_path, "saves", 0)) == HALF and rows(tmp_path, "deaf", 0))
     slurm.preempt()
     cluster.wait(tmp_path, stages)
     saves, deaf = cluster.statuses(tmp_path, stages)
     assert (saves.state, saves.starts, len(rows(tmp_path, "saves", 0))) == ("succeeded", 2, STEPS)
-    assert (deaf.state, deaf.starts) == ("cancelled", 1) and deaf.reason.startswith("preempted, and SLURM")
+    assert (deaf.state, deaf.starts) == ("cancelled", 1) and deaf.reason.startswith("preempted")
     cluster.submit(tmp_path, stages)
     assert [s.stage for s in read_manifest(tmp_path)] == ["saves", "deaf", "deaf"]
 
 
 @pytest.mark.parametrize("away", [TestCluster.drained, TestCluster.maintained])
-def test_jobs_wait_for_nodes_that_come_back_and_what_no_node_has_is_refused(
+def test_jobs_wait_for_unavailable_nodes_but_impossible_requests_are_rejected(
     away: Callable[[TestCluster], AbstractContextManager[None]],
     slurm: TestCluster,
     cluster: SlurmCluster,
     tmp_path: Path,
 ) -> None:
     stages = [stage_of("fits", 1, "note", cpus=CPUS)]
-    wrong = {"cores": {"cpus": CPUS + 1}, "memory": {"mem": "9T"}, "feature": {"constraint": "nope"}}
+    impossible = {"cores": {"cpus": CPUS + 1}, "memory": {"mem": "9T"}, "feature": {"constraint": "nope"}}
     with away(slurm):
-        found = cluster.refusals([*stages, *(stage_of(name, 1, "note", **wish) for name, wish in wrong.items())])
-        assert [line.partition(": ")[0] for line in found] == list(wrong)
+        errors = cluster.check_stages(
+            [*stages, *(stage_of(name, 1, "note", **request) for name, request in impossible.items())]
+        )
+        assert [line.partition(": ")[0] for line in errors] == list(impossible)
         cluster.submit(tmp_path, stages)
         assert states(cluster, tmp_path, stages) == {"fits": ["pending"]}
     cluster.wait(tmp_path, stages)
     assert states(cluster, tmp_path, stages) == {"fits": ["succeeded"]}
 
 
-def test_a_time_above_that_of_the_partition_needs_a_quality_of_service_that_allows_it(
+def test_exceeding_the_partition_time_limit_needs_a_qos(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
 ) -> None:
     slurm.change("create", "partition=short", f"nodes={','.join(slurm.nodes)}", "maxtime=5")
@@ -67,15 +69,13 @@ def test_a_time_above_that_of_the_partition_needs_a_quality_of_service_that_allo
         stage_of("allowed", 1, "note", partition="short", time="10", qos="patient"),
         stage_of("free", 1, "note", time="0"),
     ]
-    found = cluster.refusals(stages)
-    assert [line.partition(" is more than")[0] for line in found] == ["endless: time=0", "long: time=10"]
+    errors = cluster.check_stages(stages)
+    assert [line.split(": ")[:2] for line in errors] == [["endless", "time=0"], ["long", "time=10"]]
     assert run(cluster, tmp_path, stages[2:]) == {"allowed": ["succeeded"], "free": ["succeeded"]}
-    wait_until(lambda: slurm.run("scontrol", "delete", "partition=short").returncode == 0)  # its last job is leaving it
+    wait_until(lambda: slurm.run("scontrol", "delete", "partition=short").returncode == 0)  # its last job may linger
 
 
-def test_arrays_have_no_more_tasks_than_the_scheduler_takes(
-    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
-) -> None:
+def test_arrays_respect_max_array_tasks(slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path) -> None:
     conf = Path(slurm.environment["SLURM_CONF"])
     text = conf.read_text()
     conf.write_text(text.replace("SchedulerParameters=", "SchedulerParameters=max_array_tasks=3,"))
@@ -98,7 +98,7 @@ exec {sbatch} "$@"
 """
 
 
-def test_what_is_missing_after_a_refusal_is_named_and_submitted_by_the_same_command(
+def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "bin").mkdir()
@@ -107,13 +107,13 @@ def test_what_is_missing_after_a_refusal_is_named_and_submitted_by_the_same_comm
     sbatch.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}{os.pathsep}{os.environ['PATH']}")
     stages = [stage_of("a", 5, "note", max_array_size=2), stage_of("b", 1, "note", after=("a",))]
-    with pytest.raises(TrainingError, match=r"QOS policy.* not submitted: a 2-4, b 0\. The others go on"):
+    with pytest.raises(TrainingError, match=r"QOS policy.* a 2-4, b 0\."):
         cluster.submit(tmp_path, stages)
     assert run(cluster, tmp_path, stages) == {"a": ["succeeded"] * 5, "b": ["succeeded"]}
     assert [rows(tmp_path, "a", slot) for slot in range(5)] == [["done"]] * 5
 
 
-def test_defaults_for_sbatch_hold_for_a_job_that_submits_jobs(
+def test_sbatch_defaults_apply_to_jobs_submitted_from_a_job(
     slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SBATCH_PARTITION", "low")

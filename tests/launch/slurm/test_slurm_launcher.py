@@ -3,6 +3,7 @@
 import pytest
 
 from llama_c4.launch.manifest import read_manifest
+from llama_c4.launch.slurm.cluster import SlurmCluster
 from tests.launch.lab_files import EXTENDS, lab, write_config
 from tests.launch.settings.test_launcher_config import build_stage, read_lab
 from tests.launch.slots import HALF, STEPS, rows
@@ -13,21 +14,23 @@ pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("use_srun", [True, False])
-def test_jobs_get_the_resources_of_a_lab_file_and_only_timeouts_count(use_srun, slurm, cluster, lab, tmp_path):
+def test_jobs_get_the_resources_of_a_lab_file_and_only_timeouts_count(
+    use_srun, slurm, cluster: SlurmCluster, lab, tmp_path
+):
     write_config("hydra/launcher/ours", EXTENDS + "max_num_timeout: 0\nsignal_delay_s: 600\ncomment: two words\n")
     settings = [f"exclude={slurm.nodes[0]}", "array_parallelism=2", f"use_srun={use_srun}"]
     stage = build_stage(read_lab("hydra/launcher=ours", *(f"hydra.launcher.{s}" for s in settings)), 2, "steps")
-    assert cluster.refusals([stage]) == []
+    assert cluster.check_stages([stage]) == []
     cluster.submit(tmp_path, [stage])
     array = read_manifest(tmp_path)[0].job
     wait_until(lambda: all(len(rows(tmp_path, "a", slot)) == HALF for slot in (0, 1)))
-    shown = slurm.run("scontrol", "show", "job", f"{array}_1").stdout
+    details = slurm.run("scontrol", "show", "job", f"{array}_1").stdout
     for expected in (
         *("Partition=low", "TimeLimit=01:30:00", "gpu:a100:1", "CPUs/Task=2", "MinMemoryCPU=100M", "Nice=5"),
         *("Comment=two words", f"ExcNodeList={slurm.nodes[0]}", "ArrayTaskThrottle=2", "JobName=train-", "Requeue=1"),
         f"StdOut={tmp_path}/.submitit/",
     ):
-        assert expected in shown
+        assert expected in details
     slurm.run("scancel", "--signal=USR2", *([] if use_srun else ["--batch"]), f"{array}_0")
     slurm.change("update", f"JobId={array}_1", "TimeLimit=5")  # within signal_delay_s of the limit
     cluster.wait(tmp_path, [stage])

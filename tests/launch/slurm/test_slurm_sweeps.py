@@ -20,64 +20,64 @@ pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
 
 def tasks(slurm: TestCluster, array: str) -> dict[int, tuple[str, int]]:
-    """Task → its own number as a job, and how often SLURM has started it again."""
-    listed = slurm.run("scontrol", "--oneliner", "show", "job", array).stdout
-    found = re.findall(r"^JobId=(\d+) .* ArrayTaskId=(\d+) .* Restarts=(\d+) ", listed, re.MULTILINE)
-    return {int(task): (number, int(restarts)) for number, task, restarts in found}
+    """Return array task → its job id and its number of restarts."""
+    listing = slurm.run("scontrol", "--oneliner", "show", "job", array).stdout
+    matches = re.findall(r"^JobId=(\d+) .* ArrayTaskId=(\d+) .* Restarts=(\d+) ", listing, re.MULTILINE)
+    return {int(task): (number, int(restarts)) for number, task, restarts in matches}
 
 
-def test_of_24_jobs_that_are_all_interrupted_twice_each_runs_to_its_own_end_and_touches_no_other(
-    slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path
-) -> None:
-    """Twice by a signal, but for two that meet their time limit. Then one fails, one is cancelled, and one is
-    interrupted when all others have ended."""
-    stage, everyone = stage_of("a", 24, "thirds", cpus=1, time="60", signal_seconds=600), range(24)
+def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster: SlurmCluster, tmp_path: Path) -> None:
+    """All jobs are interrupted twice by a signal, except two whose first interruption is the time limit.
+
+    Then one job fails, one is cancelled, and one is interrupted after all others have ended.
+    """
+    stage, all_slots = stage_of("a", 24, "thirds", cpus=1, time="60", signal_seconds=600), range(24)
     cluster.submit(tmp_path, [stage])
     array = read_manifest(tmp_path)[0].job or ""
 
     def wait_for_rows(count: int) -> None:
-        wait_until(lambda: all(len(rows(tmp_path, "a", slot)) == count for slot in everyone))
+        wait_until(lambda: all(len(rows(tmp_path, "a", slot)) == count for slot in all_slots))
 
     def interrupt(slots: Iterable[int]) -> None:
         for slot in slots:
             slurm.run("scancel", "--signal=USR2", f"{array}_{slot}")
 
     wait_for_rows(10)
-    # To scontrol, the number of this task means all of them.
+    # scontrol interprets this task's job id as the whole array.
     (last,) = (task for task, (number, _) in tasks(slurm, array).items() if number == array)
-    with slurm.drained():  # none starts again before it has its old time limit back
+    with slurm.drained():  # no job restarts before its time limit is restored
         slurm.change("update", f"JobId={array}_3", "TimeLimit=5")  # its last ten minutes have begun
         slurm.change("update", f"JobId={array}_4", "EndTime=now")
-        interrupt(slot for slot in everyone if slot not in (3, 4))
+        interrupt(slot for slot in all_slots if slot not in (3, 4))
         wait_until(lambda: {restarts for _, restarts in tasks(slurm, array).values()} == {1})
         for slot in (3, 4):
             slurm.change("update", f"JobId={array}_{slot}", "TimeLimit=60")
     wait_for_rows(20)
-    interrupt(slot for slot in everyone if slot != last)
+    interrupt(slot for slot in all_slots if slot != last)
     wait_until(lambda: len(rows(tmp_path, "a", LATE)) == 25)
     slurm.run("scancel", f"{array}_{LATE}")
     wait_until(lambda: [s.slot for s in cluster.statuses(tmp_path, [stage]) if s.state not in ENDED] == [last])
     interrupt([last])
     cluster.wait(tmp_path, [stage])
 
-    ends = dict.fromkeys(everyone, ("succeeded", 30)) | {FAILS: ("failed", 20), LATE: ("cancelled", 25)}
-    found = cluster.statuses(tmp_path, [stage])
-    assert [(s.state, s.starts) for s in found] == [(ends[slot][0], 3) for slot in everyone]
-    assert [rows(tmp_path, "a", slot) for slot in everyone] == [
-        list(map(str, range(ends[slot][1]))) for slot in everyone
+    expected = dict.fromkeys(all_slots, ("succeeded", 30)) | {FAILS: ("failed", 20), LATE: ("cancelled", 25)}
+    statuses = cluster.statuses(tmp_path, [stage])
+    assert [(s.state, s.starts) for s in statuses] == [(expected[slot][0], 3) for slot in all_slots]
+    assert [rows(tmp_path, "a", slot) for slot in all_slots] == [
+        list(map(str, range(expected[slot][1]))) for slot in all_slots
     ]
     assert {restarts for _, restarts in tasks(slurm, array).values()} == {2} and len(read_manifest(tmp_path)) == 1
 
 
 @pytest.mark.parametrize("site", ["slurm", "slurm_without_accounts"])
-def test_sweeps_that_lose_all_nodes_to_an_urgent_job_go_on_whatever_their_partition_does(
+def test_preempted_sweeps_resume_in_every_preemption_mode(
     site: str,
     cluster: SlurmCluster,
     tmp_path: Path,
     request: pytest.FixtureRequest,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The same command again changes nothing, with filters for squeue, too."""
+    """Running the same command again submits nothing, even with an squeue filter set."""
     slurm: TestCluster = request.getfixturevalue(site)
     monkeypatch.setenv("SQUEUE_PARTITION", "main")
     partitions = ("low", "lowhard", "cancel", "cancelhard")

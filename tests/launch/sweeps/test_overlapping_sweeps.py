@@ -43,8 +43,8 @@ def end(job, state):
 def submit(fake, tmp_path, monkeypatch):
     """Run a detached sweep while earlier jobs are queued, and return the learning rates that it submits."""
     monkeypatch.chdir(tmp_path)
-    for module in ("cluster_sweep", "search"):
-        monkeypatch.setattr(f"llama_c4.launch.{module}.data_faults", lambda jobs: [])
+    for module in ("sweeps.cluster_sweep", "search.search"):
+        monkeypatch.setattr(f"llama_c4.launch.{module}.check_data", lambda jobs: [])
 
     def run(lrs, *overrides, gone=(), code=0):
         before = list_slots()

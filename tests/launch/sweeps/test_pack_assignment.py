@@ -1,4 +1,4 @@
-"""Which runs share a process: what may differ, and what fits into memory."""
+"""Grouping runs into packs: which settings may differ, and what fits in memory."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def small(config: RunConfig) -> float | None:
 
 
 def large(config: RunConfig) -> float | None:
-    """Six are more than there is; three need a trial."""
+    """Six runs exceed the memory; three need a trial update."""
     return 0.18 * lanes(config)
 
 
@@ -34,11 +34,11 @@ def killed(config: RunConfig) -> float | None:
 
 
 def jobs(tmp_path: Path, *varying: str) -> list[PackedRun]:
-    found = []
-    for number, words in enumerate(varying):
-        words_of_job = [*micro_overrides(tmp_path / "cache", tmp_path), *words.split(), f"run.name=r{number}"]
-        found.append(PackedRun(f"r{number}", compose_config(words_of_job)))
-    return found
+    runs = []
+    for number, settings in enumerate(varying):
+        overrides = [*micro_overrides(tmp_path / "cache", tmp_path), *settings.split(), f"run.name=r{number}"]
+        runs.append(PackedRun(f"r{number}", compose_config(overrides)))
+    return runs
 
 
 def labels(packs: list[list[PackedRun]]) -> list[list[str]]:
@@ -48,42 +48,42 @@ def labels(packs: list[list[PackedRun]]) -> list[list[str]]:
 SIX = [f"optim.lr={lr}e-3 runtime.seed={seed}" for seed in (1, 2) for lr in (1, 2, 3)]
 
 
-def test_shapes_and_batches_part_what_recipes_leave_together(tmp_path: Path) -> None:
+def test_different_shapes_and_batches_are_packed_separately(tmp_path: Path) -> None:
     varied = jobs(tmp_path, "optim.lr=1e-3", "model.num_layers=2", "optim.lr=2e-3", "training.micro_batch_size=2")
     assert labels(plan_packs(varied, share=small)) == [["r0", "r2"], ["r1"], ["r3"]]
 
 
-def test_packed_runs_stay_alone(tmp_path: Path) -> None:
+def test_decentralized_runs_are_not_packed_together(tmp_path: Path) -> None:
     packed = "topology=packed4_awc training.batch_tokens=128 training.micro_batch_size=2"
     two = jobs(tmp_path, f"{packed} training.epoch_tokens=1280", f"{packed} training.epoch_tokens=1280 optim.lr=1e-3")
     assert labels(plan_packs(two, share=small)) == [["r0"], ["r1"]]
 
 
-def test_runs_of_several_processes_stay_alone(tmp_path: Path) -> None:
+def test_data_parallel_runs_are_not_packed_together(tmp_path: Path) -> None:
     two = jobs(tmp_path, "runtime.processes=2", "runtime.processes=2 optim.lr=1e-3")
     assert labels(plan_packs(two, share=small)) == [["r0"], ["r1"]]
 
 
-def test_what_fits_surely_is_one_pack(tmp_path: Path) -> None:
+def test_a_small_pack_needs_no_trial(tmp_path: Path) -> None:
     assert labels(plan_packs(jobs(tmp_path, *SIX[:5]), share=small, trial=killed)) == [["r0", "r1", "r2", "r3", "r4"]]
 
 
-def test_what_does_not_fit_is_halved(tmp_path: Path) -> None:
+def test_an_oversized_pack_is_halved(tmp_path: Path) -> None:
     halves = [["r0", "r1", "r2"], ["r3", "r4", "r5"]]
     assert labels(plan_packs(jobs(tmp_path, *SIX), share=large, trial=large)) == halves
 
 
-def test_a_trial_that_takes_too_much_halves_again(tmp_path: Path) -> None:
+def test_a_pack_is_halved_again_if_its_trial_needs_too_much_memory(tmp_path: Path) -> None:
     quarters = [["r0", "r1"], ["r2"], ["r3", "r4"], ["r5"]]
     assert labels(plan_packs(jobs(tmp_path, *SIX), share=large, trial=larger_than_estimated)) == quarters
 
 
-def test_a_trial_that_is_killed_does_not_fit(tmp_path: Path) -> None:
+def test_a_killed_trial_counts_as_not_fitting(tmp_path: Path) -> None:
     two = jobs(tmp_path, *SIX[:2])
     assert labels(plan_packs(two, share=lambda config: 0.9, trial=killed)) == [["r0"], ["r1"]]
 
 
-def test_this_machine_is_estimated_and_measured(tmp_path: Path) -> None:
+def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> None:
     from llama_c4.config.packed_runs import pack_config
 
     config = pack_config([job.config for job in jobs(tmp_path, *SIX[:2])])

@@ -1,4 +1,4 @@
-"""`widen=N`: a grid grows where its optimum may lie outside, whichever launcher has the jobs."""
+"""`widen=N` extends a grid where the optimum may be outside it, with any launcher."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.config.test_sweep import with_tokens
 
 
 class Valley:
-    """Stands where training would: writes a run whose loss is least at a learning rate."""
+    """Replaces training: writes a run whose loss has its minimum at a given learning rate."""
 
     def __init__(self, best: float) -> None:
         self.best, self.seen = best, list[tuple[float, float, int]]()
@@ -38,7 +38,7 @@ class Valley:
 
 
 @pytest.fixture(autouse=True)
-def _in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _without_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sweep, "open_data", with_tokens)
 
@@ -47,27 +47,29 @@ def test_a_grid_grows_until_its_optimum_is_inside(capsys: pytest.CaptureFixture[
     train = Valley(0.016)
     assert run_sweep(["optim.lr=2e-3,4e-3,8e-3", "widen=3"], train=train) == 0
     assert train.lrs == [0.002, 0.004, 0.008, 0.016, 0.032]
-    told = capsys.readouterr().out
-    assert "optim.lr: optimum above 0.004: still falling at 0.008; 2 more jobs with 0.016, 0.032" in told
-    assert told.splitlines()[-1].startswith("optim.lr: optimum") and "0.016 is the best" in told.splitlines()[-1]
+    output = capsys.readouterr().out
+    first, last = (line for line in output.splitlines() if line.startswith("optim.lr: optimum"))
+    assert "above 0.004" in first and "2 more jobs with 0.016, 0.032" in first
+    assert "0.016" in last and "more job" not in last
 
 
-def test_only_the_combinations_that_need_it_grow_and_in_all_their_seeds() -> None:
+def test_only_combinations_with_an_edge_optimum_grow_with_all_seeds() -> None:
     train = Valley(0.004)  # 0.008 with the larger beta2
-    words = ["optim.lr=2e-3,4e-3,8e-3", "optim.beta2=0.95,0.999", "runtime.seed=1,2", "widen=3"]
-    assert run_sweep(words, train=train) == 0
+    overrides = ["optim.lr=2e-3,4e-3,8e-3", "optim.beta2=0.95,0.999", "runtime.seed=1,2", "widen=3"]
+    assert run_sweep(overrides, train=train) == 0
     assert train.seen[12:] == [(lr, 0.999, seed) for lr in (0.016, 0.032) for seed in (1, 2)]
 
 
-def test_it_grows_no_more_than_it_may(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_number_of_extensions_is_limited(capsys: pytest.CaptureFixture[str]) -> None:
     train = Valley(1e-6)
     assert run_sweep(["optim.lr=2e-3,4e-3", "widen=1"], train=train) == 0
     assert train.lrs == [0.002, 0.004, 0.0005, 0.001]
-    assert capsys.readouterr().out.endswith("optim.lr: optimum below 0.001: still falling at 0.0005\n")
+    last = capsys.readouterr().out.splitlines()[-1]
+    assert last.startswith("optim.lr: optimum below 0.001") and "0.0005" in last and "more job" not in last
 
 
-def test_a_grid_ends_where_runs_would_be_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["training.batch_tokens=1024,1536", "training.total_tokens=4096", "training.epoch_tokens=4096"]
+def test_a_grid_stops_growing_at_invalid_runs(capsys: pytest.CaptureFixture[str]) -> None:
+    overrides = ["training.batch_tokens=1024,1536", "training.total_tokens=4096", "training.epoch_tokens=4096"]
     small = ["model=tiny", "model.context_length=256", "training.micro_batch_size=1", "lr_schedule.warmup_steps=0"]
     losses = {1024: 3.1, 1536: 3.0}
 
@@ -75,11 +77,11 @@ def test_a_grid_ends_where_runs_would_be_refused(capsys: pytest.CaptureFixture[s
         write_run(config, losses[config.training.batch_tokens])
         return 0
 
-    assert run_sweep([*small, *words, "widen=1"], train=train) == 0
-    assert "the grid ends here, since such runs are refused" in capsys.readouterr().err
+    assert run_sweep([*small, *overrides, "widen=1"], train=train) == 0
+    assert "cannot extend the grid" in capsys.readouterr().err
 
 
-def test_the_same_command_goes_on_after_jobs_were_left_alone(
+def test_a_detached_sweep_grows_when_the_command_is_repeated(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     train, submitted = Valley(0.016), list[list[float]]()
@@ -91,40 +93,40 @@ def test_the_same_command_goes_on_after_jobs_were_left_alone(
     monkeypatch.setattr(sweep, "run_cluster_sweep", submit)
     command = ["optim.lr=4e-3,8e-3", "widen=3", "hydra/launcher=local", "launch.detach=true"]
     assert run_sweep(command, train=train) == 0
-    assert "widen: 2 runs without a final loss; the same command goes on once they have one" in capsys.readouterr().out
+    assert "widen: 2 runs" in capsys.readouterr().out
     for job in read_sweep(command).jobs:
         train(job.config)
     assert run_sweep(command, train=train) == 0
     assert submitted == [[0.004, 0.008], [0.004, 0.008], [0.016, 0.032]]
 
 
-def test_a_file_of_a_sweep_may_say_it_and_a_word_goes_before(tmp_path: Path) -> None:
+def test_a_sweep_file_can_set_widen_and_the_command_line_overrides_it(tmp_path: Path) -> None:
     file = tmp_path / "my" / "sweep" / "grid.yaml"
     file.parent.mkdir(parents=True)
     file.write_text("# @package _global_\nwiden: 2\nhydra:\n  sweeper:\n    params:\n      optim.lr: 0.002,0.004\n")
-    words = ["--config-dir=my", "sweep=grid"]
-    found = read_sweep(words).widening
-    assert found is not None and (found.key, found.times) == ("optim.lr", 2)
-    assert read_sweep([*words, "widen=0"]).widening is None
+    overrides = ["--config-dir=my", "sweep=grid"]
+    widening = read_sweep(overrides).widening
+    assert widening is not None and (widening.key, widening.times) == ("optim.lr", 2)
+    assert read_sweep([*overrides, "widen=0"]).widening is None
     train = Valley(0.008)
-    assert run_sweep(words, train=train) == 0
+    assert run_sweep(overrides, train=train) == 0
     assert train.lrs == [0.002, 0.004, 0.008, 0.016]
 
 
 @pytest.mark.parametrize(
-    ("words", "reason"),
+    ("overrides", "reason"),
     [
-        (["widen=often", "optim.lr=1,2"], "widen=often: is no whole number"),
-        (["widen=3", "runtime.seed=1,2"], "no number above 0 varies"),
-        (["widen=3", "optim.beta1=0.8,0.9", "optim.beta2=0.95,0.99"], r"of optim\.beta1 and optim\.beta2 it could be"),
-        (["widen=3", "optim.lr=1,2", "evaluation.full_at_end=false"], r"set evaluation\.full_at_end=true"),
+        (["widen=often", "optim.lr=1,2"], "widen=often: expected"),
+        (["widen=3", "runtime.seed=1,2"], r"widen=3: .*no positive number"),
+        (["widen=3", "optim.beta1=0.8,0.9", "optim.beta2=0.95,0.99"], r"widen=3: .*optim\.beta1 and optim\.beta2"),
+        (["widen=3", "optim.lr=1,2", "evaluation.full_at_end=false"], r"evaluation\.full_at_end=true"),
     ],
 )
-def test_what_cannot_grow_is_told_before_any_work(words: list[str], reason: str) -> None:
+def test_an_unusable_widen_is_rejected_before_any_work(overrides: list[str], reason: str) -> None:
     with pytest.raises(ConfigError, match=reason):
-        read_sweep(words)
+        read_sweep(overrides)
 
 
-def test_one_run_has_no_grid() -> None:
+def test_widen_is_rejected_for_a_single_run() -> None:
     with pytest.raises(ConfigError, match=r"widen=3.*-m"):
         compose_config(["widen=3"])
