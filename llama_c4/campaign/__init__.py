@@ -1,1 +1,1 @@
-"""Sweeps in packs and campaigns of stages, whose best recipes are promoted."""
+"""Campaigns: sequences of sweeps in which the best recipes of each stage are promoted to the next."""

@@ -1,7 +1,7 @@
-"""Every run that a campaign could have, composed and checked before the first is submitted.
+"""Compose and validate every run that a campaign could have, before any is submitted.
 
-Which recipes reach a later stage is not known yet, but which could is: all of them are composed, so that no job meets a
-faulty configuration, and none depends on what the YAML files say by the time it starts.
+The recipes that will reach a later stage are not known yet, so all possible ones are composed. No job can then fail on
+an invalid config, or depend on later edits to the YAML files.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.campaign.definition import CampaignDefinition
 from llama_c4.campaign.paths import runs_folder
 from llama_c4.campaign.promotion import Recipe
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
 from llama_c4.config.composition.search_path import split_folders
 from llama_c4.config.conf_files import group_choices
@@ -33,11 +33,11 @@ from llama_c4.run.hydra.settings import check_jobs
 
 @dataclass(frozen=True, kw_only=True)
 class CandidateRun:
-    """A run that a stage could have.
+    """A run that a stage may train, depending on the promotions.
 
     Attributes:
-        recipe: What it varies, without the seed.
-        config: Its configuration, with a run folder in the campaign's.
+        recipe: The varied settings, without the seed.
+        config: The run's config, with a run folder inside the campaign's folder.
         hydra_overrides: The command's overrides of `hydra/launcher` and of Hydra's job settings.
     """
 
@@ -52,7 +52,7 @@ class CandidateRun:
         return run_label(self.config)
 
     def values(self, keys: tuple[str, ...]) -> dict[str, Any]:
-        """The values of settings in its configuration; null where its variant has no such setting."""
+        """Look up settings in the run's config. A key that the config's variant lacks gives None."""
         settings = flat(dataclasses.asdict(cast("Any", self.config)))
         return {key: settings.get(key) for key in keys}
 
@@ -60,54 +60,58 @@ class CandidateRun:
 def all_candidates(
     definition: CampaignDefinition, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> dict[str, list[CandidateRun]]:
-    """Stage → its candidates: recipes in the order of the file, their seeds varying fastest.
+    """Return stage → candidate runs, with the recipes in file order and the seeds varying fastest.
 
     Args:
         hydra_overrides: See `CandidateRun`. The `hydra/launcher` file may also configure the runs.
     Raises:
-        ConfigError: With every fault of every stage; a fault of all runs of a stage is told once.
+        ConfigError: Some runs are invalid. An error shared by all runs of a stage is reported once.
     """
-    found: dict[str, list[CandidateRun]] = {}
-    faults: list[str] = []
+    candidates: dict[str, list[CandidateRun]] = {}
+    errors: list[str] = []
     for stage in definition.stages:
         try:
-            found[stage] = candidates_of(definition, stage, folder, hydra_overrides=hydra_overrides)
+            candidates[stage] = compose_stage_candidates(definition, stage, folder, hydra_overrides=hydra_overrides)
         except ConfigError as error:
-            faults += error.faults
-    if faults:
-        raise ConfigError(*faults)
-    return found
+            errors += error.faults
+    if errors:
+        raise ConfigError(*errors)
+    return candidates
 
 
-def candidates_of(
+def compose_stage_candidates(
     definition: CampaignDefinition, stage: str, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> list[CandidateRun]:
-    """The candidates of one stage. Raises ConfigError with every fault."""
-    recipes, seeds = definition.possible_recipes(stage), definition.seeds_of(stage)
-    found: list[CandidateRun] = []
-    faults: list[tuple[str, str]] = []
+    """Compose the candidate runs of one stage. Raises ConfigError with all errors."""
+    recipes, seeds = definition.possible_recipes(stage), definition.list_seeds(stage)
+    candidates: list[CandidateRun] = []
+    errors: list[tuple[str, str]] = []
     for recipe in recipes:
         for seed in seeds:
             shared = (*definition.overrides, *definition.stages[stage].overrides)
-            words = _last_of_each((*shared, *words_of(recipe), f"runtime.seed={seed}"))
+            overrides = _deduplicate_overrides((*shared, *words_of(recipe), f"runtime.seed={seed}"))
             try:
-                config = compose_config([*words, *hydra_overrides])
+                config = compose_config([*overrides, *hydra_overrides])
                 config = placed(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
                 check_job(config)
-                found.append(
+                candidates.append(
                     CandidateRun(
-                        recipe=recipe, seed=seed, overrides=words, config=config, hydra_overrides=tuple(hydra_overrides)
+                        recipe=recipe,
+                        seed=seed,
+                        overrides=overrides,
+                        config=config,
+                        hydra_overrides=tuple(hydra_overrides),
                     )
                 )
             except ConfigError as error:
-                faults += [(" ".join(words_of(recipe)) or "its only run", fault) for fault in error.faults]
-    told = merge_faults(list(dict.fromkeys(faults)), len(recipes), everywhere="every run")
-    told += [] if faults else _same_runs(found)
-    told += [] if faults or found[0].config.evaluation.full_at_end else [_NO_LOSS]
-    if told:
-        raise ConfigError(*(f"stages.{stage}: {fault}" for fault in told))
-    check_jobs(describe_candidates(found))
-    return found
+                errors += [(" ".join(words_of(recipe)) or "its only run", message) for message in error.faults]
+    messages = merge_faults(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
+    messages += [] if errors else _check_duplicate_runs(candidates)
+    messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
+    if messages:
+        raise ConfigError(*(f"stages.{stage}: {message}" for message in messages))
+    check_jobs(describe_candidates(candidates))
+    return candidates
 
 
 def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
@@ -117,25 +121,28 @@ def describe_candidates(candidates: Sequence[CandidateRun]) -> list[HydraJob]:
     )
 
 
-_NO_LOSS = "evaluation.full_at_end=false leaves no loss to rank by; set evaluation.full_at_end=true"
+_NO_LOSS_ERROR = "evaluation.full_at_end=false leaves no loss to rank by. Set evaluation.full_at_end=true."
 
 
-def _last_of_each(words: tuple[str, ...]) -> tuple[str, ...]:
-    """The words without those that a later one of the same key replaces; faulty ones stay, to be told."""
-    request = read_overrides(words)
+def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
+    """Keep only the last override of each key. If any is malformed, keep all so that composition reports it."""
+    request = read_overrides(overrides)
     kept = [*request.choices.values(), *request.values.values(), *request.hydra]
-    return words if request.faults else (*split_folders(words)[0], *(override.text for override in kept))
+    return overrides if request.faults else (*split_folders(overrides)[0], *(override.text for override in kept))
 
 
 def words_of(recipe: Mapping[str, Any]) -> list[str]:
-    """A recipe as overrides; a choice of a group stays a word."""
+    """Format a recipe as overrides. Config group choices are not quoted."""
     return [f"{k}={v}" if k in group_choices() else override(k, v) for k, v in recipe.items()]
 
 
 def placed(config: RunConfig, runs: Path, *, group: str) -> RunConfig:
-    """The configuration with its folder in the campaign's, which goes on with what is there, a cache found from
-    anywhere, and in W&B the group of its stage unless it has one."""
-    # For the type checker the schema's decorator hides that these are dataclasses.
+    """Adapt a run's config to its campaign.
+
+    The run folder moves below `runs`, a finished run is skipped, the token cache path becomes absolute, and the W&B
+    group defaults to `group`.
+    """
+    # The schema's decorator hides from the type checker that these are dataclasses.
     run = dataclasses.replace(cast("Any", config.run), output_dir=str(runs.absolute()), name=None, on_finished="skip")
     data = dataclasses.replace(cast("Any", config.data), cache_dir=str(Path(config.data.cache_dir).absolute()))
     group = config.logging.wandb.group or read_variable("group") or group
@@ -144,12 +151,12 @@ def placed(config: RunConfig, runs: Path, *, group: str) -> RunConfig:
     return dataclasses.replace(cast("Any", config), run=run, data=data, logging=logging)
 
 
-def _same_runs(found: list[CandidateRun]) -> list[str]:
+def _check_duplicate_runs(candidates: list[CandidateRun]) -> list[str]:
     first: dict[str, CandidateRun] = {}
-    faults = []
-    for candidate in found:
-        former = first.setdefault(candidate.label, candidate)
-        if former is not candidate:
-            ways = " and ".join(" ".join(words_of(c.recipe)) for c in (former, candidate))
-            faults.append(f"{ways} are the same run; leave one of them out")
-    return faults
+    errors = []
+    for candidate in candidates:
+        earlier = first.setdefault(candidate.label, candidate)
+        if earlier is not candidate:
+            recipes = " and ".join(" ".join(words_of(c.recipe)) for c in (earlier, candidate))
+            errors.append(f"{recipes} are the same run. Remove one of them.")
+    return errors

@@ -1,9 +1,9 @@
-"""A campaign from its file to the jobs of a cluster: set up once, submitted at once, continued by the same command.
+"""Set up a campaign's folder and submit its job graph. Running the same command again resumes the campaign.
 
-All stages are known at the submission, so they are submitted together and nothing has to stay alive: arrays of runs,
-and between two of them a job that selects, which waits until the runs have ended in any way. An array waits for its
-selection to succeed. A stage has as many slots as its rule can promote; those that are not needed end as skipped. The
-stage of a race is several arrays, with a selection behind each.
+All stages are submitted at once, so no driver process must keep running on SLURM. Job arrays of runs alternate with
+selection jobs. A selection job waits until its runs have ended in any state, and the next array waits until the
+selection has succeeded. A stage has enough jobs for the maximum number of promoted recipes; the unneeded jobs end as
+`skipped`. A race has one array and one selection job per round.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.campaign.definition import SELECT, CampaignDefinition, changes, load_definition
+from llama_c4.campaign.definition import changes, load_definition
 from llama_c4.campaign.paths import CLUSTER, DEFINITION, stage_folder
 from llama_c4.campaign.plans import read_candidates, write_candidates, write_plan
+from llama_c4.campaign.schema import SELECT, CampaignDefinition
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_differences, recipe_identity
@@ -34,11 +35,11 @@ SELECT_CALL = "llama_c4.campaign.select:select_slot"
 
 @dataclass(frozen=True)
 class Campaign:
-    """A campaign in its folder, set up.
+    """A campaign whose folder is set up.
 
     Attributes:
-        definition: As it was submitted.
-        on: Name of the cluster.
+        definition: The definition as it was submitted.
+        on: The launcher's name.
     """
 
     folder: Path
@@ -47,15 +48,15 @@ class Campaign:
 
 
 def open_campaign(folder: Path) -> Campaign:
-    """The campaign of a folder.
+    """Load the campaign stored in a folder.
 
     Raises:
-        CheckpointError: The folder holds none, or one whose set-up did not come to its end.
+        CheckpointError: The folder holds no campaign, or its setup was interrupted.
     """
     if not (folder / DEFINITION).is_file():
         raise CheckpointError(
-            f"{folder} holds no campaign (it has no {DEFINITION}); name the folder that `llama-c4 campaign` told, or "
-            "give that command again if it was interrupted"
+            f"{folder}: not a campaign folder ({DEFINITION} is missing). Pass the folder that `llama-c4 campaign` "
+            "printed, or run that command again if it was interrupted."
         )
     return Campaign(folder, load_definition(folder / DEFINITION), str(read_json(folder / CLUSTER)["on"]))
 
@@ -63,53 +64,54 @@ def open_campaign(folder: Path) -> Campaign:
 def set_up(
     definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
 ) -> Campaign:
-    """Make the folder of a campaign, or find that it is this very one.
+    """Create a campaign's folder, or verify that the existing folder holds the same campaign.
 
-    A set-up that was interrupted is done anew; of one that came to its end only the resources of later jobs change.
+    An interrupted setup is repeated. After a complete setup, only the resources and Hydra settings of later jobs
+    change.
 
     Raises:
-        ConfigError: The folder holds another campaign; says what differs.
-        CheckpointError: The folder cannot be made or used, or another process is setting it up.
+        ConfigError: The folder holds another campaign. The message lists the differences.
+        CheckpointError: The folder cannot be created or used, or another process is setting it up.
     """
     _check_usable(folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise CheckpointError(f"{folder}: cannot be made ({error.strerror}); choose another --folder") from error
+        raise CheckpointError(f"{folder}: cannot be created ({error.strerror}). Choose another --folder.") from error
     with FolderLock(folder):
         if (folder / DEFINITION).exists():
-            _check_same(definition, candidates, folder, on=on)
+            _check_same_campaign(definition, candidates, folder, on=on)
             for stage, runs in candidates.items():  # later jobs get the current Hydra settings and copied variables
                 store_jobs(stage_folder(folder, stage), describe_candidates(runs))
             if open_campaign(folder).definition != definition:
-                write_text(folder / DEFINITION, write_tree(definition.tree()))
+                write_text(folder / DEFINITION, write_tree(definition.to_dict()))
         else:
-            _write(definition, candidates, folder, on=on)
+            _write_campaign(definition, candidates, folder, on=on)
     return open_campaign(folder)
 
 
 def submit(campaign: Campaign, cluster: Cluster) -> int:
-    """Submit all that is not submitted yet, and count these jobs; complete runs are skipped by the jobs themselves."""
-    before = num_submitted(campaign.folder)
+    """Submit the missing jobs and return their number. The jobs themselves skip runs that are already finished."""
+    num_before = num_submitted(campaign.folder)
     cluster.submit(campaign.folder, stages_of(campaign.definition, on=campaign.on))
-    return num_submitted(campaign.folder) - before
+    return num_submitted(campaign.folder) - num_before
 
 
 def stages_of(definition: CampaignDefinition, *, on: str) -> list[Stage]:
-    """The whole graph: runs, selection, runs, selection, …, runs.
+    """Build the job graph: runs, selection, runs, selection, …, runs.
 
     Raises:
-        ConfigError: Resources that there are not, or that cannot have their value.
+        ConfigError: A resource setting is unknown or has an invalid value.
     """
     stages: list[Stage] = []
     for name in definition.stages:
         resources = {**definition.resources, **definition.stages[name].resources}
-        recipes, is_last = definition.max_recipes(name), definition.next_stage(name) is None
-        for one in definition.rounds_of(name):
+        num_recipes, is_last = definition.max_recipes(name), definition.next_stage(name) is None
+        for round_ in definition.list_rounds(name):
             stages.append(
                 Stage(
-                    name=one.name,
-                    num_slots=recipes * len(one.seeds),
+                    name=round_.name,
+                    num_slots=num_recipes * len(round_.seeds),
                     call=TRAIN_CALL,
                     after=(stages[-1].name,) if stages else (),
                     condition="succeeded",
@@ -119,10 +121,10 @@ def stages_of(definition: CampaignDefinition, *, on: str) -> list[Stage]:
             if not is_last:
                 stages.append(
                     Stage(
-                        name=f"{SELECT}{one.name}",
+                        name=f"{SELECT}{round_.name}",
                         num_slots=1,
                         call=SELECT_CALL,
-                        after=(one.name,),
+                        after=(round_.name,),
                         condition="ended",
                         resources=read_resources(on, definition.select_resources, key="select_resources"),
                     )
@@ -130,61 +132,61 @@ def stages_of(definition: CampaignDefinition, *, on: str) -> list[Stage]:
     return stages
 
 
-# --- the folder -------------------------------------------------------------------------------------------------------
+# --- the campaign folder ----------------------------------------------------------------------------------------------
 
 
-def _write(
+def _write_campaign(
     definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
 ) -> None:
-    """Everything that jobs read; the definition comes last and says that it is all there."""
+    """Write all files that jobs read. The definition is written last, and marks the setup as complete."""
     make_folder(folder / "stages")
     for number, (stage, runs) in enumerate(candidates.items()):
-        planned = write_candidates(folder, stage, runs, ties=definition.ties_of(stage))
+        planned = write_candidates(folder, stage, runs, ties=definition.get_tie_breakers(stage))
         if number == 0:
-            seeds = definition.rounds_of(stage)[0].seeds
+            seeds = definition.list_rounds(stage)[0].seeds
             write_plan(folder, stage, [run for run in planned if run.seed in seeds])
     write_json(folder / CLUSTER, {"on": on})
-    write_text(folder / DEFINITION, write_tree(definition.tree()))
+    write_text(folder / DEFINITION, write_tree(definition.to_dict()))
 
 
 def _check_usable(folder: Path) -> None:
-    """Refuse to put a campaign where something else lies than the question that it answers."""
+    """Reject a folder that is not a campaign's and has any content other than the study's question file."""
     if not folder.exists():
         return
     names = {entry.name for entry in folder.iterdir()} - {QUESTION} if folder.is_dir() else {folder.name}
     if names and not names & {DEFINITION, LOCK_FILE}:
-        listed = ", ".join(sorted(names)[:5])
-        raise CheckpointError(f"{folder} is no folder of a campaign and not empty ({listed}); choose another --folder")
+        listing = ", ".join(sorted(names)[:5])
+        raise CheckpointError(f"{folder}: not empty ({listing}) and not a campaign folder. Choose another --folder.")
 
 
-def _check_same(
+def _check_same_campaign(
     definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
 ) -> None:
-    """Refuse to continue another campaign, or one whose runs would be others today."""
-    there = open_campaign(folder)
-    differences = changes(there.definition, definition)
+    """Reject the command if the stored campaign has another definition, other run configs or another launcher."""
+    stored = open_campaign(folder)
+    differences = changes(stored.definition, definition)
     if not differences:
-        differences = [line for stage, runs in candidates.items() for line in _moved(folder, stage, runs)]
+        differences = [line for stage, runs in candidates.items() for line in _list_config_changes(folder, stage, runs)]
     if differences:
-        listed = "".join(f"\n  {line}" for line in differences[:20])
+        listing = "".join(f"\n  {line}" for line in differences[:20])
         raise ConfigError(
-            f"{folder} holds another campaign; it differs (there → here) in{listed}\n"
-            "give the new one another name or --folder, or continue the old one with `llama-c4 resume`"
+            f"{folder} holds another campaign. Differences (stored → new):{listing}\n"
+            "Give the new campaign another name or --folder, or resume the stored one with `llama-c4 resume`."
         )
-    if there.on != on:
+    if stored.on != on:
         raise ConfigError(
-            f"{folder} was submitted to the {there.on} launcher, but this command selects {on}. Select the same "
+            f"{folder} was submitted to the {stored.on} launcher, but this command selects {on}. Select the same "
             "launcher or another --folder: otherwise two jobs would train the same run."
         )
 
 
-def _moved(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
-    """Recipe settings that YAML files or code give otherwise than when the campaign was set up, each once."""
-    told: dict[str, None] = {}
+def _list_config_changes(folder: Path, stage: str, runs: Sequence[CandidateRun]) -> list[str]:
+    """List the distinct recipe settings that changed in the YAML files or the code since the campaign was set up."""
+    lines: dict[str, None] = {}
     for frozen, candidate in zip(read_candidates(folder, stage), runs, strict=True):
         # Jobs read the frozen configurations, so a campaign keeps the defaults that it started with.
-        former = with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
-        if frozen.recipe_identity not in map(recipe_identity, (candidate.config, former)):
-            found = recipe_differences(load_config(folder / frozen.config), candidate.config)
-            told |= dict.fromkeys(f"stages.{stage}: {line}" for line in found)
-    return list(told)
+        with_old_defaults = with_defaults(candidate.config, candidate.overrides, CORRECTIONS)
+        if frozen.recipe_identity not in map(recipe_identity, (candidate.config, with_old_defaults)):
+            differences = recipe_differences(load_config(folder / frozen.config), candidate.config)
+            lines |= dict.fromkeys(f"stages.{stage}: {line}" for line in differences)
+    return list(lines)

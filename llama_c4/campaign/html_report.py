@@ -1,4 +1,4 @@
-"""A campaign as one HTML page: its cost, how recipes rank and why, responses and heat maps, presets, then its runs."""
+"""A campaign's HTML report: cost, rankings, response curves, heat maps and presets, followed by its runs."""
 
 from __future__ import annotations
 
@@ -25,125 +25,134 @@ from llama_c4.studies.ranking import CAPTION, Place, behind_words, with_reach
 from llama_c4.studies.run_table import ranked
 
 LR = "optim.lr"
-TWO_LOSSES = (
-    "Recipes are ranked by the loss over the whole validation split after the last update. The best subset loss is "
-    "another measurement: the least one at the end of an epoch, over a part of the split. It decides nothing, and the "
-    "two are not compared with each other."
+LOSS_EXPLANATION = (
+    "Recipes are ranked by the loss on the full validation split after the last update. The best subset loss is the "
+    "lowest end-of-epoch loss on a subset of that split. It does not affect any decision, and the two losses are never "
+    "compared with each other."
 )
 
 
 def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] = ()) -> None:
-    """Write the page of a campaign with its figures, and as `collect` does the files in its folder, if we may.
+    """Write a campaign's report with its figures. If the folder is writable, also write the files of `collect`.
 
     Args:
-        out, formats: See `write_report`.
+        out: See `write_report`.
+        formats: See `write_report`.
     Raises:
-        CheckpointError: The folder holds no campaign, or no run of it has started.
+        CheckpointError: The folder holds no campaign, or none of its runs has started.
         ConfigError: `out` is a folder.
-        TrainingError: They cannot be written.
+        TrainingError: The files cannot be written.
     """
     campaign = open_campaign(folder)
     stages = read_results(campaign)
     runs = [summary for stage in stages for _, summary in stage.runs if summary is not None]
     if not runs:
         raise CheckpointError(
-            f"{folder}: no run of the campaign has started; llama-c4 status {path_word(folder)} says why"
+            f"{folder}: no run of the campaign has started. See `llama-c4 status {path_word(folder)}`."
         )
     title = f"Campaign {campaign.definition.name}"
-    shown = section(studies(runs, is_campaign=True), read_question(folder))
-    before = together(shown, front(campaign, stages))
-    write_page(ranked(runs), out, title=title, front=before, is_ranked=True, formats=formats)
-    if os.access(folder, os.W_OK):  # anybody may read a campaign
+    study_summary = section(studies(runs, is_campaign=True), read_question(folder))
+    overview = together(study_summary, front(campaign, stages))
+    write_page(ranked(runs), out, title=title, front=overview, is_ranked=True, formats=formats)
+    if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
 
 
 def front(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
-    """What stands before the runs."""
-    found = shown_by(stages)
+    """Render the sections that precede the table of runs."""
+    by_stage = shown_by(stages)
     return together(
-        _cards(stages),
-        element("p.muted", TWO_LOSSES),
-        element("p.muted", CAPTION) if any(one.ranking.noise for one in found.values()) else NOTHING,
-        [_stage(campaign, stage, found[stage.name]) for stage in stages if stage.runs],
-        _presets(campaign, stages),
+        _render_cost_cards(stages),
+        element("p.muted", LOSS_EXPLANATION),
+        element("p.muted", CAPTION)
+        if any(significance.ranking.noise for significance in by_stage.values())
+        else NOTHING,
+        [_render_stage(campaign, stage, by_stage[stage.name]) for stage in stages if stage.runs],
+        _render_presets(campaign, stages),
     )
 
 
-def _cards(stages: Sequence[StageResult]) -> Markup:
+def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
     cost = cost_of(stages)
-    finished = sum(len(place.losses) for stage in stages for place in stage.places)
-    shown = [
-        ("runs", f"{finished} of {cost.runs}", "with a loss, of those that were started"),
-        ("targets", formatting.count(cost.targets), "trained on, those of failed runs too"),
-        ("training", duration(3600 * cost.training_hours), "of all runs together"),
-        ("time", duration(3600 * cost.elapsed_hours), "with start-up, evaluation and saving"),
+    finished = sum(len(entry.losses) for stage in stages for entry in stage.places)
+    cards = [
+        ("runs", f"{finished} of {cost.runs}", "started runs with a final loss"),
+        ("targets", formatting.count(cost.targets), "trained on, including failed runs"),
+        ("training", duration(3600 * cost.training_hours), "summed over all runs"),
+        ("time", duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
     ]
-    return element("dl.cards", [card(*one) for one in shown])
+    return element("dl.cards", [card(*fields) for fields in cards])
 
 
-def _stage(campaign: Campaign, stage: StageResult, found: Shown) -> Markup:
-    following = campaign.definition.next_stage(stage.name)
-    decided = f"; {len(stage.promoted)} recipes go on to {following}" if stage.selection else ""
-    open_end = "; not decided yet" if following and stage.selection is None else ""
+def _render_stage(campaign: Campaign, stage: StageResult, significance: Shown) -> Markup:
+    next_stage = campaign.definition.next_stage(stage.name)
+    decided = f"; {len(stage.promoted)} recipes promoted to {next_stage}" if stage.selection else ""
+    undecided = "; not decided yet" if next_stage and stage.selection is None else ""
     cost = cost_of([stage])
     training = duration(3600 * cost.training_hours)
-    spent = f"{counted(cost.runs, 'run')}, {formatting.count(cost.targets)} targets, {training} of training"
-    points = [_point(place, found) for place in stage.places]
+    cost_text = f"{counted(cost.runs, 'run')}, {formatting.count(cost.targets)} targets, {training} of training"
+    points = [_build_sweep_point(entry, significance) for entry in stage.places]
     figures = [
         response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
         heat_map(points, title=f"Losses of stage {stage.name}"),
     ]
     return together(
         element("h2", f"Stage {stage.name}"),
-        element("p.muted", f"{spent}{decided}{open_end}."),
-        [element("p", formatting.printable(sentence)) for sentence in (*found.remarks, *risk_lines(stage.looks))],
-        _ranking(stage, found),
-        [element("p", f"Came after the selection, which stands: {recipe_words(place.recipe)}") for place in stage.late],
+        element("p.muted", f"{cost_text}{decided}{undecided}."),
+        [
+            element("p", formatting.printable(sentence))
+            for sentence in (*significance.remarks, *risk_lines(stage.looks))
+        ],
+        _render_ranking(stage, significance),
+        [
+            element("p", f"Finished after the selection, which is final: {recipe_words(entry.recipe)}")
+            for entry in stage.late
+        ],
         element("div.plots", figures) if any(figures) else NOTHING,
     )
 
 
-def _point(place: RankedRecipe, found: Shown) -> SweepPoint:
-    reason = "; ".join(f"{label}: {why}" for label, why in place.reasons.items())
-    ranked = found.of(place.recipe)
-    reach = ranked.reach if ranked else None
-    return SweepPoint(recipe=place.recipe, loss=place.loss, losses=place.losses, reach=reach, reason=reason)
+def _build_sweep_point(entry: RankedRecipe, significance: Shown) -> SweepPoint:
+    reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
+    estimate = significance.of(entry.recipe)
+    reach = estimate.reach if estimate else None
+    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, reach=reach, reason=reason)
 
 
-def _ranking(stage: StageResult, found: Shown) -> Markup:
-    """The recipes, best first, what decided between equal ones, and those without a rank with their reasons."""
+def _render_ranking(stage: StageResult, significance: Shown) -> Markup:
+    """Render the ranking table, with tie-breaks and the reasons why recipes are unranked."""
     keys = list(stage.places[0].recipe)
     headings = [element("th.number", "rank"), *(element("th", key) for key in keys), element("th.number", "loss")]
     headings += [element("th", "may be the best"), element("th.number", "Δ loss")]
-    headings += [element("th.number", "best subset loss"), element("th", "goes on"), element("th", "remarks")]
-    rows = [_row(stage, place, found.of(place.recipe), keys) for place in stage.places]
+    headings += [element("th.number", "best subset loss"), element("th", "promoted"), element("th", "remarks")]
+    rows = [_render_row(stage, entry, significance.of(entry.recipe), keys) for entry in stage.places]
     return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
 
 
-def _row(stage: StageResult, place: RankedRecipe, ranked: Place | None, keys: Sequence[str]) -> Markup:
-    seeds = counted(len(place.losses), "seed") if len(place.losses) > 1 else ""
-    remarks = [stage.said_of(place.recipe), place.tie, seeds, *stage.reasons_of(place)]
+def _render_row(stage: StageResult, entry: RankedRecipe, estimate: Place | None, keys: Sequence[str]) -> Markup:
+    seeds = counted(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
+    remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
     return element(
         "tr",
-        element("td.number", formatting.MISSING if place.rank is None else str(place.rank)),
-        [element("td.setting", formatting.setting(place.recipe[key])) for key in keys],
-        element("td.number", with_reach(ranked, digits=6)),
-        element("td", "yes" if ranked and ranked.may_be_best else ""),
-        element("td.number", behind_words(ranked)),
-        element("td.number", formatting.loss(best_subset(stage, place.recipe))),
-        element("td", "yes" if went_on(place.recipe, stage) else ""),
+        element("td.number", formatting.MISSING if entry.rank is None else str(entry.rank)),
+        [element("td.setting", formatting.setting(entry.recipe[key])) for key in keys],
+        element("td.number", with_reach(estimate, digits=6)),
+        element("td", "yes" if estimate and estimate.may_be_best else ""),
+        element("td.number", behind_words(estimate)),
+        element("td.number", formatting.loss(best_subset(stage, entry.recipe))),
+        element("td", "yes" if went_on(entry.recipe, stage) else ""),
         element("td", formatting.printable("; ".join(filter(None, remarks)))),
     )
 
 
-def _presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
+def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
     presets = presets_of(campaign, stages)
     if not presets:
         return NOTHING
-    place = formatting.printable(str(campaign.folder / "presets"))
-    said = (
-        f"The best recipes as presets, which llama-c4 collect writes to {place}. Put into conf/experiment, "
-        "experiment=NAME chooses one."
+    presets_dir = formatting.printable(str(campaign.folder / "presets"))
+    caption = (
+        f"The best recipes as presets, which llama-c4 collect writes to {presets_dir}. Copy one to conf/experiment "
+        "and select it with experiment=NAME."
     )
-    shown = [element("details", element("summary", name), element("pre", text)) for name, text in presets.items()]
-    return together(element("h2", "Presets"), element("p.muted", said), shown)
+    blocks = [element("details", element("summary", name), element("pre", text)) for name, text in presets.items()]
+    return together(element("h2", "Presets"), element("p.muted", caption), blocks)

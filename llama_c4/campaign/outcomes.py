@@ -1,21 +1,21 @@
-"""How the runs of a stage have ended, read from their folders alone; no torch, and no trust in what a job says."""
+"""Read the outcomes of a stage's runs from their run folders, ignoring job states. Does not import torch."""
 
 from __future__ import annotations
 
 import math
 from pathlib import Path
 
-from llama_c4.campaign.definition import CampaignDefinition
 from llama_c4.campaign.paths import stage_folder
 from llama_c4.campaign.plans import PlannedRun, read_plan
 from llama_c4.campaign.promotion import Outcome
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.errors import CheckpointError
 from llama_c4.metrics.formatting import percent
 from llama_c4.results.run_summary import RunSummary, read_run
 
 
 def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:
-    """The run folder of a planned run; None while there is none."""
+    """Read the summary of a planned run, or return None if its run folder does not exist yet."""
     try:
         return read_run(folder / run.run)
     except CheckpointError:
@@ -23,8 +23,8 @@ def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:
 
 
 def outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
-    """How one run stands: its loss if it counts, or why it has none."""
-    reason = why_not(run, summary)
+    """Build a run's outcome: its final loss, or the reason why it has no valid loss."""
+    reason = explain_missing_loss(run, summary)
     loss = None if reason or summary is None else summary.final_loss
     return Outcome(
         recipe=run.recipe,
@@ -32,34 +32,34 @@ def outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
         label=run.label,
         loss=loss,
         reason=reason,
-        is_final=not reason or (summary is not None and bool(_divergence(summary))),
+        is_final=not reason or (summary is not None and bool(_describe_divergence(summary))),
         ties=run.ties,
     )
 
 
 def outcomes_of(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
-    """How the runs of the first rounds of a stage stand. Raises CheckpointError while one of them is not decided."""
-    found: list[Outcome] = []
-    for one in definition.rounds_of(stage)[:rounds]:
-        plan = read_plan(folder, one.name)
+    """Read the outcomes of a stage's first `rounds` rounds. Raises CheckpointError if a round has no plan yet."""
+    outcomes: list[Outcome] = []
+    for round_ in definition.list_rounds(stage)[:rounds]:
+        plan = read_plan(folder, round_.name)
         if plan is None:
-            place = stage_folder(folder, one.name)
-            raise CheckpointError(f"{place} has no plan.json: what comes before it was not decided")
-        found += [outcome(run, read_summary(folder, run)) for run in plan]
-    return found
+            path = stage_folder(folder, round_.name)
+            raise CheckpointError(f"{path} has no plan.json, because the preceding selection has not been made.")
+        outcomes += [outcome(run, read_summary(folder, run)) for run in plan]
+    return outcomes
 
 
-def why_not(run: PlannedRun, summary: RunSummary | None) -> str:
-    """Why a run's loss does not count; empty where it does."""
+def explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
+    """Return the reason why a run has no valid final loss, or "" if it has one."""
     if summary is None:
-        return "was never started, or failed before its folder was made"
-    if divergence := _divergence(summary):
+        return "never started, or failed before creating its run folder"
+    if divergence := _describe_divergence(summary):
         return divergence
     if summary.status.get("state") == "failed":
         return f"failed: {summary.status.get('message') or ''}"
     if summary.status.get("state") != "finished":
         done = percent(summary.targets, summary.total_targets)
-        return f"is not finished: {summary.state}, {done} done"
+        return f"not finished: {summary.state}, {done} done"
     if summary.result.get("recipe_identity") != run.recipe_identity:
         return f"{summary.path} holds a run of another recipe"
     if summary.final_loss is None:
@@ -67,13 +67,13 @@ def why_not(run: PlannedRun, summary: RunSummary | None) -> str:
     return ""
 
 
-def _divergence(summary: RunSummary) -> str:
-    """How a run diverged, which it would do again; empty where it did not."""
+def _describe_divergence(summary: RunSummary) -> str:
+    """Describe a run's divergence, which a rerun would repeat. Return "" if it did not diverge."""
     message, loss = str(summary.status.get("message") or ""), summary.final_loss
     if summary.is_diverged:
         return f"diverged: {message}" if message else "diverged: a loss or gradient norm is not finite"
     if summary.diverged_workers:
         return f"diverged: workers {', '.join(map(str, summary.diverged_workers))}"
     if loss is not None and not math.isfinite(loss):
-        return f"finished with a loss over the validation split that is not finite ({loss})"
+        return f"finished with a non-finite validation loss ({loss})"
     return ""

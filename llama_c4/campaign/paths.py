@@ -1,14 +1,14 @@
-"""Where a campaign keeps what: the files of its folder, beside those of `llama_c4.launch.stages`.
+"""The layout of a campaign folder, in addition to the files in `llama_c4.launch.stages`.
 
-campaign.yaml                      the definition as it was checked; its presence says that the rest is there
-cluster.json                       where the campaign runs
-stages/NAME/candidates.json        every run that the stage can have
-stages/NAME/configs/007.yaml       their resolved configurations, frozen at the submission
-stages/NAME/plan.json              the candidates that run: slot k runs entry k
-stages/NAME/look-5.json            of a race: who was out when each recipe had five seeds
-stages/NAME@5/plan.json            of a race: the runs since the look before that one
-stages/NAME/selection.json         what came out of the stage and which recipes go on, once that is decided
-runs/NAME/                         the run folders of the stage
+campaign.yaml                      the validated definition; its presence marks the setup as complete
+cluster.json                       the campaign's launcher
+stages/NAME/candidates.json        every run that the stage could have
+stages/NAME/configs/007.yaml       their resolved configs, frozen at submission
+stages/NAME/plan.json              the candidates to train: job k trains entry k
+stages/NAME/look-5.json            race only: the interim analysis at five seeds per recipe
+stages/NAME@5/plan.json            race only: the runs of the round before that analysis
+stages/NAME/selection.json         the stage's ranking and promoted recipes, once they are decided
+runs/NAME/                         the stage's run folders
 presets/, comparison.json          written by `llama-c4 collect` and `llama-c4 report`
 """
 

@@ -1,4 +1,4 @@
-"""Candidates and plans as files: what a stage can run, and what of it does run."""
+"""Read and write a stage's candidates (the runs it could train) and its plan (the runs it does train)."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write
 
 @dataclass(frozen=True, kw_only=True)
 class PlannedRun:
-    """A run of a stage.
+    """A run of a stage, as stored in candidates.json and plan.json.
 
     Attributes:
-        config: Its resolved configuration, a path relative to the campaign's folder.
-        run: Its run folder, relative to the campaign's folder.
-        recipe: What it varies, without the seed.
-        ties: Tie key → value in its configuration.
-        recipe_identity: Of its configuration.
+        config: Path of the resolved config, relative to the campaign's folder.
+        run: Path of the run folder, relative to the campaign's folder.
+        recipe: The varied settings, without the seed.
+        ties: Tie-breaker key → its value in the config.
+        recipe_identity: Hash of the config's recipe settings.
     """
 
     config: str
@@ -43,7 +43,7 @@ class PlannedRun:
 def write_candidates(
     folder: Path, stage: str, candidates: Sequence[CandidateRun], *, ties: tuple[str, ...]
 ) -> list[PlannedRun]:
-    """Freeze the configurations of a stage, and list them; the list comes last."""
+    """Write the resolved config of each candidate, and then the list of candidates."""
     make_folder(stage_folder(folder, stage))
     make_folder(stage_folder(folder, stage) / "configs")
     planned = []
@@ -63,48 +63,48 @@ def write_candidates(
             )
         )
     store_jobs(stage_folder(folder, stage), describe_candidates(candidates))
-    write_json(candidates_file(folder, stage), _as_tree(planned))
+    write_json(candidates_file(folder, stage), _to_dict(planned))
     return planned
 
 
 def read_candidates(folder: Path, stage: str) -> list[PlannedRun]:
-    """Every run that a stage can have. Raises CheckpointError where the file is missing or damaged."""
-    return _read(candidates_file(folder, stage))
+    """Read all candidates of a stage. Raises CheckpointError if the file is missing or corrupt."""
+    return _read_runs(candidates_file(folder, stage))
 
 
 def write_plan(folder: Path, stage: str, runs: Sequence[PlannedRun]) -> None:
-    """What the slots of a stage do, slot k entry k."""
-    write_json(plan_file(folder, stage), _as_tree(runs))
+    """Write a stage's plan, in which job k trains entry k."""
+    write_json(plan_file(folder, stage), _to_dict(runs))
 
 
 def read_plan(folder: Path, stage: str) -> list[PlannedRun] | None:
-    """The runs of a stage; None while it is not decided. Raises CheckpointError where the file is damaged."""
-    return _read(plan_file(folder, stage)) if plan_file(folder, stage).exists() else None
+    """Read a stage's plan, or return None if it is not decided yet. Raises CheckpointError if it is corrupt."""
+    return _read_runs(plan_file(folder, stage)) if plan_file(folder, stage).exists() else None
 
 
 def runs_of_recipes(
-    folder: Path, stage: str, parts: Sequence[Mapping[str, Any]], *, keys: Sequence[str], seeds: Sequence[int]
+    folder: Path, stage: str, recipes: Sequence[Mapping[str, Any]], *, keys: Sequence[str], seeds: Sequence[int]
 ) -> list[PlannedRun]:
-    """The candidates of a stage with these seeds whose recipes have one of these parts, in their order.
+    """Return the candidates of a stage that match one of `recipes` and `seeds`, in the order of `recipes`.
 
     Args:
-        keys: What the parts consist of.
+        keys: The keys of `recipes`, which may be a subset of the stage's recipe keys.
     """
-    runs_of: dict[str, list[PlannedRun]] = {}
+    runs_by_recipe: dict[str, list[PlannedRun]] = {}
     for run in read_candidates(folder, stage):
         if run.seed in seeds:
-            runs_of.setdefault(key_of(restricted(run.recipe, keys)), []).append(run)
-    return [run for part in parts for run in runs_of[key_of(part)]]
+            runs_by_recipe.setdefault(key_of(restricted(run.recipe, keys)), []).append(run)
+    return [run for recipe in recipes for run in runs_by_recipe[key_of(recipe)]]
 
 
-def _as_tree(runs: Sequence[PlannedRun]) -> dict[str, Any]:
+def _to_dict(runs: Sequence[PlannedRun]) -> dict[str, Any]:
     return {"runs": [dataclasses.asdict(run) for run in runs]}
 
 
-def _read(path: Path) -> list[PlannedRun]:
+def _read_runs(path: Path) -> list[PlannedRun]:
     try:
         return [PlannedRun(**entry) for entry in read_json(path)["runs"]]
     except (TypeError, KeyError) as error:
         raise CheckpointError(
-            f"{path}: is no list of runs ({error}); put it back as it was: it is never written in part"
+            f"{path}: not a valid list of runs ({error}). It was modified after it was written. Restore it."
         ) from error

@@ -1,6 +1,6 @@
-"""The command `preflight`: what a run, a sweep or a campaign would take, and every reason why it could not go through.
+"""The `preflight` command: forecast the cost of a run, sweep or campaign, and report why it would fail.
 
-Nothing is started and nothing is written, but for the measurement that is asked for.
+Nothing is started or written, except for the benchmark that `--measure` requests.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from llama_c4.launch.sweeps.cluster_sweep import STAGE
 from llama_c4.launch.sweeps.cost_forecast import (
     Forecast,
     Planned,
-    data_faults,
+    check_data,
     expected_device,
     forecast_table,
     forecasts,
@@ -37,6 +37,7 @@ from llama_c4.launch.sweeps.cost_forecast import (
     rates_of,
 )
 from llama_c4.launch.sweeps.sweep import read_sweep
+from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
 from llama_c4.run.build import check_tuning, set_up_run, tuned_for
 from llama_c4.run.data_checks import is_done, is_finished
@@ -47,20 +48,22 @@ from llama_c4.tuning.protocol import Protocol
 from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
 from llama_c4.tuning.tuner import run_candidate
 
-MEASURED = Protocol(warmup=1, windows=1, updates=3, is_real=False, limit_seconds=600)
-"""Enough for hours to one digit; `llama-c4 benchmark` is for finer comparisons."""
+logger = get_logger(__name__)
+
+QUICK_BENCHMARK = Protocol(warmup=1, windows=1, updates=3, is_real=False, limit_seconds=600)
+"""Precise enough to forecast hours to one significant digit. Use `llama-c4 benchmark` for finer comparisons."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Intent:
-    """What would be started.
+class Workload:
+    """The runs and jobs that a command would start.
 
     Attributes:
-        runs: Stage → every run that it could have.
-        num_jobs: Stage → most runs that it will have.
-        outputs: Where finished runs lie.
-        cluster: Which has the jobs; None where this process trains.
-        stages: As that cluster would get them.
+        runs: Stage → all candidate runs.
+        num_jobs: Stage → maximum number of runs.
+        outputs: The directory that is searched for finished runs.
+        cluster: The launcher that would queue the jobs; None if this process would train them.
+        stages: The stages that the launcher would receive.
     """
 
     runs: Mapping[str, Sequence[Planned]]
@@ -71,7 +74,7 @@ class Intent:
 
     @property
     def is_here(self) -> bool:
-        """Whether the runs would compute on this machine."""
+        """True if the runs would train on this machine."""
         return self.cluster is None or cluster_named(self.cluster).is_here
 
     @property
@@ -80,7 +83,7 @@ class Intent:
 
 
 def run_preflight(
-    words: Sequence[str],
+    args: Sequence[str],
     *,
     multirun: bool,
     on: str | None,
@@ -88,102 +91,107 @@ def run_preflight(
     measure: bool,
     records: Path = RECORDS,
 ) -> int:
-    """Print what it would take.
+    """Print the cost forecast and run all checks.
 
     Args:
-        words: Overrides, or the file of a campaign.
-        multirun: They are those of a sweep.
-        on: Cluster of a campaign; None is this machine.
-        rates: Targets per second, as NUMBER or STAGE=NUMBER.
+        args: Overrides, or a campaign file.
+        multirun: Treat the overrides as a sweep.
+        on: The launcher of a campaign; None means this machine.
+        rates: Throughputs in targets per second, as NUMBER or STAGE=NUMBER.
     Raises:
-        ConfigError: It could not start, or not go through; with every fault.
+        ConfigError: The runs could not start or finish. All errors are listed.
     """
-    names = [word for word in words if "=" not in word and not word.startswith("~")]
-    overrides = [word for word in words if word not in names]
+    names = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
+    overrides = [arg for arg in args if arg not in names]
     keys = map(parse_key, split_folders(overrides)[1])
     is_campaign = len(names) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
-    multirun = multirun or (not is_campaign and compose_command(words).is_multirun)
+    multirun = multirun or (not is_campaign and compose_command(args).is_multirun)
     if measure and (multirun or is_campaign):
-        raise ConfigError("--measure times the updates of one run; leave it out, or take one run")
+        raise ConfigError("--measure: applies only to a single run. Remove it, or pass the overrides of one run.")
     if on is not None and not is_campaign:
-        raise ConfigError(f"--on {on}: is for campaigns; a sweep says it by hydra/launcher={on}, or leave it out")
-    intent = _campaign(Path(names[0]), overrides, on) if is_campaign else _sweep(words) if multirun else _run(words)
-    if not intent.configs:
-        print("all runs are finished already")
-        return 0
-    too_large = _too_large(intent.configs[0]) if measure else []
-    if measure and not too_large:
-        _measure(words, intent.configs[0], records)
-    expected = forecasts(
-        intent.num_jobs,
-        intent.runs,
-        given=rates_of(rates),
-        known={} if measure else known_rates(intent.outputs),
-        device=expected_device(
-            is_here=intent.is_here, gpus=intent.stages[0].resources.num_gpus if intent.stages else None
-        ),
-        measured=(lambda config: _benchmarked(config, records)) if intent.is_here else never_measured,
+        raise ConfigError(f"--on {on}: applies only to campaigns. Remove it, or use hydra/launcher={on} for a sweep.")
+    workload = (
+        _plan_campaign(Path(names[0]), overrides, on) if is_campaign else _plan_sweep(args) if multirun else _run(args)
     )
-    if intent.is_here:
-        expected = [_fit_forecast(forecast, intent.runs[forecast.stage]) for forecast in expected]
-    free = _free_bytes(run_folder(intent.configs[0]))
-    print(f"{forecast_table(expected)}\nfree: {formatting.memory(free)} of disk")
-    if any(f.rate is None for f in expected):
-        ways = iter(()) if multirun or is_campaign else _ways_to_measure(words)
-        print(f"times are unknown without a rate: {next(ways, '--rate NUMBER')}")
-    faults = [*_faults_of_runs(intent, _faults_to_start(intent)), *_faults_of_all(intent, expected, free)]
-    if faults := [*dict.fromkeys((*too_large, *faults))]:
-        raise ConfigError(*faults)
-    print("nothing stands in the way")
+    if not workload.configs:
+        print("all runs are already finished")
+        return 0
+    memory_errors = _check_benchmark_memory(workload.configs[0]) if measure else []
+    if measure and not memory_errors:
+        _measure(args, workload.configs[0], records)
+    stage_forecasts = forecasts(
+        workload.num_jobs,
+        workload.runs,
+        given=rates_of(rates),
+        history={} if measure else known_rates(workload.outputs),
+        device=expected_device(
+            is_local=workload.is_here, gpus=workload.stages[0].resources.num_gpus if workload.stages else None
+        ),
+        measured=(lambda config: _read_benchmark(config, records)) if workload.is_here else never_measured,
+    )
+    if workload.is_here:
+        stage_forecasts = [_fit_forecast(forecast, workload.runs[forecast.stage]) for forecast in stage_forecasts]
+    free = _read_free_bytes(run_folder(workload.configs[0]))
+    print(f"{forecast_table(stage_forecasts)}\nfree disk space: {formatting.memory(free)}")
+    if any(f.rate is None for f in stage_forecasts):
+        commands = iter(()) if multirun or is_campaign else _suggest_measure_commands(args)
+        print(f"times are unknown without a throughput; use {next(commands, '--rate NUMBER')}")
+    errors = [
+        *_check_runs(workload, _build_startup_check(workload)),
+        *_check_shared_resources(workload, stage_forecasts, free),
+    ]
+    if errors := [*dict.fromkeys((*memory_errors, *errors))]:
+        raise ConfigError(*errors)
+    print("all checks passed")
     return 0
 
 
 def _fit_forecast(forecast: Forecast, runs: Sequence[Planned]) -> Forecast:
-    """Estimate the memory with the settings that the runs would choose on this machine's GPU, and print those."""
+    """Estimate the memory with the settings that the runs would choose on this machine's GPU, and log them."""
     try:
         fitted = [set_up_run(run.config) for run in runs]
-    except ConfigError:  # reported by `_faults_to_start`
+    except ConfigError:  # the startup check reports it
         return forecast
     if any(runtime.device.type != "cuda" for _, runtime in fitted):
         return forecast
     for note in dict.fromkeys(note for _, runtime in fitted for note in runtime.notes):
-        print(note)
+        logger.info(note)
     needed = max(memory_bytes(resolve_auto(*run), "cuda") for run in fitted)
     return replace(forecast, device="cuda", memory_bytes=needed)
 
 
-# --- what would be started --------------------------------------------------------------------------------------------
+# --- workloads --------------------------------------------------------------------------------------------------------
 
 
-def _run(overrides: Sequence[str]) -> Intent:
+def _run(overrides: Sequence[str]) -> Workload:
     check_single_run(overrides)
     config = as_begun(compose_config(overrides), overrides)
     plan_of(config)
     check_optimizer(config.optim)
     job = Job(0, tuple(overrides), "run", config)
-    return Intent(runs={"run": [job]}, num_jobs={"run": 1}, outputs=Path(config.run.output_dir))
+    return Workload(runs={"run": [job]}, num_jobs={"run": 1}, outputs=Path(config.run.output_dir))
 
 
-def _sweep(overrides: Sequence[str]) -> Intent:
-    """The jobs of a sweep that are not finished."""
+def _plan_sweep(overrides: Sequence[str]) -> Workload:
+    """Plan the unfinished jobs of a sweep."""
     sweep = read_sweep(list(overrides))
     jobs = [job for job in sweep.jobs if not is_done(job.config)]
     launch = [] if sweep.launch is None else [sweep.launch]
-    return Intent(
+    return Workload(
         runs={STAGE: jobs},
         num_jobs={STAGE: len(jobs)},
         outputs=Path(sweep.jobs[0].config.run.output_dir),
         cluster=None if sweep.launch is None else sweep.launcher,
-        stages=[Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=own) for own in launch],
+        stages=[Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=resources) for resources in launch],
     )
 
 
-def _campaign(file: Path, overrides: Sequence[str], on: str | None) -> Intent:
+def _plan_campaign(file: Path, overrides: Sequence[str], on: str | None) -> Workload:
     outputs = Path("outputs")
     definition, _, cluster, candidates, stages = configure_campaign(
         file, overrides, outputs=outputs, on=on, default_launcher="local"
     )
-    return Intent(
+    return Workload(
         runs=candidates,
         num_jobs={stage: definition.num_slots(stage) for stage in definition.stages},
         outputs=outputs,
@@ -192,81 +200,85 @@ def _campaign(file: Path, overrides: Sequence[str], on: str | None) -> Intent:
     )
 
 
-# --- rates ------------------------------------------------------------------------------------------------------------
+# --- throughput -------------------------------------------------------------------------------------------------------
 
 
-def _benchmarked(config: RunConfig, records: Path) -> float | None:
+def _read_benchmark(config: RunConfig, records: Path) -> float | None:
     config, runtime = set_up_run(config)
     is_compiled = runtime.compile_mode is not None
     return recorded_rate(records, config, tuned_for=tuned_for(config, runtime), is_compiled=is_compiled)
 
 
-def _too_large(config: RunConfig) -> list[str]:
-    """Why the run cannot be timed here."""
+def _check_benchmark_memory(config: RunConfig) -> list[str]:
+    """Return the memory errors that prevent benchmarking the run on this machine."""
     config, runtime = set_up_run(config)
-    return _told(lambda: check_memory(config, runtime, share=LARGEST_MEMORY_SHARE))
+    return _collect_errors(lambda: check_memory(config, runtime, share=LARGEST_MEMORY_SHARE))
 
 
-def _ways_to_measure(words: Sequence[str]) -> Iterator[str]:
-    """Commands that time a run here: as it is typed, and with the small micro-batches of a CPU."""
-    for more in ([], ["runtime=cpu"]):
-        if not _too_large(compose_config([*words, *more])):
-            yield f"llama-c4 preflight --measure {shlex.join([*words, *more])}"
+def _suggest_measure_commands(args: Sequence[str]) -> Iterator[str]:
+    """Yield the benchmark commands that fit in memory: with the given overrides, then with the CPU's small batches."""
+    for extra in ([], ["runtime=cpu"]):
+        if not _check_benchmark_memory(compose_config([*args, *extra])):
+            yield f"llama-c4 preflight --measure {shlex.join([*args, *extra])}"
 
 
 def _measure(overrides: Sequence[str], config: RunConfig, records: Path) -> None:
-    """Time a few updates and write them down as a benchmark. Raises TrainingError where that fails."""
+    """Time a few updates and record them as a benchmark. Raises TrainingError on failure."""
     check_records(records)
     runtime = build_runtime(config.runtime)
     size, is_compiled = config.training.micro_batch_size, runtime.compile_mode is not None
     settings = {"training.micro_batch_size": size, "runtime.compile": is_compiled}
     settings |= choose_memory_settings(config, runtime)
-    result = run_candidate(overrides, settings, MEASURED).result
+    result = run_candidate(overrides, settings, QUICK_BENCHMARK).result
     add_record(records, overrides, settings, result)
     if result["status"] != "measured":
         raise TrainingError(f"--measure: {result['status']}: {result['reason']}")
 
 
-# --- faults -----------------------------------------------------------------------------------------------------------
+# --- checks -----------------------------------------------------------------------------------------------------------
 
-Faults = Callable[[RunConfig], list[str]]
+RunCheck = Callable[[RunConfig], list[str]]
 
 
-def _faults_of_runs(intent: Intent, faults_of: Faults) -> list[str]:
-    """The faults of every run, one of several told once."""
-    found = [
-        (f"{stage}: {run.label}", fault)
-        for stage, runs in intent.runs.items()
+def _check_runs(workload: Workload, check_run: RunCheck) -> list[str]:
+    """Check every run, reporting an error that several runs share only once."""
+    labelled = [
+        (f"{stage}: {run.label}", message)
+        for stage, runs in workload.runs.items()
         for run in runs
-        for fault in faults_of(run.config)
+        for message in check_run(run.config)
     ]
-    num_runs = len(intent.configs)
-    return [fault for _, fault in found] if num_runs == 1 else merge_faults(found, num_runs, everywhere="every run")
+    num_runs = len(workload.configs)
+    return (
+        [message for _, message in labelled]
+        if num_runs == 1
+        else merge_faults(labelled, num_runs, all_jobs_label="every run")
+    )
 
 
-def _faults_to_start(intent: Intent) -> Faults:
-    """Why a run would be refused at its start, its tokens apart."""
+def _build_startup_check(workload: Workload) -> RunCheck:
+    """Build the check for the errors that would stop a run at startup, other than token cache errors."""
 
-    def faults_of(config: RunConfig) -> list[str]:
-        place = run_folder(config)
-        faults = _told(lambda: is_finished(config, place))
-        if not intent.is_here:
-            return faults
+    def check_run(config: RunConfig) -> list[str]:
+        folder = run_folder(config)
+        errors = _collect_errors(lambda: is_finished(config, folder))
+        if not workload.is_here:
+            return errors
         try:
             config, runtime = set_up_run(config)
         except ConfigError as error:
-            return [*faults, *error.faults]
+            return [*errors, *error.faults]
         return [
-            *faults,
-            *_told(lambda: check_tuning(config, runtime)),
-            *_told(lambda: check_memory(config, runtime)),
+            *errors,
+            *_collect_errors(lambda: check_tuning(config, runtime)),
+            *_collect_errors(lambda: check_memory(config, runtime)),
         ]
 
-    return faults_of
+    return check_run
 
 
-def _told(check: Callable[[], object]) -> list[str]:
-    """What a check refuses."""
+def _collect_errors(check: Callable[[], object]) -> list[str]:
+    """Run a check and return its error messages instead of raising."""
     try:
         check()
     except ConfigError as error:
@@ -276,26 +288,25 @@ def _told(check: Callable[[], object]) -> list[str]:
     return []
 
 
-def _faults_of_all(intent: Intent, expected: Sequence[Forecast], free: int) -> Iterator[str]:
-    """Tokens, disk, what the cluster refuses, time limits."""
-    for runs in intent.runs.values():
-        yield from data_faults(runs)
-    needed = sum(f.disk_bytes for f in expected) + max(f.working_bytes for f in expected)
+def _check_shared_resources(workload: Workload, stage_forecasts: Sequence[Forecast], free: int) -> Iterator[str]:
+    """Check the token caches, the disk space, the launcher's limits and the time limits."""
+    for runs in workload.runs.values():
+        yield from check_data(runs)
+    needed = sum(f.disk_bytes for f in stage_forecasts) + max(f.working_bytes for f in stage_forecasts)
     if needed > free:
         yield (
-            f"run.output_dir: needs {formatting.memory(needed)} of disk, and {formatting.memory(free)} are free; "
-            "make space, "
-            "name another folder, or keep less (training.checkpoint_policy, dynamics)"
+            f"run.output_dir: needs {formatting.memory(needed)} of disk space, but only {formatting.memory(free)} is "
+            "free. Free some space, choose another folder, or store less (training.checkpoint_policy, dynamics)."
         )
-    if intent.cluster is not None:
-        yield from cluster_named(intent.cluster).refusals(intent.stages)
-    hours = {f.stage: f.hours_of_a_run for f in expected}
-    for stage in intent.stages:
-        each = hours.get(stage.name)
-        if each is not None and (reason := too_short(stage.resources, 3600 * each)):
+    if workload.cluster is not None:
+        yield from cluster_named(workload.cluster).check_stages(workload.stages)
+    hours = {f.stage: f.hours_of_a_run for f in stage_forecasts}
+    for stage in workload.stages:
+        hours_per_run = hours.get(stage.name)
+        if hours_per_run is not None and (reason := too_short(stage.resources, 3600 * hours_per_run)):
             yield f"{stage.name}: {reason}"
 
 
-def _free_bytes(place: Path) -> int:
-    there = next(folder for folder in (place, *place.absolute().parents) if folder.is_dir())
-    return shutil.disk_usage(there).free
+def _read_free_bytes(path: Path) -> int:
+    existing = next(folder for folder in (path, *path.absolute().parents) if folder.is_dir())
+    return shutil.disk_usage(existing).free

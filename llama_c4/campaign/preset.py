@@ -1,4 +1,4 @@
-"""A recipe as a preset: a YAML file that, put into `conf/experiment`, is chosen with `experiment=NAME`."""
+"""Export a recipe as a preset: a YAML file for `conf/experiment` that is selected with `experiment=NAME`."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from llama_c4.config.yaml_io import write_tree
 
 
 def preset_of(config_file: Path, overrides: Sequence[str], *, comment: str) -> str:
-    """The YAML text of what these overrides say, seeds apart, with the values that the configuration has.
+    """Format overrides, except the seed, as the YAML text of a preset, using the values in the resolved config.
 
     Args:
-        config_file: Resolved configuration of a run.
+        config_file: The resolved config of a run.
     """
     request = read_overrides(overrides)
     settings = dataclasses.asdict(cast("Any", load_config(config_file)))
@@ -28,5 +28,4 @@ def preset_of(config_file: Path, overrides: Sequence[str], *, comment: str) -> s
     for key in request.values:
         if key != "runtime.seed":
             put(tree, key, at(settings, key))
-    # Lists on lines of their own, as presets are written.
     return f"# @package _global_\n# {comment}\n{write_tree({k: v for k, v in tree.items() if v})}"

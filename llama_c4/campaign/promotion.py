@@ -1,9 +1,9 @@
-"""Who goes on: recipes ranked by the losses of their runs. Pure: values in, values out.
+"""Rank recipes by the losses of their runs and select the best. Does no I/O.
 
-A recipe is ranked once each of its runs, one a seed, has finished with a finite loss over the whole validation split;
-its loss is their mean. What has no such loss comes last and is never promoted, with the reasons written down. Of
-exactly equal losses the recipe with the lower value of the first tie key that differs is better, and at last the one
-that stands first in the campaign file, so a ranking never depends on the order in which runs end.
+A recipe is complete, and gets a rank, once the run of each seed has finished with a finite loss on the full validation
+split. Its loss is the mean over seeds. Incomplete recipes come last, with the reasons, and are never promoted. Exactly
+equal losses are ordered by the tie-breaker keys (lower is better) and then by the order in the campaign file, so a
+ranking never depends on the order in which runs finish.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from typing import Any
 from llama_c4.config.formatting import show
 
 Recipe = Mapping[str, Any]
-"""Key or group → value, of what a campaign varies."""
+"""Key or config group → value, for the settings that a campaign varies."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """How a run ended.
+    """The outcome of one run.
 
     Attributes:
-        recipe: What it varies, without the seed.
-        loss: Over the whole validation split after the last update, nats per target; None where there is none.
-        reason: Why there is none.
-        is_final: Whether another start would end the same: it has a loss, or diverged.
-        ties: Tie key → value in the run's configuration.
+        recipe: The varied settings, without the seed.
+        loss: Loss on the full validation split after the last update, in nats per target; None if there is none.
+        reason: The reason why there is no loss.
+        is_final: True if a rerun would give the same outcome: the run has a loss, or it diverged.
+        ties: Tie-breaker key → its value in the run's config.
     """
 
     recipe: Recipe
@@ -43,14 +43,14 @@ class Outcome:
 
 @dataclass(frozen=True, kw_only=True)
 class RankedRecipe:
-    """A recipe in a ranking.
+    """One entry of a ranking.
 
     Attributes:
-        rank: From 1; None for a recipe that is not complete.
-        loss: Mean over its seeds; None without a rank.
-        losses: Seed → loss, of the runs that have one.
-        tie: What decided against the recipe behind it, where their losses are equal; else empty.
-        reasons: Label of a run → why it has no loss.
+        rank: Starts at 1; None for an incomplete recipe.
+        loss: Mean over seeds; None for an incomplete recipe.
+        losses: Seed → loss, for the runs that have a loss.
+        tie: The tie-break against the next recipe if their losses are equal; otherwise empty.
+        reasons: Run label → the reason why that run has no loss.
     """
 
     rank: int | None
@@ -62,94 +62,94 @@ class RankedRecipe:
 
 
 def key_of(recipe: Recipe) -> str:
-    """Text that is equal for equal recipes, whatever the order of their keys."""
+    """Serialize a recipe to a dictionary key that does not depend on the order of its settings."""
     return json.dumps(dict(recipe), sort_keys=True)
 
 
 def restricted(recipe: Recipe, keys: Sequence[str]) -> dict[str, Any]:
-    """The part of a recipe that these keys name."""
+    """Return the recipe with only the given keys."""
     return {key: recipe[key] for key in keys}
 
 
 def rank(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[RankedRecipe]:
-    """Recipes from best to worst, then those that are not complete in the order of the outcomes.
+    """Rank the complete recipes from best to worst, followed by the incomplete recipes in their original order.
 
     Args:
-        outcomes: One a run; in the order of the campaign file.
+        outcomes: One per run, in the order of the campaign file.
     """
-    runs_of: dict[str, list[Outcome]] = {}
+    runs_by_recipe: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
-        runs_of.setdefault(key_of(outcome.recipe), []).append(outcome)
+        runs_by_recipe.setdefault(key_of(outcome.recipe), []).append(outcome)
     complete: list[list[Outcome]] = []
     incomplete: list[list[Outcome]] = []
-    for runs in runs_of.values():
-        (incomplete if any(_why_not(run) for run in runs) else complete).append(runs)
-    ordered = sorted(complete, key=lambda runs: (_mean(runs), *(_order(runs[0].ties.get(key)) for key in ties)))
+    for runs in runs_by_recipe.values():
+        (incomplete if any(_explain_missing_loss(run) for run in runs) else complete).append(runs)
+    ordered = sorted(complete, key=lambda runs: (_mean_loss(runs), *(_sort_key(runs[0].ties.get(key)) for key in ties)))
     ranked = [
-        _place(runs, number, _explain(ties, runs, behind) if behind else "")
-        for number, (runs, behind) in enumerate(zip(ordered, [*ordered[1:], []], strict=False), start=1)
+        _build_ranked_recipe(runs, number, _explain_tie(ties, runs, next_runs) if next_runs else "")
+        for number, (runs, next_runs) in enumerate(zip(ordered, [*ordered[1:], []], strict=False), start=1)
     ]
-    return ranked + [_place(runs, None, "") for runs in incomplete]
+    return ranked + [_build_ranked_recipe(runs, None, "") for runs in incomplete]
 
 
-def promote(places: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -> list[dict[str, Any]]:
-    """The parts of the best recipes that go on, best first, each once."""
-    parts: dict[str, dict[str, Any]] = {}
-    for place in places:
-        if place.rank is not None:
-            part = restricted(place.recipe, keys)
-            parts.setdefault(key_of(part), part)
-    return list(parts.values())[:top]
+def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -> list[dict[str, Any]]:
+    """Return the best `top` distinct recipes, restricted to `keys`, best first."""
+    promoted: dict[str, dict[str, Any]] = {}
+    for entry in ranking:
+        if entry.rank is not None:
+            partial_recipe = restricted(entry.recipe, keys)
+            promoted.setdefault(key_of(partial_recipe), partial_recipe)
+    return list(promoted.values())[:top]
 
 
-def too_few(stage: str, places: Sequence[RankedRecipe], least: int) -> str:
-    """Why nothing is promoted, with what is missing and the way on."""
-    complete = sum(place.rank is not None for place in places)
-    missing = [f"{label}: {why}" for place in places for label, why in place.reasons.items()]
-    listed = "".join(f"\n  {line}" for line in missing)
+def too_few(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
+    """Format the error for a stage with too few complete recipes, listing the runs without a loss."""
+    complete = sum(entry.rank is not None for entry in ranking)
+    missing = [f"{label}: {reason}" for entry in ranking for label, reason in entry.reasons.items()]
+    listing = "".join(f"\n  {line}" for line in missing)
     return (
-        f"stages.{stage}: {complete} recipes are complete and promote.min_ok is {least}, so none goes on; "
-        f"without a loss:{listed}\n`llama-c4 resume` on the campaign's folder runs them again"
+        f"stages.{stage}: {complete} recipes are complete but promote.min_ok is {min_complete}, so none is promoted. "
+        f"Runs without a loss:{listing}\nRerun them with `llama-c4 resume` on the campaign's folder."
     )
 
 
-def _why_not(run: Outcome) -> str:
-    """Why a run has no loss to rank; empty where it has one."""
+def _explain_missing_loss(run: Outcome) -> str:
+    """Return the reason why a run has no finite loss, or "" if it has one."""
     if run.loss is None:
-        return run.reason or "has no loss"
-    return "" if math.isfinite(run.loss) else run.reason or f"its loss is {run.loss}"
+        return run.reason or "no loss"
+    return "" if math.isfinite(run.loss) else run.reason or f"loss is {run.loss}"
 
 
-def _mean(runs: Sequence[Outcome]) -> float:
-    """Over seeds; the sum is exact, so that the order of the seeds does not matter."""
+def _mean_loss(runs: Sequence[Outcome]) -> float:
+    """Average the losses over seeds, with an exact sum so that the order of the seeds does not matter."""
     return math.fsum(run.loss for run in runs if run.loss is not None) / len(runs)
 
 
-def _order(value: Any) -> tuple[int, Any]:
-    """A key by which values of a setting are sorted whatever their types: numbers, lists, texts, null."""
+def _sort_key(value: Any) -> tuple[int, Any]:
+    """Return a sort key for values of mixed types: numbers, then lists, strings and null."""
     if isinstance(value, (int, float)):
         return 0, value
     if isinstance(value, (list, tuple)):
-        return 1, tuple(_order(item) for item in value)
+        return 1, tuple(_sort_key(item) for item in value)
     return (3, "") if value is None else (2, str(value))
 
 
-def _explain(ties: Sequence[str], better: Sequence[Outcome], worse: Sequence[Outcome]) -> str:
-    if _mean(better) != _mean(worse):
+def _explain_tie(ties: Sequence[str], better: Sequence[Outcome], worse: Sequence[Outcome]) -> str:
+    if _mean_loss(better) != _mean_loss(worse):
         return ""
     for key in ties:
         low, high = better[0].ties.get(key), worse[0].ties.get(key)
-        if _order(low) != _order(high):
+        if _sort_key(low) != _sort_key(high):
             return f"equal losses; lower {key}: {show(low)} before {show(high)}"
-    return "equal losses and tie keys; the order of the campaign file"
+    return "equal losses and tie-breakers; ordered as in the campaign file"
 
 
-def _place(runs: Sequence[Outcome], number: int | None, tie: str) -> RankedRecipe:
+def _build_ranked_recipe(runs: Sequence[Outcome], number: int | None, tie: str) -> RankedRecipe:
     return RankedRecipe(
         rank=number,
         recipe=runs[0].recipe,
-        loss=None if number is None else _mean(runs),
+        loss=None if number is None else _mean_loss(runs),
         losses={run.seed: run.loss for run in runs if run.loss is not None and math.isfinite(run.loss)},
         tie=tie,
-        reasons={run.label: why for run in runs if (why := _why_not(run))},
+        reasons={run.label: reason for run in runs if (reason := _explain_missing_loss(run))},
     )

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from llama_c4.campaign.candidates import CandidateRun, all_candidates
-from llama_c4.campaign.definition import SELECT, CampaignDefinition, open_definition
+from llama_c4.campaign.definition import open_definition
 from llama_c4.campaign.driver import stages_of
+from llama_c4.campaign.schema import SELECT, CampaignDefinition
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.composition.search_path import split_folders
 from llama_c4.config.errors import ConfigError
@@ -44,7 +45,7 @@ TRAINING_ONLY = ("gpu", "gres", "tres", "cpus", "mincpus", "mem", "time", "exclu
 
 
 class ConfiguredCampaign(NamedTuple):
-    """A validated campaign whose definition holds the final resources of all jobs; `on` is the back end."""
+    """A validated campaign whose definition holds the final resources of all jobs; `on` is the launcher."""
 
     definition: CampaignDefinition
     folder: Path
@@ -65,7 +66,7 @@ def configure_campaign(
     """Compose all runs of a campaign and determine its launcher and resources, without writing anything.
 
     Args:
-        overrides: Config folders, the launcher, its settings and Hydra's job settings, as typed.
+        overrides: Config folders, the launcher, its settings and Hydra's job settings, from the command line.
         folder: The campaign's folder; None means `outputs/campaigns/NAME`.
         on: The value of `--on`.
         default_launcher: Used if neither the command line nor a config file selects a launcher.
@@ -89,9 +90,11 @@ def configure_campaign(
         name: read_launcher(overrides, [[*run.overrides, *choice, *job_settings] for run in runs])
         for name, runs in candidates.items()
     }
-    backend, *more = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
-    if more:
-        raise ConfigError(f"The stages select the launchers {backend} and {more[0]}. Select one with {GROUP}=NAME.")
+    backend, *other_backends = sorted({check_backend(launcher.name, overrides, on) for launcher in launchers.values()})
+    if other_backends:
+        raise ConfigError(
+            f"The stages select the launchers {backend} and {other_backends[0]}. Select one with {GROUP}=NAME."
+        )
     layers = _merge_resources(definition, backend, launchers)
     resources = {name: build_resources(backend, layer, portable=True) for name, layer in layers.items()}
     definition = _store_resources(definition, layers)

@@ -1,6 +1,6 @@
-"""What came out of a campaign, for people and programs: every run, rankings, selections, cost; presets of what went on.
+"""Collect a campaign's results: runs, rankings, selections, cost, and presets of the promoted recipes.
 
-All of it is read from the files of the folder at the moment of asking, while the campaign goes on too.
+Everything is read from the campaign's folder on demand, so it also works while the campaign is running.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
 
 @dataclass(frozen=True, kw_only=True)
 class StageResult:
-    """How a stage stands.
+    """The current results of a stage.
 
     Attributes:
-        rounds: Name of its jobs → what they run, with the run folder where there is one; what is not decided is absent.
-        places: The recipes as they rank now, in a race by the runs up to its last look.
-        looks: Of a race.
-        selection: The decision on it; None while there is none, and for the last stage.
+        rounds: Round name → its runs, each with its summary if it has a run folder. Unplanned rounds are absent.
+        places: The current ranking. In a race, it uses the runs up to the latest interim analysis.
+        looks: The interim analyses of a race.
+        selection: The stored selection; None until it is made, and for the last stage.
     """
 
     name: str
@@ -53,26 +53,28 @@ class StageResult:
 
     @property
     def late(self) -> list[RankedRecipe]:
-        """Recipes that have a rank now and had none when the decision was made; it stands without them."""
+        """The recipes that were completed only after the selection, which ignores them."""
         if self.selection is None:
             return []
-        missing = [place["recipe"] for place in self.selection["missing"]]
-        return [place for place in self.places if place.rank is not None and dict(place.recipe) in missing]
+        missing = [ranked["recipe"] for ranked in self.selection["missing"]]
+        return [ranked for ranked in self.places if ranked.rank is not None and dict(ranked.recipe) in missing]
 
-    def said_of(self, recipe: Mapping[str, Any]) -> str:
-        """What the last look of a race at a recipe said; empty where there was none."""
-        said = [entry["said"] for look in self.looks for entry in look["recipes"] if entry["recipe"] == dict(recipe)]
-        return said[-1] if said else ""
+    def get_verdict(self, recipe: Mapping[str, Any]) -> str:
+        """Return the latest interim analysis's verdict on a recipe, or "" if there is none."""
+        verdicts = [
+            entry["said"] for analysis in self.looks for entry in analysis["recipes"] if entry["recipe"] == dict(recipe)
+        ]
+        return verdicts[-1] if verdicts else ""
 
-    def reasons_of(self, place: RankedRecipe) -> list[str]:
-        """Why runs of a recipe have no loss, unless a look of the race said it."""
-        reasons = [f"{label}: {why}" for label, why in place.reasons.items()]
-        return [] if self.said_of(place.recipe) else reasons
+    def list_reasons(self, ranked: RankedRecipe) -> list[str]:
+        """List the reasons why runs of a recipe have no loss, unless a race's verdict already includes them."""
+        reasons = [f"{label}: {reason}" for label, reason in ranked.reasons.items()]
+        return [] if self.get_verdict(ranked.recipe) else reasons
 
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """What runs took, also those that failed."""
+    """The total cost of some runs, including failed ones."""
 
     runs: int
     targets: int
@@ -81,29 +83,31 @@ class Cost:
 
 
 def read_results(campaign: Campaign) -> list[StageResult]:
-    """Every stage as it stands. Raises CheckpointError where a file of the campaign is damaged."""
-    return [_stage_result(campaign, stage) for stage in campaign.definition.stages]
+    """Read the current results of every stage. Raises CheckpointError if a campaign file is corrupt."""
+    return [_read_stage_result(campaign, stage) for stage in campaign.definition.stages]
 
 
-def _stage_result(campaign: Campaign, stage: str) -> StageResult:
+def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
     definition, folder = campaign.definition, campaign.folder
-    plans = {one.name: read_plan(folder, one.name) for one in definition.rounds_of(stage)}
+    plans = {round_.name: read_plan(folder, round_.name) for round_ in definition.list_rounds(stage)}
     rounds = {
         name: [(run, read_summary(folder, run)) for run in plan] for name, plan in plans.items() if plan is not None
     }
-    looks = read_looks(folder, stage, definition.stages[stage].promote)
-    seen = [outcome(*pair) for runs in list(rounds.values())[: max(1, len(looks))] for pair in runs]
-    places = rank(seen, ties=definition.ties_of(stage))
-    return StageResult(name=stage, rounds=rounds, places=places, looks=looks, selection=read_selection(folder, stage))
+    analyses = read_looks(folder, stage, definition.stages[stage].promote)
+    outcomes = [outcome(*pair) for runs in list(rounds.values())[: max(1, len(analyses))] for pair in runs]
+    ranking = rank(outcomes, ties=definition.get_tie_breakers(stage))
+    return StageResult(
+        name=stage, rounds=rounds, places=ranking, looks=analyses, selection=read_selection(folder, stage)
+    )
 
 
 def shown_by(stages: Sequence[StageResult]) -> dict[str, Shown]:
-    """Name of a stage → what it shows. The decisions of a race have their own reasons."""
+    """Return stage name → significance tests. A race's promotions are not tested again, as it has its verdicts."""
     return shown({stage.name: (stage.places, () if stage.looks else stage.promoted) for stage in stages})
 
 
 def cost_of(stages: Sequence[StageResult]) -> Cost:
-    """Of all runs of some stages that were started."""
+    """Sum the cost of all started runs in the stages."""
     runs = [summary for stage in stages for _, summary in stage.runs if summary is not None]
     return Cost(
         runs=len(runs),
@@ -114,7 +118,7 @@ def cost_of(stages: Sequence[StageResult]) -> Cost:
 
 
 def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Path]:
-    """Write comparison.json and the presets; the files."""
+    """Write comparison.json and the presets, and return their paths."""
     written = [campaign.folder / COMPARISON]
     write_json(written[0], comparison(campaign, stages))
     presets = presets_of(campaign, stages)
@@ -129,42 +133,42 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
 
 
 def comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
-    """Everything as plain values."""
-    found = shown_by(stages)
+    """Build the contents of comparison.json."""
+    significance = shown_by(stages)
     return {
         "campaign": campaign.definition.name,
         "folder": str(campaign.folder),
         "on": campaign.on,
         "time": now(),
-        "stages": [_stage_tree(stage) | {"shown": found[stage.name].tree()} for stage in stages],
+        "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].tree()} for stage in stages],
         "cost": dataclasses.asdict(cost_of(stages)),
     }
 
 
-def _stage_tree(stage: StageResult) -> dict[str, Any]:
+def _serialize_stage(stage: StageResult) -> dict[str, Any]:
     return {
         "stage": stage.name,
-        "runs": [_run_tree(run, summary) for run, summary in stage.runs],
-        "ranking": [dataclasses.asdict(place) for place in stage.places],
+        "runs": [_serialize_run(run, summary) for run, summary in stage.runs],
+        "ranking": [dataclasses.asdict(ranked) for ranked in stage.places],
         "looks": stage.looks,
         "selection": stage.selection,
-        "late": [place.recipe for place in stage.late],
+        "late": [ranked.recipe for ranked in stage.late],
         "cost": dataclasses.asdict(cost_of([stage])),
     }
 
 
-def _run_tree(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any]:
-    ended = outcome(run, summary)
-    tree: dict[str, Any] = {
+def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any]:
+    run_outcome = outcome(run, summary)
+    record: dict[str, Any] = {
         "label": run.label,
         "run": run.run,
         "recipe": run.recipe,
         "seed": run.seed,
-        "loss": ended.loss,
-        "reason": ended.reason,
+        "loss": run_outcome.loss,
+        "reason": run_outcome.reason,
     }
     if summary is not None:
-        tree |= {
+        record |= {
             "state": summary.state,
             "best_subset_loss": summary.best_subset_loss,
             "num_parameters": summary.num_parameters,
@@ -175,25 +179,27 @@ def _run_tree(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any]:
             "elapsed_seconds": summary.seconds("elapsed_seconds"),
             "peak_memory_bytes": summary.peak_memory_bytes,
         }
-    return to_strict(tree)
+    return to_strict(record)
 
 
 def presets_of(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, str]:
-    """Name → YAML text of a preset: of all recipes that went on, and of the best of the last stage."""
-    found: dict[str, str] = {}
+    """Return preset name → YAML text, for all promoted recipes and the best recipe of the last stage."""
+    presets: dict[str, str] = {}
     for stage in stages:
         is_last = campaign.definition.next_stage(stage.name) is None
         seen: list[Mapping[str, Any]] = []
-        for place in stage.places:
-            part = {key: place.recipe[key] for key in campaign.definition.promoted_keys(stage.name)}
-            is_wanted = place.rank == 1 if is_last else part in stage.promoted and part not in seen
-            if place.rank is None or not is_wanted:
-                continue
-            seen.append(part)
-            run = next(run for run, _ in stage.runs if run.recipe == place.recipe)
-            name = f"{campaign.definition.name}-{stage.name}-{place.rank}"
-            said = (
-                f"Recipe {place.rank} of stage {stage.name} of campaign {campaign.definition.name}: {place.loss} nats."
+        for ranked in stage.places:
+            promoted_recipe = {key: ranked.recipe[key] for key in campaign.definition.promoted_keys(stage.name)}
+            needs_preset = (
+                ranked.rank == 1 if is_last else promoted_recipe in stage.promoted and promoted_recipe not in seen
             )
-            found[name] = preset_of(campaign.folder / run.config, run.overrides, comment=said)
-    return found
+            if ranked.rank is None or not needs_preset:
+                continue
+            seen.append(promoted_recipe)
+            run = next(run for run, _ in stage.runs if run.recipe == ranked.recipe)
+            name = f"{campaign.definition.name}-{stage.name}-{ranked.rank}"
+            comment = (
+                f"Campaign {campaign.definition.name}, stage {stage.name}, rank {ranked.rank}: {ranked.loss} nats."
+            )
+            presets[name] = preset_of(campaign.folder / run.config, run.overrides, comment=comment)
+    return presets

@@ -1,8 +1,8 @@
-"""The job between two stages: which recipes go on. A decision is written once and stands.
+"""The selection job between two stages, which promotes the best recipes. A selection is written once and is final.
 
-It starts when all runs of its stage have ended, in whatever way, and decides by itself whether there is enough to
-decide on. The decision is one file, the plan of the next stage follows from it, so a job that dies between the two, or
-is started again, ends with the same plan.
+The job starts when all runs of its stage have ended in any state, and checks itself whether enough recipes are
+complete. The selection is a single file from which the next stage's plan is derived, so a job that dies between the two
+writes, or is restarted, produces the same plan.
 """
 
 from __future__ import annotations
@@ -12,51 +12,55 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from llama_c4.campaign.definition import SELECT, CampaignDefinition, load_definition
+from llama_c4.campaign.definition import load_definition
 from llama_c4.campaign.outcomes import outcomes_of
 from llama_c4.campaign.paths import DEFINITION, selection_file, stage_folder
 from llama_c4.campaign.plans import runs_of_recipes, write_plan
 from llama_c4.campaign.promotion import promote, rank, too_few
 from llama_c4.campaign.race import in_race, look_after, read_looks
+from llama_c4.campaign.schema import SELECT, CampaignDefinition
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.formatting import now
+from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderLock
 
+logger = get_logger(__name__)
+
 
 def select_slot(folder: Path, stage: str, slot: int) -> None:
-    """Decide on the runs that `stage` (`select-NAME`) waited for, and plan those that follow.
+    """Select from the runs that `stage` (`select-NAME`) waited for, and write the plan of the next round or stage.
 
     Raises:
-        TrainingError: Too few recipes are complete; nothing was decided.
-        CheckpointError: The folder is not what a campaign leaves; another process selects from the stage.
+        TrainingError: Too few recipes are complete. Nothing was decided.
+        CheckpointError: The campaign folder is corrupt, or another process is selecting from the stage.
     """
     folder = Path(folder)
     definition = load_definition(folder / DEFINITION)
-    source, number = definition.place_of(stage.removeprefix(SELECT))
-    following, left = definition.next_stage(source), definition.rounds_of(source)[number + 1 :]
-    assert following is not None
+    source, number = definition.locate_round(stage.removeprefix(SELECT))
+    next_stage, later_rounds = definition.next_stage(source), definition.list_rounds(source)[number + 1 :]
+    assert next_stage is not None
     with FolderLock(stage_folder(folder, source)):
-        look = look_after(definition, folder, source, number)
-        if look is not None and look["next"]:
+        analysis = look_after(definition, folder, source, number)
+        if analysis is not None and analysis["next"]:
             keys = definition.recipe_keys(source)
-            runs = runs_of_recipes(folder, source, in_race(look), keys=keys, seeds=look["next"])
-            write_plan(folder, left[0].name, runs)
+            runs = runs_of_recipes(folder, source, in_race(analysis), keys=keys, seeds=analysis["next"])
+            write_plan(folder, later_rounds[0].name, runs)
             return
-        for idle in left:
-            write_plan(folder, idle.name, [])
+        for unneeded in later_rounds:
+            write_plan(folder, unneeded.name, [])
         selection = read_selection(folder, source)
         if selection is None:
-            selection = decide(definition, folder, source)
+            selection = build_selection(definition, folder, source)
             write_json(selection_file(folder, source), selection)
-        keys, seeds = definition.inherited_keys(following), definition.rounds_of(following)[0].seeds
-        runs = runs_of_recipes(folder, following, selection["promoted"], keys=keys, seeds=seeds)
-        write_plan(folder, following, runs)
-    print(f"{source} → {following}: {len(selection['promoted'])} recipes go on")
+        keys, seeds = definition.inherited_keys(next_stage), definition.list_rounds(next_stage)[0].seeds
+        runs = runs_of_recipes(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
+        write_plan(folder, next_stage, runs)
+    logger.info(f"{source} → {next_stage}: {len(selection['promoted'])} recipes promoted")
 
 
-def decide(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str, Any]:
-    """The selection from a stage as it stands.
+def build_selection(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str, Any]:
+    """Build the contents of selection.json from a stage's current results.
 
     Raises:
         TrainingError: Too few recipes are complete.
@@ -64,29 +68,29 @@ def decide(definition: CampaignDefinition, folder: Path, stage: str) -> dict[str
     """
     rule = definition.stages[stage].promote
     assert rule is not None
-    looks = read_looks(folder, stage, rule)
-    places = rank(outcomes_of(definition, folder, stage, rounds=max(1, len(looks))), ties=rule.ties)
-    complete = [place for place in places if place.rank is not None]
-    if not looks and len(complete) < rule.least:
-        raise TrainingError(too_few(stage, places, rule.least))
+    analyses = read_looks(folder, stage, rule)
+    ranking = rank(outcomes_of(definition, folder, stage, rounds=max(1, len(analyses))), ties=rule.ties)
+    complete = [entry for entry in ranking if entry.rank is not None]
+    if not analyses and len(complete) < rule.min_complete:
+        raise TrainingError(too_few(stage, ranking, rule.min_complete))
     keys = definition.promoted_keys(stage)
     return {
         "stage": stage,
         "next": definition.next_stage(stage),
         "time": now(),
-        "rule": {"top": rule.top, "keys": list(keys), "ties": list(rule.ties), "min_ok": rule.least},
-        "promoted": in_race(looks[-1]) if looks else promote(places, top=rule.top, keys=keys),
-        "ranks": [dataclasses.asdict(place) for place in complete],
-        "missing": [dataclasses.asdict(place) for place in places if place.rank is None],
+        "rule": {"top": rule.top, "keys": list(keys), "ties": list(rule.ties), "min_ok": rule.min_complete},
+        "promoted": in_race(analyses[-1]) if analyses else promote(ranking, top=rule.top, keys=keys),
+        "ranks": [dataclasses.asdict(entry) for entry in complete],
+        "missing": [dataclasses.asdict(entry) for entry in ranking if entry.rank is None],
     }
 
 
 def read_selection(folder: Path, stage: str) -> Mapping[str, Any] | None:
-    """The decision on a stage; None while there is none. Raises CheckpointError where the file is damaged."""
+    """Read a stage's selection, or return None if it is not made yet. Raises CheckpointError if it is corrupt."""
     path = selection_file(folder, stage)
     if not path.exists():
         return None
     selection = read_json(path)
     if not isinstance(selection, dict) or not {"promoted", "ranks", "missing"} <= set(selection):
-        raise CheckpointError(f"{path}: is no selection; put it back as it was: it is never written in part")
+        raise CheckpointError(f"{path}: not a valid selection. It was modified after it was written. Restore it.")
     return selection

@@ -19,11 +19,12 @@ from llama_c4.studies.ranking import Place, Ranking, noise_words, ranking_of, ve
 
 @dataclass(frozen=True)
 class Shown:
-    """What a stage shows.
+    """The significance tests of one stage.
 
     Attributes:
-        names: Recipe, as `key_of` writes it → its name in the ranking.
-        decision: Whether the last recipe that went on is better than the first that did not; empty without either.
+        names: Serialized recipe → its label in the ranking.
+        decision: A sentence that compares the worst promoted recipe with the best rejected one; empty if either is
+            missing.
     """
 
     ranking: Ranking
@@ -32,7 +33,7 @@ class Shown:
 
     @property
     def said(self) -> list[str]:
-        """All of it in sentences."""
+        """All findings as sentences."""
         ranking = self.ranking
         methods = [describe_methods(ranking.contrasts.values())] if ranking.contrasts else []
         warnings = [f"Warning: {warning}." for warning in check_losses(ranking.losses, ranking.noise)]
@@ -40,61 +41,73 @@ class Shown:
 
     @property
     def remarks(self) -> list[str]:
-        """What the numbers alone do not tell: whose noise is borrowed, and the decision."""
+        """Notes that the table does not show: the source of a borrowed variance estimate, and the promotion cutoff."""
         noise, lender = self.ranking.noise, self.ranking.lender
         return [*([noise_words(noise, lender)] if noise and lender else []), *filter(None, [self.decision])]
 
     def of(self, recipe: Recipe) -> Place | None:
-        """The place of a recipe; None where it is not complete."""
+        """Return a recipe's entry in the ranking, or None if the recipe is incomplete."""
         name = self.names.get(key_of(recipe))
-        return next((place for place in self.ranking.places if place.recipe == name), None)
+        return next((entry for entry in self.ranking.places if entry.recipe == name), None)
 
     def tree(self) -> dict[str, Any]:
-        """As plain values."""
+        """Convert the findings to plain values."""
         noise = None if self.ranking.noise is None else to_strict(asdict(self.ranking.noise))
         return {"places": self.ranking.rows(), "noise": noise, "lender": self.ranking.lender, "said": self.said}
 
 
 def shown(stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]]) -> dict[str, Shown]:
-    """Judge every stage; one without a noise of its own borrows that of the one that knows it best.
+    """Test the ranking and the promotions of every stage.
+
+    A stage that cannot estimate its seed variance uses the other stages' estimate with the most degrees of freedom.
 
     Args:
-        stages: Name → its places and the parts of recipes that went on.
+        stages: Stage name → its ranking and its promoted recipes.
     """
-    ranked = {name: _named(places) for name, (places, _) in stages.items()}
-    losses = {name: {label: place.losses for label, place in own.items()} for name, own in ranked.items()}
-    known = {name: noise for name, own in losses.items() if (noise := moderated(own))}
-    lender = max(known, key=lambda name: known[name].spread_freedom, default="")
-    found = {}
+    ranked = {name: _label_recipes(entries) for name, (entries, _) in stages.items()}
+    losses = {
+        name: {label: entry.losses for label, entry in stage_values.items()} for name, stage_values in ranked.items()
+    }
+    variances = {name: noise for name, stage_values in losses.items() if (noise := moderated(stage_values))}
+    source = max(variances, key=lambda name: variances[name].spread_freedom, default="")
+    results = {}
     for name, (_, promoted) in stages.items():
-        ranking = ranking_of(losses[name], (known[lender], f"stage {lender}") if lender else None)
-        names = {key_of(place.recipe): label for label, place in ranked[name].items()}
-        found[name] = Shown(ranking, names, _decision(ranking, ranked[name], promoted))
-    return found
+        ranking = ranking_of(losses[name], (variances[source], f"stage {source}") if source else None)
+        names = {key_of(entry.recipe): label for label, entry in ranked[name].items()}
+        results[name] = Shown(ranking, names, _describe_cutoff(ranking, ranked[name], promoted))
+    return results
 
 
-def _named(places: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
-    """The complete recipes by what tells them apart."""
-    complete = [place for place in places if place.rank is not None]
-    recipes = [place.recipe for place in complete]
-    names = apart(labels(recipes), lambda alike: [key_of(recipes[at]) for at in alike])
+def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
+    """Label the complete recipes by the settings that distinguish them."""
+    complete = [entry for entry in entries if entry.rank is not None]
+    recipes = [entry.recipe for entry in complete]
+    names = apart(labels(recipes), lambda indices: [key_of(recipes[index]) for index in indices])
     return dict(zip(names, complete, strict=True))
 
 
-def is_part(part: Recipe, recipe: Recipe) -> bool:
-    return all(recipe.get(key) == value for key, value in part.items())
+def is_part(partial_recipe: Recipe, recipe: Recipe) -> bool:
+    """Check whether a recipe has all values of a partial recipe."""
+    return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
-def _decision(ranking: Ranking, places: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
-    best = [next((name for name, place in places.items() if is_part(part, place.recipe)), None) for part in promoted]
-    inside = [name for name in places if name in best]
-    outside = [name for name, place in places.items() if not any(is_part(part, place.recipe) for part in promoted)]
-    if not inside or not outside:
+def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
+    best = [
+        next((name for name, entry in entries.items() if is_part(partial_recipe, entry.recipe)), None)
+        for partial_recipe in promoted
+    ]
+    selected = [name for name in entries if name in best]
+    rejected = [
+        name
+        for name, entry in entries.items()
+        if not any(is_part(partial_recipe, entry.recipe) for partial_recipe in promoted)
+    ]
+    if not selected or not rejected:
         return ""
-    a, b = ranking.losses[inside[-1]], ranking.losses[outside[0]]
+    a, b = ranking.losses[selected[-1]], ranking.losses[rejected[0]]
     gap = fmean(b.values()) - fmean(a.values())
-    text = f"{inside[-1]} was promoted and {outside[0]} was not"
-    if (contrast := ranking.contrast(inside[-1], outside[0])) is None:
+    text = f"{selected[-1]} was promoted and {rejected[0]} was not"
+    if (contrast := ranking.contrast(selected[-1], rejected[0])) is None:
         return (
             f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
             f"{bearable_noise(gap, len(a), len(b)):.4f}."

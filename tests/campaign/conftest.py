@@ -1,4 +1,4 @@
-"""A definition small enough to read, and a campaign of it in a folder."""
+"""A small campaign definition, and helpers that set up and run campaigns."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ import pytest
 from llama_c4.api.preparation import run_preparation
 from llama_c4.campaign import driver
 from llama_c4.campaign.candidates import all_candidates
-from llama_c4.campaign.definition import CampaignDefinition, find_definition, load_definition, parse_definition
+from llama_c4.campaign.definition import find_definition, load_definition, parse_definition
 from llama_c4.campaign.driver import Campaign, stages_of, submit
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
 from llama_c4.data.sources.sample_corpus import _speech_files, pack_paragraphs
 from llama_c4.launch.clusters import cluster_named
@@ -37,7 +38,7 @@ TREE: dict[str, Any] = {
 
 @pytest.fixture
 def tree() -> dict[str, Any]:
-    """A definition as nested values, to be changed at will."""
+    """A definition as nested values that a test may modify."""
     return copy.deepcopy(TREE)
 
 
@@ -48,7 +49,7 @@ def definition() -> CampaignDefinition:
 
 @pytest.fixture
 def real_text(tmp_path: Path) -> list[str]:
-    """Overrides of a run of a second on the first State of the Union messages, whose tokens are prepared."""
+    """Overrides of a one-second run on the first State of the Union addresses, with its token cache prepared."""
     texts = [text for path in _speech_files()[:6] for text in pack_paragraphs(path.read_text(), 2000)]
     write_rows(tmp_path / "text" / "en" / "c4-train.00000-of-00001.json.gz", texts[5:])
     write_rows(tmp_path / "text" / "en" / "c4-validation.00000-of-00001.json.gz", texts[:5])
@@ -67,12 +68,12 @@ def published() -> CampaignDefinition:
 
 
 def set_up(definition: CampaignDefinition, folder: Path, *, on: str) -> Campaign:
-    """Compose all candidates, and make the folder of the campaign or find it."""
+    """Compose all candidates, and create or verify the campaign's folder."""
     return driver.set_up(definition, all_candidates(definition, folder), folder, on=on)
 
 
 def run_through(definition: CampaignDefinition, folder: Path) -> Campaign:
-    """The same command once: set up or find, submit, run what is ready."""
+    """Set up, submit and run a campaign in this process, as one command would."""
     campaign, cluster = set_up(definition, folder, on="debug"), DebugCluster()
     submit(campaign, cluster)
     cluster.wait(folder, stages_of(definition, on="debug"))
@@ -80,8 +81,8 @@ def run_through(definition: CampaignDefinition, folder: Path) -> Campaign:
 
 
 def states(campaign: Campaign) -> dict[str, list[str]]:
-    """Stage → states of its slots."""
-    found: dict[str, list[str]] = {}
+    """Return stage name → states of its jobs."""
+    by_stage: dict[str, list[str]] = {}
     for status in cluster_named(campaign.on).statuses(campaign.folder, stages_of(campaign.definition, on=campaign.on)):
-        found.setdefault(status.stage, []).append(status.state)
-    return found
+        by_stage.setdefault(status.stage, []).append(status.state)
+    return by_stage

@@ -1,4 +1,4 @@
-"""The published campaign of twelve runs: (size, lr, decay, beta2) → loss, and what went on."""
+"""The published campaign of twelve runs: (size, lr, decay, beta2) → loss, and the promoted recipes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Training slots that train nothing: they end at once as they are told."""
+"""Mock training jobs that immediately write a run folder with a prescribed outcome."""
 
 from __future__ import annotations
 
@@ -21,35 +21,35 @@ from llama_c4.config.schema import RunConfig
 SIZES = {8: "20m", 10: "50m", 14: "90m"}
 
 Fate = Callable[[RunConfig, str, int], float | str]
-"""(Configuration, stage, how often the run was started before) → its loss, or the word of another end."""
+"""(Config, stage, number of earlier attempts) → the run's loss, or the name of another outcome."""
 
 _fate: list[Fate] = []
 
 
 def pretend(monkeypatch: pytest.MonkeyPatch, fate: Fate) -> None:
-    """Let the training slots of this test end as told, without training."""
+    """Replace this test's training jobs with mocks whose outcomes `fate` decides."""
     monkeypatch.setattr(driver, "TRAIN_CALL", "tests.campaign.slots:pretended_slot")
     monkeypatch.setattr("tests.campaign.slots._fate", [fate])
 
 
 def killed_selection(folder: Path, stage: str, slot: int) -> None:
-    """A selection whose process is killed at its first start: the decision stands, and no plan follows from it."""
-    before = folder / "stages" / stage / "killed"
+    """Run a selection job whose first attempt is killed after it stores the decision, but before it writes the plan."""
+    marker = folder / "stages" / stage / "killed"
 
     def die(*arguments: object) -> None:
-        before.touch()
+        marker.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
-    if not before.exists():
+    if not marker.exists():
         select.write_plan = die
     select.select_slot(folder, stage, slot)
 
 
 def pretended_slot(folder: Path, stage: str, slot: int) -> None:
-    """End as told: finished with a loss, `diverged`, `failed`, `killed` (no end at all), `absent` (no folder)."""
-    config = config_of(folder, stage, slot)
-    place = run_folder(config)
-    end = _fate[0](config, stage, starts(place))
+    """Finish with a loss, or end as `diverged`, `failed`, `killed` (no final status) or `absent` (no run folder)."""
+    config = load_planned_config(folder, stage, slot)
+    run_dir = run_folder(config)
+    end = _fate[0](config, stage, starts(run_dir))
     if end == "absent":
         raise TrainingError("no token cache")
     write_run(config, end)
@@ -61,29 +61,29 @@ def pretended_slot(folder: Path, stage: str, slot: int) -> None:
         raise TrainingError("the disk is full")
 
 
-def config_of(folder: Path, stage: str, slot: int) -> RunConfig:
+def load_planned_config(folder: Path, stage: str, slot: int) -> RunConfig:
     plan = json.loads((folder / "stages" / stage / "plan.json").read_text())
     return load_config(folder / plan["runs"][slot]["config"])
 
 
-def starts(place: Path) -> int:
-    lineage = place / "lineage.jsonl"
+def starts(run_dir: Path) -> int:
+    lineage = run_dir / "lineage.jsonl"
     return len(lineage.read_text().splitlines()) if lineage.exists() else 0
 
 
 def write_run(config: RunConfig, end: float | str) -> None:
-    """A run folder that ended so, with the files that a real one has."""
-    place = run_folder(config)
-    place.mkdir(parents=True, exist_ok=True)
-    (place / "config.yaml").write_text(to_yaml(config))
-    with (place / "lineage.jsonl").open("a") as file:
+    """Write a run folder with the given outcome and the files of a real run."""
+    run_dir = run_folder(config)
+    run_dir.mkdir(parents=True, exist_ok=True)
+    (run_dir / "config.yaml").write_text(to_yaml(config))
+    with (run_dir / "lineage.jsonl").open("a") as file:
         file.write("{}\n")
     is_number = isinstance(end, float)
     state = "finished" if is_number else {"killed": "training"}.get(str(end), str(end))
     status = {"state": state, "update": 10, "targets": 1000, "total_targets": 1000, "run_id": "0" * 12, "message": ""}
     if end == "failed":
         status |= {"targets": 400, "message": "the disk is full"}
-    (place / "status.json").write_text(json.dumps(status))
+    (run_dir / "status.json").write_text(json.dumps(status))
     metrics = [{"kind": "train", "update": 10, "targets": 1000, "loss": 4.0, "lr": 1e-3, "targets_per_second": 500.0}]
     result: dict[str, Any] = {"status": state, "recipe_identity": recipe_identity(config), "targets": 1000}
     result |= {"total_targets": 1000, "training_seconds": 2.0, "elapsed_seconds": 3.0, "num_parameters": 1000}
@@ -92,5 +92,5 @@ def write_run(config: RunConfig, end: float | str) -> None:
         result |= {"loss": plain} | ({} if plain is not None else {"loss_nonfinite": str(end)})
         best = 2.5 if plain is None else plain - 0.05
         metrics.append({"kind": "validation", "scope": "subset", "update": 10, "targets": 1000, "loss": best})
-        (place / "result.json").write_text(json.dumps(result))
-    (place / "metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in metrics))
+        (run_dir / "result.json").write_text(json.dumps(result))
+    (run_dir / "metrics.jsonl").write_text("".join(json.dumps(record) + "\n" for record in metrics))

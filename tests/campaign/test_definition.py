@@ -1,20 +1,16 @@
-"""Campaign files: the published one and the demo, and mistakes told all at once with dotted keys."""
+"""Campaign files: the built-in campaigns, and errors reported all at once with dotted keys."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from llama_c4.campaign.candidates import all_candidates
-from llama_c4.campaign.definition import (
-    CampaignDefinition,
-    changes,
-    find_definition,
-    load_definition,
-    parse_definition,
-)
+from llama_c4.campaign.definition import changes, find_definition, load_definition, parse_definition
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import CosineConfig
@@ -28,21 +24,21 @@ def parse(tree: dict[str, Any]) -> CampaignDefinition:
     return parse_definition(tree, source=Path("my.yaml"))
 
 
-def faults(tree: dict[str, Any]) -> list[str]:
+def collect_errors(tree: dict[str, Any]) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         parse(tree)
-    return [fault.removeprefix("my.yaml: ") for fault in caught.value.faults]
+    return [error.removeprefix("my.yaml: ") for error in caught.value.faults]
 
 
 @pytest.mark.parametrize("name", FILES)
-def test_a_campaign_that_ships_has_the_runs_that_it_says(name: str, tmp_path: Path) -> None:
+def test_built_in_campaigns_have_the_documented_runs(name: str, tmp_path: Path) -> None:
     definition = load_definition(find_definition(Path(name)))
-    most, possible = ([32, 6], [32, 12]) if name == "campaign_race" else ([6, 4, 2], [6, 12, 12])
-    assert [definition.num_slots(stage) for stage in definition.stages] == most
+    max_runs, possible = ([32, 6], [32, 12]) if name == "campaign_race" else ([6, 4, 2], [6, 12, 12])
+    assert [definition.num_slots(stage) for stage in definition.stages] == max_runs
     assert [len(runs) for runs in all_candidates(definition, tmp_path).values()] == possible
 
 
-def test_the_published_campaign_trains_what_was_published(published: CampaignDefinition, tmp_path: Path) -> None:
+def test_the_published_campaign_has_the_published_settings(published: CampaignDefinition, tmp_path: Path) -> None:
     runs = all_candidates(published, tmp_path)
     for stage, parameters in {"20m": 20_403_520, "50m": 48_507_392, "90m": 91_605_120}.items():
         for config in (candidate.config for candidate in runs[stage]):
@@ -57,126 +53,120 @@ def test_the_published_campaign_trains_what_was_published(published: CampaignDef
     assert {c.config.optim.beta2 for c in runs["50m"]} == {0.95, 0.99}
 
 
-def test_a_definition_comes_back_from_its_file_as_it_was(definition: CampaignDefinition) -> None:
-    assert parse(definition.tree()) == definition and changes(definition, definition) == []
+def test_a_definition_survives_a_round_trip(definition: CampaignDefinition) -> None:
+    assert parse(definition.to_dict()) == definition and changes(definition, definition) == []
 
 
-def test_a_name_that_does_not_exist_is_told_with_those_that_ship() -> None:
-    with pytest.raises(ConfigError, match="name a YAML file, or one of campaign_20m_50m_90m, campaign_demo"):
+def test_an_unknown_name_lists_the_built_in_campaigns() -> None:
+    with pytest.raises(ConfigError, match="campaign_20m_50m_90m, campaign_demo"):
         find_definition(Path("campaign_dem"))
     with pytest.raises(ConfigError, match="no such campaign file"):
         find_definition(Path())
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
-        ("name: a\nname: b\n", "name stands there twice"),
-        ("stages:\n  a: {axes: {optim.lr: [1], optim.lr: [2]}}\n", "optim.lr stands there twice"),
-        ("- a\n", "holds no settings; write it as sweeps/campaign_demo.yaml is written"),
-        ("a: [", "is no YAML"),
+        ("name: a\nname: b\n", r"my\.yaml.*\bname\b"),
+        ("stages:\n  a: {axes: {optim.lr: [1], optim.lr: [2]}}\n", r"my\.yaml.*optim\.lr"),
+        ("- a\n", r"sweeps/campaign_demo\.yaml"),
+        ("a: [", "YAML"),
     ],
 )
-def test_what_is_no_campaign_is_told(text: str, told: str, tmp_path: Path) -> None:
+def test_malformed_files_are_rejected(text: str, expected: str, tmp_path: Path) -> None:
     (tmp_path / "my.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=expected):
         load_definition(tmp_path / "my.yaml")
 
 
-def test_all_mistakes_are_told_at_once(tree: dict[str, Any]) -> None:
+def test_all_errors_are_reported_at_once(tree: dict[str, Any]) -> None:
     tree["name"] = "a/b"
     tree["stages"]["first"]["axes"]["optim.lrr"] = [1, 2]
     tree["stages"]["first"]["promote"] = {"top": 99, "ties": ["lr"]}
     tree["stages"]["second"]["overrides"] = ["optim.beta2=0.9", "run.name=x", "runtime.seed=3"]
     tree["stages"]["third"]["promote"] = {"top": 1}
-    told = faults(tree)
+    errors = collect_errors(tree)
     for key in (
         "name=a/b",
-        "stages.first.axes.optim.lrr: there is no setting or group optim.lrr; did you mean optim.lr",
+        "stages.first.axes.optim.lrr: unknown setting or group optim.lrr. Did you mean optim.lr",
         "stages.first.promote.top=99",
-        "stages.first.promote.ties names lr",
-        "stages.second.overrides sets optim.beta2, which varies here",
+        "stages.first.promote.ties: unknown setting lr",
+        "stages.second.overrides: sets optim.beta2",
         "stages.second.overrides: run.name=x",
         "stages.second.overrides: runtime.seed=3",
-        "stages.third.promote has no effect",
+        "stages.third.promote:",
     ):
-        assert any(fault.startswith(key) for fault in told), (key, told)
+        assert any(error.startswith(key) for error in errors), (key, errors)
 
 
 @pytest.mark.parametrize(
-    ("place", "value", "told"),
+    ("key", "value", "pattern"),
     [
-        ("stages.first.promote", {"tp": 2}, "stages.first.promote.tp: there is no such key; did you mean top?"),
+        ("stages.first.promote", {"tp": 2}, r"stages.first.promote.tp: .*top\?"),
         ("stages.first.promote", {"top": 0}, "stages.first.promote.top=0"),
         ("stages.first.promote", {"top": 2.5}, "stages.first.promote.top=2.5"),
         ("stages.first.promote", None, "stages.first.promote is missing"),
-        ("stages.first.promote", {"top": 2, "min_ok": 7}, "stages.first.promote.min_ok=7: there are 6 recipes at most"),
-        ("stages.first.promote", {"top": 4, "keys": ["optim.lr"]}, "stages.first.promote.top=4: there are 3 recipes"),
-        ("stages.first.promote", {"top": 1, "keys": ["optim.eps"]}, "stages.first.promote.keys names optim.eps"),
-        ("stages.first.axes", {"optim.lr": []}, "stages.first.axes.optim.lr has no values"),
-        ("stages.first.axes", {"optim.lr": [0.1, 0.1]}, "stages.first.axes.optim.lr has 0.1 twice"),
+        ("stages.first.promote", {"top": 2, "min_ok": 7}, "stages.first.promote.min_ok=7: .*at most 6"),
+        ("stages.first.promote", {"top": 4, "keys": ["optim.lr"]}, "stages.first.promote.top=4: .*at most 3"),
+        ("stages.first.promote", {"top": 1, "keys": ["optim.eps"]}, "stages.first.promote.keys: optim.eps"),
+        ("stages.first.axes", {"optim.lr": []}, "stages.first.axes.optim.lr: .*no values"),
+        ("stages.first.axes", {"optim.lr": [0.1, 0.1]}, "stages.first.axes.optim.lr: .*0.1 twice"),
         ("stages.first.axes", {"optim.lr": 0.1}, "stages.first.axes.optim.lr=0.1"),
-        ("stages.first.axes", {"runtime.seed": [1, 2]}, "stages.first.axes.runtime.seed: seeds are no recipe"),
+        ("stages.first.axes", {"runtime.seed": [1, 2]}, r"stages.first.axes.runtime.seed: .*seeds: \[1,2\]"),
         ("stages.first.axes", {}, "stages.first.axes is empty"),
-        ("stages.second.axes", {"optim.lr": [1]}, "stages.second.axes.optim.lr is promoted to this stage as well"),
-        ("stages.first.seeds", [], "stages.first.seeds=[]"),
-        ("seeds", [1, 1], "seeds=[1,1]"),
+        ("stages.second.axes", {"optim.lr": [1]}, "stages.second.axes.optim.lr: .*promoted"),
+        ("stages.first.seeds", [], r"stages.first.seeds=\[\]"),
+        ("seeds", [1, 1], r"seeds=\[1,1\]"),
         ("seeds", [-1], "seeds.0=-1"),
         ("seeds", None, "stages.first.seeds is missing"),
-        ("overrides", ["sweep=demo_lr"], "overrides: sweep=demo_lr: a campaign has axes of its own"),
+        ("overrides", ["sweep=demo_lr"], "overrides: sweep=demo_lr: .*axes"),
         ("overrides", "model=tiny", "overrides=model=tiny"),
         ("stages", {}, "stages is empty"),
-        ("stages.select-a", {}, "stages.select-a: a stage is called by"),
-        ("nmae", "x", "nmae: there is no such key; did you mean name?"),
+        ("stages.select-a", {}, "stages.select-a: .*reserved"),
+        ("nmae", "x", r"nmae: .*name\?"),
     ],
 )
-def test_a_mistake_is_told_with_its_dotted_key(tree: dict[str, Any], place: str, value: Any, told: str) -> None:
-    *path, last = place.split(".")
+def test_an_error_starts_with_its_dotted_key(tree: dict[str, Any], key: str, value: Any, pattern: str) -> None:
+    *path, last = key.split(".")
     branch = tree
     for part in path:
         branch = branch[part]
     branch[last] = value
-    assert any(fault.startswith(told) for fault in faults(tree)), faults(tree)
+    errors = collect_errors(tree)
+    assert any(re.match(pattern, error) for error in errors), errors
 
 
-def test_every_run_that_could_be_is_composed_and_a_fault_of_all_is_told_once(
-    tree: dict[str, Any], tmp_path: Path
-) -> None:
+def test_all_candidates_are_composed_and_a_shared_error_is_reported_once(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"].append("optim.typo=1")
     tree["stages"]["first"]["axes"]["optim.weight_decay"] = [0, -1]
     with pytest.raises(ConfigError) as caught:
         all_candidates(parse(tree), tmp_path)
-    told = caught.value.faults
-    assert sum("optim.typo" in fault for fault in told) == 3
-    assert told[0].startswith("stages.first: every run: optim.typo=1")
-    assert any(f.startswith("stages.second: optim.lr=0.001 optim.weight_decay=-1 optim.beta2=0.95, ") for f in told)
+    errors = caught.value.faults
+    assert sum("optim.typo" in error for error in errors) == 3
+    assert errors[0].startswith("stages.first: every run: optim.typo=1")
+    assert any(f.startswith("stages.second: optim.lr=0.001 optim.weight_decay=-1 optim.beta2=0.95, ") for f in errors)
 
 
-def test_a_run_that_would_wait_for_an_epoch_or_update_that_never_comes_is_refused(
-    tree: dict[str, Any], tmp_path: Path
-) -> None:
+def test_an_epoch_or_update_beyond_the_end_of_a_run_is_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["stages"]["first"]["overrides"] = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[500]"]
     tree["stages"]["second"]["overrides"] = ["optim=anvil", "optim.engage_step=1000000"]
     with pytest.raises(ConfigError) as caught:
         all_candidates(parse(tree), tmp_path)
     epochs, update = caught.value.faults
-    assert epochs.startswith("stages.first: every run: training.checkpoint_epochs=[500] must name")
-    assert update.startswith("stages.second: every run: optim.engage_step=1000000 never comes")
+    assert epochs.startswith("stages.first: every run: training.checkpoint_epochs=[500]")
+    assert update.startswith("stages.second: every run: optim.engage_step=1000000")
 
 
-def test_settings_that_were_tuned_for_one_stage_are_refused_for_another_before_any_run(
-    tree: dict[str, Any], tmp_path: Path
-) -> None:
+def test_settings_tuned_for_one_stage_are_rejected_for_another(tree: dict[str, Any], tmp_path: Path) -> None:
     first = all_candidates(parse(tree), tmp_path)["first"][0].config
     tree["overrides"].append(f"runtime.tuned_for='2 cores, torch 2.11, {tuned_recipe(first)}, float32'")
     with pytest.raises(ConfigError) as caught:
         all_candidates(parse(tree), tmp_path)
-    (fault,) = caught.value.faults
-    assert fault.startswith("stages.third: every run: runtime=tuned was found for 2 cores")
-    assert "this run is for 6 layers of" in fault
+    (error,) = caught.value.faults
+    assert error.startswith("stages.third: every run: runtime=tuned") and "2 cores" in error and "6 layers" in error
 
 
-def test_a_run_is_told_by_words_of_which_each_has_its_effect(published: CampaignDefinition, tmp_path: Path) -> None:
+def test_a_candidate_has_no_redundant_overrides(published: CampaignDefinition, tmp_path: Path) -> None:
     run = all_candidates(published, tmp_path)["50m"][1]
     assert sorted(run.overrides) == sorted(
         [
@@ -194,7 +184,7 @@ def test_a_run_is_told_by_words_of_which_each_has_its_effect(published: Campaign
     )
 
 
-def test_two_recipes_that_are_one_run_are_refused(tree: dict[str, Any], tmp_path: Path) -> None:
+def test_two_recipes_that_are_the_same_run_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["stages"]["first"]["axes"] = {"optim": ["adamw", "adamw_b2_098"], "optim.lr": [0.001]}
     tree["overrides"] = ["model=tiny", "data=markov"]
     tree["stages"] = {"first": {"axes": {"optim": ["adamw", "adamw_b2_098"]}}}
@@ -202,13 +192,13 @@ def test_two_recipes_that_are_one_run_are_refused(tree: dict[str, Any], tmp_path
         all_candidates(parse(tree), tmp_path)
 
 
-def test_runs_without_a_loss_to_rank_by_are_refused(tree: dict[str, Any], tmp_path: Path) -> None:
+def test_runs_without_a_final_loss_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"].append("evaluation.full_at_end=false")
     with pytest.raises(ConfigError, match=r"stages\.first: evaluation\.full_at_end=false leaves no loss"):
         all_candidates(parse(tree), tmp_path)
 
 
-def test_groups_lists_and_seeds_are_axes_like_others(tree: dict[str, Any], tmp_path: Path) -> None:
+def test_groups_lists_and_stage_seeds_count_towards_the_runs(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"] = ["model=tiny", "data=markov"]
     tree["stages"] = {
         "first": {
@@ -222,7 +212,7 @@ def test_groups_lists_and_seeds_are_axes_like_others(tree: dict[str, Any], tmp_p
     assert [definition.num_slots(stage) for stage in definition.stages] == [4, 2]
 
 
-def test_what_changed_is_told(tree: dict[str, Any], definition: CampaignDefinition) -> None:
+def test_differences_between_definitions_are_listed(tree: dict[str, Any], definition: CampaignDefinition) -> None:
     tree["stages"]["first"]["axes"]["optim.lr"] = [0.001, 0.002]
     tree["stages"]["second"]["promote"]["top"] = 1
     assert changes(definition, parse(tree)) == [
@@ -231,7 +221,7 @@ def test_what_changed_is_told(tree: dict[str, Any], definition: CampaignDefiniti
     ]
 
 
-def test_stages_in_another_order_are_another_campaign(tree: dict[str, Any], definition: CampaignDefinition) -> None:
+def test_different_stages_make_a_different_campaign(tree: dict[str, Any], definition: CampaignDefinition) -> None:
     tree["stages"] = {"first": tree["stages"]["first"], "other": tree["stages"]["second"]}
     del tree["stages"]["other"]["promote"]
     assert changes(definition, parse(tree))

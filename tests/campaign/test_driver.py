@@ -1,4 +1,4 @@
-"""The driver: the graph, the published campaign replayed, failures, refusals, and the same command again."""
+"""The campaign driver: the job graph, a replay of the published campaign, failures, errors and resuming."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from llama_c4.campaign import candidates, commands
-from llama_c4.campaign.definition import CampaignDefinition, parse_definition
+from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import open_campaign, stages_of, submit
 from llama_c4.campaign.plans import read_plan
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.select import read_selection, select_slot
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
@@ -31,7 +32,7 @@ def by_lr(config: RunConfig, stage: str, starts: int) -> float:
     return 3.0 + optim.lr + optim.weight_decay / 1000 + optim.beta2 / 1000
 
 
-def test_the_graph_is_runs_and_selections_in_turn(published: CampaignDefinition) -> None:
+def test_the_graph_alternates_runs_and_selections(published: CampaignDefinition) -> None:
     graph = [(s.name, s.num_slots, s.after, s.condition) for s in stages_of(published, on="slurm")]
     assert graph == [
         ("20m", 6, (), "succeeded"),
@@ -42,7 +43,7 @@ def test_the_graph_is_runs_and_selections_in_turn(published: CampaignDefinition)
     ]
 
 
-def test_the_published_campaign_promotes_what_was_published(
+def test_the_published_campaign_promotes_the_published_recipes(
     published: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def published_loss(config: RunConfig, stage: str, starts: int) -> float:
@@ -52,11 +53,11 @@ def test_the_published_campaign_promotes_what_was_published(
     pretend(monkeypatch, published_loss)
     campaign = run_through(published, tmp_path / "c")
     assert [(read_selection(campaign.folder, s) or {})["promoted"] for s in ("20m", "50m")] == [TO_50M, TO_90M]
-    assert {s for found in states(campaign).values() for s in found} == {"succeeded"}
+    assert {s for job_states in states(campaign).values() for s in job_states} == {"succeeded"}
     assert len(list(campaign.folder.glob("runs/*/*/result.json"))) == 12
 
 
-def test_the_same_command_again_trains_nothing_twice(
+def test_repeating_the_command_trains_nothing_twice(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     trained: list[str] = []
@@ -69,7 +70,7 @@ def test_the_same_command_again_trains_nothing_twice(
 
 
 @pytest.mark.parametrize("end", ["failed", "absent", "diverged", "killed", math.nan])
-def test_a_run_without_a_loss_is_left_behind_with_its_reason(
+def test_a_run_without_a_loss_is_not_promoted_and_its_reason_is_stored(
     end: Any, definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fate(config: RunConfig, stage: str, starts: int) -> float | str:
@@ -83,14 +84,19 @@ def test_a_run_without_a_loss_is_left_behind_with_its_reason(
         {"optim.lr": 0.001, "optim.weight_decay": 0.1},
         {"optim.lr": 0.002, "optim.weight_decay": 0},
     ]
-    assert [place["recipe"] for place in selection["missing"]] == [{"optim.lr": 0.001, "optim.weight_decay": 0}]
+    assert [entry["recipe"] for entry in selection["missing"]] == [{"optim.lr": 0.001, "optim.weight_decay": 0}]
     (reason,) = selection["missing"][0]["reasons"].values()
-    words = {"failed": "the disk is full", "absent": "never started", "diverged": "diverged", "killed": "not finished"}
-    assert words.get(end, "diverged") in reason
+    keywords = {
+        "failed": "the disk is full",
+        "absent": "never started",
+        "diverged": "diverged",
+        "killed": "not finished",
+    }
+    assert keywords.get(end, "diverged") in reason
     assert states(campaign)["third"] == ["succeeded"] * 2
 
 
-def test_too_few_results_stop_the_campaign_and_the_same_command_goes_on_later(
+def test_too_few_results_stop_the_campaign_until_it_is_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def fate(config: RunConfig, stage: str, starts: int) -> float | str:
@@ -100,16 +106,14 @@ def test_too_few_results_stop_the_campaign_and_the_same_command_goes_on_later(
     campaign = run_through(definition, tmp_path / "c")
     assert states(campaign)["select-first"] == ["failed"] and states(campaign)["third"] == ["cancelled"] * 2
     assert read_selection(campaign.folder, "first") is None and read_plan(campaign.folder, "second") is None
-    told = capsys.readouterr().err
-    assert "stages.first: 1 recipes are complete and promote.min_ok is 2" in told and "the disk is full" in told
+    stderr = capsys.readouterr().err
+    assert "stages.first: 1 recipes" in stderr and "promote.min_ok is 2" in stderr and "the disk is full" in stderr
     run_through(definition, tmp_path / "c")
     again = run_through(definition, tmp_path / "c")
     assert states(again)["third"] == ["succeeded"] * 2
 
 
-def test_fewer_recipes_than_slots_leave_the_rest_skipped(
-    tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unneeded_jobs_are_skipped(tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tree["stages"]["first"]["promote"]["min_ok"] = 1
     definition = parse_definition(tree, source=Path("test.yaml"))
     is_one = {("first", 0.004, 0.1)}
@@ -124,7 +128,7 @@ def test_fewer_recipes_than_slots_leave_the_rest_skipped(
     assert states(campaign)["third"] == ["succeeded", "succeeded"]
 
 
-def test_a_selection_stands_whatever_ends_later(
+def test_late_results_do_not_change_a_selection(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fate(config: RunConfig, stage: str, starts: int) -> float | str:
@@ -138,7 +142,7 @@ def test_a_selection_stands_whatever_ends_later(
     assert read_selection(again.folder, "first") == first and states(again)["first"] == ["succeeded"] * 6
 
 
-def test_a_selection_that_died_before_the_plan_ends_with_the_same_plan(
+def test_a_selection_that_died_before_writing_the_plan_writes_the_same_plan(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch, by_lr)
@@ -162,7 +166,7 @@ def test_two_seeds_are_ranked_by_their_mean_and_run_in_every_stage(
     campaign = run_through(definition, tmp_path / "c")
     selection: Any = read_selection(campaign.folder, "first")
     assert [part["optim.lr"] for part in selection["promoted"]] == [0.002, 0.002]
-    assert [len(found) for found in states(campaign).values()] == [12, 1, 8, 1, 4]
+    assert [len(job_states) for job_states in states(campaign).values()] == [12, 1, 8, 1, 4]
     assert {run.seed for run in read_plan(campaign.folder, "third") or []} == {1, 2}
 
 
@@ -172,19 +176,19 @@ def test_a_campaign_composes_each_run_once(
     pretend(monkeypatch, by_lr)
     composed = list[str]()
 
-    def compose(words: Sequence[str]) -> RunConfig:
-        composed.extend(word for word in words if word.startswith("optim.lr="))
-        return compose_config(words)
+    def compose(overrides: Sequence[str]) -> RunConfig:
+        composed.extend(override for override in overrides if override.startswith("optim.lr="))
+        return compose_config(overrides)
 
     monkeypatch.setattr(candidates, "compose_config", compose)
-    monkeypatch.setattr(commands, "data_faults", lambda runs: [])  # no tokens are needed to pretend
+    monkeypatch.setattr(commands, "check_data", lambda runs: [])  # no tokens are needed to pretend
     tree["stages"] = {"only": {"axes": {"optim.lr": [0.1, 0.2]}}}
     (file := tmp_path / "my.yaml").write_text(json.dumps(tree))
     assert commands.run_campaign(file, on="debug", folder=tmp_path / "c", rates=[], dry_run=False) == 0
     assert composed == ["optim.lr=0.1", "optim.lr=0.2"]
 
 
-def test_another_definition_is_refused_with_what_changed(
+def test_another_definition_is_rejected_with_the_differences(
     definition: CampaignDefinition, tree: dict[str, Any], tmp_path: Path
 ) -> None:
     set_up(definition, tmp_path / "c", on="debug")
@@ -195,42 +199,42 @@ def test_another_definition_is_refused_with_what_changed(
     assert {p: p.stat().st_mtime_ns for p in before} == before
 
 
-def test_yaml_files_that_mean_something_else_by_now_are_refused(definition: CampaignDefinition, tmp_path: Path) -> None:
+def test_changed_yaml_files_are_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
-    listed = tmp_path / "c" / "stages" / "first" / "candidates.json"
+    candidates_file = tmp_path / "c" / "stages" / "first" / "candidates.json"
     frozen = tmp_path / "c" / "stages" / "first" / "configs" / "000.yaml"
     frozen.write_text(frozen.read_text().replace("eps: 1.0e-08", "eps: 1.0e-06"))
     assert "1.0e-06" in frozen.read_text()
-    tree = json.loads(listed.read_text())
+    tree = json.loads(candidates_file.read_text())
     tree["runs"][0]["recipe_identity"] = "0" * 64
-    listed.write_text(json.dumps(tree))
+    candidates_file.write_text(json.dumps(tree))
     with pytest.raises(ConfigError, match=r"stages.first: optim.eps: 1e-06 → 1e-08"):
         set_up(definition, tmp_path / "c", on="debug")
 
 
-def test_another_cluster_is_refused(definition: CampaignDefinition, tmp_path: Path) -> None:
+def test_another_launcher_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
     with pytest.raises(ConfigError, match="debug launcher, but this command selects slurm"):
         set_up(definition, tmp_path / "c", on="slurm")
 
 
-def test_a_folder_of_something_else_is_left_alone(definition: CampaignDefinition, tmp_path: Path) -> None:
+def test_an_unrelated_folder_is_rejected(definition: CampaignDefinition, tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
-    with pytest.raises(CheckpointError, match="is no folder of a campaign and not empty"):
+    with pytest.raises(CheckpointError, match=r"not empty.*notes\.txt"):
         set_up(definition, tmp_path, on="debug")
-    with pytest.raises(CheckpointError, match="holds no campaign"):
+    with pytest.raises(CheckpointError, match="not a campaign folder"):
         open_campaign(tmp_path)
 
 
-def test_a_set_up_that_was_cut_short_is_done_anew(definition: CampaignDefinition, tmp_path: Path) -> None:
+def test_an_interrupted_setup_is_repeated(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
-    whole = {p: p.read_bytes() for p in (tmp_path / "c").rglob("*") if p.is_file()}
+    original = {p: p.read_bytes() for p in (tmp_path / "c").rglob("*") if p.is_file()}
     for name in ("campaign.yaml", "cluster.json", "stages/third/candidates.json", "stages/first/configs/003.yaml"):
         (tmp_path / "c" / name).unlink()
         (tmp_path / "c" / "campaign.yaml").unlink(missing_ok=True)
         set_up(definition, tmp_path / "c", on="debug")
-        assert {p: p.read_bytes() for p in whole if p.name != ".lock"} == {
-            p: content for p, content in whole.items() if p.name != ".lock"
+        assert {p: p.read_bytes() for p in original if p.name != ".lock"} == {
+            p: content for p, content in original.items() if p.name != ".lock"
         }
 
 
@@ -249,11 +253,11 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
     assert not list((tmp_path / "elsewhere").iterdir())
 
 
-def test_a_selection_says_why_nothing_goes_on_where_nothing_ran(definition: CampaignDefinition, tmp_path: Path) -> None:
+def test_a_selection_without_results_lists_the_missing_runs(definition: CampaignDefinition, tmp_path: Path) -> None:
     set_up(definition, tmp_path / "c", on="debug")
-    with pytest.raises(TrainingError, match=r"0 recipes are complete and promote\.min_ok is 2") as caught:
+    with pytest.raises(TrainingError, match=r"0 recipes .*promote\.min_ok is 2") as caught:
         select_slot(tmp_path / "c", "select-first", 0)
-    assert str(caught.value).count("was never started") == 6
+    assert str(caught.value).count("never started") == 6
     with pytest.raises(CheckpointError, match="has no plan"):
         select_slot(tmp_path / "c", "select-second", 0)
 

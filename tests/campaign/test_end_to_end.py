@@ -1,4 +1,4 @@
-"""A whole campaign of real runs, 6 then 4 then 2, each a second: trained, killed at any moment, continued, reported."""
+"""A campaign of real one-second runs (6, then 4, then 2) that is killed at arbitrary moments and resumed."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from tests.warm_start import Started, WarmStart
 
 @pytest.fixture
 def micro_tree(micro_cache: Path) -> dict[str, Any]:
-    """Six rates and decays, one of which diverges."""
-    places = [f"data.cache_dir={micro_cache}", "runtime=cpu", "training.micro_batch_size=3", "runtime.threads=1"]
+    """Six combinations of learning rate and weight decay. One of the learning rates diverges."""
+    runtime = [f"data.cache_dir={micro_cache}", "runtime=cpu", "training.micro_batch_size=3", "runtime.threads=1"]
     return {
         "name": "micro",
-        "overrides": [*SHAPE, *DATA, *BUDGET, *places],
+        "overrides": [*SHAPE, *DATA, *BUDGET, *runtime],
         "seeds": [42],
         "resources": {"slots": 2},
         "stages": {
@@ -50,32 +50,32 @@ def outcomes(folder: Path) -> dict[str, tuple[float | None, list[dict[str, Any]]
 def test_a_campaign_of_real_runs_promotes_the_best_and_is_the_same_after_kills(
     micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
 ) -> None:
-    whole = run_through(parse_definition(micro_tree, source=Path("micro.yaml")), tmp_path / "whole")
-    assert states(whole)["first"] == ["succeeded"] * 4 + ["diverged"] * 2
-    assert states(whole)["third"] == ["succeeded"] * 2
-    selection: Any = read_selection(whole.folder, "first")
-    losses = [place["loss"] for place in selection["ranks"]]
+    reference = run_through(parse_definition(micro_tree, source=Path("micro.yaml")), tmp_path / "whole")
+    assert states(reference)["first"] == ["succeeded"] * 4 + ["diverged"] * 2
+    assert states(reference)["third"] == ["succeeded"] * 2
+    selection: Any = read_selection(reference.folder, "first")
+    losses = [entry["loss"] for entry in selection["ranks"]]
     assert losses == sorted(losses) and len(losses) == 4 and len(selection["missing"]) == 2
-    assert all("diverged" in why for place in selection["missing"] for why in place["reasons"].values())
+    assert all("diverged" in reason for entry in selection["missing"] for reason in entry["reasons"].values())
 
     (tmp_path / "micro.yaml").write_text(json.dumps(micro_tree))
-    kill_again_and_again(warm, tmp_path / "micro.yaml", tmp_path / "killed")
+    kill_repeatedly(warm, tmp_path / "micro.yaml", tmp_path / "killed")
     killed = open_campaign(tmp_path / "killed")
-    assert states(killed) == states(whole)
-    same: Any = read_selection(killed.folder, "first")
-    assert same["promoted"] == selection["promoted"]
-    assert outcomes(killed.folder) == outcomes(whole.folder)
+    assert states(killed) == states(reference)
+    killed_selection: Any = read_selection(killed.folder, "first")
+    assert killed_selection["promoted"] == selection["promoted"]
+    assert outcomes(killed.folder) == outcomes(reference.folder)
 
 
 @pytest.mark.slow
-def test_jobs_of_this_machine_outlive_the_command_and_the_same_one_finds_them(
+def test_local_jobs_outlive_the_command_and_are_found_again(
     micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
 ) -> None:
     first, second = (micro_tree["stages"][name] for name in ("first", "second"))
     first["axes"] = {"optim.lr": [0.002, 1e30]}  # every job is a process that imports torch: two, two and one
     first["promote"] = second["promote"] = {"top": 1}
     (tmp_path / "micro.yaml").write_text(json.dumps(micro_tree))
-    kill_again_and_again(warm, tmp_path / "micro.yaml", tmp_path / "c", on="local")
+    kill_repeatedly(warm, tmp_path / "micro.yaml", tmp_path / "c", on="local")
     campaign = open_campaign(tmp_path / "c")
     assert states(campaign)["first"] == ["succeeded", "diverged"]
     assert states(campaign)["third"] == ["succeeded"]
@@ -83,11 +83,11 @@ def test_jobs_of_this_machine_outlive_the_command_and_the_same_one_finds_them(
     assert starts == [1] * 5  # nothing was started twice
 
 
-def kill_again_and_again(warm: WarmStart, file: Path, folder: Path, *, on: str = "debug") -> None:
-    """The same command, killed whenever twenty more files are there, until it comes to its end."""
+def kill_repeatedly(warm: WarmStart, file: Path, folder: Path, *, on: str = "debug") -> None:
+    """Repeat the command until it finishes, killing it whenever twenty more files exist."""
     kills = 0
     while True:
-        process, before = campaign_of(warm, file, folder, on=on), num_files(folder)
+        process, before = start_campaign(warm, file, folder, on=on), num_files(folder)
         while process.poll() is None and num_files(folder) < before + 20:
             time.sleep(0.02)
         process.send_signal(signal.SIGKILL)
@@ -98,11 +98,11 @@ def kill_again_and_again(warm: WarmStart, file: Path, folder: Path, *, on: str =
     assert kills > 1
 
 
-def campaign_of(
+def start_campaign(
     warm: WarmStart, file: Path, folder: Path, *, on: str = "debug", pauses_at: Path | None = None
 ) -> Started:
-    words = ["llama-c4", "campaign", str(file), "--on", on, "--folder", str(folder)]
-    return warm.start(words, cwd=ROOT, environment=quiet_environment(), pauses_at=pauses_at)
+    args = ["llama-c4", "campaign", str(file), "--on", on, "--folder", str(folder)]
+    return warm.start(args, cwd=ROOT, environment=quiet_environment(), pauses_at=pauses_at)
 
 
 def num_files(folder: Path) -> int:
@@ -110,32 +110,32 @@ def num_files(folder: Path) -> int:
 
 
 @pytest.mark.slow
-def test_a_signal_stops_the_campaign_and_the_same_command_goes_on(
+def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     micro_tree: dict[str, Any], tmp_path: Path, warm: WarmStart
 ) -> None:
     file, folder = tmp_path / "micro.yaml", tmp_path / "c"
     file.write_text(json.dumps(micro_tree))
-    process = campaign_of(warm, file, folder, pauses_at=folder / "runs" / "first" / "*" / "best.json")
+    process = start_campaign(warm, file, folder, pauses_at=folder / "runs" / "first" / "*" / "best.json")
     process.until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert "stopped" in states(open_campaign(folder))["first"]
-    assert campaign_of(warm, file, folder).wait() == 1
+    assert start_campaign(warm, file, folder).wait() == 1
     assert states(open_campaign(folder))["third"] == ["succeeded"] * 2
 
 
-def test_a_dry_run_tells_everything_and_writes_nothing(
+def test_a_dry_run_prints_the_plan_and_writes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    words = ["campaign", "campaign_20m_50m_90m", "--on", "debug", "--dry-run", "--rate", "20m=1e6", "--rate", "5e5"]
-    assert main(words) == 0
+    args = ["campaign", "campaign_20m_50m_90m", "--on", "debug", "--dry-run", "--rate", "20m=1e6", "--rate", "5e5"]
+    assert main(args) == 0
     assert list(tmp_path.iterdir()) == []
-    told = capsys.readouterr().out
-    assert "select-20m: 1 x llama_c4.campaign.select:select_slot, after 20m ended" in told
-    assert told.count("llama-c4 train ") == 30 and "stage 50m: 4 runs, of these 12 the 4 whose recipes" in told
-    assert "would be refused: stages.20m" in told and "llama-c4 prepare" in told
-    assert told.splitlines()[2].split() == [
+    output = capsys.readouterr().out
+    assert "select-20m: 1 x llama_c4.campaign.select:select_slot, after 20m ended" in output
+    assert output.count("llama-c4 train ") == 30 and "stage 50m: 4 runs" in output and "12 candidates" in output
+    assert "would be rejected: stages.20m" in output and "llama-c4 prepare" in output
+    assert output.splitlines()[2].split() == [
         "20m",
         "6",
         "20.4M",
@@ -150,32 +150,29 @@ def test_a_dry_run_tells_everything_and_writes_nothing(
     ]
 
 
-def test_a_campaign_without_its_tokens_is_refused_before_anything_is_written(
+def test_a_campaign_without_a_token_cache_is_rejected_before_anything_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert main(["campaign", "campaign_demo", "--on", "debug"]) == 2
     assert list(tmp_path.iterdir()) == []
-    assert "make it with `llama-c4 prepare model=tiny data=sample" in capsys.readouterr().err
+    assert "llama-c4 prepare model=tiny data=sample" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("args", "expected"),
     [
         (["campaign", "nothing", "--on", "debug"], "no such campaign file"),
-        (["campaign", "campaign_demo", "--on", "debug", "--rate", "x"], "is no number of targets per second"),
-        (["campaign", "campaign_demo", "--on", "debug", "--rate", "90m=1"], "there is no such stage"),
+        (["campaign", "campaign_demo", "--on", "debug", "--rate", "x"], "--rate x:"),
+        (["campaign", "campaign_demo", "--on", "debug", "--rate", "90m=1"], "--rate 90m="),
         (["campaign", "campaign_demo", "--on", "debug", "optim.lr=1"], "optim.lr=1"),
         (["campaign", "campaign_demo", "--on", "debug", "launch.time=1"], "launch.time=1"),
-        (["status", "."], "holds no campaign"),
-        (["collect", "."], "holds no campaign"),
-        (["cancel", "."], "holds no campaign"),
-        (["resume", "."], "holds no campaign"),
+        *(([command, "."], "not a campaign folder") for command in ("status", "collect", "cancel", "resume")),
     ],
 )
-def test_mistakes_are_told(
-    words: list[str], told: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_invalid_arguments_are_rejected(
+    args: list[str], expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    assert main(words) == 2
-    assert told in capsys.readouterr().err and list(tmp_path.iterdir()) == []
+    assert main(args) == 2
+    assert expected in capsys.readouterr().err and list(tmp_path.iterdir()) == []

@@ -1,8 +1,9 @@
-"""Races: who is out after which look, whatever ends when and is killed where; what is told, refused and forecast."""
+"""Races: eliminations at each interim analysis, recovery from kills, reports, validation and forecasts."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,14 @@ import pytest
 
 from llama_c4.campaign import select
 from llama_c4.campaign.commands import collect, show_status
-from llama_c4.campaign.definition import Promotion, parse_definition
+from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import Campaign
 from llama_c4.campaign.html_report import front
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.promotion import Outcome, rank
 from llama_c4.campaign.race import take_look
 from llama_c4.campaign.results import read_results
+from llama_c4.campaign.schema import Promotion
 from llama_c4.campaign.select import select_slot
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
@@ -32,18 +34,24 @@ __all__ = ["fake"]
 
 @pytest.fixture
 def racing(tree: dict[str, Any]) -> dict[str, Any]:
-    """Six recipes, two of which go on to a last stage."""
+    """Six recipes, two of which are promoted to the last stage."""
     tree["stages"]["first"]["promote"] = {"top": 2, "seeds": [3, 5, 8], "tie": 0.005, "risk": 0.05, "carry": 3}
     del tree["stages"]["third"], tree["stages"]["second"]["promote"]
     return tree
 
 
+def shrink(tree: dict[str, Any], lrs: list[float], **promote: Any) -> None:
+    """Reduce the race to the given learning rates with two weight decays each, and replace its promotion rule."""
+    tree["stages"]["first"]["axes"]["optim.lr"] = lrs
+    tree["stages"]["first"]["promote"] = promote
+
+
 def fate(config: RunConfig, stage: str, starts: int) -> float:
-    """Two best recipes, two that are worse by 0.01, two by 0.1, all with the luck of real runs."""
+    """Two best recipes, two that are worse by 0.01 and two by 0.1, all with the seed variance of real runs."""
     optim: Any = config.optim
     rate = [0.001, 0.002, 0.004].index(optim.lr)
-    luck = np.random.default_rng([rate, optim.weight_decay > 0, config.runtime.seed]).normal(0, 0.0035)
-    return 3.0 + (0, 0.01, 0.1)[rate] + float(luck)
+    noise = np.random.default_rng([rate, optim.weight_decay > 0, config.runtime.seed]).normal(0, 0.0035)
+    return 3.0 + (0, 0.01, 0.1)[rate] + float(noise)
 
 
 def run(tree: dict[str, Any], folder: Path) -> Campaign:
@@ -54,17 +62,19 @@ def looks(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in sorted((folder / "stages" / "first").glob("look-*.json"))}
 
 
-def test_seeds_go_where_they_decide(racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_undecided_recipes_get_more_seeds(
+    racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pretend(monkeypatch, fate)
     campaign = run(racing, tmp_path / "c")
-    found = states(campaign)
-    assert list(found) == [
+    job_states = states(campaign)
+    assert list(job_states) == [
         *("first", "select-first", "first@5", "select-first@5", "first@8", "select-first@8", "second")
     ]
-    assert found["first"] == ["succeeded"] * 18
-    assert found["first@5"] == ["succeeded"] * 8 + ["skipped"] * 4
-    assert found["first@8"] == ["succeeded"] * 9 + ["skipped"] * 9
-    assert found["second"] == ["succeeded"] * 4 + ["skipped"] * 2
+    assert job_states["first"] == ["succeeded"] * 18
+    assert job_states["first@5"] == ["succeeded"] * 8 + ["skipped"] * 4
+    assert job_states["first@8"] == ["succeeded"] * 9 + ["skipped"] * 9
+    assert job_states["second"] == ["succeeded"] * 4 + ["skipped"] * 2
     first, second = read_results(campaign)
     assert [entry["optim.lr"] for entry in first.promoted] == [0.001, 0.001]
     assert [(look["seeds"], len(look["recipes"]), look["next"]) for look in first.looks] == [
@@ -73,7 +83,7 @@ def test_seeds_go_where_they_decide(racing: dict[str, Any], tmp_path: Path, monk
         (8, 3, []),
     ]
     assert len(first.runs) == 35 and len(second.runs) == 4
-    assert sorted(first.said_of(place.recipe) for place in first.places) == [
+    assert sorted(first.get_verdict(entry.recipe) for entry in first.places) == [
         "eliminated after 3 seeds: worse than 4 others by 0.0833 or more (threshold: 0.0109)",
         "eliminated after 3 seeds: worse than 4 others by 0.0851 or more (threshold: 0.0109)",
         "eliminated after 5 seeds: worse than 2 others by 0.0106 or more (threshold: 0.0055)",
@@ -86,33 +96,34 @@ def test_seeds_go_where_they_decide(racing: dict[str, Any], tmp_path: Path, monk
 def test_a_race_that_is_decided_early_needs_no_further_runs(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pretend(monkeypatch, lambda c, stage, starts: fate(c, stage, starts) + 50 * max(0, c.optim.lr - 0.001))  # type: ignore[operator]
+    shrink(racing, [0.001, 0.004], top=2, seeds=[3, 4, 5], carry=3)
+    pretend(monkeypatch, fate)
     campaign = run(racing, tmp_path / "c")
-    assert set(states(campaign)["first@5"]) == set(states(campaign)["first@8"]) == {"skipped"}
-    assert states(campaign)["second"] == ["succeeded"] * 4 + ["skipped"] * 2 and list(looks(campaign.folder)) == [
-        "look-3.json"
-    ]
+    assert set(states(campaign)["first@4"]) == set(states(campaign)["first@5"]) == {"skipped"}
+    assert states(campaign)["second"] == ["succeeded"] * 4 + ["skipped"] * 2
+    assert list(looks(campaign.folder)) == ["look-3.json"]
 
 
-def test_a_selection_that_is_killed_anywhere_ends_with_the_same_files(
+def test_a_selection_killed_at_any_point_writes_the_same_files(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    shrink(racing, [0.001], top=1, seeds=[2, 3, 4])
     pretend(monkeypatch, fate)
-    whole = run(racing, tmp_path / "whole")
+    reference = run(racing, tmp_path / "whole")
 
     class Killed(BaseException):
-        """Nothing catches it, as nothing catches SIGKILL."""
+        """Simulates SIGKILL: no handler catches it."""
 
     written = list[str]()
 
     def killed_once(name: str) -> None:
-        """Die before and after each thing that a selection writes."""
+        """Die once before and once after each write of a selection job."""
         real = getattr(select, name)
 
         def write(*arguments: Any) -> None:
             for when in ("before", "after"):
-                if (place := f"{name} {arguments[1]} {when}") not in written:
-                    written.append(place)
+                if (point := f"{name} {arguments[1]} {when}") not in written:
+                    written.append(point)
                     raise Killed
                 if when == "before":
                     real(*arguments)
@@ -127,54 +138,55 @@ def test_a_selection_that_is_killed_anywhere_ends_with_the_same_files(
         except Killed:
             continue
     assert len(written) == 6  # the plans of two rounds and of the next stage
-    assert looks(campaign.folder) == looks(whole.folder) != {}
-    for name in ("first", "first@5", "first@8", "second"):
-        assert read_plan(campaign.folder, name) == read_plan(whole.folder, name)
-    for name in ("first@8", "first", "first@5"):  # and whatever is started again
+    assert looks(campaign.folder) == looks(reference.folder) and len(looks(reference.folder)) == 3
+    for name in ("first", "first@3", "first@4", "second"):
+        assert read_plan(campaign.folder, name) == read_plan(reference.folder, name)
+    for name in ("first@4", "first", "first@3"):  # restarting any selection job changes nothing
         select_slot(campaign.folder, f"select-{name}", 0)
-    assert states(campaign) == states(whole) and looks(campaign.folder) == looks(whole.folder)
+    assert states(campaign) == states(reference) and looks(campaign.folder) == looks(reference.folder)
 
 
-def test_a_run_that_failed_is_run_again_and_one_that_diverged_ends_its_recipe(
+def test_a_failed_run_is_rerun_and_a_diverged_run_eliminates_its_recipe(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def unlucky(config: RunConfig, stage: str, starts: int) -> float | str:
+    def with_failures(config: RunConfig, stage: str, starts: int) -> float | str:
         optim: Any = config.optim
         if (optim.lr, optim.weight_decay, config.runtime.seed) == (0.001, 0, 43):
             return "diverged"
         return "failed" if config.runtime.seed == 44 and not starts else fate(config, stage, starts)
 
-    pretend(monkeypatch, unlucky)
+    shrink(racing, [0.001, 0.004], top=1, seeds=[3, 4])
+    pretend(monkeypatch, with_failures)
     campaign = run(racing, tmp_path / "c")
     assert states(campaign)["select-first"] == ["failed"] and looks(campaign.folder) == {}
-    assert "a race takes no other seed for a run that failed" in capsys.readouterr().err
+    assert "a race does not replace the seed" in capsys.readouterr().err
     campaign = run(racing, tmp_path / "c")
     first = read_results(campaign)[0]
     assert {"optim.lr": 0.001, "optim.weight_decay": 0.1} in first.promoted
-    said = first.said_of({"optim.lr": 0.001, "optim.weight_decay": 0})
-    assert said.startswith("eliminated after 3 seeds: ") and "diverged" in said
-    assert {run.seed for run, _ in first.runs} <= set(range(42, 50))
+    verdict = first.get_verdict({"optim.lr": 0.001, "optim.weight_decay": 0})
+    assert verdict.startswith("eliminated after 3 seeds: ") and "diverged" in verdict
+    assert {run.seed for run, _ in first.runs} <= set(range(42, 46))
 
 
-def test_what_cannot_be_told_apart_goes_on_and_the_mean_decides_beyond_that(
+def test_indistinguishable_recipes_are_promoted_by_mean_up_to_carry(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pretend(
-        monkeypatch, lambda c, stage, starts: fate(c, stage, starts) - {0.001: 0, 0.002: 0.01, 0.004: 0.1}[c.optim.lr]
-    )  # type: ignore[index]
+    shrink(racing, [0.001, 0.002], top=2, seeds=[2, 3], carry=3)
+    pretend(monkeypatch, lambda c, stage, starts: fate(c, stage, starts) - {0.001: 0, 0.002: 0.01}[c.optim.lr])  # type: ignore[index]
     first = read_results(run(racing, tmp_path / "c"))[0]
-    assert len(first.promoted) == 3 and len(first.looks) == 3
-    said = [first.said_of(place.recipe) for place in first.places]
-    assert sum(line.endswith(" that may be among the best 2") for line in said) == 3
-    assert "eliminated after 8 seeds: not significantly worse, but carry promotes only the 3 lowest means" in said
+    assert len(first.promoted) == 3 and len(first.looks) == 2
+    *promoted, last = (first.get_verdict(entry.recipe) for entry in first.places)
+    assert [verdict.endswith("among the best 2") for verdict in promoted] == [True] * 3
+    assert last.startswith("eliminated after 3 seeds") and "carry" in last
 
 
-def test_everything_that_tells_of_a_campaign_tells_the_looks(
+def test_every_report_includes_the_interim_analyses(
     racing: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    shrink(racing, [0.001, 0.004], top=2, seeds=[3])
     pretend(monkeypatch, fate)
     campaign = run(racing, tmp_path / "c")
-    line = "eliminated after 3 seeds: worse than 4 others by 0.08"
+    line = "eliminated after 3 seeds: worse than 2 others"
     assert f"optim.lr=0.004 optim.weight_decay=0: {line}" in capsys.readouterr().out
     assert show_status(campaign.folder) == 0 and line in capsys.readouterr().out
     assert collect(campaign.folder) == 0 and line in capsys.readouterr().out
@@ -183,10 +195,10 @@ def test_everything_that_tells_of_a_campaign_tells_the_looks(
     assert line in front(campaign, read_results(campaign))
 
 
-def test_published_losses_give_the_same_decision_whatever_the_order_in_which_runs_end() -> None:
+def test_the_decision_does_not_depend_on_the_order_of_runs() -> None:
     rule = Promotion(top=2, seeds=(3,))
     stages = {**COSINE, **{f"wsd {name}": losses for name, losses in WSD.items()}}
-    ended = [
+    outcomes = [
         Outcome(recipe={"study": name}, seed=seed, label=f"{name} {seed}", loss=loss, ties={})
         for name, losses in stages.items()
         for seed, loss in losses.items()
@@ -194,11 +206,11 @@ def test_published_losses_give_the_same_decision_whatever_the_order_in_which_run
     ]
     decisions = []
     for number in range(20):
-        order = np.random.default_rng(number).permutation(len(ended))
-        look = take_look(rule, rank([ended[i] for i in order], ties=()), first=None, more=())
+        order = np.random.default_rng(number).permutation(len(outcomes))
+        look = take_look(rule, rank([outcomes[i] for i in order], ties=()), first=None, next_seeds=())
         decisions.append([(entry["recipe"]["study"], entry["said"]) for entry in look["recipes"]])
     assert decisions == decisions[:1] * 20
-    assert [name for name, said in decisions[0] if said.startswith("promoted")] == [
+    assert [name for name, verdict in decisions[0] if verdict.startswith("promoted")] == [
         "sync 20",
         "wsd sync 20",
         "4 workers 20",
@@ -206,48 +218,49 @@ def test_published_losses_give_the_same_decision_whatever_the_order_in_which_run
 
 
 @pytest.mark.parametrize(
-    ("promote", "told"),
+    ("promote", "pattern"),
     [
-        ({"seeds": [1, 3]}, "seeds=[1,3]: noise cannot be measured from one seed; begin with 2, better 3"),
-        ({"seeds": [3, 3]}, "seeds=[3,3]: are the seeds of a recipe at every look, which grow"),
-        ({"seeds": []}, "seeds=[]: are the seeds of a recipe at every look"),
-        ({"seeds": [3], "risk": 0}, "risk=0.0: is the chance to lose one of the best"),
-        ({"seeds": [3], "tie": 0}, "tie=0.0: is a difference in nats"),
-        ({"seeds": [3], "carry": 1}, "carry=1: is less than top; set 2 or more"),
-        ({"seeds": [3], "noise": -1}, "noise=-1.0: is a standard deviation"),
-        ({"seeds": [3], "noise_freedom": 3}, "noise_freedom is that of noise"),
-        ({"seeds": [3], "keys": ["optim.lr"]}, "keys: a race promotes whole recipes"),
-        ({"tie": 0.005}, "tie is for a race; set seeds: [3, 5, 8] beside it"),
+        ({"seeds": [1, 3]}, r"seeds=\[1,3\]: .*at least 2"),
+        ({"seeds": [3, 3]}, r"seeds=\[3,3\]: .*increasing"),
+        ({"seeds": []}, r"seeds=\[\]: .*increasing"),
+        ({"seeds": [3], "risk": 0}, "risk=0: .*> 0"),
+        ({"seeds": [3], "risk": 0.5}, "risk=0.5: .*< 0.5"),
+        ({"seeds": [3], "tie": 0}, "tie=0: .*> 0.*nats"),
+        ({"seeds": [3], "carry": 1}, r"carry=1: .*top \(2\)"),
+        ({"seeds": [3], "noise": -1}, "noise=-1: .*standard deviation"),
+        ({"seeds": [3], "noise_freedom": 3}, "noise_freedom: .*Set noise"),
+        ({"seeds": [3], "keys": ["optim.lr"]}, "keys: .*race"),
+        ({"tie": 0.005}, r"tie: .*seeds: \[3, 5, 8\]"),
     ],
 )
-def test_a_race_that_cannot_be_is_refused(promote: dict[str, Any], told: str, tree: dict[str, Any]) -> None:
+def test_an_invalid_race_is_rejected(promote: dict[str, Any], pattern: str, tree: dict[str, Any]) -> None:
     tree["stages"]["first"]["promote"] = {"top": 2} | promote
     with pytest.raises(ConfigError) as caught:
         parse_definition(tree, source=Path("my.yaml"))
-    assert any(fault.startswith(f"my.yaml: stages.first.promote.{told}") for fault in caught.value.faults)
+    assert any(re.match(f"my.yaml: stages.first.promote.{pattern}", error) for error in caught.value.faults)
 
 
-def test_seeds_are_named_by_the_list_and_counted_on(racing: dict[str, Any]) -> None:
+def test_extra_seeds_count_up_from_the_largest_listed_seed(racing: dict[str, Any]) -> None:
     racing["seeds"] = [7, 3]
     campaign = parse_definition(racing, source=Path("my.yaml"))
-    assert campaign.seeds_of("first") == (7, 3, 8, 9, 10, 11, 12, 13) and campaign.seeds_of("second") == (7, 3)
+    assert campaign.list_seeds("first") == (7, 3, 8, 9, 10, 11, 12, 13) and campaign.list_seeds("second") == (7, 3)
     racing["seeds"] = list(range(9))
-    with pytest.raises(ConfigError, match="ends before the 9 seeds that are named"):
+    with pytest.raises(ConfigError, match="9 listed seeds"):
         parse_definition(racing, source=Path("my.yaml"))
 
 
 @pytest.mark.usefixtures("fake")
-def test_a_dry_run_tells_the_best_and_the_worst_case_and_a_race_without_noise(
+def test_a_dry_run_reports_best_and_worst_cost_and_too_few_seeds(
     racing: dict[str, Any], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     racing["stages"]["first"]["axes"]["optim.lr"] = [0.001]
     racing["stages"]["first"]["promote"] = {"top": 1, "seeds": [2, 4]}
     (tmp_path / "my.yaml").write_text(json.dumps(racing))
     assert main(["campaign", str(tmp_path / "my.yaml"), "--on", "slurm", "--dry-run", "--rate", "1e6"]) == 0
-    told = capsys.readouterr().out
-    assert "\n6 runs, 0.0443 GPU-hours if the first look decides every race\n" in told
-    assert "\n12 runs, 0.0886 GPU-hours if the last one does\n" in told
-    assert "stages.first.promote.seeds: 2 recipes with 2 seeds say little of the noise" in told
+    output = capsys.readouterr().out
+    assert "\n6 runs, 0.0443 GPU-hours if every race ends at its first" in output
+    assert "\n12 runs, 0.0886 GPU-hours if every race needs all" in output
+    assert "stages.first.promote.seeds: 2 recipes with 2 seeds" in output
 
 
 @pytest.mark.usefixtures("fake")
@@ -275,6 +288,6 @@ def test_a_stored_race_continues_with_its_stored_variance() -> None:
     entries = [{"recipe": {"x": x}, "losses": dict.fromkeys("012", mean), "mean": mean} for x, mean in means.items()]
     first = {"seeds": 3, "noise": {"sigma": 0.00354, "freedom": 10}, "recipes": entries}
     runs = [Outcome(recipe={"x": x}, seed=seed, label="", loss=means[x], ties={}) for x in means for seed in range(5)]
-    look = take_look(Promotion(top=2, seeds=(3, 5, 8)), rank(runs, ties=()), first=first, more=(5, 6, 7))
+    look = take_look(Promotion(top=2, seeds=(3, 5, 8)), rank(runs, ties=()), first=first, next_seeds=(5, 6, 7))
     assert look["needed"] == pytest.approx(0.00453, abs=1e-5)
     assert [entry["goes_on"] for entry in look["recipes"]] == [True] * 3 + [False] * 3

@@ -1,4 +1,4 @@
-"""A race of real runs on real text, killed at every decision, on this machine and on a real SLURM: all end the same."""
+"""A race of real runs on real text gives the same result if every selection job is killed, locally and on SLURM."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 @pytest.fixture
 def tree(real_text: list[str]) -> dict[str, Any]:
-    """Three rates, one far behind; the other two are not told apart by three seeds."""
+    """Three learning rates: one is far worse, and three seeds cannot distinguish the other two."""
     return {
         "name": "race",
         "overrides": real_text,
@@ -38,43 +38,52 @@ def tree(real_text: list[str]) -> dict[str, Any]:
 
 
 def decisions(campaign: Campaign) -> tuple[dict[str, Any], list[Any]]:
-    """The files of the looks, and what went on."""
+    """Return the contents of the interim analysis files, and the promoted recipes."""
     files = {path.name: json.loads(path.read_text()) for path in campaign.folder.glob("stages/first/look-*.json")}
     return files, list(read_results(campaign)[0].promoted)
 
 
-def raced(tree: dict[str, Any], folder: Path, monkeypatch: pytest.MonkeyPatch, *, on: str) -> Campaign:
-    """The campaign by its commands, each selection killed at its first start."""
+def run_with_killed_selections(
+    tree: dict[str, Any], folder: Path, monkeypatch: pytest.MonkeyPatch, *, on: str
+) -> Campaign:
+    """Run the campaign through the command line, killing the first attempt of each selection job."""
     monkeypatch.setattr(driver, "SELECT_CALL", "tests.campaign.slots:killed_selection")
     (file := folder.with_suffix(".json")).write_text(json.dumps(tree))
     stages, cluster, kills = stages_of(load_definition(file), on=on), cluster_named(on), 0
     main(["campaign", str(file), "--on", on, "--folder", str(folder)])
     while True:
         cluster.wait(folder, stages)
-        found = states(campaign := open_campaign(folder))
-        failed = [name for name, slots in found.items() if "failed" in slots]
+        job_states = states(campaign := open_campaign(folder))
+        failed = [name for name, slots in job_states.items() if "failed" in slots]
         if not failed:
             break
-        assert failed[0].startswith("select-"), found
+        assert failed[0].startswith("select-"), job_states
         kills += 1
         main(["resume", str(folder)])
-    assert kills == 2 and {state for slots in found.values() for state in slots} <= {"succeeded", "skipped"}
+    assert kills == 2 and {state for slots in job_states.values() for state in slots} <= {"succeeded", "skipped"}
     return campaign
 
 
-def test_on_this_machine(tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
-    looks, promoted = decisions(whole)
+def test_a_killed_race_gives_the_same_decisions_locally(
+    tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reference = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
+    looks, promoted = decisions(reference)
     assert sorted(looks) == ["look-2.json", "look-3.json"] and promoted
     tree["resources"] = {"slots": 2}
-    assert decisions(raced(tree, tmp_path / "killed", monkeypatch, on="local")) == (looks, promoted)
+    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="local")) == (
+        looks,
+        promoted,
+    )
 
 
 @pytest.mark.slurm
-def test_on_a_real_slurm(
+def test_a_killed_race_gives_the_same_decisions_on_slurm(
     slurm: TestCluster, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
-    whole = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
+    reference = run_through(parse_definition(tree, source=Path("race.yaml")), tmp_path / "whole")
     tree["resources"] = tree["select_resources"] = {"partition": "main", "cpus": 1}
-    assert decisions(raced(tree, tmp_path / "killed", monkeypatch, on="slurm")) == decisions(whole)
+    assert decisions(run_with_killed_selections(tree, tmp_path / "killed", monkeypatch, on="slurm")) == decisions(
+        reference
+    )

@@ -1,4 +1,4 @@
-"""What is told of a campaign: comparison, ranking, the page, presets that are the recipes, and the commands."""
+"""A campaign's results: comparison.json, rankings, the HTML report, presets and the commands."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from llama_c4.campaign.commands import cancel, collect, resume, show_status
-from llama_c4.campaign.definition import CampaignDefinition, parse_definition
+from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import Campaign, submit
 from llama_c4.campaign.html_report import front, write_campaign_report
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.results import cost_of, presets_of, read_results
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.schema import RunConfig
@@ -27,7 +28,7 @@ from tests.mounts import read_only_view
 
 
 def fate(config: RunConfig, stage: str, starts: int) -> float | str:
-    """Two equal best recipes, one that diverged, one that failed at its first start."""
+    """Two tied best recipes, one that diverges, and one whose first attempt fails."""
     optim: Any = config.optim
     if stage == "first" and optim.lr == 0.004:
         return "diverged" if optim.weight_decay else "failed" if starts == 0 else 2.0
@@ -45,7 +46,7 @@ def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaig
     tree = json.loads((campaign.folder / "comparison.json").read_text())
     assert [len(stage["runs"]) for stage in tree["stages"]] == [6, 4, 2]
     first = tree["stages"][0]
-    assert [place["rank"] for place in first["ranking"]] == [1, 2, 3, 4, None, None]
+    assert [entry["rank"] for entry in first["ranking"]] == [1, 2, 3, 4, None, None]
     assert first["ranking"][0]["tie"] == "equal losses; lower optim.weight_decay: 0.0 before 0.1"
     assert first["selection"]["promoted"] == [{"optim.lr": 0.001, "optim.weight_decay": d} for d in (0, 0.1)]
     best = next(run for run in first["runs"] if run["loss"] == 3.25)
@@ -58,42 +59,43 @@ def test_the_cost_counts_runs_that_failed(campaign: Campaign) -> None:
     assert (cost.runs, cost.targets, round(3600 * cost.training_hours)) == (6, 5400, 8)
 
 
-def test_the_printed_ranking_explains_ties_and_names_what_is_missing(
+def test_the_printed_ranking_explains_ties_and_missing_runs(
     campaign: Campaign, capsys: pytest.CaptureFixture[str]
 ) -> None:
     collect(campaign.folder)
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "stage first" and lines[1].split() == ["rank", "loss", "best", "subset", "recipe"]
-    assert lines[2].split("  ")[0] == "1" and "goes on; equal losses; lower optim.weight_decay" in lines[2]
+    assert lines[2].split("  ")[0] == "1" and "promoted; equal losses; lower optim.weight_decay" in lines[2]
     assert any("–" in line and "diverged" in line for line in lines)
     assert any("–" in line and "failed: the disk is full" in line for line in lines)
 
 
-def test_the_status_has_every_slot(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_status_lists_every_job(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
     assert show_status(campaign.folder) == 0
     text = capsys.readouterr().out
-    words = [" ".join(line.split()) for line in text.splitlines()]
-    assert "first 4 succeeded, 1 failed, 1 diverged" in words and "select-first 1 succeeded" in words
+    rows = [" ".join(line.split()) for line in text.splitlines()]
+    assert "first 4 succeeded, 1 failed, 1 diverged" in rows and "select-first 1 succeeded" in rows
     assert sum(line.startswith("second ") for line in text.splitlines()) == 5  # its summary and four slots
 
 
-def test_a_late_run_is_told_and_changes_no_decision(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
-    assert resume(campaign.folder) == 1  # a diverged run stays so
-    assert "came after the selection, which stands: optim.lr=0.004 optim.weight_decay=0" in capsys.readouterr().out
+def test_a_late_run_is_reported_and_changes_no_decision(campaign: Campaign, capsys: pytest.CaptureFixture[str]) -> None:
+    assert resume(campaign.folder) == 1  # a diverged run is not rerun
+    lines = capsys.readouterr().out.splitlines()
+    assert any("after the selection" in line and line.endswith("optim.lr=0.004 optim.weight_decay=0") for line in lines)
     (late,) = read_results(campaign)[0].late
     assert late.rank == 1 and late.loss == 2.0
 
 
-def test_what_is_cancelled_goes_on_with_resume(
+def test_a_cancelled_campaign_can_be_resumed(
     definition: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
     campaign = set_up(definition, tmp_path / "c", on="debug")
     submit(campaign, DebugCluster())
     cancel(campaign.folder)
-    assert {state for found in states(campaign).values() for state in found} == {"cancelled"}
+    assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
     assert resume(campaign.folder) == 0
-    assert {state for found in states(campaign).values() for state in found} == {"succeeded"}
+    assert {state for job_states in states(campaign).values() for state in job_states} == {"succeeded"}
 
 
 def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campaign, tmp_path: Path) -> None:
@@ -107,25 +109,25 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
     assert "<script" not in text and "http://" not in text.replace("http://www.w3.org", "")
 
 
-def test_the_page_escapes_what_runs_say(campaign: Campaign) -> None:
+def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
     status = next(campaign.folder.glob("runs/first/*lr0.004*wd0-*/status.json"))
     status.write_text(json.dumps(json.loads(status.read_text()) | {"message": "<img src=x> \x1b[2J"}))
     text = front(campaign, read_results(campaign))
     assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
 
 
-def test_the_command_report_knows_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
+def test_the_report_command_recognizes_a_campaign(campaign: Campaign, tmp_path: Path) -> None:
     assert main(["report", str(campaign.folder), "--out", str(tmp_path / "r.html")]) == 0
     assert "Campaign test" in (tmp_path / "r.html").read_text()
 
 
-def test_a_campaign_that_may_only_be_read_has_its_page_and_status(
+def test_a_read_only_campaign_has_a_report_and_a_status(
     campaign: Campaign, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with read_only_view(campaign.folder) as view:
         write_campaign_report(view, tmp_path / "r.html")
         assert show_status(view) == 0 and "succeeded" in capsys.readouterr().out
-        with pytest.raises(TrainingError, match=r"comparison\.json: cannot be written \(Read-only file system\)$"):
+        with pytest.raises(TrainingError, match=r"comparison\.json.*Read-only file system"):
             collect(view)
     assert "Campaign test" in (tmp_path / "r.html").read_text() and not (campaign.folder / "comparison.json").exists()
 
@@ -136,7 +138,7 @@ def test_a_campaign_without_a_run_has_no_page(definition: CampaignDefinition, tm
         write_campaign_report(tmp_path / "c", tmp_path / "page.html")
 
 
-def test_a_stage_that_is_not_decided_gives_no_preset_and_an_old_one_goes(campaign: Campaign) -> None:
+def test_an_undecided_stage_has_no_presets_and_stale_ones_are_removed(campaign: Campaign) -> None:
     collect(campaign.folder)
     assert len(list((campaign.folder / "presets").glob("*.yaml"))) == 5
     (campaign.folder / "stages" / "first" / "selection.json").unlink()
@@ -146,7 +148,7 @@ def test_a_stage_that_is_not_decided_gives_no_preset_and_an_old_one_goes(campaig
 
 
 @pytest.mark.parametrize("with_experiment", [False, True])
-def test_a_preset_is_the_recipe_that_won(
+def test_a_preset_reproduces_the_winning_recipe(
     with_experiment: bool, tree: dict[str, Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if with_experiment:
@@ -162,6 +164,6 @@ def test_a_preset_is_the_recipe_that_won(
         "from llama_c4.config.compose import compose_config; from llama_c4.config.identity import recipe_identity;"
         "print(recipe_identity(compose_config(['experiment=won'])))"
     )
-    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path / "copy", capture_output=True, text=True)
+    process = subprocess.run([sys.executable, "-c", code], cwd=tmp_path / "copy", capture_output=True, text=True)
     (best, _) = read_plan(campaign.folder, "third") or ()
-    assert done.stdout.strip() == best.recipe_identity, done.stderr
+    assert process.stdout.strip() == best.recipe_identity, process.stderr

@@ -1,4 +1,4 @@
-"""What campaigns say of their rankings and decisions: the published one, and one with seeds at its first stage."""
+"""Significance of rankings and promotions, in the published campaign and in one with several seeds."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from llama_c4.campaign.commands import collect
-from llama_c4.campaign.definition import CampaignDefinition
 from llama_c4.campaign.html_report import front
 from llama_c4.campaign.promotion import RankedRecipe
 from llama_c4.campaign.results import read_results
+from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.significance import shown
 from llama_c4.config.schema import RunConfig
 from tests.campaign.conftest import run_through
@@ -21,7 +21,7 @@ from tests.campaign.published import LOSSES
 from tests.campaign.slots import SIZES, pretend
 
 
-def test_the_published_campaign_says_what_was_and_was_not_shown(
+def test_the_published_campaign_reports_that_significance_is_untested(
     published: CampaignDefinition, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def published_loss(config: RunConfig, stage: str, starts: int) -> float:
@@ -33,18 +33,20 @@ def test_the_published_campaign_says_what_was_and_was_not_shown(
     collect(campaign.folder)
     printed = capsys.readouterr().out
     assert printed.count("No significance test") == 3
-    said = [stage["shown"]["said"] for stage in json.loads((campaign.folder / "comparison.json").read_text())["stages"]]
-    assert [len(sentences) for sentences in said] == [3, 3, 2]
-    assert said[0][2].startswith("lr=0.003 weight_decay=0.1 was promoted and lr=0.001 weight_decay=0 was not")
-    assert "+0.0076" in said[0][2] and "less than 0.0027" in said[0][2]
-    assert "+0.0019" in said[1][2] and "less than 0.0007" in said[1][2]
-    assert "0.0736 lower than the next" in said[2][1] and "less than 0.0265" in said[2][1]
+    findings = [
+        stage["shown"]["said"] for stage in json.loads((campaign.folder / "comparison.json").read_text())["stages"]
+    ]
+    assert [len(sentences) for sentences in findings] == [3, 3, 2]
+    assert findings[0][2].startswith("lr=0.003 weight_decay=0.1 was promoted and lr=0.001 weight_decay=0 was not")
+    assert "+0.0076" in findings[0][2] and "less than 0.0027" in findings[0][2]
+    assert "+0.0019" in findings[1][2] and "less than 0.0007" in findings[1][2]
+    assert "0.0736 lower than the next" in findings[2][1] and "less than 0.0265" in findings[2][1]
     page = front(campaign, read_results(campaign))
     assert page.count("would be significant if") == 2 and "±" not in page
 
 
-def places(losses: dict[float, list[float]]) -> list[RankedRecipe]:
-    """Recipes that are given best first."""
+def make_ranking(losses: dict[float, list[float]]) -> list[RankedRecipe]:
+    """Build a ranking from recipes that are given best first."""
     return [
         RankedRecipe(
             rank=rank,
@@ -57,28 +59,28 @@ def places(losses: dict[float, list[float]]) -> list[RankedRecipe]:
     ]
 
 
-FIRST = places(
+FIRST = make_ranking(
     {0.1: [3.000, 3.003, 3.006], 0.2: [3.004, 3.002, 3.006], 0.3: [3.007, 3.004, 3.004], 0.4: [3.03, 3.035, 3.031]}
 )
-SECOND = places({0.1: [2.5], 0.2: [2.503], 0.5: [2.6]})
+SECOND = make_ranking({0.1: [2.5], 0.2: [2.503], 0.5: [2.6]})
 
 
-def test_a_stage_of_single_seeds_borrows_the_noise_of_another() -> None:
-    found = shown({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
-    assert "+0.0010" in found["first"].decision and "not significant" in found["first"].decision
-    assert found["second"].ranking.rivals == ["lr=0.2"]
-    assert found["second"].ranking.noise == found["first"].ranking.noise
-    assert "4 recipes of stage first" in found["second"].remarks[0]
-    assert found["first"].remarks == found["first"].said[-1:]
+def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
+    results = shown({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
+    assert "+0.0010" in results["first"].decision and "not significant" in results["first"].decision
+    assert results["second"].ranking.rivals == ["lr=0.2"]
+    assert results["second"].ranking.noise == results["first"].ranking.noise
+    assert "4 recipes of stage first" in results["second"].remarks[0]
+    assert results["first"].remarks == results["first"].said[-1:]
     prior = (4e-6 + 7e-6) / 2 / math.log(2)  # the median of the four variances, corrected for 2 degrees of freedom
-    place = found["second"].of({"optim.lr": 0.2})
+    entry = results["second"].of({"optim.lr": 0.2})
     assert (
-        place is not None
-        and place.behind == pytest.approx(0.003)
-        and place.reach == pytest.approx(2.776 * prior**0.5, rel=1e-3)
+        entry is not None
+        and entry.behind == pytest.approx(0.003)
+        and entry.reach == pytest.approx(2.776 * prior**0.5, rel=1e-3)
     )
 
 
-def test_a_decision_by_a_wide_gap_is_shown() -> None:
-    found = shown({"first": (FIRST, [{"optim.lr": lr} for lr in (0.1, 0.2, 0.3)])})
-    assert all(part in found["first"].decision for part in ("+0.0270", "], significant", "t(8)", "p < 0.0001"))
+def test_a_promotion_by_a_wide_gap_is_significant() -> None:
+    results = shown({"first": (FIRST, [{"optim.lr": lr} for lr in (0.1, 0.2, 0.3)])})
+    assert all(part in results["first"].decision for part in ("+0.0270", "], significant", "t(8)", "p < 0.0001"))

@@ -1,4 +1,4 @@
-"""A whole campaign on a real SLURM: submitted at once, 4, 2 and 1 runs on real text, some of which end badly."""
+"""A whole campaign of 4, 2 and 1 runs on a real SLURM, submitted at once. Some of the runs fail or diverge."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.slurm, pytest.mark.timeout(900)]
 
 @pytest.fixture
 def tree(real_text: list[str]) -> dict[str, Any]:
-    """Four rates, one of which diverges."""
+    """Four learning rates, one of which diverges."""
     return {
         "name": "micro",
         "overrides": real_text,
@@ -42,7 +42,7 @@ def tree(real_text: list[str]) -> dict[str, Any]:
     }
 
 
-def test_a_campaign_goes_from_its_arrays_to_its_report_whatever_happens_to_some_runs(
+def test_a_campaign_runs_to_its_report_despite_failed_runs(
     slurm: TestCluster,
     tree: dict[str, Any],
     tmp_path: Path,
@@ -53,10 +53,10 @@ def test_a_campaign_goes_from_its_arrays_to_its_report_whatever_happens_to_some_
     file, folder = tmp_path / "micro.yaml", tmp_path / "campaign"
     file.write_text(json.dumps(tree))
     command = ["campaign", str(file), "--on", "slurm", "--folder", str(folder)]
-    campaign = set_up(load_definition(file), folder, on="slurm")  # and its submitter died there
+    campaign = set_up(load_definition(file), folder, on="slurm")  # as if the submitter died after the setup
     blocked = folder / (read_plan(folder, "first") or [])[0].run
     blocked.parent.mkdir(parents=True)
-    blocked.touch()  # no folder can be made there: this run fails
+    blocked.touch()  # this run fails, because its folder cannot be created
     slurm.run("scontrol", "update", "partitionname=main", "state=down")  # nothing starts, and so nothing fails yet
     codes = [main(command), main(command)]  # the second time there is nothing to submit
     slurm.run("scontrol", "update", "partitionname=main", "state=up")
@@ -67,22 +67,22 @@ def test_a_campaign_goes_from_its_arrays_to_its_report_whatever_happens_to_some_
     cluster = SlurmCluster()
     stages = stages_of(campaign.definition, on="slurm")
     cluster.wait(folder, stages)
-    ends = {"select-first": ["succeeded"], "second": ["succeeded"] * 2, "select-second": ["succeeded"]}
-    ends["third"] = ["succeeded"]
-    assert states(campaign) == ends | {"first": ["failed", *["succeeded"] * 2, "diverged"]}
+    expected = {"select-first": ["succeeded"], "second": ["succeeded"] * 2, "select-second": ["succeeded"]}
+    expected["third"] = ["succeeded"]
+    assert states(campaign) == expected | {"first": ["failed", *["succeeded"] * 2, "diverged"]}
     selection: Any = read_selection(folder, "first")
     assert [len(selection[part]) for part in ("promoted", "ranks", "missing")] == [1, 2, 2]
 
     blocked.unlink()
     assert main(["resume", str(folder)]) == 0
     cluster.wait(folder, stages)
-    assert states(campaign) == ends | {"first": [*["succeeded"] * 3, "diverged"]}
+    assert states(campaign) == expected | {"first": [*["succeeded"] * 3, "diverged"]}
     assert read_selection(folder, "first") == selection and len(read_manifest(folder)) == 6
     runs = scan(folder / "runs")
     assert [len((run.path / "lineage.jsonl").read_text().splitlines()) for run in runs] == [1] * 7
 
     assert main(["report", str(folder), "--out", str(tmp_path / "page.html")]) == 0
     page = (tmp_path / "page.html").read_text()
-    assert all(f"Stage {name}" in page for name in tree["stages"]) and "Came after the selection" in page
+    assert all(f"Stage {name}" in page for name in tree["stages"]) and "after the selection" in page
     comparison = json.loads((folder / "comparison.json").read_text())
     assert [len(stage["runs"]) for stage in comparison["stages"]] == [4, 2, 1]

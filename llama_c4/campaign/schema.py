@@ -1,0 +1,219 @@
+"""The schema of a campaign file: a sequence of sweeps (stages), each with a rule that promotes its best recipes.
+
+A *recipe* is the set of values that a campaign varies: those of a stage's axes, and those promoted into the stage. All
+other settings are shared by the runs of a stage. A *race* is a stage that adds seeds in rounds and eliminates recipes
+at an interim analysis (a *look*) after each round; see `llama_c4.stats.race`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+from collections.abc import Callable
+from itertools import pairwise, product
+from typing import Annotated, Any, cast
+
+from pydantic import Field, TypeAdapter
+from pydantic.dataclasses import dataclass
+
+from llama_c4.campaign.promotion import key_of, restricted
+from llama_c4.config.schema import STRICT, Seed
+from llama_c4.stats.t_tests import TIE
+
+TIES = ("optim.lr", "optim.weight_decay", "optim.beta2")
+"""Default tie-breakers for exactly equal losses: the lower value of the first differing key wins."""
+SELECT = "select-"
+"""Name prefix of the selection job that follows a round of runs."""
+
+NonEmptyStr = Annotated[str, Field(min_length=1)]
+PositiveInt = Annotated[int, Field(gt=0)]
+_frozen = dataclass(frozen=True, kw_only=True, config=STRICT)
+
+
+@_frozen
+class Promotion:
+    """The rule that selects the recipes for the next stage.
+
+    Attributes:
+        top: Number of recipes to promote.
+        keys: The keys of a recipe that are promoted; null means all. Recipes that agree on these keys count once, with
+            their best loss.
+        ties: Tie-breakers for equal losses. The lower value wins, and finally the recipe listed first in the file.
+        min_ok: Number of complete recipes required to promote any. Null means `top`; in a race it also requires every
+            run to have finished or diverged.
+        seeds: Makes the stage a race: the number of seeds per recipe at each interim analysis. Null means a single
+            analysis of all seeds.
+        tie: Race only: the equivalence margin, in nats per target. Null means 0.005.
+        risk: Race only: the probability of eliminating one of the true best `top` before `carry` applies. Null means
+            0.05.
+        carry: Race only: the maximum number of promoted recipes. Null means twice `top`.
+        noise: Race only: the standard deviation across seeds from an earlier study. Null estimates it at the first
+            interim analysis.
+        noise_freedom: The degrees of freedom of `noise`. Null treats `noise` as exact.
+    """
+
+    top: PositiveInt
+    keys: tuple[NonEmptyStr, ...] | None = None
+    ties: tuple[NonEmptyStr, ...] = TIES
+    min_ok: PositiveInt | None = None
+    seeds: tuple[PositiveInt, ...] | None = None
+    tie: float | None = Field(default=None, gt=0, description=f"the equivalence margin in nats, such as {TIE}")
+    risk: float | None = Field(default=None, gt=0, lt=0.5, description="the probability of losing a top recipe")
+    carry: PositiveInt | None = None
+    noise: float | None = Field(default=None, gt=0, description="the standard deviation across seeds, in nats")
+    noise_freedom: PositiveInt | None = None
+
+    @property
+    def min_complete(self) -> int:
+        """Number of complete recipes required to promote any."""
+        return self.top if self.min_ok is None else self.min_ok
+
+    @property
+    def max_promoted(self) -> int:
+        """Maximum number of promoted recipes."""
+        return self.top if self.seeds is None else self.carry or 2 * self.top
+
+
+@_frozen
+class StageDefinition:
+    """One sweep of a campaign.
+
+    Attributes:
+        overrides: Command-line overrides shared by all runs of the stage.
+        axes: Key or config group → values. Every combination is run for every recipe promoted into this stage.
+        seeds: Each recipe is run once per seed and ranked by its mean loss. Null uses the campaign's seeds. A race that
+            needs more seeds counts up from the largest.
+        resources: Resources of each job, overriding the campaign's.
+        promote: The promotion rule; null for the last stage.
+    """
+
+    overrides: tuple[NonEmptyStr, ...] = ()
+    axes: dict[str, tuple[Any, ...]] = Field(default_factory=dict)
+    seeds: tuple[Seed, ...] | None = None
+    resources: dict[str, Any] = Field(default_factory=dict)
+    promote: Promotion | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class Round:
+    """The runs of a stage that start together: all of them or, in a race, those between two interim analyses.
+
+    Attributes:
+        name: The name of the job array: `STAGE` for the first round, then `STAGE@N` with N seeds per recipe in total.
+        seeds: The seeds that every recipe is run with in this round.
+    """
+
+    name: str
+    seeds: tuple[int, ...]
+
+
+@_frozen
+class CampaignDefinition:
+    """The contents of a campaign file.
+
+    Attributes:
+        overrides: Overrides shared by all runs. A stage's overrides take precedence.
+        seeds: The default seeds of the stages.
+        resources: Resources of each training job, overriding the launcher's settings.
+        select_resources: Resources of each selection job.
+    """
+
+    name: NonEmptyStr
+    overrides: tuple[NonEmptyStr, ...] = ()
+    seeds: tuple[Seed, ...] | None = None
+    resources: dict[str, Any] = Field(default_factory=dict)
+    select_resources: dict[str, Any] = Field(default_factory=dict)
+    stages: dict[str, StageDefinition]
+
+    def list_seeds(self, stage: str) -> tuple[int, ...]:
+        """List a stage's seeds. For a race, these are all seeds up to the last interim analysis."""
+        listed, promote = self.stages[stage].seeds or self.seeds or (), self.stages[stage].promote
+        missing = promote.seeds[-1] - len(listed) if listed and promote and promote.seeds else 0
+        return (*listed, *range(max(listed, default=0) + 1, max(listed, default=0) + 1 + missing))
+
+    def list_rounds(self, stage: str) -> list[Round]:
+        """List the rounds of a stage. Only a race has more than one."""
+        promote, seeds = self.stages[stage].promote, self.list_seeds(stage)
+        if promote is None or promote.seeds is None:
+            return [Round(stage, seeds)]
+        return [
+            Round(f"{stage}@{end}" if start else stage, seeds[start:end])
+            for start, end in pairwise((0, *promote.seeds))
+        ]
+
+    def get_tie_breakers(self, stage: str) -> tuple[str, ...]:
+        """Return the keys that break ties between equal losses in a stage."""
+        promote = self.stages[stage].promote
+        return TIES if promote is None else promote.ties
+
+    def locate_round(self, name: str) -> tuple[str, int]:
+        """Return the stage of a round, and the round's index in it."""
+        return next(
+            (stage, index)
+            for stage in self.stages
+            for index, round_ in enumerate(self.list_rounds(stage))
+            if round_.name == name
+        )
+
+    def next_stage(self, stage: str) -> str | None:
+        """Return the name of the following stage, or None for the last stage."""
+        names = list(self.stages)
+        index = names.index(stage) + 1
+        return names[index] if index < len(names) else None
+
+    def previous_stage(self, stage: str) -> str | None:
+        """Return the name of the preceding stage, or None for the first stage."""
+        names = list(self.stages)
+        index = names.index(stage)
+        return names[index - 1] if index else None
+
+    def inherited_keys(self, stage: str) -> tuple[str, ...]:
+        """Return the recipe keys that are promoted into a stage."""
+        previous = self.previous_stage(stage)
+        return self.promoted_keys(previous) if previous else ()
+
+    def recipe_keys(self, stage: str) -> tuple[str, ...]:
+        """Return the keys of a stage's recipes: the inherited keys, then the stage's axes."""
+        return (*self.inherited_keys(stage), *self.stages[stage].axes)
+
+    def promoted_keys(self, stage: str) -> tuple[str, ...]:
+        """Return the recipe keys that a stage promotes to the next stage."""
+        promote, keys = self.stages[stage].promote, self.recipe_keys(stage)
+        return keys if promote is None or promote.keys is None else tuple(k for k in keys if k in promote.keys)
+
+    def possible_recipes(self, stage: str) -> list[dict[str, Any]]:
+        """List every recipe that a stage could run, for all possible promotions. The last axis varies fastest."""
+        axes = self.stages[stage].axes
+        grid = [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
+        previous = self.previous_stage(stage)
+        inherited = self.possible_promotions(previous) if previous else [{}]
+        return [{**promoted, **point} for promoted in inherited for point in grid]
+
+    def possible_promotions(self, stage: str) -> list[dict[str, Any]]:
+        """List the distinct recipes that a stage could promote, restricted to the promoted keys."""
+        partial_recipes = (restricted(recipe, self.promoted_keys(stage)) for recipe in self.possible_recipes(stage))
+        return list({key_of(recipe): recipe for recipe in partial_recipes}.values())
+
+    def max_recipes(self, stage: str) -> int:
+        """Return the maximum number of recipes that a stage runs."""
+        return self._count_recipes(stage, lambda rule: rule.max_promoted)
+
+    def num_slots(self, stage: str) -> int:
+        """Return the maximum number of runs in a stage."""
+        return self.max_recipes(stage) * len(self.list_seeds(stage))
+
+    def min_runs(self, stage: str) -> int:
+        """Return the number of runs in a stage if every race is decided at its first interim analysis."""
+        return self._count_recipes(stage, lambda rule: rule.top) * len(self.list_rounds(stage)[0].seeds)
+
+    def _count_recipes(self, stage: str, num_promoted: Callable[[Promotion], int]) -> int:
+        grid_size, previous = math.prod(map(len, self.stages[stage].axes.values())), self.previous_stage(stage)
+        rule = self.stages[previous].promote if previous else None
+        if previous is None or rule is None:
+            return grid_size
+        return grid_size * min(num_promoted(rule), len(self.possible_promotions(previous)))
+
+    def to_dict(self) -> dict[str, Any]:
+        """Convert the definition to plain nested values, from which `parse_definition` restores it exactly."""
+        return cast("dict[str, Any]", json.loads(TypeAdapter(CampaignDefinition).dump_json(self)))

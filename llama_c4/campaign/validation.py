@@ -1,0 +1,162 @@
+"""Error messages for a campaign file: pydantic's type and bound errors, and the rules that involve several keys.
+
+Each message starts with its dotted key. `candidates.py` checks that the campaign's runs are valid configurations.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from difflib import get_close_matches
+from typing import Any
+
+from llama_c4.campaign.schema import SELECT, CampaignDefinition, Promotion, StageDefinition
+from llama_c4.config.conf_files import group_choices
+from llama_c4.config.fields import fields_of, leaves, leaves_of, nullable_branches, setting_of
+from llama_c4.config.formatting import show, visible
+from llama_c4.config.overrides.hints import suggest_keys
+from llama_c4.config.overrides.parser import read_overrides
+from llama_c4.run.hydra.settings import is_job_setting
+
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
+_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in fields_of(cls)]
+_LEAVES = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in leaves_of(cls, "")}
+"""Key, without the prefix `stages.NAME.` → its schema. Keys that exist at both levels have the same type."""
+_MISSING_HINTS = {
+    "name": "Set name: NAME.",
+    "stages": "List the stages by name under stages:.",
+    "top": "Set top: NUMBER, the number of recipes to promote.",
+}
+_RUN_FOLDERS = "the campaign chooses its run folders itself. Remove it."
+
+
+def format_schema_error(error: Any) -> str:
+    """Format one entry of pydantic's `ValidationError.errors()`."""
+    path = [str(part) for part in error["loc"]]
+    key, kind, value = visible(".".join(path)), error["type"], show(error["input"])
+    if kind == "missing":
+        return f"{key} is missing. {_MISSING_HINTS.get(path[-1], f'Set {path[-1]}: VALUE.')}"
+    if kind in ("unexpected_keyword_argument", "extra_forbidden"):
+        similar = get_close_matches(path[-1], _FIELD_NAMES, n=1)
+        return f"{key}: unknown key. {f'Did you mean {similar[0]}?' if similar else 'Remove it.'}"
+    if kind in ("dataclass_type", "dict_type"):
+        return f"{key}={value}: expected KEY: VALUE pairs."
+    if leaf := _LEAVES.get(".".join(path[2:] if path[0] == "stages" else path)):
+        return f"{key}={value}: expected {leaf.rule}{f' ({leaf.info.description})' if leaf.info.description else ''}."
+    return f"{key}={value}: {error['msg'][0].lower()}{error['msg'][1:]}."  # an entry of a list or mapping
+
+
+def check_rules(campaign: CampaignDefinition) -> Iterator[str]:
+    """Yield an error for each violated rule that the field types do not express."""
+    if not _NAME.fullmatch(campaign.name):
+        yield f"name={campaign.name}: expected a folder name of letters, digits, - and _."
+    if not campaign.stages:
+        yield f"stages is empty. {_MISSING_HINTS['stages']}"
+    yield from _check_overrides("overrides", campaign.overrides)
+    yield from _check_distinct("seeds", campaign.seeds)
+    for name in campaign.stages:
+        yield from _check_stage(campaign, name)
+
+
+def _check_stage(campaign: CampaignDefinition, name: str) -> Iterator[str]:
+    stage, key = campaign.stages[name], f"stages.{name}"
+    if not _NAME.fullmatch(name) or name.startswith(SELECT):
+        yield f"{key}: expected a name of letters, digits, - and _. The prefix {SELECT} is reserved for selection jobs."
+    yield from _check_overrides(f"{key}.overrides", stage.overrides)
+    yield from _check_distinct(f"{key}.seeds", stage.seeds)
+    if stage.seeds is None and campaign.seeds is None:
+        yield f"{key}.seeds is missing. Set seeds: [42] for this stage or for the whole campaign."
+    fixed = read_overrides(stage.overrides)
+    inherited = campaign.inherited_keys(name)
+    for axis, values in stage.axes.items():
+        yield from _check_axis(f"{key}.axes.{axis}", axis, values)
+        if axis in inherited:
+            yield f"{key}.axes.{axis}: also promoted into this stage. Remove it from the axes or from the promotion."
+    for varied in (*stage.axes, *inherited):
+        if varied in fixed.values or varied in fixed.choices:
+            yield f"{key}.overrides: sets {varied}, which this stage varies. Remove the override or stop varying it."
+    if not stage.axes and not inherited:
+        yield f"{key}.axes is empty, and nothing is promoted into this stage. Add an axis as KEY: [VALUES]."
+    yield from _check_promotion(campaign, name)
+
+
+def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
+    rule, key = campaign.stages[name].promote, f"stages.{name}.promote"
+    is_last = campaign.next_stage(name) is None
+    if rule is None:
+        if not is_last:
+            yield f"{key} is missing. Set promote: {{top: NUMBER}}, the number of recipes for the next stage."
+        return
+    if is_last:
+        yield f"{key}: has no effect in the last stage. Remove it."
+        return
+    if unknown := [k for k in rule.keys or () if k not in campaign.recipe_keys(name)]:
+        yield f"{key}.keys: {', '.join(unknown)} not varied here. Choose from {', '.join(campaign.recipe_keys(name))}."
+        return
+    yield from _check_distinct(f"{key}.keys", rule.keys)
+    if rule.top > (limit := len(campaign.possible_promotions(name))):
+        yield f"{key}.top={rule.top}: expected at most {limit}, the number of recipes."
+    if rule.min_complete > (limit := campaign.max_recipes(name)):
+        yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
+    yield from _check_race(campaign, name, rule)
+    for tie in rule.ties:
+        if setting_of(tie) not in leaves():
+            yield f"{key}.ties: unknown setting {tie}. Did you mean {suggest_keys(tie) or 'optim.lr'}?"
+
+
+def _check_race(campaign: CampaignDefinition, name: str, rule: Promotion) -> Iterator[str]:
+    key, counts = f"stages.{name}.promote", rule.seeds
+    if counts is None:
+        for field in ("tie", "risk", "carry", "noise", "noise_freedom"):
+            if getattr(rule, field) is not None:
+                yield f"{key}.{field}: applies only to a race. Add the seeds per interim analysis, as seeds: [3, 5, 8]."
+        return
+    setting = f"{key}.seeds={show(list(counts))}"
+    if not counts or list(counts) != sorted(set(counts)):
+        yield f"{setting}: expected increasing seed counts, one per interim analysis, such as [3, 5, 8]."
+    elif counts[0] == 1:
+        yield f"{setting}: seed variance cannot be estimated from one seed. Start with at least 2, preferably 3."
+    elif (num_seeds := len(campaign.list_seeds(name))) > counts[-1]:
+        yield f"{setting}: does not use all {num_seeds} listed seeds. End with {num_seeds}, or set stages.{name}.seeds."
+    if rule.noise is None and rule.noise_freedom is not None:
+        yield f"{key}.noise_freedom: has no effect without noise. Set noise, or remove it."
+    if rule.carry is not None and rule.carry < rule.top:
+        yield f"{key}.carry={rule.carry}: expected at least top ({rule.top})."
+    if rule.keys is not None:
+        yield f"{key}.keys: a race promotes whole recipes. Remove keys or seeds."
+
+
+def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
+    if axis == "runtime.seed":
+        yield f"{key}: the seed is not part of a recipe. Use seeds: {show(list(values))}."
+    elif axis.startswith("run."):
+        yield f"{key}: {_RUN_FOLDERS}"
+    elif setting_of(axis) not in leaves() and axis not in group_choices() and axis not in nullable_branches():
+        similar = suggest_keys(axis)
+        yield f"{key}: unknown setting or group {axis}. {f'Did you mean {similar}?' if similar else 'Remove it.'}"
+    if not values:
+        yield f"{key}: has no values. List them as [A, B]."
+    seen: list[Any] = []
+    for value in values:
+        if any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in seen):
+            yield f"{key}: lists {show(value)} twice. Remove the duplicate."
+        seen.append(value)
+
+
+def _check_overrides(key: str, overrides: tuple[str, ...]) -> Iterator[str]:
+    """Reject overrides of the settings that a campaign controls. The others are checked when the runs are composed."""
+    request = read_overrides(overrides)
+    for override in (*request.hydra, *request.values.values(), *request.choices.values()):
+        if override.key == "runtime.seed":
+            yield f"{key}: {override.text}: seeds are listed separately. Use seeds: [{override.value}]."
+        elif override.key.startswith("run."):
+            yield f"{key}: {override.text}: {_RUN_FOLDERS}"
+        elif override.key.startswith(("hydra/launcher", "hydra.launcher")):
+            yield f"{key}: {override.text}: select the launcher on the command line, and put its settings in resources."
+        elif override.key == "sweep" or (override.is_hydra and not is_job_setting(override.key)):
+            yield f"{key}: {override.text}: a campaign defines its sweeps with axes. Remove it."
+
+
+def _check_distinct(key: str, values: tuple[Any, ...] | None) -> Iterator[str]:
+    if values is not None and (not values or len(set(values)) < len(values)):
+        yield f"{key}={show(list(values))}: expected a non-empty list without duplicates."
