@@ -1,1 +1,1 @@
-"""From documents to batches: tokenizer, preparation, token cache, block order, loaders."""
+"""The data pipeline: corpora, tokenization, the token cache and data loaders."""

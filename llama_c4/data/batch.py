@@ -1,4 +1,4 @@
-"""A batch of blocks, and the host memory in which it is put together."""
+"""A batch of token blocks, and the host buffer in which it is assembled."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 IGNORED = -100
-"""Label of a position that does not count in the loss."""
+"""Target value that the loss ignores."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -18,8 +18,8 @@ class Batch:
 
     Attributes:
         tokens: Inputs, int64 [B, T]; 0 where a block is padded.
-        targets: The next token of every input, int64 [B, T]; -100 where a block is padded.
-        num_targets: Positions with a target that counts.
+        targets: The next token after each input, int64 [B, T]; -100 where a block is padded.
+        num_targets: Number of targets, excluding padding.
     """
 
     tokens: Tensor
@@ -28,19 +28,19 @@ class Batch:
 
 
 def for_workers(batch: Batch, num_workers: int) -> Batch:
-    """The same blocks with a leading worker axis: worker i takes rows i, i + N, i + 2N, … of the stream.
+    """Add a leading worker axis, so that worker i gets rows i, i + N, i + 2N, … of the stream.
 
     Args:
-        batch: [N·B, T], as consecutive positions of the stream.
+        batch: Consecutive blocks of the stream, [N·B, T].
         num_workers: N.
     Returns:
-        Views [N, B, T]; `num_targets` still counts all workers together.
+        Views of shape [N, B, T]. `num_targets` is still the total over all workers.
     Raises:
-        ValueError: The rows do not divide among the workers.
+        ValueError: The number of rows is not a multiple of N.
     """
     rows = batch.tokens.shape[0]
     if num_workers < 1 or rows % num_workers:
-        raise ValueError(f"{rows} rows do not divide among {num_workers} workers")
+        raise ValueError(f"{rows} rows cannot be split evenly among {num_workers} workers")
 
     def split(values: Tensor) -> Tensor:
         return values.unflatten(0, (rows // num_workers, num_workers)).transpose(0, 1)  # [N·B, T] → [N, B, T]
@@ -49,12 +49,13 @@ def for_workers(batch: Batch, num_workers: int) -> Batch:
 
 
 class BatchBuffer:
-    """Collects uint16 rows of T + 1 tokens and widens them once, straight into what the device gets.
+    """Collects uint16 rows of T + 1 tokens, converting them to int64 directly in the buffer that is sent to the device.
 
-    For a CUDA device, inputs and targets share one pinned array [2, B, T] that a single copy takes over without
-    blocking: torch's pinned allocator records the copying stream and hands the memory out again only when that copy has
-    been done, so the buffer may be dropped at once. On the CPU they are two numpy arrays: making and splitting tensors
-    would cost as much again as filling them.
+    On CUDA, inputs and targets share one pinned tensor [2, B, T], which is transferred in a single non-blocking copy.
+    The
+    buffer can be dropped immediately, because torch's pinned allocator does not reuse it until the copy has finished.
+    On
+    CPU they are two NumPy arrays, because creating and splitting tensors would cost as much as filling them.
     """
 
     def __init__(self, num_rows: int, *, context_length: int, device: torch.device) -> None:
@@ -67,20 +68,20 @@ class BatchBuffer:
             self._tokens = np.empty((num_rows, context_length), dtype=np.int64)
             self._targets = np.empty_like(self._tokens)
 
-    def put(self, at: int, rows: np.ndarray) -> None:
-        """Widen rows, uint16 [n, T + 1], into the places at, at + 1, …; neighbours in a row are input and target."""
-        places = slice(at, at + len(rows))
-        np.copyto(self._tokens[places], rows[:, :-1])
-        np.copyto(self._targets[places], rows[:, 1:])
+    def put(self, start: int, rows: np.ndarray) -> None:
+        """Copy uint16 rows [n, T + 1] into the batch from row `start` on. Targets are the inputs shifted by one."""
+        destination = slice(start, start + len(rows))
+        np.copyto(self._tokens[destination], rows[:, :-1])
+        np.copyto(self._targets[destination], rows[:, 1:])
 
-    def pad(self, at: int, num_targets: int) -> None:
-        """Let a row hold only so many targets: input 0 and target -100 behind them."""
-        self._tokens[at, num_targets:] = 0
-        self._targets[at, num_targets:] = IGNORED
+    def pad(self, row: int, num_targets: int) -> None:
+        """Pad a row after its first `num_targets` positions with input 0 and target -100."""
+        self._tokens[row, num_targets:] = 0
+        self._targets[row, num_targets:] = IGNORED
         self._num_targets -= self._tokens.shape[1] - num_targets
 
     def to_batch(self) -> Batch:
-        """The batch on its device; on CUDA the copy is queued on the current stream."""
+        """Return the batch on its device. On CUDA, the copy is queued on the current stream."""
         if self._device.type == "cuda":
             tokens, targets = self._pinned.to(self._device, non_blocking=True)
         else:

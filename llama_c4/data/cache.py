@@ -1,39 +1,39 @@
-"""The token cache on disk, read side: a manifest and shards of little-endian uint16 tokens.
+"""Read a token cache: a manifest and shards of little-endian uint16 tokens.
 
-A cache is a folder with the shards of two splits, `train` and `validation`, the tokenizer byte for byte, and
-`manifest.json`, which is written last. The tokens of a split are the concatenation of its shards; every shard but the
-last holds `shard_tokens` of them. Needs nothing but numpy, so that a login node can look at a cache.
+A cache is a folder with the shards of two splits, `train` and `validation`, an exact copy of the tokenizer, and
+`manifest.json`, which is written last. A split is the concatenation of its shards, and every shard except the last has
+`shard_tokens` tokens. Does not import torch, so that a cache can be inspected on a login node.
 
-The manifest:
+Manifest keys:
 
     format, version, dtype      FORMAT, VERSION, DTYPE
     identity                    see `manifest_identity`
-    vocab_size, eos_id          V; the token behind every document, null for `markov`
-    shard_tokens                tokens of every shard but the last of a split
-    source                      `kind`, and what identifies the corpus
+    vocab_size, eos_id          V; the token after each document (null for `markov`)
+    shard_tokens                tokens per full shard
+    source                      `kind`, and the settings that identify the corpus
     tokenizer                   `origin` (file, train or a repository), `revision`, `fingerprint` (SHA-256 of the file),
                                 `vocab_size`, `eos_token`; null for `markov`. `whole` is true or absent: see
                                 `Tokenizer.is_whole`
-    shuffle                     `documents` and `seed` of the shuffle buffer; null for `markov`
+    shuffle                     size (`documents`) and `seed` of the shuffle buffer; null for `markov`
     entropy_floor, entropy_std  entropy rate and standard deviation of -ln p, nats per token; null or absent for text
-    validation_complete         whether validation is the whole split
-    rows                        where the training tokens are packed rows: `context_length`, T of a row of T + 1 tokens,
-                                and `longest_document`; absent where they are one stream
-    ancestors                   the caches that this one was extended from: `identity`, and `train_tokens`, how many of
-                                the first training tokens are theirs
+    validation_complete         whether the cache has the entire validation split
+    rows                        only with sequence packing: `context_length` (T, for rows of T + 1 tokens) and
+                                `longest_document`
+    ancestors                   the caches that were extended to build this cache: `identity`, and `train_tokens`, the
+                                length of the shared training prefix
     splits                      `train` and `validation`, each with
-        tokens, documents, text_bytes   totals; bytes are of the UTF-8 texts
-        complete                        whether the source has no more to give
-        shards                          `file`, `tokens`, `sha256` of each, and `unknown`, its unknown tokens, where it
-                                        has some; the name of an incomplete last one tells its tokens, as in
+        tokens, documents, text_bytes   totals; `text_bytes` counts UTF-8 bytes
+        complete                        whether the source is exhausted
+        shards                          `file`, `tokens`, `sha256` and, if nonzero, `unknown` (unknown-token count) of
+                                        each shard; a partial last shard has its token count in its name, as in
                                         train-00007-1234567.bin
-        files                           local source files that were opened: `name`, `bytes`, `sha256` (null where
-                                        reading stopped inside)
-        shuffle_bytes                   text that the shuffle buffer held at most; absent where the bound never mattered
-        skipped                         file (split, on the hub) → kind → rows without a usable text
-        cursor                          where the documents stood at the end of the last full shard: `documents`,
-                                        `offset` (tokens of the next one), `text_bytes`, and `text_chain`, the last of
-                                        h_n = SHA-256(h_(n-1) text) with h_0 empty; null for `markov`
+        files                           local source files that were opened: `name`, `bytes`, `sha256` (null if the file
+                                        was only partly read)
+        shuffle_bytes                   byte limit of the shuffle buffer; absent if the limit was never reached
+        skipped                         file (split, for Hub data) → reason → number of rows without usable text
+        cursor                          position in the documents at the end of the last full shard: `documents`,
+                                        `offset` (tokens into the next document), `text_bytes`, and `text_chain`, the
+                                        hash chain h_n = SHA-256(h_(n-1) text) with h_0 empty; null for `markov`
 """
 
 from __future__ import annotations
@@ -63,59 +63,58 @@ Tokens = NDArray[np.uint16]
 
 
 def manifest_identity(manifest: Mapping[str, Any]) -> str:
-    """SHA-256 of the manifest without its `identity`, as JSON with sorted keys and no white space."""
-    rest = {key: value for key, value in manifest.items() if key != "identity"}
-    return hashlib.sha256(json.dumps(rest, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+    """Compute the SHA-256 of a manifest without its `identity`, serialized as compact JSON with sorted keys."""
+    content = {key: value for key, value in manifest.items() if key != "identity"}
+    return hashlib.sha256(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
 def partial_path(path: Path) -> Path:
-    """`NAME.partial` beside a cache: where it lies while it is being prepared."""
+    """Return `NAME.partial`, the sibling folder in which a cache is prepared."""
     return path.with_name(path.name + PARTIAL)
 
 
 @dataclass(frozen=True)
 class Shard:
-    """One file of tokens: its path, how many tokens it holds, and the SHA-256 of its bytes (hex)."""
+    """A token file, with its token count and the hex SHA-256 of its bytes."""
 
     path: Path
     num_tokens: int
     sha256: str
 
     def check_size(self) -> None:
-        """Raise DataError unless the file exists and holds two bytes a token."""
+        """Raise DataError unless the file exists and has two bytes per token."""
         try:
             size = self.path.stat().st_size
         except OSError as error:
-            raise DataError(f"{self.path}: the shard cannot be read ({error.strerror}); {_REPAIR}") from None
+            raise DataError(f"{self.path}: cannot read shard ({error.strerror}). {_CORRUPT_HINT}") from None
         if size != 2 * self.num_tokens:
-            raise DataError(f"{self.path}: {size} bytes where the manifest says {2 * self.num_tokens}; {_REPAIR}")
+            raise DataError(f"{self.path}: has {size} bytes, expected {2 * self.num_tokens}. {_CORRUPT_HINT}")
 
     def check_hash(self) -> None:
-        """Read the whole file and raise DataError unless its SHA-256 is the manifest's."""
+        """Hash the file and raise DataError unless the SHA-256 matches the manifest."""
         with self.path.open("rb") as file:
-            found = hashlib.file_digest(file, "sha256").hexdigest()
-        if found != self.sha256:
-            raise DataError(f"{self.path}: sha256 {found} where the manifest says {self.sha256}; {_REPAIR}")
+            digest = hashlib.file_digest(file, "sha256").hexdigest()
+        if digest != self.sha256:
+            raise DataError(f"{self.path}: has sha256 {digest}, expected {self.sha256}. {_CORRUPT_HINT}")
 
 
-_REPAIR = "the cache is damaged: remove its folder and prepare it again"
+_CORRUPT_HINT = "The cache is corrupt. Delete its folder and prepare it again."
 
 
 class TokenSplit:
-    """The tokens of one split, as if its shards were one array.
+    """The tokens of a split, read as a single array across its shards.
 
     Attributes:
         name: `train` or `validation`.
-        num_tokens: Tokens in all shards.
-        num_documents: Documents that end or begin in them (for a synthetic source 0).
-        text_bytes: UTF-8 bytes of the documents' text; None where the source has no text or the split ends inside a
-            document.
-        complete: Whether the source has no more to give, so that this split can never be extended. The last group of
-            shards of a complete split is as whole as it will ever be, so its order is final.
+        num_tokens: Total over all shards.
+        num_documents: Documents that start or end in the shards; 0 for a synthetic source.
+        text_bytes: UTF-8 bytes of the documents; None if the source has no text or the split ends inside a document.
+        complete: Whether the source is exhausted. A complete split can never be extended, so the shuffle order of its
+            last shard group is final.
         shards: The files, in order.
-        vocab_size: V; a larger id in a shard means that it was altered.
-        row_targets: T where the tokens are packed rows of T + 1, which are its blocks; None for one stream, which can
-            be cut into blocks of any length.
+        vocab_size: V. A larger id in a shard indicates corruption.
+        row_targets: T if the split consists of packed rows of T + 1 tokens, which are then its blocks. None for a
+            continuous token stream, which can be cut into blocks of any length.
     """
 
     def __init__(
@@ -142,71 +141,72 @@ class TokenSplit:
         self.num_tokens = self._starts[-1]
 
     def num_blocks(self, context_length: int) -> int:
-        """Full blocks of T targets, of T + 1 tokens each."""
-        distance = self.distance(context_length)
-        return max(0, (self.num_tokens - context_length - 1) // distance + 1)
+        """Count the full blocks of T targets (T + 1 tokens)."""
+        stride = self.distance(context_length)
+        return max(0, (self.num_tokens - context_length - 1) // stride + 1)
 
     def distance(self, context_length: int) -> int:
-        """Tokens from the beginning of a block to that of the next one: T in a stream, whose neighbours share a
-        look-ahead token, and T + 1 where they are packed rows.
+        """Return the number of tokens between the starts of consecutive blocks.
+
+        The stride is T in a token stream, where adjacent blocks share one token, and T + 1 with sequence packing.
 
         Raises:
-            DataError: The rows have another length.
+            DataError: The packed rows have a different length.
         """
         if self.row_targets is None:
             return context_length
         if self.row_targets != context_length:
             raise DataError(
-                f"model.context_length={context_length}: data.cache_dir={self.shards[0].path.parent} holds rows of "
-                f"{self.row_targets} targets; set model.context_length={self.row_targets}, or prepare another folder"
+                f"model.context_length={context_length}: data.cache_dir={self.shards[0].path.parent} has rows of "
+                f"{self.row_targets} targets. Set model.context_length={self.row_targets}, or prepare another cache."
             )
         return context_length + 1
 
     def read(self, start: int, count: int, out: Tokens | None = None) -> Tokens:
-        """Read tokens [start, start + count), across the borders of shards, one contiguous read a shard.
+        """Read tokens [start, start + count), with one contiguous read per shard.
 
         Args:
-            start: First token, counted from the start of the split.
-            count: How many; the range must lie inside the split.
-            out: Where to put them, contiguous uint16 [count]; None makes a new array.
+            start: Index of the first token in the split.
+            count: Number of tokens. The range must be inside the split.
+            out: Destination, contiguous uint16 [count]; None allocates a new array.
         Returns:
-            The tokens, uint16 [count]; `out` itself where it was given.
+            The tokens, uint16 [count]. This is `out` if it was given.
         Raises:
-            ValueError: The range leaves the split, or `out` has another shape or type.
-            DataError: A shard is shorter than the manifest says, holds an id beyond the vocabulary, or cannot be read.
+            ValueError: The range is outside the split, or `out` has the wrong shape or dtype.
+            DataError: A shard is truncated, unreadable, or contains an id outside the vocabulary.
         """
         if start < 0 or count < 0 or start + count > self.num_tokens:
-            raise ValueError(f"tokens [{start}, {start + count}) of a split of {self.num_tokens} tokens")
+            raise ValueError(f"tokens [{start}, {start + count}) are outside a split of {self.num_tokens} tokens")
         if out is None:
             out = np.empty(count, np.uint16)
         if out.dtype != np.uint16 or out.shape != (count,) or not out.flags.c_contiguous:
             raise ValueError(f"out must be contiguous uint16 [{count}], not {out.dtype} {list(out.shape)}")
-        index, done = bisect.bisect_right(self._starts, start) - 1, 0
-        while done < count:
-            offset = start + done - self._starts[index]
-            take = min(count - done, self.shards[index].num_tokens - offset)
-            piece = out[done : done + take]
+        index, num_read = bisect.bisect_right(self._starts, start) - 1, 0
+        while num_read < count:
+            offset = start + num_read - self._starts[index]
+            length = min(count - num_read, self.shards[index].num_tokens - offset)
+            piece = out[num_read : num_read + length]
             _read_tokens(self.shards[index].path, offset, piece)
             if int(piece.max()) >= self.vocab_size:
                 raise DataError(
-                    f"{self.shards[index].path}: holds the id {piece.max()}, and the vocabulary has {self.vocab_size}, "
-                    f"so it was altered; {_REPAIR}"
+                    f"{self.shards[index].path}: contains id {piece.max()}, but the vocabulary size is "
+                    f"{self.vocab_size}. {_CORRUPT_HINT}"
                 )
-            index, done = index + 1, done + take
+            index, num_read = index + 1, num_read + length
         return out
 
 
 def _read_tokens(path: Path, offset: int, out: Tokens) -> None:
-    """Fill `out` from the token at `offset`; the operating system may return less than it was asked for."""
-    place = out.view(np.uint8).data  # writing to these bytes fills `out`
+    """Fill `out` with the tokens from `offset` on, continuing after short reads."""
+    unfilled = out.view(np.uint8).data  # writing to these bytes fills `out`
     try:
         with path.open("rb", buffering=0) as file:
             file.seek(2 * offset)
-            while len(place):
-                got = file.readinto(place)
-                if not got:
-                    raise DataError(f"{path}: ends before token {offset + len(out)}; {_REPAIR}")
-                place = place[got:]
+            while len(unfilled):
+                num_bytes = file.readinto(unfilled)
+                if not num_bytes:
+                    raise DataError(f"{path}: ends before token {offset + len(out)}. {_CORRUPT_HINT}")
+                unfilled = unfilled[num_bytes:]
     except OSError as error:
         raise DataError(f"{path}: tokens {offset} to {offset + len(out)} cannot be read ({error.strerror})") from error
     if sys.byteorder == "big":
@@ -214,22 +214,23 @@ def _read_tokens(path: Path, offset: int, out: Tokens) -> None:
 
 
 class TokenCache:
-    """A prepared corpus: two splits of tokens and the manifest that describes them.
+    """A prepared corpus: two token splits and their manifest.
 
     Attributes:
-        path: The folder.
+        path: The cache folder.
         manifest: The parsed manifest.
-        identity: SHA-256 (hex) of the manifest's content; another corpus, tokenizer or amount has another identity.
-        ancestors: Identity → training tokens of the caches that this one was extended from; the training tokens of an
-            ancestor are the first ones of this cache.
-        vocab_size: V; every id is below it.
-        eos_id: The token after every document; None for a synthetic source.
-        entropy_floor: Entropy rate of the source in nats per token, below which no honest loss can lie; None where
+        identity: Hex SHA-256 of the manifest. It changes with the corpus, the tokenizer and the token count.
+        ancestors: Identity → training token count of each cache that was extended to build this cache. An ancestor's
+            training tokens are a prefix of this cache's.
+        vocab_size: V; all ids are smaller.
+        eos_id: The token after each document; None for a synthetic source.
+        entropy_floor: Entropy rate of the source in nats per token, a lower bound on the expected loss; None if
             unknown.
-        entropy_std: Standard deviation of -ln p of one token of such a source, in nats: the mean over n tokens may lie
-            below the floor by a few entropy_std / sqrt(n). None where unknown.
-        shard_tokens: Tokens of every shard but the last of a split.
-        train, validation: The splits.
+        entropy_std: Standard deviation of -ln p per token, in nats; None if unknown. The mean loss over n tokens can be
+            below the floor by a few times entropy_std / sqrt(n).
+        shard_tokens: Tokens per full shard.
+        train: The training split.
+        validation: The validation split.
     """
 
     def __init__(self, path: Path, manifest: dict[str, Any]) -> None:
@@ -247,22 +248,24 @@ class TokenCache:
 
     @classmethod
     def open(cls, path: Path | str, *, verify: bool = False, command: str | None = None) -> TokenCache:
-        """Open a complete cache: check the manifest and the size of every shard.
+        """Open a finished cache, checking the manifest and the size of each shard.
 
         Args:
-            path: The folder.
-            verify: Read and hash every shard too (tens of seconds for tens of GiB).
-            command: That makes this cache, for the message where it is missing.
+            path: The cache folder.
+            verify: Also hash every shard (tens of seconds for tens of GiB).
+            command: The command that prepares this cache, shown if the cache is missing.
         Raises:
-            DataError: No cache there, one that is still incomplete, an edited or unknown manifest, a missing, shortened
-                or (with `verify`) altered shard.
+            DataError: The cache is missing or incomplete, the manifest is edited or unsupported, or a shard is missing,
+                truncated or (with `verify`) modified.
         """
         path = Path(path)
         manifest = read_manifest(path, command=command)
         try:
             cache = cls(path, manifest)
         except (KeyError, TypeError, AttributeError) as error:
-            raise DataError(f"{path / MANIFEST}: not a manifest of version {VERSION} ({error!r}); {_REPAIR}") from None
+            raise DataError(
+                f"{path / MANIFEST}: invalid version {VERSION} manifest ({error!r}). {_CORRUPT_HINT}"
+            ) from None
         for split in (cache.train, cache.validation):
             for shard in split.shards:
                 shard.check_size()
@@ -271,13 +274,13 @@ class TokenCache:
         return cache
 
     def verify(self) -> None:
-        """Hash every shard and raise DataError at the first whose bytes are not the manifest's."""
+        """Hash every shard and raise DataError at the first checksum mismatch."""
         for shard in (*self.train.shards, *self.validation.shards):
             shard.check_hash()
 
 
 def describe_cache(cache: TokenCache) -> str:
-    """Where it lies and how much it holds, in one line."""
+    """Format the path and token counts of a cache as one line."""
     train, validation = cache.train.num_tokens, cache.validation.num_tokens
     line = f"{cache.path}: {train:,} training and {validation:,} validation tokens"
     unknown = sum(unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
@@ -285,12 +288,12 @@ def describe_cache(cache: TokenCache) -> str:
 
 
 def unknown_tokens(shards: Iterable[Mapping[str, Any]]) -> int:
-    """Tokens of some shards (the manifest's records) that stand for text without an entry in the vocabulary."""
+    """Sum the unknown-token counts in the manifest records of shards."""
     return sum(shard.get("unknown", 0) for shard in shards)
 
 
 def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
-    """Read and check `manifest.json` in a cache's folder: format, version, identity; the shards are not looked at.
+    """Read a cache's `manifest.json` and check its format, version and identity. Does not check the shards.
 
     Raises:
         DataError: See `TokenCache.open`.
@@ -299,40 +302,38 @@ def read_manifest(path: Path, *, command: str | None = None) -> dict[str, Any]:
     try:
         manifest = json.loads(file.read_bytes())
     except FileNotFoundError:
-        raise DataError(_missing(path, command)) from None
+        raise DataError(_format_missing_cache(path, command)) from None
     except OSError as error:
-        raise DataError(
-            f"{file}: cannot be read ({error.strerror}); point data.cache_dir to a cache's folder"
-        ) from None
+        raise DataError(f"{file}: cannot be read ({error.strerror}). Set data.cache_dir to a cache folder.") from None
     except ValueError as error:
-        raise DataError(f"{file}: cannot be read as JSON ({error}); {_REPAIR}") from None
+        raise DataError(f"{file}: invalid JSON ({error}). {_CORRUPT_HINT}") from None
     if not isinstance(manifest, dict) or manifest.get("format") != FORMAT:
-        raise DataError(f"{file}: not the manifest of a token cache; point data.cache_dir somewhere else")
+        raise DataError(f"{file}: not a token cache manifest. Choose another data.cache_dir.")
     if manifest.get("version") != VERSION:
-        raise DataError(f"{file}: version {manifest.get('version')!r}, but this program reads version {VERSION}")
+        raise DataError(f"{file}: unsupported version {manifest.get('version')!r}; expected version {VERSION}.")
     if manifest.get("dtype") != DTYPE:
-        raise DataError(f"{file}: dtype {manifest.get('dtype')!r}, but this program reads {DTYPE}")
+        raise DataError(f"{file}: unsupported dtype {manifest.get('dtype')!r}; expected {DTYPE}.")
     if manifest.get("identity") != manifest_identity(manifest):
-        raise DataError(f"{file}: was edited after the preparation (its identity does not fit its content); {_REPAIR}")
+        raise DataError(f"{file}: was edited after preparation (identity mismatch). {_CORRUPT_HINT}")
     return manifest
 
 
-def _missing(path: Path, command: str | None) -> str:
-    generic = f"`llama-c4 prepare … data.cache_dir={path}` with the settings of the run"
-    way = generic if command is None else f"`{command}`"
+def _format_missing_cache(path: Path, command: str | None) -> str:
+    generic = f"`llama-c4 prepare … data.cache_dir={path}` with the run's settings"
+    hint = generic if command is None else f"`{command}`"
     partial = partial_path(path)
     if partial.exists():
-        return f"data.cache_dir={path}: its preparation is incomplete ({partial.name}); finish it with {way}"
+        return f"data.cache_dir={path}: preparation is incomplete ({partial.name}). Finish it with {hint}"
     if path.exists():
-        return f"data.cache_dir={path}: holds no {MANIFEST}, so it is no token cache; name another folder"
-    looked = "" if path.is_absolute() else f" (in {Path.cwd()})"
-    elsewhere = ", or name the folder that holds it, data.cache_dir=FOLDER" if command is None else ""
-    return f"data.cache_dir={path}: no token cache there{looked}; make it with {way}{elsewhere}"
+        return f"data.cache_dir={path}: not a token cache (no {MANIFEST}). Choose another folder."
+    cwd_note = "" if path.is_absolute() else f" (in {Path.cwd()})"
+    alternative = ", or select an existing cache with data.cache_dir=FOLDER" if command is None else ""
+    return f"data.cache_dir={path}: no token cache found{cwd_note}. Create it with {hint}{alternative}"
 
 
 def _split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSplit:
     record = manifest["splits"][name]
-    shards = tuple(Shard(path / _plain_name(s["file"]), s["tokens"], s["sha256"]) for s in record["shards"])
+    shards = tuple(Shard(path / _check_file_name(s["file"]), s["tokens"], s["sha256"]) for s in record["shards"])
     split = TokenSplit(
         name,
         shards,
@@ -343,12 +344,12 @@ def _split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSplit:
         row_targets=manifest["rows"]["context_length"] if name == "train" and "rows" in manifest else None,
     )
     if split.num_tokens != record["tokens"] or any(s.num_tokens != manifest["shard_tokens"] for s in shards[:-1]):
-        raise DataError(f"{path / MANIFEST}: the shards of {name} do not add up to its {record['tokens']} tokens")
+        raise DataError(f"{path / MANIFEST}: the {name} shards do not add up to {record['tokens']} tokens")
     return split
 
 
-def _plain_name(name: str) -> str:
-    """A manifest names files of its own folder only."""
+def _check_file_name(name: str) -> str:
+    """Return a file name from a manifest, rejecting paths that lead out of the cache folder."""
     if Path(name).name != name:
-        raise DataError(f"{MANIFEST}: {name!r} is not the name of a file in the cache's folder")
+        raise DataError(f"{MANIFEST}: {name!r} is not a file name in the cache folder")
     return name

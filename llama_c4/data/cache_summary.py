@@ -51,7 +51,7 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         lines.append("to train on skipped files, select them with a glob and set data.split_by_name=false")
     if AMBIGUOUS in skipped:
         warnings.append(
-            f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and went unused. Select validation data with "
+            f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and were not used. Select validation data with "
             "data.validation_files, or treat all files as one corpus with data.split_by_name=false."
         )
     if rows := skipped_rows(cache.manifest):
@@ -71,7 +71,7 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         )
     names = {file["name"] for file in cache.manifest["splits"]["train"]["files"]}
     if copies := sorted(name for name in names if name != uncompressed_name(name) and uncompressed_name(name) in names):
-        warnings.append(f"{_format_files(copies)} also read in uncompressed form. Select one copy with a glob.")
+        warnings.append(f"{_format_files(copies)} were also read in uncompressed form. Select one copy with a glob.")
     if isinstance(data, FilesConfig):
         warnings.extend(_ineffective_settings(cache, data))
     return lines, warnings

@@ -1,10 +1,10 @@
-"""The fixed set: the first blocks of a cache, trained on again and again.
+"""The fixed set: the first blocks of a cache, which a run trains on repeatedly.
 
-Pass k over M blocks takes positions [k·M, (k+1)·M) of the stream. An update over the whole set takes them in the order
-of the file in every pass, so that a micro-batch is always made of the same blocks; smaller updates shuffle each pass,
-by the permutation of SeedSequence([seed, 2, k]).
+Pass k over M blocks covers stream positions [k·M, (k+1)·M). Full-batch updates read the set in file order in every
+pass, so each micro-batch always has the same blocks. With smaller updates, pass k is shuffled with the seed
+SeedSequence([seed, 2, k]).
 
-Letters: M blocks of the set, T targets of a block.
+Notation: M blocks in the set, T targets per block.
 """
 
 from __future__ import annotations
@@ -22,32 +22,33 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.digest import digest_of
 from llama_c4.data.loading.indexed_blocks import KeptBlocks
 
-_NAMES = {
+_IDENTITY_LABELS = {
     "cache_identity": "the token cache (data.cache_dir)",
     "context_length": "model.context_length",
     "num_blocks": "data.fixed_tokens, in blocks",
-    "seed": "the seed of the passes (runtime.data_seed, else runtime.seed; none where an update takes the whole set)",
+    "seed": "the shuffle seed (runtime.data_seed or else runtime.seed; None for full-batch updates)",
 }
 
 
 @final
 class FixedSetStream:
-    """The set in passes; implements `BlockStream`.
+    """A `BlockStream` that makes repeated passes over the fixed set.
 
     Attributes:
-        blocks: The set in the order of the file; read once and kept, two bytes a token.
+        blocks: The set in file order, read once and kept in memory at two bytes per token.
     """
 
     def __init__(
         self, cache: TokenCache, *, num_blocks: int, context_length: int, seed: int | None, device: torch.device
     ) -> None:
-        """
+        """Read the set into memory.
+
         Args:
-            cache: Its training split has at least so many blocks.
+            cache: Its training split must have at least M blocks.
             num_blocks: M.
             context_length: T.
-            seed: Shuffles every pass; None keeps the order of the file.
-            device: Where batches are wanted.
+            seed: Shuffle seed of the passes; None keeps file order.
+            device: Device of the batches.
         """
         self.blocks = KeptBlocks(cache.train, np.arange(num_blocks), context_length=context_length)
         self._split, self._num_blocks, self._seed, self._device = cache.train, num_blocks, seed, device
@@ -61,39 +62,43 @@ class FixedSetStream:
         }
         self._pass = lru_cache(maxsize=2)(self._order)
 
-    def _order(self, number: int) -> np.ndarray:
+    def _order(self, pass_index: int) -> np.ndarray:
         if self._seed is None:
             return np.arange(self._num_blocks)
-        return np.random.default_rng(np.random.SeedSequence([self._seed, 2, number])).permutation(self._num_blocks)
+        return np.random.default_rng(np.random.SeedSequence([self._seed, 2, pass_index])).permutation(self._num_blocks)
 
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count), across passes too."""
-        numbers, places = np.divmod(np.arange(first, first + count), self._num_blocks)
-        blocks = np.concatenate([self._pass(int(k))[places[numbers == k]] for k in np.unique(numbers)])
+        """Return the blocks at positions [first, first + count), which may span several passes."""
+        pass_indices, offsets = np.divmod(np.arange(first, first + count), self._num_blocks)
+        blocks = np.concatenate([self._pass(int(k))[offsets[pass_indices == k]] for k in np.unique(pass_indices)])
         return self.blocks.at(blocks, device=self._device)
 
     def digest(self, num_blocks: int) -> str:
-        """That of the first pass, from which the others follow."""
+        """Compute the digest of the first pass, which determines the later passes."""
         length = self.blocks.context_length
         return digest_of(self._split, [self._pass(0)], num_blocks=num_blocks, context_length=length)
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Do nothing: this stream has no open resources."""
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """The scalars that decide the order, and the cursor."""
+        """Return the cursor and the scalars that determine the order."""
         return {**self._identity, "cursor": cursor}
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError, naming both sides, unless this stream continues the one that was saved."""
+        """Raise CheckpointError, with both values, unless this stream matches the saved stream."""
         if state.get("version") != "fixed":
             raise CheckpointError(
-                "the checkpoint's run read its tokens once, and this one reads a fixed set again and again "
-                "(data.fixed_tokens); go on with data.fixed_tokens=null, or start a new run"
+                "data.fixed_tokens: this run uses a fixed set, but the checkpoint's run did not. "
+                "Resume with data.fixed_tokens=null, or start a new run."
             )
-        if odd := sorted(state.keys() ^ self.state_dict(0).keys()):
-            raise CheckpointError(f"the checkpoint's stream state is not that of a fixed set: {', '.join(odd)}")
-        for key, mine in self._identity.items():
+        if mismatched := sorted(state.keys() ^ self.state_dict(0).keys()):
+            raise CheckpointError(
+                f"the checkpoint's fixed-set state has unexpected or missing keys: {', '.join(mismatched)}"
+            )
+        for key, current in self._identity.items():
             is_ancestor = key == "cache_identity" and state[key] in self._ancestors
-            if state[key] != mine and not is_ancestor:
-                raise CheckpointError(f"{_NAMES[key]} is {mine!r} in this run and {state[key]!r} in the checkpoint")
+            if state[key] != current and not is_ancestor:
+                raise CheckpointError(
+                    f"{_IDENTITY_LABELS[key]} is {current!r} in this run and {state[key]!r} in the checkpoint"
+                )

@@ -1,13 +1,13 @@
-"""A fixed set as files: the first blocks of a cache, in the layout in which full-batch runs are published.
+"""Store a fixed set (the first blocks of a cache) in the file layout of published full-batch runs.
 
     train_tokens.npy             uint16 [M, T + 1]: inputs are row[:T], targets row[1:]
-    attention_segment_ends.npy   int32 [M, segments]: where those of attention end in a row, ascending, padded with T;
-                                 of packed rows behind a 0, and T / 128 columns at least
-    dataset_info.json            rule, source, checksums, and the digest of the set
+    attention_segment_ends.npy   int32 [M, segments]: ascending ends of each row's attention segments, padded with T;
+                                 with sequence packing, there is a leading 0 and at least T / 128 columns
+    dataset_info.json            specification, source, checksums and the digest of the set
 
-The same cache and rule give the same bytes, also after the cache was extended. Needs nothing but numpy.
+The same cache and specification give identical files, even after the cache is extended. Does not import torch.
 
-Letters: M rows, T targets of a row. Columns are for the segments of the row that has most.
+Notation: M rows, T targets per row; `segments` is the largest number of segments in any row.
 """
 
 from __future__ import annotations
@@ -30,20 +30,20 @@ from llama_c4.runtime.atomic_io import json_text, new_folder, sync_file, write_f
 
 TOKENS, SEGMENT_ENDS, INFO = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
 FORMAT, VERSION = "llama-c4-fixed-set", 1
-_ROWS_AT_ONCE_TOKENS = 1 << 22
+_CHUNK_TOKENS = 1 << 22
 
 
 @final
 @dataclass(frozen=True, kw_only=True)
 class SetRule:
-    """What a set is made of.
+    """The size and attention segments of a fixed set.
 
     Attributes:
-        num_rows: M; row k is block k of the training tokens.
+        num_rows: M. Row k is block k of the training split.
         context_length: T.
-        document_end: The token behind which a segment ends; None lets a row be one segment.
-        segment_cap: Longest segment; None cuts none.
-        document_begin: The token with which a segment begins, in place of `document_end`.
+        document_end: The last token of a segment; None does not split at document ends.
+        segment_cap: Maximum segment length; None for no limit.
+        document_begin: The first token of a segment, as an alternative to `document_end`.
     """
 
     num_rows: int
@@ -54,7 +54,7 @@ class SetRule:
 
     @classmethod
     def of(cls, model: ModelConfig, *, fixed_tokens: int) -> SetRule:
-        """The fixed set of a run, parted as the attention of its model parts it."""
+        """Build the specification of a run's fixed set, with the segments of the model's attention mask."""
         return cls(
             num_rows=fixed_tokens // model.context_length,
             context_length=model.context_length,
@@ -67,12 +67,12 @@ class SetRule:
 @final
 @dataclass(frozen=True, eq=False)
 class FixedSet:
-    """A set that was opened; its arrays are mapped, not read.
+    """A fixed set with memory-mapped arrays.
 
     Attributes:
         tokens: uint16 [M, T + 1].
         segment_ends: int32 [M, segments].
-        info: What `dataset_info.json` holds.
+        info: The content of `dataset_info.json`.
     """
 
     tokens: np.ndarray
@@ -80,7 +80,7 @@ class FixedSet:
     info: dict[str, Any]
 
     def blocks(self, context_length: int) -> np.ndarray:
-        """The rows cut into blocks of a shorter context length, such as `KeptBlocks.of_rows` takes.
+        """Cut the rows into blocks of a shorter context length, uint16 [B, context_length + 1].
 
         Raises:
             DataError: The context length does not divide T.
@@ -95,138 +95,140 @@ class FixedSet:
         )
 
 
-def make_fixed_set(folder: Path, cache: TokenCache, rule: SetRule) -> str:
-    """Write the set of a rule, or check every byte of the one that is there; returns its digest.
+def make_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
+    """Write a fixed set, or verify the existing set in the folder, and return its digest.
 
-    A set published by nanogpt-fullbatch is compared with the set of the rule, and its checksum is the digest. Its
-    dataset_info.json is enough for that; the arrays are compared too if they were downloaded.
+    A set published by nanogpt-fullbatch is compared with the specified set, and its checksum serves as the digest. That
+    needs only its dataset_info.json, but the arrays are also compared if they were downloaded.
 
     Raises:
-        DataError: As `write_fixed_set`; or the folder holds another set, or a damaged one.
+        DataError: The folder contains a different or corrupt set, or `write_fixed_set` fails.
     """
     if not folder.exists():
-        return write_fixed_set(folder, cache, rule)
-    if (checksum := _published_checksum(folder)) is not None:
-        _compare_with_published(folder, cache, rule, checksum)
+        return write_fixed_set(folder, cache, spec)
+    if (checksum := _read_published_checksum(folder)) is not None:
+        _compare_with_published(folder, cache, spec, checksum)
         return str(checksum)
     info = open_fixed_set(folder, verify=True).info
-    wanted = _described(cache, rule)
-    if odd := [key for key in wanted if info.get(key) != wanted[key]]:
-        listed = "".join(f"\n  {key}: {info.get(key)} there, {wanted[key]} asked for" for key in odd)
-        raise DataError(f"{folder}: holds another fixed set; choose another folder{listed}")
+    requested = _build_info(cache, spec)
+    if mismatched := [key for key in requested if info.get(key) != requested[key]]:
+        differences = "".join(
+            f"\n  {key}: {info.get(key)} in the folder, {requested[key]} requested" for key in mismatched
+        )
+        raise DataError(f"{folder}: contains a different fixed set. Choose another folder.{differences}")
     return str(info["identity"])
 
 
-def write_fixed_set(folder: Path, cache: TokenCache, rule: SetRule) -> str:
-    """Write the set of a rule, whole or not at all.
+def write_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
+    """Write a fixed set atomically.
 
     Args:
-        folder: To be made.
-        cache: Where the tokens come from.
-        rule: Which ones, and how they are parted.
+        folder: The folder to create.
+        cache: Source of the tokens.
+        spec: Size and segments of the set.
     Returns:
         The digest of the set.
     Raises:
-        DataError: The folder exists, or the cache has fewer blocks.
+        DataError: The folder exists, or the cache has too few blocks.
         TrainingError: The folder cannot be written.
     """
-    _check_capacity(cache, rule)
+    _check_capacity(cache, spec)
     try:
-        with new_folder(folder) as side:
-            ends, checksum = _write_tokens(side / TOKENS, cache, rule)
+        with new_folder(folder) as temporary:
+            ends, checksum = _write_tokens(temporary / TOKENS, cache, spec)
             is_packed = cache.train.row_targets is not None
-            stacked = _stacked(ends, padding=rule.context_length, is_packed=is_packed)
-            np.save(side / SEGMENT_ENDS, stacked, allow_pickle=False)
-            files = {name: _sha256(side / name) for name in (TOKENS, SEGMENT_ENDS)}
-            info = _described(cache, rule) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
+            stacked = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
+            np.save(temporary / SEGMENT_ENDS, stacked, allow_pickle=False)
+            files = {name: _sha256(temporary / name) for name in (TOKENS, SEGMENT_ENDS)}
+            info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
             info["identity"] = manifest_identity(info)
-            (side / INFO).write_text(json_text(info), encoding="utf-8")
-            for file in side.iterdir():
+            (temporary / INFO).write_text(json_text(info), encoding="utf-8")
+            for file in temporary.iterdir():
                 sync_file(file)
     except FileExistsError:
-        raise DataError(f"{folder}: exists already and is not overwritten; choose another folder") from None
+        raise DataError(f"{folder}: already exists and will not be overwritten. Choose another folder.") from None
     except OSError as error:
-        needed = 2 * rule.num_rows * (rule.context_length + 1)
+        needed = 2 * spec.num_rows * (spec.context_length + 1)
         raise TrainingError(write_failure(folder, error, needed_bytes=needed)) from error
     return info["identity"]
 
 
 def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
-    """Open a set of ours, or one that was published in the same layout.
+    """Open a fixed set that this package wrote, or a published set with the same layout.
 
     Args:
-        folder: Holds the three files.
+        folder: Contains the three files.
         verify: Check the arrays against their SHA-256 digests or, for a published set, the tokens against `checksum`.
     Raises:
-        DataError: A file is missing or damaged, or is not what the layout says.
+        DataError: A file is missing, corrupt, or does not follow the layout.
     """
     try:
-        tokens, ends = _arrays(folder)
+        tokens, ends = _load_arrays(folder)
         info = dict(json.loads((folder / INFO).read_bytes()))
     except (OSError, ValueError, TypeError, EOFError) as error:
-        raise DataError(f"{folder}: is no fixed set that can be read ({error})") from error
+        raise DataError(f"{folder}: cannot be read as a fixed set ({error})") from error
     if info.get("format") == FORMAT:
         _check(folder, info, verify=verify)
     elif verify:
-        if (checksum := _published_checksum(folder)) is None:
+        if (checksum := _read_published_checksum(folder)) is None:
             raise DataError(f"{folder / INFO}: checksum={info.get('checksum')!r}: expected an integer to verify")
         _verify_tokens(folder, checksum)
     return FixedSet(tokens, ends, info)
 
 
 def check_segments(folder: Path, model: ModelConfig) -> None:
-    """Check that the segments of a set are those that a model finds in its tokens, and a published checksum.
+    """Check that a set's stored segments match the model's attention mask, and verify a published checksum.
 
     Args:
-        folder: Holds the arrays; a missing array is not checked.
-        model: One that attends across documents takes any set.
+        folder: Contains the arrays. Missing arrays are not checked.
+        model: A model that attends across documents accepts any segments.
     Raises:
-        DataError: They are others, or the arrays cannot be read.
+        DataError: The segments or the checksum differ, or the arrays cannot be read.
     """
-    if (folder / TOKENS).exists() and (checksum := _published_checksum(folder)) is not None:
+    if (folder / TOKENS).exists() and (checksum := _read_published_checksum(folder)) is not None:
         _verify_tokens(folder, checksum)
     if document_token(model) is None or not (folder / SEGMENT_ENDS).exists():
         return
     try:
-        tokens, ends = _arrays(folder)
+        tokens, ends = _load_arrays(folder)
     except (OSError, ValueError, EOFError) as error:
-        raise DataError(f"{folder}: is no fixed set that can be read ({error}); fetch it again") from error
+        raise DataError(f"{folder}: cannot be read as a fixed set ({error}). Download it again.") from error
     length = tokens.shape[1] - 1
-    rule = SetRule.of(model, fixed_tokens=0)
-    step = max(1, _ROWS_AT_ONCE_TOKENS // length)
+    spec = SetRule.of(model, fixed_tokens=0)
+    step = max(1, _CHUNK_TOKENS // length)
     for first in range(0, len(tokens), step):
-        for row, found in enumerate(_ends_of(tokens[first : first + step], rule), start=first):
-            if not np.array_equal(ends[row][ends[row] < length], found[:-1]):
+        for row, expected_ends in enumerate(_find_row_segment_ends(tokens[first : first + step], spec), start=first):
+            if not np.array_equal(ends[row][ends[row] < length], expected_ends[:-1]):
                 raise DataError(
-                    f"{folder / SEGMENT_ENDS}: row {row} has other segments than model.name={model.name} with "
-                    f"model.segment_cap={model.segment_cap} finds by token {document_token(model)}; set the model with "
-                    "which the set was made, or remove this file"
+                    f"{folder / SEGMENT_ENDS}: the segments of row {row} do not match model.name={model.name} with "
+                    f"model.segment_cap={model.segment_cap} and document token {document_token(model)}. Use the model "
+                    "that the set was built for, or delete this file."
                 )
 
 
-def _check_capacity(cache: TokenCache, rule: SetRule) -> None:
-    available = cache.train.num_blocks(rule.context_length)
-    if rule.num_rows > available:
-        most = f"set data.fixed_tokens={available * rule.context_length} or less, or prepare a larger cache"
+def _check_capacity(cache: TokenCache, spec: SetRule) -> None:
+    available = cache.train.num_blocks(spec.context_length)
+    if spec.num_rows > available:
+        hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
         raise DataError(
-            f"{cache.path}: has {available} blocks of {rule.context_length} targets, not {rule.num_rows}; {most}"
+            f"{cache.path}: has {available} blocks of {spec.context_length} targets, but needs {spec.num_rows}. {hint}."
         )
 
 
-def _checksum(chunks: Iterable[np.ndarray], *, first_row: int = 0) -> int:
+def _compute_checksum(chunks: Iterable[np.ndarray], *, first_row: int = 0) -> int:
     """Compute Σ_k (k + 1) · Σ inputs of row k, exactly, over consecutive chunks of rows [n, T + 1]."""
     sums = (total for rows in chunks for total in rows[:, :-1].sum(axis=1, dtype=np.int64).tolist())
     return sum(number * total for number, total in enumerate(sums, start=first_row + 1))
 
 
-def _published_checksum(folder: Path) -> int | None:
-    """Read the checksum of a set that another program wrote; None for any other folder."""
+def _read_published_checksum(folder: Path) -> int | None:
+    """Read the checksum of a set that another program wrote. Returns None for any other folder."""
     if not (folder / INFO).is_file():
         return None
     try:
         info = dict(json.loads((folder / INFO).read_bytes()))
     except (OSError, ValueError, TypeError) as error:
-        raise DataError(f"{folder / INFO}: expected a JSON object ({error}); restore or remove the file") from error
+        raise DataError(f"{folder / INFO}: expected a JSON object ({error}). Restore or delete the file.") from error
     checksum = info.get("checksum")
     return checksum if info.get("format") != FORMAT and isinstance(checksum, int) else None
 
@@ -235,131 +237,129 @@ def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
     """Check the tokens of a published set against its checksum, and return them, [M, T + 1]."""
     try:
         tokens: np.ndarray = np.load(folder / TOKENS, mmap_mode="r", allow_pickle=False)
-        checksum = _checksum([tokens])
+        checksum = _compute_checksum([tokens])
     except (OSError, ValueError, EOFError, IndexError) as error:
-        raise DataError(f"{folder / TOKENS}: cannot be read as rows of tokens ({error}); download it again") from error
+        raise DataError(f"{folder / TOKENS}: cannot be read as rows of tokens ({error}). Download it again.") from error
     if checksum != expected:
-        raise DataError(f"{folder / TOKENS}: has checksum {checksum}, but {INFO} has {expected}; download it again")
+        raise DataError(f"{folder / TOKENS}: has checksum {checksum}, but {INFO} has {expected}. Download it again.")
     return tokens
 
 
-def _compare_with_published(folder: Path, cache: TokenCache, rule: SetRule, expected: int) -> None:
-    """Raise DataError unless the cache holds the tokens of a published set."""
-    _check_capacity(cache, rule)
-    hint = "use the published data.files, data.fixed_tokens, data.longest_document and model.context_length"
-    if (checksum := _checksum(_rows(cache, rule))) != expected:
-        raise DataError(f"{folder / INFO}: checksum={expected}, but the set packed here has {checksum}; {hint}")
+def _compare_with_published(folder: Path, cache: TokenCache, spec: SetRule, expected: int) -> None:
+    """Raise DataError unless the cache contains the tokens of a published set."""
+    _check_capacity(cache, spec)
+    hint = "Use the published data.files, data.fixed_tokens, data.longest_document and model.context_length"
+    if (checksum := _compute_checksum(_read_rows(cache, spec))) != expected:
+        raise DataError(f"{folder / INFO}: checksum={expected}, but the local set has {checksum}. {hint}.")
     if not (folder / TOKENS).exists():
         return
     # The checksum ignores the order within a row, and a row's last target.
     tokens, first = _verify_tokens(folder, expected), 0
-    for rows in _rows(cache, rule):
+    for rows in _read_rows(cache, spec):
         if not np.array_equal(rows, tokens[first : first + len(rows)]):
-            raise DataError(f"{folder / TOKENS}: has the checksum of the set packed here, but other tokens; {hint}")
+            raise DataError(f"{folder / TOKENS}: matches the local set's checksum, but has different tokens. {hint}.")
         first += len(rows)
 
 
-def _arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
-    """Tokens and the ends of their segments, without the 0 that may stand before them."""
+def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
+    """Memory-map the tokens and the segment ends, dropping the optional leading column of zeros."""
     tokens, ends = (np.load(folder / name, mmap_mode="r", allow_pickle=False) for name in (TOKENS, SEGMENT_ENDS))
     if (
         tokens.dtype != np.uint16
         or ends.dtype.kind != "i"
         or (tokens.ndim, ends.ndim, len(ends)) != (2, 2, len(tokens))
     ):
-        found = f"{tokens.dtype} {list(tokens.shape)} and {ends.dtype} {list(ends.shape)}"
-        raise DataError(f"{folder}: holds {found}, not uint16 [M, T + 1] and int32 [M, segments]")
+        shapes = f"{tokens.dtype} {list(tokens.shape)} and {ends.dtype} {list(ends.shape)}"
+        raise DataError(f"{folder}: contains {shapes}; expected uint16 [M, T + 1] and int32 [M, segments].")
     return tokens, ends if ends[:, :1].any() else ends[:, 1:]
 
 
 def segment_ends(
     tokens: np.ndarray, *, document_end: int | None, cap: int | None, document_begin: int | None = None
 ) -> list[np.ndarray]:
-    """Where the attention segments of every row end, exclusive and ascending; the last one is T.
+    """Find the exclusive, ascending ends of each row's attention segments. The last end is always T.
 
-    A segment ends behind `document_end` or before `document_begin`, and after `cap` positions, as attention has it with
-    the settings of these names.
+    As in the attention mask, a segment ends after `document_end`, before `document_begin`, or after `cap` positions.
 
     Args:
         tokens: Inputs, [M, T].
     """
     position = np.arange(tokens.shape[1])
-    begins = np.zeros(tokens.shape, dtype=np.int64)
+    starts = np.zeros(tokens.shape, dtype=np.int64)
     if document_end is not None:
-        begins[:, 1:] = np.where(tokens[:, :-1] == document_end, position[1:], 0)
+        starts[:, 1:] = np.where(tokens[:, :-1] == document_end, position[1:], 0)
     if document_begin is not None:
-        begins = np.where(tokens == document_begin, position, 0)
+        starts = np.where(tokens == document_begin, position, 0)
     if document_end is not None or document_begin is not None:
-        begins = np.maximum.accumulate(begins, axis=1)
+        starts = np.maximum.accumulate(starts, axis=1)
     if cap is not None:
-        begins += (position - begins) // cap * cap
+        starts += (position - starts) // cap * cap
     is_last = np.ones(tokens.shape, dtype=bool)
-    is_last[:, :-1] = begins[:, 1:] != begins[:, :-1]
+    is_last[:, :-1] = starts[:, 1:] != starts[:, :-1]
     return [np.flatnonzero(row).astype(np.int32) + 1 for row in is_last]
 
 
-def _ends_of(rows: np.ndarray, rule: SetRule) -> list[np.ndarray]:
+def _find_row_segment_ends(rows: np.ndarray, spec: SetRule) -> list[np.ndarray]:
     return segment_ends(
-        rows[:, :-1], document_end=rule.document_end, cap=rule.segment_cap, document_begin=rule.document_begin
+        rows[:, :-1], document_end=spec.document_end, cap=spec.segment_cap, document_begin=spec.document_begin
     )
 
 
-def _write_tokens(path: Path, cache: TokenCache, rule: SetRule) -> tuple[list[np.ndarray], int]:
-    """Write the rows as they are read, and return the ends of their segments and a checksum: the sum of the inputs of
-    each row times its number, from 1 on.
+def _write_tokens(path: Path, cache: TokenCache, spec: SetRule) -> tuple[list[np.ndarray], int]:
+    """Stream the rows to a file, and return their segment ends and checksum.
 
-    By ordinary writes: a mapped file ends the process where the disk is full.
+    Uses ordinary writes, because writing to a memory-mapped file on a full disk kills the process.
     """
     ends, checksum = list[np.ndarray](), 0
     with path.open("wb") as file:
-        shape = (rule.num_rows, rule.context_length + 1)
+        shape = (spec.num_rows, spec.context_length + 1)
         np.lib.format.write_array_header_1_0(file, {"descr": "<u2", "fortran_order": False, "shape": shape})
-        for rows in _rows(cache, rule):
+        for rows in _read_rows(cache, spec):
             file.write(rows.astype("<u2").tobytes())
-            checksum += _checksum([rows], first_row=len(ends))
-            ends += _ends_of(rows, rule)
+            checksum += _compute_checksum([rows], first_row=len(ends))
+            ends += _find_row_segment_ends(rows, spec)
     return ends, checksum
 
 
-def _rows(cache: TokenCache, rule: SetRule) -> Iterator[np.ndarray]:
-    """Rows [n, T + 1] in their order."""
-    length, distance = rule.context_length, cache.train.distance(rule.context_length)
-    step = max(1, _ROWS_AT_ONCE_TOKENS // length)
-    for first in range(0, rule.num_rows, step):
-        count = min(step, rule.num_rows - first)
+def _read_rows(cache: TokenCache, spec: SetRule) -> Iterator[np.ndarray]:
+    """Yield the rows in order, in chunks [n, T + 1]."""
+    length, distance = spec.context_length, cache.train.distance(spec.context_length)
+    step = max(1, _CHUNK_TOKENS // length)
+    for first in range(0, spec.num_rows, step):
+        count = min(step, spec.num_rows - first)
         tokens = cache.train.read(first * distance, (count - 1) * distance + length + 1)
         yield sliding_window_view(tokens, length + 1)[::distance]
 
 
-def _stacked(rows: list[np.ndarray], *, padding: int, is_packed: bool) -> np.ndarray:
+def _pad_segment_ends(rows: list[np.ndarray], *, padding: int, is_packed: bool) -> np.ndarray:
     columns = max(map(len, rows))
     if is_packed:
         columns = max(columns + 1, padding // 128)
     stacked = np.full((len(rows), columns), padding, dtype="<i4")
     if is_packed:
         stacked[:, 0] = 0
-    for own, row in zip(stacked, rows, strict=True):
-        own[is_packed : is_packed + len(row)] = row
+    for destination, row in zip(stacked, rows, strict=True):
+        destination[is_packed : is_packed + len(row)] = row
     return stacked
 
 
-def _described(cache: TokenCache, rule: SetRule) -> dict[str, Any]:
-    """Rule and source; nothing of it changes when the cache is extended."""
+def _build_info(cache: TokenCache, spec: SetRule) -> dict[str, Any]:
+    """Describe the specification and the source. The result stays the same when the cache is extended."""
     packing = "row k holds training tokens [k T, (k + 1) T]; neighbouring rows share a token"
-    more: dict[str, Any] = {} if rule.document_begin is None else {"document_begin": rule.document_begin}
+    optional: dict[str, Any] = {} if spec.document_begin is None else {"document_begin": spec.document_begin}
     if cache.train.row_targets is not None:
         packing = "a row begins with a document and shares no token with another one"
-        more["longest_document"] = cache.manifest["rows"]["longest_document"]
+        optional["longest_document"] = cache.manifest["rows"]["longest_document"]
     return {
         "format": FORMAT,
         "version": VERSION,
-        "num_rows": rule.num_rows,
-        "context_length": rule.context_length,
-        "num_targets": rule.num_rows * rule.context_length,
+        "num_rows": spec.num_rows,
+        "context_length": spec.context_length,
+        "num_targets": spec.num_rows * spec.context_length,
         "packing": packing,
-        "document_end": rule.document_end,
-        "segment_cap": rule.segment_cap,
-        **more,
+        "document_end": spec.document_end,
+        "segment_cap": spec.segment_cap,
+        **optional,
         "vocab_size": cache.vocab_size,
         **{key: cache.manifest.get(key) for key in ("source", "tokenizer", "shuffle")},
     }
@@ -367,12 +367,12 @@ def _described(cache: TokenCache, rule: SetRule) -> dict[str, Any]:
 
 def _check(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
     if info.get("version") != VERSION:
-        raise DataError(f"{folder / INFO}: version {info.get('version')!r}, but this program reads version {VERSION}")
+        raise DataError(f"{folder / INFO}: unsupported version {info.get('version')!r}; expected version {VERSION}.")
     if info.get("identity") != manifest_identity(info):
-        raise DataError(f"{folder / INFO}: was edited; make the set again")
+        raise DataError(f"{folder / INFO}: was edited. Write the fixed set again.")
     for name, digest in info["files"].items() if verify else ():
         if _sha256(folder / name) != digest:
-            raise DataError(f"{folder / name}: was altered or damaged; make the set again")
+            raise DataError(f"{folder / name}: is corrupt (checksum mismatch). Write the fixed set again.")
 
 
 def _sha256(path: Path) -> str:

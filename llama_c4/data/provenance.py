@@ -2,10 +2,10 @@
 
 It is separate from the manifest because the manifest's hash is the cache identity. All keys are optional:
 
-    legacy          true if the cache extends one that had no such file; see `is_legacy`
+    legacy          true if the cache extends a cache that had no such file; see `is_legacy`
     skipped_files   file name → reason
     dataset_files   `data=hub`: split → `name` of each file; for a local folder also `bytes` and `sha256`
-    overlap         the fields of `duplicates.Overlap`
+    overlap         the fields of `split_overlap.Overlap`
     packing         training tokens `read` and `kept` by sequence packing
 """
 
@@ -22,7 +22,7 @@ PROVENANCE = "provenance.json"
 
 
 def read_provenance(cache_dir: Path) -> dict[str, Any]:
-    """Read the record of a cache. Raises DataError if it is corrupt."""
+    """Read the provenance of a cache. Raises DataError if it is corrupt."""
     path = cache_dir / PROVENANCE
     try:
         record = json.loads(path.read_bytes())

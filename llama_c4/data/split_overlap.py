@@ -38,16 +38,16 @@ class Overlap:
 
 def measure_overlap(train: Iterable[Path], validation: Iterable[Path], separator: int | None) -> Overlap:
     """Compare the shards of two splits in one pass; memory grows only with the number of validation documents."""
-    unseen = Counter(_fingerprints(validation, separator))
+    unseen = Counter(_hash_documents(validation, separator))
     num_validation, num_tokens = unseen.total(), sum(length * count for (length, _), count in unseen.items())
     num_train = duplicate_tokens = 0
-    for length, digest in _fingerprints(train, separator):
+    for length, digest in _hash_documents(train, separator):
         num_train += 1
         duplicate_tokens += length * unseen.pop((length, digest), 0)
     return Overlap(num_train, num_validation, num_validation - unseen.total(), duplicate_tokens / max(num_tokens, 1))
 
 
-def _fingerprints(shards: Iterable[Path], separator: int | None) -> Iterator[tuple[int, bytes]]:
+def _hash_documents(shards: Iterable[Path], separator: int | None) -> Iterator[tuple[int, bytes]]:
     """Yield the token count and hash of each non-empty document."""
     length, digest = 0, hashlib.sha256()
     for shard in shards:

@@ -4,10 +4,10 @@ train.bin, val.bin (nanoGPT)
     little-endian uint16 tokens without a header
 NAME_train_000001.bin …, NAME_val_000000.bin (llm.c)
     256 little-endian int32, of which the first three are 20240520, the version 1 and the number of tokens; then the
-    tokens, little-endian uint16. A begin token stands before every document, and documents run on from one file
-    into the next.
+    tokens, little-endian uint16. Every document starts with a begin token, and a document can continue in the next
+    file.
 train_tokens.npy
-    rows that are packed already, see `set_files`
+    rows that are already packed; see `fixed_set_files`
 """
 
 from __future__ import annotations
@@ -39,13 +39,13 @@ _NAMES = {"train": "fineweb_train_*.bin", "validation": "fineweb_val_*.bin"}
 
 
 def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
-    """The tokens of a file, uint16 [n], mapped and not read.
+    """Memory-map the tokens of a file, uint16 [n].
 
     Args:
         path: The file.
         raw: Accept a file without a header.
     Raises:
-        DataError: It cannot be read, or is not what the layout says.
+        DataError: The file cannot be read or does not follow the format.
     """
     with readable(path):
         size = path.stat().st_size
@@ -64,12 +64,12 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
             )
         if header[1] != VERSION:
             raise DataError(
-                f"{path}: is of version {header[1]}, and version {VERSION} alone can be read; fetch the files of "
-                "kjj0/fineweb10B-gpt2"
+                f"{path}: unsupported version {header[1]}; expected version {VERSION}. Download the files of "
+                "kjj0/fineweb10B-gpt2."
             )
-        wanted = header.nbytes + 2 * int(header[2])
-        if size != wanted:
-            raise DataError(f"{path}: has {size} bytes, and its header says {wanted}; fetch it again")
+        expected_size = header.nbytes + 2 * int(header[2])
+        if size != expected_size:
+            raise DataError(f"{path}: has {size} bytes, but its header implies {expected_size}. Download it again.")
         if size == header.nbytes:
             return np.empty(0, np.uint16)
         return np.asarray(np.memmap(path, "<u2", "r", offset=header.nbytes))
@@ -90,30 +90,30 @@ def _read_raw(path: Path, head: bytes) -> Tokens:
 
 
 def write_token_file(path: Path | str, tokens: np.ndarray) -> None:
-    """Write tokens, such as [begin, …, begin, …], as a file of this layout."""
+    """Write tokens, such as [begin, …, begin, …], to a file in the llm.c format."""
     header = np.zeros(_HEADER_INTS, "<i4")
     header[:3] = MAGIC, VERSION, len(tokens)
     Path(path).write_bytes(header.tobytes() + np.asarray(tokens).astype("<u2").tobytes())
 
 
 class TokenFiles:
-    """The files of a configuration; they are read one after the other, in the order of their names.
+    """The token files of a data config, read sequentially in name order.
 
     Attributes:
-        read: Split → the files that were opened so far, hashed.
+        read: Split → the files opened so far, with their hashes.
         selection: The files of each split, and the skipped files.
         packing: Tokens `read` and `kept` by sequence packing so far.
 
     Args:
-        vocab_size: V; no token may lie beyond it.
-        context_length: T of a packed row.
+        vocab_size: V; all token ids must be smaller.
+        context_length: T, targets per packed row.
     Raises:
-        DataError: There are none.
+        DataError: A split has no files.
     """
 
     def __init__(self, data: TokenFilesConfig, *, vocab_size: int, context_length: int) -> None:
         if data.files is None:
-            raise DataError("data.files=null: name the folder of the .bin token files, data.files=FOLDER")
+            raise DataError("data.files=null: expected the folder of the .bin token files. Set data.files=FOLDER.")
         self._data, self._vocab_size, self._row_tokens = data, vocab_size, context_length + 1
         self.selection = _select(data.files, data.validation_files)
         self._paths = {"train": self.selection.train, "validation": self.selection.validation}
@@ -133,12 +133,11 @@ class TokenFiles:
             warn(f"{message} unless the padding is intended.")
 
     def files(self, split: str) -> list[SourceFile]:
-        """All files of a split."""
+        """List all files of a split."""
         return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._paths[split]]
 
     def rows(self) -> Iterator[Tokens]:
-        """Packed rows [n, T + 1], a file after the other; a row never spans two. What a file's last row lacks is
-        dropped with it."""
+        """Yield packed rows [n, T + 1], file by file. Rows never span files, and a partial last row is dropped."""
         longest, begin = self._data.longest_document, self._data.document_begin
         assert longest is not None and begin is not None
         for path in self._paths["train"]:
@@ -148,8 +147,8 @@ class TokenFiles:
             tokens = self._read(path, "train")
             if not (tokens == begin).any():
                 raise DataError(
-                    f"{path}: has no token {begin}, with which documents begin by data.document_begin={begin}; set the "
-                    "one that precedes every document, or use data=tokens to read a stream without documents"
+                    f"{path}: has no token {begin}, but data.document_begin={begin}. Set it to the token that "
+                    "precedes every document, or use data=tokens to read a stream without documents."
                 )
             rows = pack(tokens, begin=begin, longest=longest, row_tokens=self._row_tokens)[0]
             self.packing["read"] += tokens.size
@@ -157,10 +156,10 @@ class TokenFiles:
             yield rows
 
     def stream(self, split: str) -> Iterator[Tokens]:
-        """All tokens of a split, as they lie in the files."""
+        """Yield all tokens of a split, one array per file."""
         for path in self._paths[split]:
             if path.name == TOKENS:
-                raise DataError(f"{path}: holds rows, which are no stream; leave out data.longest_document=null")
+                raise DataError(f"{path}: contains packed rows, not a token stream. Remove data.longest_document=null.")
             yield self._read(path, split)
 
     def _read(self, path: Path, split: str) -> Tokens:
@@ -173,13 +172,15 @@ class TokenFiles:
             try:
                 rows = np.load(path, mmap_mode="r", allow_pickle=False)
             except ValueError as error:
-                raise DataError(f"{path}: is no array that can be read ({error}); fetch it again") from None
+                raise DataError(f"{path}: cannot be read as an array ({error}). Download it again.") from None
         if rows.dtype != np.uint16 or rows.ndim != 2:
-            raise DataError(f"{path}: holds {rows.dtype} {list(rows.shape)}, not uint16 [M, T + 1]; fetch it again")
+            raise DataError(
+                f"{path}: contains {rows.dtype} {list(rows.shape)}; expected uint16 [M, T + 1]. Download it again."
+            )
         if rows.shape[1] != self._row_tokens:
             raise DataError(
-                f"{path}: has rows of {rows.shape[1] - 1} targets, not of model.context_length={self._row_tokens - 1}; "
-                f"set model.context_length={rows.shape[1] - 1}"
+                f"{path}: has rows of {rows.shape[1] - 1} targets, but model.context_length={self._row_tokens - 1}. "
+                f"Set model.context_length={rows.shape[1] - 1}."
             )
         self._check(path, rows, "train")
         step = max(1, _PIECE_TOKENS // self._row_tokens)
@@ -190,8 +191,8 @@ class TokenFiles:
         largest = int(tokens.max(initial=0))
         if largest >= self._vocab_size:
             raise DataError(
-                f"{path}: holds the token {largest}, beyond model.vocab_size={self._vocab_size}; set model.vocab_size "
-                "to that of its tokenizer or more, 50304 for GPT-2's"
+                f"{path}: contains token {largest}, but model.vocab_size={self._vocab_size}. Set model.vocab_size to "
+                "at least the tokenizer's vocabulary size (50304 for GPT-2)."
             )
         with readable(path), path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()

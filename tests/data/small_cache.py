@@ -20,7 +20,7 @@ VALIDATION_TOKENS = 30
 
 
 def small_tokens(count: int, seed: int = 0) -> np.ndarray:
-    """Random ids of the small vocabulary, uint16 [count]."""
+    """Draw random ids from the small vocabulary, uint16 [count]."""
     return np.random.default_rng(seed).integers(0, VOCAB_SIZE, size=count, dtype=np.uint16)
 
 
@@ -69,8 +69,8 @@ def write_cache(
 
 def _write_shards(path: Path, name: str, tokens: np.ndarray, shard_tokens: int) -> list[dict[str, object]]:
     shards: list[dict[str, object]] = []
-    for at in range(0, len(tokens), shard_tokens):
-        part = tokens[at : at + shard_tokens].astype("<u2").tobytes()
+    for start in range(0, len(tokens), shard_tokens):
+        part = tokens[start : start + shard_tokens].astype("<u2").tobytes()
         file = f"{name}-{len(shards):05d}.bin"
         (path / file).write_bytes(part)
         shards.append({"file": file, "tokens": len(part) // 2, "sha256": hashlib.sha256(part).hexdigest()})
@@ -78,7 +78,7 @@ def _write_shards(path: Path, name: str, tokens: np.ndarray, shard_tokens: int) 
 
 
 def markov(cache: TokenCache, **changes: object) -> MarkovConfig:
-    """Configuration of a small cache, as far as the loaders read it."""
+    """Build a data config for a small cache, with the settings that the loaders read."""
     settings: dict[str, object] = {
         "name": "markov",
         "cache_dir": str(cache.path),
@@ -100,5 +100,5 @@ def markov(cache: TokenCache, **changes: object) -> MarkovConfig:
 
 
 def reader_threads() -> list[threading.Thread]:
-    """Background readers that still run."""
+    """List the prefetch threads that are still running."""
     return [thread for thread in threading.enumerate() if thread.name == "block-prefetch"]

@@ -1,4 +1,4 @@
-"""Small corpora of text in C4's files, and the configuration and tokenizers that go with them."""
+"""Small text corpora in C4's file layout, with matching configs and tokenizers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ FREQUENT = "the of and to in a is that for it as was with be by on not he his bu
 
 
 def text(seed: int, words: int = 40) -> str:
-    """A text of frequent words, some numbers and some punctuation."""
+    """Generate a text of frequent words, numbers and punctuation."""
     random = np.random.default_rng(seed)
     parts = [*FREQUENT.split(), "don't", "naïve", "(1790)", "—", "\n", "x  y", "漢字", "😀."]
     return " ".join(random.choice(parts, size=words).tolist())
@@ -56,12 +56,12 @@ def sentencepiece_json() -> bytes:
 
 
 def tokenizer() -> Tokenizer:
-    """The byte-level tokenizer, opened."""
+    """Load the byte-level tokenizer."""
     return Tokenizer(byte_level_json(), eos_token=EOS, name="small")
 
 
 def write_rows(path: Path, rows: Iterable[Any]) -> Path:
-    """Write a gzip JSON-lines file; a row that is bytes is a line as it is, one that is str a text."""
+    """Write a gzipped JSON Lines file. A bytes row is written verbatim, and a str row becomes the text field."""
     path.parent.mkdir(parents=True, exist_ok=True)
     lines = [
         row if isinstance(row, bytes) else json.dumps({"text": row} if isinstance(row, str) else row).encode()
@@ -72,7 +72,7 @@ def write_rows(path: Path, rows: Iterable[Any]) -> Path:
 
 
 def write_corpus(folder: Path, *, documents: int = 60, files: int = 2, words: int = 40) -> C4FilesConfig:
-    """Write a corpus of training files and five validation documents, and give its configuration."""
+    """Write a corpus of training files and five validation documents, and return its configuration."""
     texts = [text(seed, words) for seed in range(documents)]
     size = -(-documents // files)
     for number in range(files):
@@ -83,7 +83,7 @@ def write_corpus(folder: Path, *, documents: int = 60, files: int = 2, words: in
 
 
 def configuration(folder: Path) -> C4FilesConfig:
-    """The configuration of a corpus in `folder/en`: one process, shards of 500 tokens, a buffer of 20 documents."""
+    """Build the config of a corpus in `folder/en`: one process, 500-token shards, a 20-document shuffle buffer."""
     (folder / "tokenizer.json").write_bytes(byte_level_json())
     return C4FilesConfig(
         name="c4_files",
@@ -119,7 +119,7 @@ def run(data: C4FilesConfig, **changes: Any) -> TokenCache:
 
 
 def documents_of(tokens: np.ndarray, eos_id: int) -> list[list[int]]:
-    """Cut a stream of tokens behind every EOS; the EOS is left out."""
+    """Split a token stream into documents, dropping each EOS."""
     ends = np.flatnonzero(tokens == eos_id)
     assert ends[-1] == len(tokens) - 1
     return [tokens[start:end].tolist() for start, end in zip([0, *(ends[:-1] + 1)], ends, strict=True)]

@@ -1,4 +1,4 @@
-"""The read side of the token cache: complete reads over shards, and every kind of damage found."""
+"""Reading a token cache: reads across shards, and detection of every kind of corruption."""
 
 from __future__ import annotations
 
@@ -29,9 +29,7 @@ def edit_manifest(path: Path, *, sign: bool, **changes: Any) -> None:
 @pytest.mark.parametrize(
     ("start", "count"), [(0, 129), (0, 1), (10, 2), (11, 11), (5, 100), (128, 1), (129, 0), (40, 0)]
 )
-def test_a_read_gives_the_tokens_whatever_borders_of_shards_it_crosses(
-    cache: TokenCache, start: int, count: int
-) -> None:
+def test_read_crosses_shard_boundaries(cache: TokenCache, start: int, count: int) -> None:
     whole = small_tokens(TRAIN_TOKENS, seed=1)
     assert np.array_equal(cache.train.read(start, count), whole[start : start + count])
     out = np.zeros(count, np.uint16)
@@ -53,9 +51,7 @@ def test_the_number_of_full_blocks_counts_the_look_ahead_token(tmp_path: Path, t
     assert cache.train.num_blocks(4) == blocks
 
 
-def test_a_read_is_complete_even_if_the_system_returns_short_ones(
-    cache: TokenCache, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_short_reads_are_completed(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
     class Short:
         def __init__(self, file: Any) -> None:
             self.file = file
@@ -66,11 +62,11 @@ def test_a_read_is_complete_even_if_the_system_returns_short_ones(
         def __exit__(self, *_: object) -> None:
             self.file.close()
 
-        def seek(self, place: int) -> None:
-            self.file.seek(place)
+        def seek(self, offset: int) -> None:
+            self.file.seek(offset)
 
-        def readinto(self, place: memoryview) -> int:
-            return self.file.readinto(place[:3])  # an odd number, so that a token is torn
+        def readinto(self, buffer: memoryview) -> int:
+            return self.file.readinto(buffer[:3])  # an odd number, so that a token is torn
 
     true_open = Path.open
     monkeypatch.setattr(Path, "open", lambda self, *args, **kw: Short(true_open(self, *args, **kw)))
@@ -78,18 +74,18 @@ def test_a_read_is_complete_even_if_the_system_returns_short_ones(
 
 
 @pytest.mark.parametrize(("start", "count"), [(-1, 2), (0, 130), (129, 1), (5, -1)])
-def test_a_range_outside_the_split_is_a_wrong_argument(cache: TokenCache, start: int, count: int) -> None:
+def test_out_of_range_read_is_rejected(cache: TokenCache, start: int, count: int) -> None:
     with pytest.raises(ValueError, match="split of 129 tokens"):
         cache.train.read(start, count)
 
 
 @pytest.mark.parametrize("out", [np.zeros(4, np.int16), np.zeros(5, np.uint16), np.zeros(8, np.uint16)[::2]])
-def test_a_buffer_of_another_type_or_shape_is_refused(cache: TokenCache, out: np.ndarray) -> None:
+def test_wrong_output_buffer_is_rejected(cache: TokenCache, out: np.ndarray) -> None:
     with pytest.raises(ValueError, match="contiguous uint16"):
         cache.train.read(0, 4, out)
 
 
-def test_a_shard_that_shrinks_after_opening_is_an_error_that_names_it(cache: TokenCache) -> None:
+def test_shard_truncated_after_opening_is_reported(cache: TokenCache) -> None:
     shard = cache.train.shards[2].path
     shard.write_bytes(shard.read_bytes()[:-2])
     with pytest.raises(DataError, match=rf"{shard.name}: ends before token 11"):
@@ -99,10 +95,10 @@ def test_a_shard_that_shrinks_after_opening_is_an_error_that_names_it(cache: Tok
 def test_opening_finds_a_truncated_or_missing_shard_without_hashing(cache: TokenCache) -> None:
     shard = cache.train.shards[1].path
     shard.write_bytes(shard.read_bytes()[:-1])
-    with pytest.raises(DataError, match=rf"{shard.name}: 21 bytes where the manifest says 22"):
+    with pytest.raises(DataError, match=rf"{shard.name}: .*21 bytes.* 22"):
         TokenCache.open(cache.path)
     shard.unlink()
-    with pytest.raises(DataError, match=f"{shard.name}: the shard cannot be read"):
+    with pytest.raises(DataError, match=f"{shard.name}: cannot read"):
         TokenCache.open(cache.path)
 
 
@@ -112,23 +108,23 @@ def test_verification_finds_one_altered_bit(cache: TokenCache) -> None:
     content[3] ^= 1
     shard.write_bytes(content)
     TokenCache.open(cache.path)
-    with pytest.raises(DataError, match=f"{shard.name}: sha256"):
+    with pytest.raises(DataError, match=f"{shard.name}: .*sha256"):
         TokenCache.open(cache.path, verify=True)
 
 
 @pytest.mark.parametrize(
     ("changes", "sign", "message"),
     [
-        ({"vocab_size": 99}, False, "was edited after the preparation"),
-        ({"identity": "0" * 64}, False, "was edited after the preparation"),
-        ({"version": 2}, True, "version 2, but this program reads version 1"),
+        ({"vocab_size": 99}, False, "edited"),
+        ({"identity": "0" * 64}, False, "edited"),
+        ({"version": 2}, True, "version 2.* version 1"),
         ({"dtype": "int16-le"}, True, "dtype 'int16-le'"),
-        ({"format": "other"}, True, "not the manifest of a token cache"),
-        ({"splits": {}}, True, "not a manifest of version 1"),
+        ({"format": "other"}, True, "not a token cache"),
+        ({"splits": {}}, True, "invalid version 1"),
         ({"shard_tokens": 12}, True, "do not add up"),
     ],
 )
-def test_an_edited_or_unknown_manifest_is_refused(
+def test_edited_or_unsupported_manifest_is_rejected(
     cache: TokenCache, changes: dict[str, Any], sign: bool, message: str
 ) -> None:
     edit_manifest(cache.path, sign=sign, **changes)
@@ -136,30 +132,30 @@ def test_an_edited_or_unknown_manifest_is_refused(
         TokenCache.open(cache.path)
 
 
-def test_a_manifest_names_files_of_its_own_folder_only(cache: TokenCache) -> None:
+def test_shard_path_outside_the_cache_is_rejected(cache: TokenCache) -> None:
     splits = json.loads((cache.path / MANIFEST).read_text())["splits"]
     splits["train"]["shards"][0]["file"] = "../secret"
     edit_manifest(cache.path, sign=True, splits=splits)
-    with pytest.raises(DataError, match="not the name of a file in the cache's folder"):
+    with pytest.raises(DataError, match=r"'\.\./secret'"):
         TokenCache.open(cache.path)
 
 
-def test_a_manifest_that_is_no_json_is_refused(cache: TokenCache) -> None:
+def test_invalid_json_manifest_is_rejected(cache: TokenCache) -> None:
     (cache.path / MANIFEST).write_text("{")
-    with pytest.raises(DataError, match="cannot be read as JSON"):
+    with pytest.raises(DataError, match="invalid JSON"):
         TokenCache.open(cache.path)
 
 
-def test_a_missing_cache_names_the_command_that_makes_it(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"no token cache there; make it with `llama-c4 prepare … data.cache_dir="):
+def test_missing_cache_error_shows_the_prepare_command(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"no token cache.*`llama-c4 prepare … data.cache_dir="):
         TokenCache.open(tmp_path / "none")
-    with pytest.raises(DataError, match="is no token cache; name another folder"):
+    with pytest.raises(DataError, match="not a token cache"):
         TokenCache.open(tmp_path)
 
 
-def test_an_unfinished_preparation_is_never_taken_for_a_cache(cache: TokenCache) -> None:
+def test_unfinished_preparation_is_not_opened(cache: TokenCache) -> None:
     cache.path.rename(partial_path(cache.path))
-    with pytest.raises(DataError, match=r"its preparation is incomplete \(cache.partial\)"):
+    with pytest.raises(DataError, match=r"incomplete \(cache.partial\)"):
         TokenCache.open(cache.path)
 
 

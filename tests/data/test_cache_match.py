@@ -1,4 +1,4 @@
-"""Does a cache belong to a configuration, and does it hold enough for a run: differences and ways out, in numbers."""
+"""Matching a cache to a config and a token budget: the reported differences and the suggested overrides."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def as_hub(data: C4FilesConfig, **changes: Any) -> C4Config:
     return C4Config(name="c4", **{**shared, **changes})
 
 
-def test_a_cache_fits_its_configuration_even_without_the_files(data: C4FilesConfig) -> None:
+def test_cache_matches_its_config_without_the_source_files(data: C4FilesConfig) -> None:
     cache = run(data)
     check_cache(cache, data, vocab_size=VOCAB_SIZE)
     check_cache(cache, replace(data, files="/gone", tokenizer="/gone/tokenizer.json"), vocab_size=VOCAB_SIZE)
@@ -42,13 +42,13 @@ def test_a_cache_fits_its_configuration_even_without_the_files(data: C4FilesConf
 @pytest.mark.parametrize(
     ("changes", "vocab_size", "difference"),
     [
-        ({"shuffle_seed": 1}, VOCAB_SIZE, "shuffle.seed: 42 in the cache, 1 asked for"),
-        ({}, 999, "vocab_size: 320 in the cache, 999 asked for"),
-        ({"tokenizer": "train"}, VOCAB_SIZE, "tokenizer.origin: file in the cache, train asked for"),
+        ({"shuffle_seed": 1}, VOCAB_SIZE, "shuffle.seed: 42 in the cache, 1 requested"),
+        ({}, 999, "vocab_size: 320 in the cache, 999 requested"),
+        ({"tokenizer": "train"}, VOCAB_SIZE, "tokenizer.origin: file in the cache, train requested"),
         (
             {"tokenizer": "owner/name", "tokenizer_revision": "1" * 40},
             VOCAB_SIZE,
-            "tokenizer.origin: file in the cache, owner/name asked for",
+            "tokenizer.origin: file in the cache, owner/name requested",
         ),
     ],
 )
@@ -56,11 +56,11 @@ def test_every_difference_is_listed(
     data: C4FilesConfig, changes: dict[str, Any], vocab_size: int, difference: str
 ) -> None:
     cache = run(data)
-    with pytest.raises(DataError, match=re.escape(difference) + r"(.|\n)*name another data\.cache_dir"):
+    with pytest.raises(DataError, match=re.escape(difference) + r"(.|\n)*another data\.cache_dir"):
         check_cache(cache, replace(data, **changes), vocab_size=vocab_size)
 
 
-def test_another_corpus_is_another_cache(data: C4FilesConfig, tmp_path: Path) -> None:
+def test_different_corpus_is_rejected(data: C4FilesConfig, tmp_path: Path) -> None:
     cache = run(data)
     sample = {key: value for key, value in vars(data).items() if key not in ("name", "files", "validation_files")}
     others = [
@@ -69,11 +69,11 @@ def test_another_corpus_is_another_cache(data: C4FilesConfig, tmp_path: Path) ->
         markov(tmp_path),
     ]
     for other in others:
-        with pytest.raises(DataError, match=rf"source.kind: c4_files in the cache, {other.name} asked for"):
+        with pytest.raises(DataError, match=rf"source.kind: c4_files in the cache, {other.name} requested"):
             check_cache(cache, other, vocab_size=VOCAB_SIZE)
 
 
-def test_a_text_cache_is_not_of_a_synthetic_source_and_the_reverse(data: C4FilesConfig, tmp_path: Path) -> None:
+def test_synthetic_cache_does_not_match_a_text_config(data: C4FilesConfig, tmp_path: Path) -> None:
     chain = markov(tmp_path)
     cache = prepare(chain, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
     check_cache(cache, chain, vocab_size=64)
@@ -81,24 +81,24 @@ def test_a_text_cache_is_not_of_a_synthetic_source_and_the_reverse(data: C4Files
         check_cache(cache, data, vocab_size=64)
 
 
-def test_a_hub_tokenizer_is_known_by_name_and_commit_and_else_by_its_bytes(
+def test_hub_tokenizer_is_compared_by_commit_or_fingerprint(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     commit = "5" * 40
     record = {"origin": "owner/name", "revision": commit, "fingerprint": "f" * 64, "eos_token": EOS}
-    asked = replace(data, tokenizer="owner/name", tokenizer_revision=commit)
-    assert tokenizer_differences({"tokenizer": record}, asked, fetch=True) == []
-    other = replace(asked, tokenizer_revision="6" * 40)
+    requested = replace(data, tokenizer="owner/name", tokenizer_revision=commit)
+    assert tokenizer_differences({"tokenizer": record}, requested, fetch=True) == []
+    other = replace(requested, tokenizer_revision="6" * 40)
     assert tokenizer_differences({"tokenizer": record}, other, fetch=False) == [
-        f"tokenizer.revision: {commit} in the cache, {'6' * 40} asked for"
+        f"tokenizer.revision: {commit} in the cache, {'6' * 40} requested"
     ]
     monkeypatch.setattr("llama_c4.data.cache_match.download_tokenizer", lambda *_: (b"{}", "6" * 40))
     [difference] = tokenizer_differences({"tokenizer": record}, other, fetch=True)
-    assert difference == f"tokenizer.fingerprint: {'f' * 12} in the cache, 44136fa355b3 asked for"
+    assert difference == f"tokenizer.fingerprint: {'f' * 12} in the cache, 44136fa355b3 requested"
 
 
 def stream_capacity(data: C4FilesConfig | MarkovConfig, cache: TokenCache) -> int:
-    """Blocks that the loader itself can give."""
+    """Count the blocks that the loader can deliver."""
     import torch
 
     stream = build_stream(data, cache, context_length=T, seed=1, total_blocks=1, device=torch.device("cpu"))
@@ -109,25 +109,25 @@ def stream_capacity(data: C4FilesConfig | MarkovConfig, cache: TokenCache) -> in
 
 
 @pytest.mark.parametrize("train_tokens", [None, 3100])
-def test_capacity_is_what_the_loader_can_give(data: C4FilesConfig, train_tokens: int | None) -> None:
+def test_capacity_matches_the_loader(data: C4FilesConfig, train_tokens: int | None) -> None:
     cache = run(data, train_tokens=train_tokens)
     capacity = stream_capacity(data, cache)
     assert capacity_fault(cache, data, needed_blocks=capacity, context_length=T) is None
     assert capacity_fault(cache, data, needed_blocks=capacity + 1, context_length=T) is not None
 
 
-def typed(changes: Mapping[str, Any]) -> str:
-    """A preparation with keys changed."""
+def format_command(changes: Mapping[str, Any]) -> str:
+    """Format a prepare command with overrides."""
     return " ".join(["llama-c4 prepare model=tiny", *(f"{key}={value}" for key, value in changes.items())])
 
 
-def test_the_command_of_a_too_small_cache_prepares_enough(data: C4FilesConfig) -> None:
+def test_suggested_command_prepares_enough_tokens(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
     needed = 180
-    fault = capacity_fault(cache, data, needed_blocks=needed, context_length=T, command=typed)
-    assert fault is not None
+    error = capacity_fault(cache, data, needed_blocks=needed, context_length=T, command=format_command)
+    assert error is not None
     match = re.search(
-        r"`llama-c4 prepare model=tiny data.train_tokens=(\d+)`, or set (\S+ )*training.total_tokens=(\d+)", fault
+        r"`llama-c4 prepare model=tiny data.train_tokens=(\d+)`, or set (\S+ )*training.total_tokens=(\d+)", error
     )
     assert match is not None
     assert int(match[3]) == stream_capacity(data, cache) * T
@@ -135,46 +135,46 @@ def test_the_command_of_a_too_small_cache_prepares_enough(data: C4FilesConfig) -
     assert capacity_fault(larger, data, needed_blocks=needed, context_length=T) is None
 
 
-def test_a_budget_that_workers_share_is_one_that_they_can(data: C4FilesConfig) -> None:
+def test_suggested_budget_is_divisible_among_workers(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
     blocks = stream_capacity(data, cache)
     workers = blocks // 2 + 1
-    fault = capacity_fault(cache, data, needed_blocks=180, context_length=T, num_workers=workers)
-    assert fault is not None and fault.endswith(f" training.total_tokens={workers * T}")
+    error = capacity_fault(cache, data, needed_blocks=180, context_length=T, num_workers=workers)
+    assert error is not None and error.endswith(f" training.total_tokens={workers * T}")
     assert blocks % workers
 
 
-def test_a_cache_that_gives_no_block_names_no_budget_of_nothing(data: C4FilesConfig) -> None:
-    fault = capacity_fault(run(data, train_tokens=900), data, needed_blocks=1, context_length=T)
-    assert fault is not None and "training tokens give 0; prepare more: `" in fault and "set " not in fault
+def test_zero_budget_is_never_suggested(data: C4FilesConfig) -> None:
+    error = capacity_fault(run(data, train_tokens=900), data, needed_blocks=1, context_length=T)
+    assert error is not None and re.search(r"training tokens \w+ 0\b.*`llama-c4 prepare", error) and "set " not in error
 
 
-def test_a_hub_cache_grows_by_the_same_command(data: C4FilesConfig) -> None:
+def test_hub_cache_is_extended_without_extra_overrides(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1100)
     hub = as_hub(data, train_tokens=None)
-    fault = capacity_fault(cache, hub, needed_blocks=180, context_length=T, command=typed)
-    assert fault is not None
-    assert "prepare more: `llama-c4 prepare model=tiny`, or set" in fault
+    error = capacity_fault(cache, hub, needed_blocks=180, context_length=T, command=format_command)
+    assert error is not None
+    assert "`llama-c4 prepare model=tiny`, or set" in error
 
 
-def test_a_corpus_that_holds_no_more_says_so_and_names_the_budget_that_fits(data: C4FilesConfig) -> None:
+def test_exhausted_corpus_error_suggests_a_budget_that_fits(data: C4FilesConfig) -> None:
     cache = run(data)
-    fault = capacity_fault(cache, data, needed_blocks=10_000, context_length=T)
-    assert fault is not None
-    assert f"its {cache.train.num_tokens} training tokens" in fault
-    assert "its corpus holds no more" in fault
-    assert f"training.total_tokens={stream_capacity(data, cache) * T}" in fault
-    assert "llama-c4 prepare" not in fault
+    error = capacity_fault(cache, data, needed_blocks=10_000, context_length=T)
+    assert error is not None
+    assert f" {cache.train.num_tokens} training tokens" in error
+    assert "exhausted" in error
+    assert f"training.total_tokens={stream_capacity(data, cache) * T}" in error
+    assert "llama-c4 prepare" not in error
 
 
-def test_a_larger_synthetic_corpus_goes_into_another_folder(tmp_path: Path) -> None:
+def test_larger_synthetic_corpus_needs_another_folder(tmp_path: Path) -> None:
     data = markov(tmp_path)
     cache = prepare(data, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
-    fault = capacity_fault(cache, data, needed_blocks=500, context_length=T)
-    assert fault is not None
-    match = re.search(r"`llama-c4 prepare … data.train_tokens=(\d+) data.cache_dir=(\S+)`", fault)
+    error = capacity_fault(cache, data, needed_blocks=500, context_length=T)
+    assert error is not None
+    match = re.search(r"`llama-c4 prepare … data.train_tokens=(\d+) data.cache_dir=(\S+)`", error)
     assert match is not None
     assert match[2] != data.cache_dir
     larger = replace(data, train_tokens=int(match[1]), cache_dir=match[2])
-    more = prepare(larger, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
-    assert capacity_fault(more, larger, needed_blocks=500, context_length=T) is None
+    larger_cache = prepare(larger, vocab_size=64, context_length=T, train_tokens_needed=None, progress=False)
+    assert capacity_fault(larger_cache, larger, needed_blocks=500, context_length=T) is None

@@ -1,4 +1,4 @@
-"""The fixed set as files: the bytes of the cache, the segments that attention has, and nothing taken on trust."""
+"""Fixed set files: their tokens, attention segments and verification."""
 
 from __future__ import annotations
 
@@ -35,50 +35,54 @@ def cache(tmp_path: Path) -> TokenCache:
 
 def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path: Path) -> None:
     write_fixed_set(tmp_path / "set", cache, RULE)
-    found = open_fixed_set(tmp_path / "set", verify=True)
-    assert found.tokens.shape == (15, 9) and found.tokens.dtype == np.uint16 and found.segment_ends.dtype == np.int32
-    ours = KeptBlocks.of_rows(found.blocks(8)).at(np.arange(15), device=CPU)
-    theirs = read_blocks(cache.train, range(15), context_length=8, device=CPU)
-    assert torch.equal(ours.tokens, theirs.tokens) and torch.equal(ours.targets, theirs.targets)
-    halves = KeptBlocks.of_rows(found.blocks(4)).at(np.arange(30), device=CPU)
+    fixed_set = open_fixed_set(tmp_path / "set", verify=True)
+    assert (
+        fixed_set.tokens.shape == (15, 9)
+        and fixed_set.tokens.dtype == np.uint16
+        and fixed_set.segment_ends.dtype == np.int32
+    )
+    actual = KeptBlocks.of_rows(fixed_set.blocks(8)).at(np.arange(15), device=CPU)
+    expected = read_blocks(cache.train, range(15), context_length=8, device=CPU)
+    assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
+    halves = KeptBlocks.of_rows(fixed_set.blocks(4)).at(np.arange(30), device=CPU)
     assert torch.equal(halves.targets, read_blocks(cache.train, range(30), context_length=4, device=CPU).targets)
     with pytest.raises(DataError, match="rows of 8 targets cannot be cut into blocks of 3"):
-        found.blocks(3)
+        fixed_set.blocks(3)
 
 
 @pytest.mark.parametrize(("document_end", "cap"), [(None, None), (3, None), (3, 1), (3, 4)])
-def test_the_segments_are_those_of_the_model(document_end: int | None, cap: int | None) -> None:
+def test_segments_match_the_attention_mask(document_end: int | None, cap: int | None) -> None:
     tokens = small_tokens(400, seed=5).reshape(20, 20)
     ends = segment_ends(tokens, document_end=document_end, cap=cap)
     ids = torch.from_numpy(tokens.astype(np.int64))
     begins = segment_begins(follows(ids, -1 if document_end is None else document_end), cap=cap)
-    for row, own in zip(ends, begins.tolist(), strict=True):
-        assert row.tolist() == [*sorted(set(own))[1:], 20]
+    for row, row_starts in zip(ends, begins.tolist(), strict=True):
+        assert row.tolist() == [*sorted(set(row_starts))[1:], 20]
 
 
-def test_the_same_command_gives_the_same_bytes_also_of_an_extended_cache(cache: TokenCache, tmp_path: Path) -> None:
+def test_files_are_identical_after_the_cache_is_extended(cache: TokenCache, tmp_path: Path) -> None:
     tokens = cache.train.read(0, cache.train.num_tokens)
     longer = write_cache(tmp_path / "longer", train=np.concatenate([tokens, small_tokens(50)]))
-    digests = {write_fixed_set(tmp_path / name, own, RULE) for name, own in (("a", cache), ("b", longer))}
+    digests = {write_fixed_set(tmp_path / name, source, RULE) for name, source in (("a", cache), ("b", longer))}
     assert len(digests) == 1
     for file in (tmp_path / "a").iterdir():
         assert file.read_bytes() == (tmp_path / "b" / file.name).read_bytes()
     assert {make_fixed_set(tmp_path / "a", cache, RULE)} == digests
 
 
-def test_another_set_a_damaged_one_and_one_that_is_too_large_are_refused(cache: TokenCache, tmp_path: Path) -> None:
+def test_different_corrupt_and_oversized_sets_are_rejected(cache: TokenCache, tmp_path: Path) -> None:
     folder = tmp_path / "set"
     write_fixed_set(folder, cache, RULE)
-    with pytest.raises(DataError, match="segment_cap: 4 there, None asked for"):
+    with pytest.raises(DataError, match=r"segment_cap: 4 .*, None requested"):
         make_fixed_set(folder, cache, SetRule(num_rows=15, context_length=8, document_end=3, segment_cap=None))
-    with pytest.raises(DataError, match="not overwritten"):
+    with pytest.raises(DataError, match="already exists"):
         write_fixed_set(folder, cache, RULE)
     content = bytearray((folder / "train_tokens.npy").read_bytes())
     content[-1] ^= 1
     (folder / "train_tokens.npy").write_bytes(content)
-    with pytest.raises(DataError, match=r"train_tokens\.npy: was altered"):
+    with pytest.raises(DataError, match=r"train_tokens\.npy: is corrupt"):
         make_fixed_set(folder, cache, RULE)
-    with pytest.raises(DataError, match="has 16 blocks of 8 targets, not 17"):
+    with pytest.raises(DataError, match=r"has 16 blocks of 8 targets.* 17"):
         write_fixed_set(tmp_path / "x", cache, SetRule(num_rows=17, context_length=8, document_end=3, segment_cap=4))
     assert not (tmp_path / "x").exists()
 
@@ -88,16 +92,16 @@ def test_a_published_set_is_read_without_our_checksums(tmp_path: Path) -> None:
     np.save(tmp_path / "train_tokens.npy", rows)
     np.save(tmp_path / "attention_segment_ends.npy", np.array([[5, 12, 12], [3, 7, 12]], dtype=np.int32))
     (tmp_path / "dataset_info.json").write_text(json.dumps({"source": "somewhere", "checksum": "other"}))
-    found = open_fixed_set(tmp_path)
-    assert found.blocks(4)[:3].tolist() == [[0, 1, 2, 3, 4], [4, 5, 6, 7, 8], [8, 9, 10, 11, 12]]
+    fixed_set = open_fixed_set(tmp_path)
+    assert fixed_set.blocks(4)[:3].tolist() == [[0, 1, 2, 3, 4], [4, 5, 6, 7, 8], [8, 9, 10, 11, 12]]
     with pytest.raises(DataError, match="checksum='other'"):
         open_fixed_set(tmp_path, verify=True)
     np.save(tmp_path / "train_tokens.npy", rows.astype(np.int32))
-    with pytest.raises(DataError, match="holds int32"):
+    with pytest.raises(DataError, match="contains int32"):
         open_fixed_set(tmp_path)
     for name, content in (("train_tokens.npy", b""), ("dataset_info.json", b"[1]")):
         (tmp_path / name).write_bytes(content)
-        with pytest.raises(DataError, match="is no fixed set that can be read"):
+        with pytest.raises(DataError, match="cannot be read"):
             open_fixed_set(tmp_path)
         np.save(tmp_path / "train_tokens.npy", rows)
 

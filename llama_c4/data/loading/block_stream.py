@@ -1,5 +1,4 @@
-"""The blocks of a cache in a seeded order: whole spans of the split are read in one piece, rows are widened as they are
-asked for."""
+"""Stream the blocks of a cache in a seeded order, reading a span at a time and converting rows to int64 on demand."""
 
 from __future__ import annotations
 
@@ -20,24 +19,23 @@ from llama_c4.data.loading.shuffle_order import Order, PassOrder, Span
 
 Identity = dict[str, int | str | None]
 
-_NAMES = {
+_IDENTITY_LABELS = {
     "cache_identity": "the token cache (data.cache_dir)",
     "context_length": "model.context_length",
     "shuffle_group_size": "data.shuffle_group_size",
     "buffer_size_mib": "data.buffer_size_mib",
-    "total_blocks": "the budget in blocks, on which the order of loader v1 depends,",
-    "seed": "runtime.data_seed or, without it, runtime.seed",
-    "pass_blocks": "the number of blocks of a pass (data.passes), which grows with the cache,",
+    "total_blocks": "the budget in blocks, which determines the order of loader v1,",
+    "seed": "runtime.data_seed or, if unset, runtime.seed",
+    "pass_blocks": "the number of blocks per pass (data.passes), which grows with the cache,",
 }
 
-# Small enough that a reader which is told to stop does so within milliseconds.
+# Small enough that a cancelled read stops within milliseconds.
 READ_TOKENS = 1 << 22
 
 
 @dataclass(frozen=True, eq=False)
-class _Loaded:
-    """A span in memory: its blocks as windows over the buffer, uint16 [num_blocks, T + 1], and the order of its
-    rows."""
+class _LoadedSpan:
+    """A span in memory: its blocks as windows over the buffer, uint16 [num_blocks, T + 1], and their order."""
 
     place: int
     span: Span
@@ -47,23 +45,24 @@ class _Loaded:
 
 
 class ShuffledStream:
-    """Random access to the blocks of a stream by position, fast where positions follow one another; implements
-    `BlockStream`.
+    """A `BlockStream` with random access by position, optimized for sequential reads.
 
-    One span is active; with `prefetch` a background thread reads the one behind it. There are at most two buffers,
-    and they are used again in turn. A span is read from its first token to its look-ahead token, and no other one is.
+    One span is active at a time, and with `prefetch` a background thread reads the next span. At most two buffers
+    exist,
+    and they are reused alternately. Each read covers exactly the span's tokens, including the last block's final
+    target.
 
     Attributes:
-        capacity: Blocks of the stream.
+        capacity: Number of blocks in the stream.
 
     Args:
-        cache: Its training split is read.
-        order: Which block stands at which position.
-        context_length: T, targets of a block.
-        device: Where batches are wanted.
+        cache: The cache whose training split is read.
+        order: Maps stream positions to blocks.
+        context_length: T, targets per block.
+        device: Device of the batches.
         prefetch: Read ahead in a background thread.
-        num_positions: Positions that will be used; nothing behind their last span is read ahead.
-        identity: Scalars that decide the order: `version` of the loader, `cache_identity`, what else it depends on.
+        num_positions: Number of positions that will be read. Later spans are not prefetched.
+        identity: Scalars that determine the order: the loader's `version`, `cache_identity` and other settings.
     """
 
     def __init__(
@@ -82,7 +81,7 @@ class ShuffledStream:
         self._ancestors, self._identity = cache.ancestors, identity
         self._num_positions, self._prefetch = num_positions, prefetch
         self._take(order)
-        self._active: _Loaded | None = None
+        self._active: _LoadedSpan | None = None
         self._ahead: _Prefetch | None = None
         self._free: list[np.ndarray] = []
         self._closed = False
@@ -94,11 +93,11 @@ class ShuffledStream:
         self._last_ahead = order.place_of(self._num_positions - 1) if self._prefetch else -1
 
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count), in that order.
+        """Return the blocks at positions [first, first + count), in order.
 
         Raises:
-            ValueError: Positions outside the stream, or a closed stream.
-            DataError: The tokens cannot be read; the stream is closed then.
+            ValueError: The positions are out of range, or the stream is closed.
+            DataError: The tokens cannot be read. This also closes the stream.
         """
         if self._closed:
             raise ValueError("the block stream is closed")
@@ -112,59 +111,60 @@ class ShuffledStream:
             raise
 
     def digest(self, num_blocks: int) -> str:
-        """That of the first blocks."""
+        """Compute the digest of the first `num_blocks` blocks."""
         return digest_of(
             self._split, self._pieces(num_blocks), num_blocks=num_blocks, context_length=self._context_length
         )
 
     def _pieces(self, num_blocks: int) -> Iterator[np.ndarray]:
-        for place in range(self._order.place_of(num_blocks - 1) + 1):
-            span = self._order.span(place)
+        for span_index in range(self._order.place_of(num_blocks - 1) + 1):
+            span = self._order.span(span_index)
             yield span.first_block + self._order.rows(span)[: num_blocks - span.first_position]
 
     def close(self) -> None:
-        """End the background thread and let the buffers go; harmless when repeated."""
+        """Stop the background thread and free the buffers. Idempotent."""
         self._closed = True
-        ahead, self._ahead = self._ahead, None
-        if ahead is not None:
-            ahead.cancel()
+        prefetch, self._ahead = self._ahead, None
+        if prefetch is not None:
+            prefetch.cancel()
         self._active = None
         self._free.clear()
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """The scalars that decide the order, and the cursor: blocks committed so far."""
+        """Return the cursor (blocks consumed so far) and the scalars that determine the order."""
         return {**self._identity, "cursor": cursor}
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError, naming both sides, unless this stream continues the one that was saved.
+        """Raise CheckpointError, with both values, unless this stream matches the saved stream.
 
-        Passes over a cache that has grown go on over the blocks that they had.
+        If the cache was extended, a multi-pass run keeps its original number of blocks per pass.
         """
         saved, version = state.get("version"), self._identity["version"]
         if not self._continues("version", saved, version):
             raise CheckpointError(
-                f"data.loader: the checkpoint was written with loader v{saved}, this run uses v{version}, which gives "
-                f"another order; go on with loader=v{saved} or start a new run"
+                f"data.loader: the checkpoint was written with loader v{saved}, but this run uses v{version}, which "
+                f"has a different order. Resume with loader=v{saved}, or start a new run."
             )
-        if isinstance(self._order, PassOrder) and type(had := state.get("pass_blocks")) is int:
-            self._go_on_over(had)
+        if isinstance(self._order, PassOrder) and type(saved_pass_blocks := state.get("pass_blocks")) is int:
+            self._go_on_over(saved_pass_blocks)
         identity = dict(self._identity)
-        if "pass_blocks" not in state:  # of a run that was in its only pass: the first of several is the same
+        if "pass_blocks" not in state:  # a single-pass run has the same order as the first of several passes
             identity.pop("pass_blocks", None)
-        if odd := sorted(state.keys() ^ {*identity, "cursor"}):
+        if mismatched := sorted(state.keys() ^ {*identity, "cursor"}):
             raise CheckpointError(
-                f"the checkpoint's stream state is not one of loader v{version}: odd or missing {', '.join(odd)}"
+                f"the checkpoint's stream state does not match loader v{version}; unexpected or missing keys: "
+                f"{', '.join(mismatched)}"
             )
-        for key, mine in identity.items():
-            if not self._continues(key, state[key], mine):
+        for key, current in identity.items():
+            if not self._continues(key, state[key], current):
                 raise CheckpointError(
-                    f"{_NAMES[key]} is {mine!r} in this run and {state[key]!r} in the checkpoint; go on with the saved "
-                    "one, or start a new run"
+                    f"{_IDENTITY_LABELS[key]} is {current!r} in this run and {state[key]!r} in the checkpoint. "
+                    "Resume with the saved value, or start a new run."
                 )
         cursor = state["cursor"]
         if type(cursor) is not int or not 0 <= cursor <= self.capacity:
             raise CheckpointError(
-                f"the checkpoint's stream cursor {cursor!r} is not among the {self.capacity} blocks of the stream"
+                f"the checkpoint's stream cursor {cursor!r} is outside the {self.capacity} blocks of the stream"
             )
 
     def _go_on_over(self, pass_blocks: int) -> None:
@@ -174,77 +174,78 @@ class ShuffledStream:
             return
         if shorter.capacity < self._num_positions:
             raise CheckpointError(
-                f"the run takes {self._num_positions} blocks, and its passes go over the {pass_blocks} that the token "
-                f"cache had when it began; set data.passes={-(-self._num_positions // pass_blocks)}, or start a new run"
+                f"the run needs {self._num_positions} blocks, but each pass covers only the {pass_blocks} blocks that "
+                f"the cache had when the run started. Set data.passes={-(-self._num_positions // pass_blocks)}, or "
+                "start a new run."
             )
         self._take(shorter)
 
-    def _continues(self, key: str, saved: Any, mine: int | str | None) -> bool:
+    def _continues(self, key: str, saved: Any, current: int | str | None) -> bool:
         if key == "cache_identity" and saved in self._ancestors:
             return True
-        return type(saved) is type(mine) and saved == mine  # True is not 1, and 1.0 is not either
+        return type(saved) is type(current) and saved == current  # True and 1.0 must not match 1
 
     def _gather(self, first: int, count: int) -> Batch:
         buffer = BatchBuffer(count, context_length=self._context_length, device=self._device)
-        done = 0
-        while done < count:
-            loaded = self._load(self._order.place_of(first + done))
-            at = first + done - loaded.span.first_position
-            rows = loaded.rows[at : at + count - done]
-            buffer.put(done, loaded.blocks[rows])
-            done += len(rows)
+        num_copied = 0
+        while num_copied < count:
+            loaded = self._load(self._order.place_of(first + num_copied))
+            offset = first + num_copied - loaded.span.first_position
+            rows = loaded.rows[offset : offset + count - num_copied]
+            buffer.put(num_copied, loaded.blocks[rows])
+            num_copied += len(rows)
         return buffer.to_batch()
 
-    def _load(self, place: int) -> _Loaded:
-        """Make the span at a place the active one, and start reading the next."""
-        if self._active is None or self._active.place != place:
+    def _load(self, span_index: int) -> _LoadedSpan:
+        """Make a span active, and start prefetching the next span."""
+        if self._active is None or self._active.place != span_index:
             if self._active is not None:
                 self._free.append(self._active.buffer)
                 self._active = None
-            self._active = self._take_ahead(place) or self._read(place, self._buffer(), threading.Event())
-            if place < self._last_ahead:
-                self._ahead = _Prefetch(self._read, place + 1, self._buffer())
+            self._active = self._take_ahead(span_index) or self._read(span_index, self._buffer(), threading.Event())
+            if span_index < self._last_ahead:
+                self._ahead = _Prefetch(self._read, span_index + 1, self._buffer())
         return self._active
 
-    def _take_ahead(self, place: int) -> _Loaded | None:
-        """What was read ahead, if it is the span at this place; another one is given up and its buffer used again."""
-        ahead, self._ahead = self._ahead, None
-        if ahead is None:
+    def _take_ahead(self, span_index: int) -> _LoadedSpan | None:
+        """Return the prefetched span if it is the requested span. Otherwise cancel the read and reuse its buffer."""
+        prefetch, self._ahead = self._ahead, None
+        if prefetch is None:
             return None
-        if ahead.place == place:
-            return ahead.wait()
-        self._free.append(ahead.cancel())
+        if prefetch.place == span_index:
+            return prefetch.wait()
+        self._free.append(prefetch.cancel())
         return None
 
     def _buffer(self) -> np.ndarray:
         if self._free:
             return self._free.pop()
-        longest = max(self._order.span(place).num_blocks for place in range(self._order.num_spans))
+        longest = max(self._order.span(span_index).num_blocks for span_index in range(self._order.num_spans))
         return np.empty((longest - 1) * self._distance + self._context_length + 1, dtype=np.uint16)
 
-    def _read(self, place: int, buffer: np.ndarray, cancelled: threading.Event) -> _Loaded:
-        span = self._order.span(place)
+    def _read(self, span_index: int, buffer: np.ndarray, cancelled: threading.Event) -> _LoadedSpan:
+        span = self._order.span(span_index)
         tokens = buffer[: (span.num_blocks - 1) * self._distance + self._context_length + 1]
         start = span.first_block * self._distance
-        for at in range(0, len(tokens), READ_TOKENS):
+        for offset in range(0, len(tokens), READ_TOKENS):
             if cancelled.is_set():
                 break
-            part = tokens[at : at + READ_TOKENS]
-            self._split.read(start + at, len(part), out=part)
+            part = tokens[offset : offset + READ_TOKENS]
+            self._split.read(start + offset, len(part), out=part)
         blocks = sliding_window_view(tokens, self._context_length + 1)[:: self._distance]  # [num_blocks, T + 1]
-        return _Loaded(place, span, buffer, blocks, self._order.rows(span))
+        return _LoadedSpan(span_index, span, buffer, blocks, self._order.rows(span))
 
 
 class _Prefetch:
-    """One span being read in a thread of its own, which ends with it."""
+    """A background thread that reads one span and then exits."""
 
     def __init__(
-        self, read: Callable[[int, np.ndarray, threading.Event], _Loaded], place: int, buffer: np.ndarray
+        self, read: Callable[[int, np.ndarray, threading.Event], _LoadedSpan], span_index: int, buffer: np.ndarray
     ) -> None:
-        self.place = place
+        self.place = span_index
         self._buffer = buffer
         self._cancelled = threading.Event()
-        self._loaded: _Loaded | None = None
+        self._loaded: _LoadedSpan | None = None
         self._error: BaseException | None = None
         self._read = read
         # A daemon, so that a process that dies without closing its stream does not wait for the disk.
@@ -254,11 +255,11 @@ class _Prefetch:
     def _run(self) -> None:
         try:
             self._loaded = self._read(self.place, self._buffer, self._cancelled)
-        except BaseException as error:  # it is raised again where the span is asked for
+        except BaseException as error:  # re-raised by `wait`
             self._error = error
 
-    def wait(self) -> _Loaded:
-        """The span, once it has been read; a failure of the thread is raised here."""
+    def wait(self) -> _LoadedSpan:
+        """Wait for the span and return it, re-raising any exception from the thread."""
         try:
             self._thread.join()
         except BaseException:

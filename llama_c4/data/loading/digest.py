@@ -1,4 +1,4 @@
-"""What a run reads, as a few letters: two runs with the same ones read the same blocks in the same order."""
+"""A short hash of a run's training data. Runs with equal digests read the same blocks in the same order."""
 
 from __future__ import annotations
 
@@ -11,23 +11,24 @@ from llama_c4.data.cache import TokenSplit
 
 
 def digest_of(split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: int, context_length: int) -> str:
-    """64 bits of SHA-256, hex, over the numbers of the blocks in their order and the checksums of their shards.
+    """Hash the ordered block indices and the checksums of their shards into 16 hex digits of SHA-256.
 
-    A cache that has grown behind the last block gives the same.
+    Extending the cache after the last block does not change the digest.
 
     Args:
-        blocks: Numbers in file order, in pieces of any length; so many that the others follow from them.
-        num_blocks: How many the run reads.
-        context_length: T, targets of a block.
+        split: The training split.
+        blocks: Block indices in reading order, in chunks of any length. A prefix that determines the rest is enough.
+        num_blocks: Number of blocks that the run reads.
+        context_length: T, targets per block.
     """
-    found, last = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
+    digest, last_block = hashlib.sha256(f"{num_blocks} x {context_length}\n".encode()), -1
     for piece in blocks:
-        found.update(piece.astype("<i8").tobytes())
-        last = max(last, int(piece.max()))
+        digest.update(piece.astype("<i8").tobytes())
+        last_block = max(last_block, int(piece.max()))
     start = 0
     for shard in split.shards:
-        if start >= (last + 1) * split.distance(context_length):
+        if start >= (last_block + 1) * split.distance(context_length):
             break
-        found.update(shard.sha256.encode())
+        digest.update(shard.sha256.encode())
         start += shard.num_tokens
-    return found.hexdigest()[:16]
+    return digest.hexdigest()[:16]

@@ -1,12 +1,11 @@
-"""The training stream: its interface, and the choice between the loaders.
+"""The interface of the training stream, and the choice of loader.
 
-Worker processes are not used. Each batch would be copied through shared memory, which costs more than putting it
-together: a plain gather out of a group in memory delivers hundreds of millions of targets per second, far more than
-any model of this size consumes.
+There are no data loader worker processes. Copying a batch through shared memory would cost more than assembling it: a
+gather from a shard group in memory delivers hundreds of millions of targets per second, far more than these models
+consume.
 
-With N workers a global batch of N·B blocks is one call of `batch`; worker i owns rows i, i + N, i + 2N, … of the
-stream, also across groups and epochs (`for_workers` gives that view), so the workers' blocks are disjoint and their
-union is the stream.
+With N simulated workers, one `batch` call returns a global batch of N·B blocks. Worker i gets rows i, i + N, i + 2N, …
+of the stream, also across groups and epochs, so the workers' blocks partition the stream.
 """
 
 from __future__ import annotations
@@ -27,36 +26,34 @@ from llama_c4.data.loading.loader_v2 import open_group_stream
 
 
 class BlockStream(Protocol):
-    """The training blocks in their order: a pure function of cache, seed and position, with nothing to remember but
-    buffers."""
+    """The ordered training blocks: a pure function of cache, seed and position, with no state except buffers."""
 
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count); any position may be asked for, neighbours are fast.
+        """Return the blocks at positions [first, first + count). Supports random access; sequential access is fastest.
 
         Raises:
-            ValueError: Positions outside the stream, or a closed stream.
-            DataError: The tokens cannot be read; the stream is closed then.
+            ValueError: The positions are out of range, or the stream is closed.
+            DataError: The tokens cannot be read. This also closes the stream.
         """
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """What a checkpoint keeps: the loader's version, what its order depends on, and the committed cursor; all
-        scalars."""
+        """Return the scalars to checkpoint: loader version, the settings that determine the order, and the cursor."""
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError, naming both sides, unless this stream continues the one that was saved."""
+        """Raise CheckpointError, with both values, unless this stream matches the saved stream."""
 
     def digest(self, num_blocks: int) -> str:
-        """What the first blocks are and how they are ordered, as `digest_of`."""
+        """Hash the content and order of the first `num_blocks` blocks; see the `digest` module."""
 
     def close(self) -> None:
-        """End the background thread and free the buffers; harmless when repeated."""
+        """Stop the background thread and free the buffers. Idempotent."""
 
 
 class PartOfStream:
-    """A stream that deals out the blocks of another one, `whole`, has the state of that one."""
+    """Base class for streams that distribute another stream's blocks and delegate their state to it."""
 
-    def __init__(self, whole: BlockStream) -> None:
-        self.whole = whole
+    def __init__(self, stream: BlockStream) -> None:
+        self.whole = stream
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
         return self.whole.state_dict(cursor)
@@ -82,25 +79,25 @@ def build_stream(
     num_workers: int = 1,
     takes_whole_set: bool = False,
 ) -> BlockStream:
-    """Open the training stream: over a fixed set, or the one that `data.loader` names.
+    """Open the training stream: a fixed set if there is one, otherwise the loader that `data.loader` selects.
 
     Args:
-        data: The configuration of the data.
+        data: The data config.
         cache: The prepared cache.
-        context_length: T, targets of a block.
-        seed: Seed of the order; None keeps the order of the files.
-        total_blocks: Blocks that training will use.
-        device: Where batches are wanted.
-        num_workers: Among which the blocks are dealt out.
-        takes_whole_set: Every update takes the whole fixed set, which then keeps the order of the file.
+        context_length: T, targets per block.
+        seed: Shuffle seed; None keeps file order.
+        total_blocks: Number of blocks that training will read.
+        device: Device of the batches.
+        num_workers: Number of workers that share the blocks.
+        takes_whole_set: Whether every update uses the entire fixed set, which is then read in file order.
     Raises:
-        DataError: The cache cannot give that many blocks; says what would be enough.
+        DataError: The cache has too few blocks. The message shows how to prepare enough.
     """
-    fault = capacity_fault(
+    error = capacity_fault(
         cache, data, needed_blocks=total_blocks, context_length=context_length, num_workers=num_workers
     )
-    if fault is not None:
-        raise DataError(fault)
+    if error is not None:
+        raise DataError(error)
     seed = seed if data.shuffle_blocks else None
     if data.fixed_tokens is not None:
         return FixedSetStream(

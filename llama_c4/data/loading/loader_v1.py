@@ -1,6 +1,6 @@
-"""Loader v1, of the archived campaign: ranges of the selected prefix, shuffled globally and then each inside.
+"""Loader v1, used by the archived campaign: shuffle the ranges of a prefix of the cache, then the blocks in each range.
 
-Its order depends on the budget, so a run cannot be extended with it; loader v2 is the default.
+The order depends on the token budget, so its runs cannot be extended. Loader v2 is the default.
 """
 
 from __future__ import annotations
@@ -28,23 +28,27 @@ def open_range_stream(
     """Open the training split of a cache in the order of `RangeOrder`.
 
     Args:
-        cache: The token cache; the prefix is the whole of it where it holds less than the budget.
-        context_length: T, targets of a block.
+        cache: The token cache. If it is smaller than the budget, the prefix is the entire training split.
+        context_length: T, targets per block.
         buffer_size_mib: Size of a range in MiB.
-        seed: Seed of the order; None keeps the order of the files.
-        total_blocks: Blocks that training will use.
-        device: Where batches are wanted.
-        prefetch: Read the next range in a background thread; does not change the stream.
-        passes: Passes over the prefix, at most.
+        seed: Shuffle seed; None keeps file order.
+        total_blocks: Number of blocks that training will read.
+        device: Device of the batches.
+        prefetch: Read the next range in a background thread. Does not change the order.
+        passes: Maximum number of passes over the prefix.
     """
-    prefix = min(total_blocks, cache.train.num_blocks(context_length))
+    prefix_blocks = min(total_blocks, cache.train.num_blocks(context_length))
 
-    def order_of(k: int) -> RangeOrder:
+    def build_order(pass_index: int) -> RangeOrder:
         return RangeOrder(
-            prefix, buffer_size_mib=buffer_size_mib, context_length=context_length, seed=seed, pass_index=k
+            prefix_blocks,
+            buffer_size_mib=buffer_size_mib,
+            context_length=context_length,
+            seed=seed,
+            pass_index=pass_index,
         )
 
-    order = in_passes(order_of, passes)
+    order = in_passes(build_order, passes)
     identity: Identity = {
         "version": VERSION,
         "cache_identity": cache.identity,

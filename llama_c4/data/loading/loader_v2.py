@@ -1,4 +1,4 @@
-"""Loader v2, the default: groups of shards in file order, each shuffled as a whole, one group read ahead."""
+"""Loader v2, the default: read shard groups in file order, shuffle within each group, and prefetch the next."""
 
 from __future__ import annotations
 
@@ -26,28 +26,28 @@ def open_group_stream(
 
     Args:
         cache: The token cache.
-        context_length: T, targets of a block.
-        group_size: Consecutive shards that are shuffled together.
-        seed: Seed of the order; None keeps the order of the files.
-        total_blocks: Blocks that training will use; the stream does not depend on it, only how far is read ahead.
-        device: Where batches are wanted.
-        prefetch: Read the next group in a background thread; does not change the stream.
-        passes: Passes over the groups, at most.
+        context_length: T, targets per block.
+        group_size: Number of consecutive shards that are shuffled together.
+        seed: Shuffle seed; None keeps file order.
+        total_blocks: Number of blocks that training will read. Limits prefetching, but does not change the order.
+        device: Device of the batches.
+        prefetch: Read the next group in a background thread. Does not change the order.
+        passes: Maximum number of passes over the groups.
     """
     split = cache.train
 
-    def order_of(k: int) -> GroupOrder:
+    def build_order(pass_index: int) -> GroupOrder:
         return GroupOrder(
             [shard.num_tokens for shard in split.shards],
             group_size=group_size,
             context_length=context_length,
             seed=seed,
             complete=split.complete,
-            pass_index=k,
+            pass_index=pass_index,
             distance=split.distance(context_length),
         )
 
-    order = in_passes(order_of, passes)
+    order = in_passes(build_order, passes)
     identity: Identity = {
         "version": VERSION,
         "cache_identity": cache.identity,

@@ -1,4 +1,4 @@
-"""One training stream for several ranks: a micro-step takes a micro-batch for each of them."""
+"""Shard the training stream across data-parallel ranks, one micro-batch per rank and micro-step."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from llama_c4.data.loading.loader import BlockStream, PartOfStream
 
 @final
 class RankStream(PartOfStream):
-    """The part of a stream that one rank trains on; implements `BlockStream`.
+    """The `BlockStream` of one data-parallel rank.
 
-    Of the blocks at [first, first + count) rank r takes the micro-batch [first + r·B, first + (r + 1)·B): the very ones
-    that a single process takes one after another. What is left of an update may give the last ranks an empty batch.
+    From the blocks [first, first + count), rank r gets [first + r·B, first + (r + 1)·B). These are the micro-batches
+    that a single process would read in sequence. In the last micro-step of an update, some ranks may get empty batches.
 
     Args:
-        stream: The whole stream.
+        stream: The global stream.
         rank: r.
         micro_batch_size: B.
         context_length: T.
@@ -27,11 +27,11 @@ class RankStream(PartOfStream):
     def __init__(self, stream: BlockStream, *, rank: int, micro_batch_size: int, context_length: int) -> None:
         super().__init__(stream)
         self._rank, self._size = rank, micro_batch_size
-        nothing = torch.empty((0, context_length), dtype=torch.int64)
-        self._nothing = Batch(nothing, nothing, 0)
+        empty = torch.empty((0, context_length), dtype=torch.int64)
+        self._nothing = Batch(empty, empty, 0)
 
     def batch(self, first: int, count: int) -> Batch:
-        """This rank's blocks of a micro-step of all ranks, [0 … B, T]."""
+        """Return this rank's share of a global micro-step, [b, T] with 0 <= b <= B."""
         start = first + self._rank * self._size
-        own = min(self._size, first + count - start)
-        return self.whole.batch(start, own) if own > 0 else self._nothing
+        num_rows = min(self._size, first + count - start)
+        return self.whole.batch(start, num_rows) if num_rows > 0 else self._nothing

@@ -1,14 +1,12 @@
-"""Which block stands where in the training stream: pure functions of sizes and a seed, numpy only.
+"""Map positions in the training stream to blocks, as pure functions of sizes and a seed. Does not import torch.
 
-A *block* is T targets: block i of a stream of tokens is tokens [iT, iT + T], so neighbours share one look-ahead
-token, and n tokens hold floor((n - 1) / T) of them. Packed rows share none: block i is tokens [iS, iS + T] with the
-distance S = T + 1. Both orders visit every block of their range exactly once, and
-what stands at a position can be computed without the positions before it. A seed of None keeps the order of the
-files.
+A *block* has T targets. In a token stream, block i is tokens [iT, iT + T], so adjacent blocks share one token and n
+tokens contain floor((n - 1) / T) blocks. With sequence packing no token is shared: block i is tokens [iS, iS + T] with
+stride S = T + 1. Both orders visit every block in their range exactly once, and support random access by position. A
+seed of None keeps file order.
 
-The generators are numpy's PCG64, seeded with `SeedSequence([seed, purpose, counter])`, which numpy keeps stable
-across releases. Where a stream goes over its blocks several times (`data.passes`), pass k = 0, 1, … has the seeds of
-the first one with k behind them: `SeedSequence([seed, purpose, counter, k])` from k = 1 on.
+Permutations come from NumPy's PCG64, seeded with `SeedSequence([seed, purpose, counter])`, which is stable across NumPy
+releases. With several passes (`data.passes`), pass k >= 1 uses `SeedSequence([seed, purpose, counter, k])`.
 """
 
 from __future__ import annotations
@@ -30,64 +28,65 @@ MIB = 1 << 20
 def group_tokens_needed(
     total_blocks: int, *, shard_tokens: int, group_size: int, context_length: int, distance: int | None = None
 ) -> int:
-    """Tokens that loader v2 needs for a number of blocks: whole groups and the rest of the last block."""
+    """Compute the tokens that loader v2 needs for `total_blocks`: full groups, plus the rest of the last block."""
     distance = distance or context_length
     group_tokens = group_size * shard_tokens
-    groups = (total_blocks - 1) * distance // group_tokens + 1  # the last block needed starts in the last of them
+    groups = (total_blocks - 1) * distance // group_tokens + 1  # the last block starts in the last group
     blocks = -(-groups * group_tokens // distance)
     return (blocks - 1) * distance + context_length + 1
 
 
 def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
-    """Training tokens that a cache must hold before the chosen loader can deliver a number of blocks.
+    """Compute the training tokens that a cache needs for the configured loader to deliver `total_blocks`.
 
-    A fixed set needs its own blocks, v1 all blocks; v2 needs whole groups of shards and the rest of the last block. (A
-    source that comes to its end before that still gives its last group.) Several passes need as much as one of them.
+    A fixed set needs only its blocks, and v1 needs all blocks. v2 needs full shard groups plus the rest of the last
+    block,
+    although an exhausted source also provides its partial last group. A multi-pass run needs the tokens of one pass.
     """
-    distance = context_length + is_packed(data)
+    stride = context_length + uses_sequence_packing(data)
     if data.fixed_tokens is not None:
         total_blocks = data.fixed_tokens // context_length
     else:
         total_blocks = -(-total_blocks // data.passes)
     if data.fixed_tokens is not None or data.loader == "v1":
-        return (total_blocks - 1) * distance + context_length + 1
+        return (total_blocks - 1) * stride + context_length + 1
     assert data.shuffle_group_size is not None
     return group_tokens_needed(
         total_blocks,
         shard_tokens=data.shard_tokens,
         group_size=data.shuffle_group_size,
         context_length=context_length,
-        distance=distance,
+        distance=stride,
     )
 
 
-def is_packed(data: DataConfig) -> bool:
-    """Whether the training tokens are packed rows, which share none."""
+def uses_sequence_packing(data: DataConfig) -> bool:
+    """Check whether the training split consists of packed rows."""
     return not isinstance(data, MarkovConfig) and data.longest_document is not None
 
 
 def _check_positive(**sizes: int) -> None:
     for name, value in sizes.items():
         if isinstance(value, bool) or not isinstance(value, int) or value < 1:
-            raise ValueError(f"{name}={value!r} is not a positive integer")
+            raise ValueError(f"{name}={value!r}: expected a positive integer")
 
 
-def _permutation(length: int, seed: int | None, *place: int, pass_index: int) -> np.ndarray:
+def _draw_permutation(length: int, seed: int | None, *seed_keys: int, pass_index: int) -> np.ndarray:
     if seed is None:
         return np.arange(length)
-    entropy = [seed, *place, *([pass_index] if pass_index else [])]
+    entropy = [seed, *seed_keys, *([pass_index] if pass_index else [])]
     return np.random.default_rng(np.random.SeedSequence(entropy)).permutation(length)
 
 
 @dataclass(frozen=True)
 class Span:
-    """Consecutive blocks of the token stream that lie in memory together, shuffled among themselves.
+    """Consecutive blocks that are loaded and shuffled together.
 
     Attributes:
-        index: Which group (v2) or range (v1), counted in file order.
-        first_block: The first block, in file order.
-        num_blocks: How many blocks.
-        first_position: Where in the training stream its first row stands.
+        index: Index of the group (v2) or range (v1) in file order.
+        first_block: Index of the first block in file order.
+        num_blocks: Number of blocks.
+        first_position: Position in the training stream at which the span starts.
     """
 
     index: int
@@ -101,23 +100,25 @@ class Span:
 
 
 class GroupOrder:
-    """Loader v2: groups of consecutive shards in file order, the blocks of a group shuffled together.
+    """The order of loader v2: groups of consecutive shards in file order, with the blocks of each group shuffled.
 
-    A block belongs to the group of its first token. With b_g the end of group g in tokens, its blocks are
-    [ceil(b_{g-1} / S), ceil(b_g / S)), and it is usable if the last token of the last of them exists. An incomplete
-    last group is left out by that rule: shuffling what there is of it would give another order once the cache is
-    extended. Only where the source has come to its end, so that the cache can never be extended, is the last group
-    whole as it is, and its full blocks are used. Group g is permuted by SeedSequence([seed, 1, g]) over the whole
-    group, even if training stops inside it; hence the stream does not depend on the budget.
+    A block belongs to the group that contains its first token. If group g ends at token b_g, its blocks are
+    [ceil(b_{g-1} / S), ceil(b_g / S)), and it is usable if its last block is complete. This excludes a partial last
+    group,
+    whose order would change when the cache is extended. If the source is exhausted, the cache cannot be extended, and
+    the
+    full blocks of the last group are used too. Group g is always permuted entirely, with SeedSequence([seed, 1, g]),
+    even
+    if training stops inside it, so the order does not depend on the token budget.
 
     Args:
-        shard_tokens: Tokens of every shard, in file order.
-        group_size: Consecutive shards of one group.
-        context_length: T, targets of a block.
-        seed: Seed of the order; None keeps the order of the files.
-        complete: Whether the source has come to its end.
-        pass_index: k, which pass over the blocks this is.
-        distance: S, tokens from one block to the next; None is T.
+        shard_tokens: Token count of each shard, in file order.
+        group_size: Shards per group.
+        context_length: T, targets per block.
+        seed: Shuffle seed; None keeps file order.
+        complete: Whether the source is exhausted.
+        pass_index: k, the index of this pass over the blocks.
+        stride: S, tokens between the starts of consecutive blocks; None means T.
     """
 
     def __init__(
@@ -147,49 +148,52 @@ class GroupOrder:
 
     @property
     def num_spans(self) -> int:
-        """Usable groups."""
+        """Number of usable groups."""
         return len(self._ends)
 
     @property
     def capacity(self) -> int:
-        """Blocks of all usable groups."""
+        """Number of blocks in all usable groups."""
         return self._ends[-1] if self._ends else 0
 
     def first(self, blocks: int) -> GroupOrder | None:
-        """The order of the first blocks, as it was before the cache grew; None where they end inside a group."""
+        """Return the order from when the cache had only `blocks` blocks; None if that is not a group boundary."""
         if blocks not in self._ends:
             return None
         shorter = copy(self)
         shorter._ends = self._ends[: self._ends.index(blocks) + 1]
         return shorter
 
-    def span(self, place: int) -> Span:
-        """The group at a place of the stream; v2 visits them in file order."""
-        first = self._ends[place - 1] if place else 0
-        return Span(index=place, first_block=first, num_blocks=self._ends[place] - first, first_position=first)
+    def span(self, span_index: int) -> Span:
+        """Return a group by index. Groups are visited in file order."""
+        first = self._ends[span_index - 1] if span_index else 0
+        return Span(
+            index=span_index, first_block=first, num_blocks=self._ends[span_index] - first, first_position=first
+        )
 
     def place_of(self, position: int) -> int:
-        """The group that holds a position of the stream."""
+        """Return the index of the group that contains a stream position."""
         return bisect_right(self._ends, position)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Row of the group, counted from its first block, at each of its positions: int64 [num_blocks]."""
-        return _permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
+        """Return the shuffled block offsets within a group, int64 [num_blocks]."""
+        return _draw_permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
 
 
 class RangeOrder:
-    """Loader v1: sequence-aligned ranges over a selected prefix, shuffled globally and then each inside.
+    """The order of loader v1: block-aligned ranges of a prefix are shuffled, and then the blocks within each range.
 
-    A range is floor(buffer bytes / (2 T)) blocks, the last one the rest of the prefix. The ranges are ordered by
-    SeedSequence([seed, 0]) over all of them, the rows of range r (counted in file order) by SeedSequence([seed, 1, r]).
-    The order depends on the prefix, and so on the budget.
+    A range has floor(buffer bytes / (2 T)) blocks, and the last range has the remainder. The ranges are permuted with
+    SeedSequence([seed, 0]), and the blocks of range r (in file order) with SeedSequence([seed, 1, r]). The order
+    depends on
+    the length of the prefix, and therefore on the token budget.
 
     Args:
-        total_blocks: Blocks of the selected prefix.
+        total_blocks: Number of blocks in the prefix.
         buffer_size_mib: Size of a range in MiB of uint16 tokens.
-        context_length: T, targets of a block.
-        seed: Seed of the order; None keeps the order of the files.
-        pass_index: k, which pass over the blocks this is.
+        context_length: T, targets per block.
+        seed: Shuffle seed; None keeps file order.
+        pass_index: k, the index of this pass over the blocks.
     """
 
     def __init__(
@@ -201,75 +205,75 @@ class RangeOrder:
         self.capacity = total_blocks
         self.range_blocks = max(buffer_size_mib * MIB // (BYTES_PER_TOKEN * context_length), 1)
         self.num_spans = -(-total_blocks // self.range_blocks)
-        self._order = _permutation(self.num_spans, seed, 0, pass_index=pass_index)
+        self._order = _draw_permutation(self.num_spans, seed, 0, pass_index=pass_index)
         lengths = np.minimum(self.range_blocks, total_blocks - self._order * self.range_blocks)
         self._ends = np.cumsum(lengths).tolist()
 
     def first(self, blocks: int) -> RangeOrder:
-        """The order of the first blocks, as it was before the cache grew."""
+        """Return the order from when the cache had only `blocks` blocks."""
         return RangeOrder(blocks, **self._sizes, seed=self.seed, pass_index=self.pass_index)
 
-    def span(self, place: int) -> Span:
-        """The range at a place of the stream."""
-        index, first = int(self._order[place]), self._ends[place - 1] if place else 0
+    def span(self, span_index: int) -> Span:
+        """Return a range by its index in the shuffled order."""
+        index, first = int(self._order[span_index]), self._ends[span_index - 1] if span_index else 0
         return Span(
             index=index,
             first_block=index * self.range_blocks,
-            num_blocks=self._ends[place] - first,
+            num_blocks=self._ends[span_index] - first,
             first_position=first,
         )
 
     def place_of(self, position: int) -> int:
-        """The place in the order of ranges that holds a position of the stream."""
+        """Return the index, in the shuffled order, of the range that contains a stream position."""
         return bisect_right(self._ends, position)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Row of the range, counted from its first block, at each of its positions: int64 [num_blocks]."""
-        return _permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
+        """Return the shuffled block offsets within a range, int64 [num_blocks]."""
+        return _draw_permutation(span.num_blocks, self.seed, 1, span.index, pass_index=self.pass_index)
 
 
 class PassOrder:
-    """One order after another over the same blocks: pass k has the positions [k·M, (k + 1)·M).
+    """Several passes over the same M blocks. Pass k covers the positions [k·M, (k + 1)·M).
 
     Args:
-        order_of: The order of pass k; all have M blocks and as many spans.
-        passes: How many.
+        build_order: Returns the order of pass k. All passes have the same number of blocks and spans.
+        passes: Number of passes.
     """
 
-    def __init__(self, order_of: Callable[[int], GroupOrder | RangeOrder], *, passes: int) -> None:
+    def __init__(self, build_order: Callable[[int], GroupOrder | RangeOrder], *, passes: int) -> None:
         _check_positive(passes=passes)
-        first = order_of(0)
-        self._order_of, self._passes = lru_cache(maxsize=2)(order_of), passes
-        self.pass_blocks = first.capacity
-        self.capacity = passes * first.capacity
-        self.num_spans = first.num_spans
-        """Spans of one pass; the others have such ones again."""
+        first_order = build_order(0)
+        self._order_of, self._passes = lru_cache(maxsize=2)(build_order), passes
+        self.pass_blocks = first_order.capacity
+        self.capacity = passes * first_order.capacity
+        self.num_spans = first_order.num_spans
+        """Number of spans per pass."""
 
     def over(self, pass_blocks: int) -> PassOrder | None:
-        """As many passes over the first blocks alone, as they were before the cache grew; None if none ended there."""
+        """Restrict every pass to the first `pass_blocks` blocks; None if that is not a group boundary."""
         shorter = [self._order_of(k).first(pass_blocks) for k in range(self._passes)]
         orders = [order for order in shorter if order is not None]
         return PassOrder(orders.__getitem__, passes=self._passes) if orders else None
 
-    def span(self, place: int) -> Span:
-        """The span at a place of the stream."""
-        k, inner = divmod(place, self.num_spans)
-        span = self._order_of(k).span(inner)
+    def span(self, span_index: int) -> Span:
+        """Return a span by its index, counted over all passes."""
+        k, offset = divmod(span_index, self.num_spans)
+        span = self._order_of(k).span(offset)
         return replace(span, first_position=k * self.pass_blocks + span.first_position)
 
     def place_of(self, position: int) -> int:
-        """The place in the order of all spans that holds a position of the stream."""
-        k, inner = divmod(position, self.pass_blocks)
-        return k * self.num_spans + self._order_of(k).place_of(inner)
+        """Return the index, counted over all passes, of the span that contains a stream position."""
+        k, offset = divmod(position, self.pass_blocks)
+        return k * self.num_spans + self._order_of(k).place_of(offset)
 
     def rows(self, span: Span) -> np.ndarray:
-        """Row of the span, counted from its first block, at each of its positions: int64 [num_blocks]."""
+        """Return the shuffled block offsets within a span, int64 [num_blocks]."""
         return self._order_of(span.first_position // self.pass_blocks).rows(span)
 
 
-def in_passes(order_of: Callable[[int], GroupOrder | RangeOrder], passes: int) -> Order:
-    """The order of several passes; that of the first alone where there is one."""
-    return order_of(0) if passes == 1 else PassOrder(order_of, passes=passes)
+def in_passes(build_order: Callable[[int], GroupOrder | RangeOrder], passes: int) -> Order:
+    """Chain the orders of `passes` passes. A single pass needs no `PassOrder`."""
+    return build_order(0) if passes == 1 else PassOrder(build_order, passes=passes)
 
 
 Order = GroupOrder | RangeOrder | PassOrder

@@ -1,10 +1,10 @@
-"""One training stream for N workers: how each of them gets its blocks. Batches are [N, B, T].
+"""Distribute the training stream to N simulated workers. Batches are [N, B, T].
 
-split      the blocks of one stream are dealt out: worker i gets i, i + N, i + 2N, … of it
+split      the workers partition one stream: worker i gets blocks i, i + N, i + 2N, …
 shared     every worker reads the same blocks
-separate   every worker reads a stream of its own
+separate   every worker reads a separate stream
 
-With split a position counts the blocks of all workers together, with the others those of one worker.
+With `split`, positions count the blocks of all workers. Otherwise they count the blocks of one worker.
 """
 
 from __future__ import annotations
@@ -21,30 +21,30 @@ from llama_c4.data.loading.loader import BlockStream, PartOfStream
 
 @final
 class SplitStream(PartOfStream):
-    """Deals one stream out; implements `BlockStream`."""
+    """A `BlockStream` that assigns the blocks of one stream to the workers round-robin."""
 
     def __init__(self, stream: BlockStream, num_workers: int) -> None:
         super().__init__(stream)
         self._num_workers = num_workers
 
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count), [N, count / N, T]; both must be multiples of N."""
+        """Return the blocks [first, first + count) as [N, count / N, T]. Both arguments must be multiples of N."""
         if first % self._num_workers:
-            raise ValueError(f"position {first} is not the start of a turn of {self._num_workers} workers")
-        dealt = for_workers(self.whole.batch(first, count), self._num_workers)
-        return Batch(dealt.tokens.contiguous(), dealt.targets.contiguous(), dealt.num_targets)
+            raise ValueError(f"position {first} is not a multiple of {self._num_workers} workers")
+        batch = for_workers(self.whole.batch(first, count), self._num_workers)
+        return Batch(batch.tokens.contiguous(), batch.targets.contiguous(), batch.num_targets)
 
 
 @final
 class SharedStream(PartOfStream):
-    """Gives every worker the same blocks; implements `BlockStream`."""
+    """A `BlockStream` that gives every worker the same blocks."""
 
     def __init__(self, stream: BlockStream, num_workers: int) -> None:
         super().__init__(stream)
         self._num_workers = num_workers
 
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count) for every worker, [N, count, T]."""
+        """Return the blocks [first, first + count), repeated for every worker, [N, count, T]."""
         batch = self.whole.batch(first, count)
         tokens, targets = (x.expand(self._num_workers, *x.shape).contiguous() for x in (batch.tokens, batch.targets))
         return Batch(tokens, targets, batch.num_targets * self._num_workers)
@@ -52,15 +52,15 @@ class SharedStream(PartOfStream):
 
 @final
 class SeparateStreams:
-    """Gives every worker its own stream; implements `BlockStream`. A stream that several share is read once for all."""
+    """A `BlockStream` with one stream per worker. A stream that several workers share is read only once."""
 
     def __init__(self, streams: Sequence[BlockStream]) -> None:
         self._streams = list(streams)
 
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count) of every worker's stream, [N, count, T]."""
-        read = {id(stream): stream.batch(first, count) for stream in self._distinct()}
-        batches = [read[id(stream)] for stream in self._streams]
+        """Return the blocks [first, first + count) of each worker's stream, [N, count, T]."""
+        batch_by_stream = {id(stream): stream.batch(first, count) for stream in self._distinct()}
+        batches = [batch_by_stream[id(stream)] for stream in self._streams]
         return Batch(
             torch.stack([batch.tokens for batch in batches]),
             torch.stack([batch.targets for batch in batches]),
@@ -68,19 +68,19 @@ class SeparateStreams:
         )
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        """The state of every stream."""
+        """Return the state of each worker's stream."""
         return {"workers": [stream.state_dict(cursor) for stream in self._streams]}
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        """Raise CheckpointError unless every stream continues its own."""
+        """Raise CheckpointError unless each worker's stream matches its saved state."""
         saved = state.get("workers")
         if not isinstance(saved, list) or len(saved) != len(self._streams):
-            raise CheckpointError(f"the checkpoint's stream state is not that of {len(self._streams)} workers")
-        for stream, own in zip(self._streams, saved, strict=True):
-            stream.check_state(own)
+            raise CheckpointError(f"the checkpoint's stream state does not match {len(self._streams)} workers")
+        for stream, stream_state in zip(self._streams, saved, strict=True):
+            stream.check_state(stream_state)
 
     def digest(self, num_blocks: int) -> str:
-        """Those of the workers, each once where all read the same."""
+        """Join the distinct digests of the workers' streams."""
         return " ".join(dict.fromkeys(stream.digest(num_blocks) for stream in self._distinct()))
 
     def close(self) -> None:

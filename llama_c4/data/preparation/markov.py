@@ -1,4 +1,4 @@
-"""The preparation of a synthetic cache: the tokens of a Markov chain."""
+"""Prepare a synthetic cache by sampling tokens from a Markov chain."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from llama_c4.data.sources.markov import build_chain
 
 
 class MarkovPreparation:
-    """Writes a chain's two streams. It takes seconds, so it always starts from the beginning."""
+    """Writes both splits of a Markov chain. This takes seconds, so it restarts instead of resuming."""
 
     def __init__(self, data: MarkovConfig, *, vocab_size: int, display: PreparationDisplay) -> None:
         self._data = data
@@ -26,7 +26,7 @@ class MarkovPreparation:
         self._display = display
 
     def is_enough(self, cache: TokenCache) -> bool:
-        """A synthetic corpus is as long as its settings say; `check_base` compares them."""
+        """Check that both splits are complete. Their lengths are settings, which `check_base` compares."""
         return is_enough(cache.train, None) and is_enough(cache.validation, None)
 
     def check_base(self, cache: TokenCache) -> None:

@@ -1,7 +1,7 @@
-"""The preparation of packed rows: of token files, and of any corpus of text.
+"""Prepare caches from token files, and from text corpora with sequence packing.
 
-Packing takes seconds or minutes, so it always starts from the beginning; a text is tokenized first, in a cache of its
-own within the working folder, and that continues after an interruption.
+Packing takes only seconds or minutes, so it restarts after an interruption. Text is first tokenized into an
+intermediate cache in the working folder, and that step resumes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from llama_c4.data.preparation.partial_cache import INNER, WorkingFolder, claim_
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.sequence_packing import pack_stream
 from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter, disk_faults
-from llama_c4.data.preparation.text import TextPreparation, ancestors_of, reaches, train_target
+from llama_c4.data.preparation.text import TextPreparation, ancestors_of, train_target
+from llama_c4.data.preparation.text_split import reaches_target
 from llama_c4.data.provenance import read_provenance
 from llama_c4.data.sources.build import row_settings, token_file_settings
 from llama_c4.data.token_files import TokenFiles
@@ -33,11 +34,11 @@ _PIECE_TOKENS = 1 << 24
 
 
 class TokenFilesPreparation:
-    """Writes rows or the stream of token files, up to the tokens that are asked for.
+    """Copies token files into a cache, as packed rows or a token stream, up to the requested token count.
 
     Args:
-        context_length: T of a row.
-        train_tokens_needed: Where `data.train_tokens` is null.
+        context_length: T, targets per row.
+        train_tokens_needed: Used if `data.train_tokens` is null.
     """
 
     def __init__(
@@ -66,18 +67,20 @@ class TokenFilesPreparation:
         refuse(cache, setting_differences(cache.manifest, settings | rows) + file_differences(cache, source.files))
         cache.verify()
 
-    def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+    def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         settings, source = token_file_settings(self._data, vocab_size=self._vocab_size), self._source()
-        work.resume({"settings": settings}, base=None)
+        working_folder.resume({"settings": settings}, base=None)
         is_packed = self._data.longest_document is not None
         source.check_metadata(self._display.warn)
         splits = {
-            "validation": self._write(work, "validation", source.stream("validation"), source),
-            "train": self._write(work, "train", source.rows() if is_packed else source.stream("train"), source),
+            "validation": self._write(working_folder, "validation", source.stream("validation"), source),
+            "train": self._write(
+                working_folder, "train", source.rows() if is_packed else source.stream("train"), source
+            ),
         }
-        overlap = asdict(work.overlap(splits, self._data.document_begin))
+        overlap = asdict(working_folder.overlap(splits, self._data.document_begin))
         skipped = source.selection.skipped_names()
-        work.write_provenance({"overlap": overlap, "packing": source.packing, "skipped_files": skipped})
+        working_folder.write_provenance({"overlap": overlap, "packing": source.packing, "skipped_files": skipped})
         return {
             **settings,
             **(row_settings(self._data, context_length=self._context_length) if is_packed else {}),
@@ -94,18 +97,18 @@ class TokenFilesPreparation:
     def _source(self) -> TokenFiles:
         return TokenFiles(self._data, vocab_size=self._vocab_size, context_length=self._context_length)
 
-    def _write(self, work: WorkingFolder, split: str, pieces: Iterator[Tokens], source: TokenFiles) -> dict[str, Any]:
-        record = write_tokens(work, split, pieces, self._data.shard_tokens, self._targets[split], self._display)
+    def _write(
+        self, working_folder: WorkingFolder, split: str, pieces: Iterator[Tokens], source: TokenFiles
+    ) -> dict[str, Any]:
+        record = write_tokens(
+            working_folder, split, pieces, self._data.shard_tokens, self._targets[split], self._display
+        )
         files = [{"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in source.read[split]]
         return {**record, "files": files}
 
 
 class PackedTextPreparation:
-    """Tokenizes a corpus and packs its training documents; the validation split stays the stream that it is.
-
-    Args:
-        text: Prepares the same corpus as a stream.
-    """
+    """Tokenizes a corpus and packs its training documents into rows. Validation remains a token stream."""
 
     def __init__(
         self,
@@ -128,11 +131,16 @@ class PackedTextPreparation:
         refuse(cache, setting_differences(cache.manifest, self._rows))
         self._text.check_base(cache)
 
-    def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        asked = {**asdict(cast("Any", self._data)), "cache_dir": None, "train_tokens": None, "prepare_processes": None}
-        work.resume({**self._rows, "data": asked, "vocab_size": self._vocab_size}, base=None)
-        text = self._prepared(work.path / INNER, self._target)
-        fingerprint = text.manifest["tokenizer"]["fingerprint"]
+    def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        data_settings = {
+            **asdict(cast("Any", self._data)),
+            "cache_dir": None,
+            "train_tokens": None,
+            "prepare_processes": None,
+        }
+        working_folder.resume({**self._rows, "data": data_settings, "vocab_size": self._vocab_size}, base=None)
+        text_cache = self._prepared(working_folder.path / INNER, self._target)
+        fingerprint = text_cache.manifest["tokenizer"]["fingerprint"]
         if (
             base is not None
             and base.manifest["tokenizer"]["fingerprint"] != fingerprint
@@ -142,18 +150,20 @@ class PackedTextPreparation:
                 f"data.cache_dir={base.path}: cannot be extended, because data.tokenizer={self._data.tokenizer} now "
                 f"gives another tokenizer. Prepare a new data.cache_dir."
             )
-        train = self._pack(work, text)
-        while not reaches(train, self._target):  # documents were cut
+        train = self._pack(working_folder, text_cache)
+        while not reaches_target(train, self._target):  # packing dropped the ends of documents
             assert self._target is not None
-            missing = self._target / max(train["tokens"], self._target // 2)
-            text = self._prepared(work.path / INNER, math.ceil(text.train.num_tokens * missing))
-            train = self._pack(work, text)
-        with disk_faults(work.path):
-            for name in (TOKENIZER, *(shard.path.name for shard in text.validation.shards)):
-                shutil.copyfile(text.path / name, work.path / name)
-        packing = {"read": text.train.num_tokens, "kept": train["tokens"]}
-        work.write_provenance({**read_provenance(text.path), "packing": packing})
-        manifest = {key: value for key, value in text.manifest.items() if key != "identity"}
+            growth_factor = self._target / max(train["tokens"], self._target // 2)
+            text_cache = self._prepared(
+                working_folder.path / INNER, math.ceil(text_cache.train.num_tokens * growth_factor)
+            )
+            train = self._pack(working_folder, text_cache)
+        with disk_faults(working_folder.path):
+            for name in (TOKENIZER, *(shard.path.name for shard in text_cache.validation.shards)):
+                shutil.copyfile(text_cache.path / name, working_folder.path / name)
+        packing = {"read": text_cache.train.num_tokens, "kept": train["tokens"]}
+        working_folder.write_provenance({**read_provenance(text_cache.path), "packing": packing})
+        manifest = {key: value for key, value in text_cache.manifest.items() if key != "identity"}
         splits = {"validation": manifest["splits"]["validation"], "train": train}
         return {**manifest, **self._rows, "ancestors": ancestors_of(base), "splits": splits}
 
@@ -164,57 +174,59 @@ class PackedTextPreparation:
         )
 
     def _prepared(self, folder: Path, train_tokens: int | None) -> TokenCache:
-        """The corpus as a stream, with so many tokens."""
+        """Tokenize the corpus into an unpacked cache with at least `train_tokens` training tokens."""
         preparation = self._preparation(train_tokens)
-        text = TokenCache.open(folder) if folder.exists() else None
-        if text is not None and preparation.is_enough(text):
-            return text
-        with claim_working_folder(folder) as work:
+        text_cache = TokenCache.open(folder) if folder.exists() else None
+        if text_cache is not None and preparation.is_enough(text_cache):
+            return text_cache
+        with claim_working_folder(folder) as working_folder:
             try:
-                return work.publish(preparation.build(work, text))
+                return working_folder.publish(preparation.build(working_folder, text_cache))
             except BaseException:
-                work.discard_if_empty()
+                working_folder.discard_if_empty()
                 raise
 
-    def _pack(self, work: WorkingFolder, text: TokenCache) -> dict[str, Any]:
-        assert text.eos_id is not None
+    def _pack(self, working_folder: WorkingFolder, text_cache: TokenCache) -> dict[str, Any]:
+        assert text_cache.eos_id is not None
         rows = self._rows["rows"]
-        # What ends a document begins the next one; before the first there is none.
-        pieces = chain([np.array([text.eos_id], np.uint16)], _pieces(text.train))
+        # Each EOS serves as the next document's begin token, so the first document needs an extra EOS.
+        pieces = chain([np.array([text_cache.eos_id], np.uint16)], _read_pieces(text_cache.train))
         packed = pack_stream(
-            pieces, begin=text.eos_id, longest=rows["longest_document"], row_tokens=rows["context_length"] + 1
+            pieces, begin=text_cache.eos_id, longest=rows["longest_document"], row_tokens=rows["context_length"] + 1
         )
-        record = write_tokens(work, "train", packed, self._data.shard_tokens, None, self._display)
-        of_text = text.manifest["splits"]["train"]
-        return {**record, **{key: of_text[key] for key in ("documents", "complete", "files", "skipped")}}
+        record = write_tokens(working_folder, "train", packed, self._data.shard_tokens, None, self._display)
+        text_record = text_cache.manifest["splits"]["train"]
+        return {**record, **{key: text_record[key] for key in ("documents", "complete", "files", "skipped")}}
 
 
-def _pieces(split: TokenSplit) -> Iterator[Tokens]:
+def _read_pieces(split: TokenSplit) -> Iterator[Tokens]:
     for start in range(0, split.num_tokens, _PIECE_TOKENS):
         yield split.read(start, min(_PIECE_TOKENS, split.num_tokens - start))
 
 
 def write_tokens(
-    work: WorkingFolder,
+    working_folder: WorkingFolder,
     split: str,
     pieces: Iterable[Tokens],
     shard_tokens: int,
     target: int | None,
     display: PreparationDisplay,
 ) -> dict[str, Any]:
-    """Write tokens [n], or rows of them [n, T + 1], until there are as many as asked for; rows stay whole.
+    """Write tokens [n], or rows [n, T + 1], until `target` tokens are written. Rows are never cut.
 
     Returns:
-        The manifest's record of the split.
+        The manifest record of the split.
     """
     display.start(split)
-    writer = SplitWriter(work.path, split, shard_tokens=shard_tokens, start=FullShards(), on_full_shard=lambda _: None)
+    writer = SplitWriter(
+        working_folder.path, split, shard_tokens=shard_tokens, start=FullShards(), on_full_shard=lambda _: None
+    )
     complete = True
     try:
         for piece in pieces:
             width = piece[0].size if len(piece) else 1
-            wanted = len(piece) if target is None else -(-(target - writer.num_tokens) // width)
-            writer.add(EncodedBatch(piece[:wanted].reshape(-1), [], np.empty(0, np.int64)))
+            num_rows = len(piece) if target is None else -(-(target - writer.num_tokens) // width)
+            writer.add(EncodedBatch(piece[:num_rows].reshape(-1), [], np.empty(0, np.int64)))
             fraction = None if target is None else writer.num_tokens / target
             display.update(tokens=writer.num_tokens, fraction=fraction)
             if target is not None and writer.num_tokens >= target:

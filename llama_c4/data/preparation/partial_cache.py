@@ -1,4 +1,4 @@
-"""`NAME.partial`: where a cache is made, under a lock, and what it takes to continue there after any interruption."""
+"""The locked working folder `NAME.partial`, whose journal lets an interrupted preparation resume."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, FolderLock
 
 _JOURNAL = "progress.json"
 INNER = "text"
-"""Where a working folder holds the cache of text from which its own is made."""
+"""Subfolder for the intermediate, unpacked cache that sequence packing reads."""
 
 
 class WorkingFolder:
-    """The claimed folder of one preparation and its journal.
+    """The locked folder of one preparation, and its journal.
 
-    The journal holds what is being made (its settings, the identity of the cache that is being extended) and, of each
-    split, the full shards that are safe on disk or the finished record.
+    The journal records the settings, the identity of the cache being extended and, for each split, either the full
+    shards
+    that are synced to disk or the finished manifest record.
 
     Attributes:
         path: `NAME.partial`.
@@ -38,62 +39,62 @@ class WorkingFolder:
         self._journal: dict[str, Any] = {}
 
     def was_started_with(self, settings: dict[str, Any]) -> bool:
-        """Check whether the folder holds an interrupted preparation with exactly these settings."""
+        """Check whether the folder contains an interrupted preparation with exactly these settings."""
         try:
             return json.loads((self.path / _JOURNAL).read_bytes())["settings"] == settings
         except (OSError, ValueError, KeyError, TypeError):
             return False
 
     def resume(self, settings: dict[str, Any], *, base: str | None) -> bool:
-        """Take up the work that lies here if it is of these settings and unharmed; else clear the folder.
+        """Load the journal if it has these settings and its shards are intact. Otherwise clear the folder.
 
         Returns:
-            Whether there was something to take up.
+            True if an interrupted preparation is resumed.
         """
-        wanted = {"settings": settings, "base": base}
+        expected = {"settings": settings, "base": base}
         try:
             self._journal = json.loads((self.path / _JOURNAL).read_bytes())
-            usable = all(self._journal.get(key) == value for key, value in wanted.items()) and self._is_unharmed()
+            usable = all(self._journal.get(key) == value for key, value in expected.items()) and self._is_unharmed()
         except (OSError, ValueError, KeyError, TypeError, DataError):
             usable = False
         if not usable:
             self.reset()
-            self._save({**wanted, "full_shards": {}, "finished": {}})
+            self._save({**expected, "full_shards": {}, "finished": {}})
         return usable
 
     def tokenizer(self) -> dict[str, Any] | None:
-        """The manifest's record of the tokenizer whose copy lies here; None when there is none yet."""
+        """Return the manifest record of the saved tokenizer, or None if none was saved yet."""
         return self._journal.get("tokenizer")
 
     def keep_tokenizer(self, content: bytes, record: dict[str, Any]) -> None:
-        """Keep a copy of the tokenizer in the cache."""
+        """Save a copy of the tokenizer for the cache."""
         _write(self.path / TOKENIZER, content)
         self._save({**self._journal, "tokenizer": record})
 
     @property
     def commit(self) -> str | None:
-        """The commit of the data set that is read, where the configuration names none."""
+        """The dataset commit that was resolved because the config specifies no revision."""
         return self._journal.get("commit")
 
     def keep_commit(self, commit: str) -> None:
-        """Note the commit that is read."""
+        """Record the resolved dataset commit."""
         self._save({**self._journal, "commit": commit})
 
     def full_shards(self, split: str) -> FullShards | None:
-        """The full shards of a split that were written here, and where to go on; None when there are none yet."""
+        """Return the full shards written for a split and the cursor after them, or None if there are none yet."""
         record = self._journal["full_shards"].get(split)
         return FullShards.from_json(record) if record is not None else None
 
     def keep_full_shards(self, split: str, shards: FullShards) -> None:
-        """Note that these shards of a split are safe on disk."""
+        """Record that these shards of a split are synced to disk."""
         self._keep("full_shards", split, shards.to_json())
 
     def finished(self, split: str) -> dict[str, Any] | None:
-        """The manifest's record of a split that was written to its end."""
+        """Return the manifest record of a split, or None if the split is unfinished."""
         return self._journal["finished"].get(split)
 
     def keep_finished(self, split: str, record: dict[str, Any]) -> None:
-        """Note that a split is done."""
+        """Record that a split is finished."""
         self._keep("finished", split, record)
 
     def write_provenance(self, record: dict[str, Any]) -> None:
@@ -111,7 +112,7 @@ class WorkingFolder:
         self._journal = {}
 
     def publish(self, manifest: dict[str, Any]) -> TokenCache:
-        """Turn the folder into the cache, or move its shards into the one that it extends; the manifest comes last."""
+        """Rename the folder to the cache, or move its shards into the cache being extended; the manifest is last."""
         manifest = {**manifest, "identity": manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
         self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL})
@@ -127,7 +128,7 @@ class WorkingFolder:
 
     @property
     def num_shards(self) -> int:
-        """Shards that are safe here; those of a cache that is being extended lie there."""
+        """Number of synced shards in this folder, excluding the shards of the cache being extended."""
         return sum((self.path / shard["file"]).exists() for shard in self._shards()) if self._journal else 0
 
     def discard(self) -> None:
@@ -135,13 +136,13 @@ class WorkingFolder:
         shutil.rmtree(self.path)
 
     def discard_if_empty(self) -> None:
-        """Remove the folder unless there is work in it to go on from."""
+        """Remove the folder unless it contains work to resume from."""
         has_work = any(self._journal.get(key) for key in ("tokenizer", "full_shards", "finished"))
         if not has_work and not any(self.path.glob(f"{INNER}*")):
             self.discard()
 
     def _move_into_cache(self, shards: Collection[str], manifest: dict[str, Any]) -> None:
-        """Readers of the old manifest go on undisturbed: no file that it names is touched."""
+        """Extend the cache without modifying any file in the old manifest, so that its readers are unaffected."""
         for name in (*shards, PROVENANCE):
             if (self.path / name).exists():
                 (self.path / name).rename(self._cache_path / name)
@@ -150,11 +151,11 @@ class WorkingFolder:
         self.discard()
 
     def _is_unharmed(self) -> bool:
-        """Hash what lies here: the journal's promise must hold after a crash of the machine, too."""
-        for shard in self._shards():
-            found = Shard(self._locate(shard), shard["tokens"], shard["sha256"])
-            found.check_size()
-            found.check_hash()
+        """Hash the journal's shards, which a machine crash may have corrupted. Raises DataError on a mismatch."""
+        for record in self._shards():
+            shard = Shard(self._locate(record), record["tokens"], record["sha256"])
+            shard.check_size()
+            shard.check_hash()
         return True
 
     def _locate(self, shard: dict[str, Any]) -> Path:
@@ -163,15 +164,15 @@ class WorkingFolder:
         return path if path.exists() else self._cache_path / shard["file"]
 
     def _shards(self) -> Collection[dict[str, Any]]:
-        """The manifest's records of the shards that the journal knows."""
+        """Return the manifest records of all shards in the journal."""
         records = [*self._journal["full_shards"].values(), *self._journal["finished"].values()]
         return {shard["file"]: shard for record in records for shard in record["shards"]}.values()
 
-    def _keep(self, what: str, split: str, record: dict[str, Any]) -> None:
-        self._save({**self._journal, what: {**self._journal[what], split: record}})
+    def _keep(self, section: str, split: str, record: dict[str, Any]) -> None:
+        self._save({**self._journal, section: {**self._journal[section], split: record}})
 
     def _save(self, journal: dict[str, Any]) -> None:
-        """What is not on the disk is not kept."""
+        """Write the journal, and update the copy in memory only if the write succeeds."""
         _write_json(self.path / _JOURNAL, journal)
         self._journal = journal
 
@@ -190,17 +191,17 @@ def _write_json(path: Path, value: dict[str, Any]) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """A whole file, or none and a DataError."""
+    """Write a file atomically. Raises DataError on failure."""
     with disk_faults(path), replace_file(path) as file:
         file.write(content)
 
 
 @contextmanager
 def claim_working_folder(cache_path: Path) -> Generator[WorkingFolder, None, None]:
-    """Make `NAME.partial` and hold its lock; no two processes prepare one cache.
+    """Create and lock `NAME.partial`, so that only one process prepares a cache.
 
     Raises:
-        DataError: Another process holds it, or the folder cannot be made.
+        DataError: Another process holds the lock, or the folder cannot be created.
     """
     path = partial_path(cache_path)
     with disk_faults(path):
@@ -209,7 +210,7 @@ def claim_working_folder(cache_path: Path) -> Generator[WorkingFolder, None, Non
         lock = FolderLock(path)
     except FolderBusy as busy:
         raise DataError(
-            f"{path}: being prepared by {busy.holder}; wait for it, or prepare another data.cache_dir"
+            f"{path}: is being prepared by {busy.holder}. Wait for it, or choose another data.cache_dir."
         ) from None
     try:
         yield WorkingFolder(cache_path, path)

@@ -1,8 +1,8 @@
-"""Preparation of a token cache: from a source of documents, or of synthetic tokens, to shards and a manifest.
+"""Prepare a token cache: turn documents or synthetic tokens into shards and a manifest.
 
-A cache grows in `NAME.partial` under a lock and becomes `NAME` in one rename at the end, so what bears the name is
-complete. Every full shard is noted once it is synced; after an interruption of any kind the same command continues
-behind the last of them. A cache that is too small is extended the same way, behind its last full shard.
+The cache is built in the locked folder `NAME.partial` and atomically renamed to `NAME`, so `NAME` is always complete.
+Each full shard is recorded once it is synced, and after any interruption the same command resumes from the last full
+shard. A cache that is too small is extended in the same way.
 """
 
 from __future__ import annotations
@@ -43,27 +43,28 @@ def prepare(
     verify: bool = False,
     progress: bool,
 ) -> TokenCache:
-    """Build the token cache of a configuration at `data.cache_dir`, or reuse, continue or extend the one there.
+    """Build the token cache at `data.cache_dir`, or reuse, resume or extend an existing cache.
 
-    An existing cache is compared with the configuration and hashed whole; if it holds enough it is returned as it is.
-    If not, more shards are added behind its full ones: those stay as they are, byte for byte, and so do all its
-    training tokens, of which it has more now. The bytes do not depend on the number of processes, nor on how often
-    the preparation was interrupted.
+    An existing cache is compared with the config and hashed, and is returned unchanged if it has enough tokens.
+    Otherwise
+    shards are appended: the full shards stay byte-identical, and the old training tokens remain a prefix. The result
+    does
+    not depend on the number of processes or on interruptions.
 
     Args:
-        data: The configuration of the data.
-        vocab_size: V of the model.
-        context_length: T, targets of a block; a cache without one block is refused.
-        train_tokens_needed: What the run's loader needs (see `order.tokens_needed`); decides where `data.train_tokens`
-            is null and the source is the hub.
-        verify: Build nothing: the cache must be there, and is compared and hashed.
-        progress: Whether to say how it goes, on standard error.
+        data: The data config.
+        vocab_size: V, the model's vocabulary size.
+        context_length: T, targets per block. A cache without a single full block is rejected.
+        train_tokens_needed: Tokens that the run's loader needs (see `shuffle_order.tokens_needed`). Used for Hub data
+            and token files if `data.train_tokens` is null.
+        verify: Only compare and hash the cache, which must exist.
+        progress: Show progress on stderr.
     Returns:
         The opened cache.
     Raises:
-        DataError: Nothing to read, something damaged, no space, a cache of other settings, one in preparation by
-            another process. The full shards of a text so far are kept.
-        SystemExit: 75 on SIGTERM; the same is kept.
+        DataError: The source is empty or corrupt, the disk is full, the cache has different settings, or another
+            process is preparing it. The full shards of a text corpus are kept.
+        SystemExit: With code 75, on SIGTERM. The full shards are kept too.
     """
     path = Path(data.cache_dir)
     with exit_on_sigterm(), PreparationDisplay(enabled=progress) as display:
@@ -90,70 +91,70 @@ def prepare(
             preparation = TextPreparation(
                 data, vocab_size=vocab_size, train_tokens_needed=train_tokens_needed, display=display
             )
-        cache = _existing(path)
+        cache = _open_existing(path)
         if verify or (cache is not None and preparation.is_enough(cache)):
-            cache = cache or TokenCache.open(path)  # which says that there is none
+            cache = cache or TokenCache.open(path)  # raises the error for a missing cache
             preparation.check_base(cache)
-            has_places = verify or (path / PLACES).exists() or not os.access(path, os.W_OK)
+            skip_locations = verify or (path / PLACES).exists() or not os.access(path, os.W_OK)
         else:
-            cache, has_places = _build(path, preparation), False
-        if not has_places and not isinstance(data, MarkovConfig):
-            _keep_places(path, data)
+            cache, skip_locations = _build_cache(path, preparation), False
+        if not skip_locations and not isinstance(data, MarkovConfig):
+            _save_source_locations(path, data)
     if cache.train.num_blocks(context_length) == 0:
         raise DataError(
-            f"data.cache_dir={path}: {cache.train.num_tokens} training tokens hold no block of "
-            f"model.context_length={context_length} targets; take more text or a shorter context"
+            f"data.cache_dir={path}: {cache.train.num_tokens} training tokens are too few for one block of "
+            f"model.context_length={context_length} targets. Use more text or a shorter context."
         )
     return cache
 
 
-def _keep_places(path: Path, data: TextConfig | TokenFilesConfig) -> None:
-    """Note where texts and tokenizer lay, so that the cache can be extended by its folder alone."""
+def _save_source_locations(path: Path, data: TextConfig | TokenFilesConfig) -> None:
+    """Record the corpus and tokenizer paths, so that `data.cache_dir` is enough to extend the cache."""
     names = [key.removeprefix("data.") for key in PLACE_KEYS]
     with disk_faults(path):
         write_text(path / PLACES, json_text({name: getattr(data, name) for name in names if hasattr(data, name)}))
 
 
 class _Preparation(Protocol):
-    """What is to be prepared."""
+    """Builds and checks the cache for one kind of source."""
 
     def is_enough(self, cache: TokenCache) -> bool:
-        """Whether a cache holds the tokens asked for."""
+        """Check whether a cache has the requested number of tokens."""
 
     def check_base(self, cache: TokenCache) -> None:
-        """Raise DataError unless a cache is of these settings and every shard of it is unharmed."""
+        """Raise DataError unless a cache has these settings and all its shards are intact."""
 
-    def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        """Write what `base` does not hold into the working folder, and give the manifest, but for its identity."""
+    def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
+        """Write the tokens that `base` lacks to the working folder, and return the manifest without its identity."""
 
 
-def _existing(path: Path) -> TokenCache | None:
+def _open_existing(path: Path) -> TokenCache | None:
     if not path.exists() or (path.is_dir() and not any(path.iterdir())):
         return None
     return TokenCache.open(path)
 
 
-def _build(path: Path, preparation: _Preparation) -> TokenCache:
-    with claim_working_folder(path) as work:
-        base = _existing(path)  # another process may have finished it before we got the lock
+def _build_cache(path: Path, preparation: _Preparation) -> TokenCache:
+    with claim_working_folder(path) as working_folder:
+        base = _open_existing(path)  # another process may have finished it before we got the lock
         if base is not None:
             preparation.check_base(base)
             if preparation.is_enough(base):
-                work.discard()
+                working_folder.discard()
                 return base
         try:
-            return work.publish(preparation.build(work, base))
+            return working_folder.publish(preparation.build(working_folder, base))
         except DiskFull as error:
-            work.discard_if_empty()
-            if not work.num_shards:
+            working_folder.discard_if_empty()
+            if not working_folder.num_shards:
                 raise
-            along = "that folder is" if base is None else "that folder and the cache are"
+            to_move = "that folder" if base is None else "that folder and the cache"
             raise DataError(
-                f"{error}: {work.path} keeps {counted(work.num_shards, 'shard')}, behind which it goes on; on another "
-                f"disk it starts from the beginning, unless {along} moved along"
+                f"{error} Preparation resumes after the {counted(working_folder.num_shards, 'shard')} in "
+                f"{working_folder.path}. To resume on another disk, move {to_move} there first."
             ) from error
         except BaseException:
-            work.discard_if_empty()
+            working_folder.discard_if_empty()
             raise
 
 

@@ -1,8 +1,8 @@
-"""Packing of documents into rows that share no token, as the GPT-2 speedrun packs them.
+"""Sequence packing as in the GPT-2 speedrun: pack documents into rows that share no tokens.
 
-A row takes document after document, each cut to the longest length and to the room that is left, until it is full. The
-next row goes on with the next document: what was cut off is never seen. So a row begins with a document, and the last
-target behind a document that ends there is the begin of the next one.
+Documents are appended to a row until it is full, each truncated to the maximum length and to the remaining space. The
+next row starts with the next document, so truncated tokens are dropped. Every row therefore starts at a document
+boundary, and the last target of a complete document is the begin token of the next document.
 """
 
 from __future__ import annotations
@@ -15,33 +15,33 @@ from llama_c4.data.cache import Tokens
 
 
 def pack(tokens: Tokens, *, begin: int, longest: int, row_tokens: int) -> tuple[Tokens, int]:
-    """Pack the documents of a piece of text.
+    """Pack the documents in a token array into rows.
 
     Args:
-        tokens: uint16 [n]; what lies before the first begin is skipped.
-        begin: The token with which every document begins.
-        longest: Tokens that are taken of a document at most, the begin included.
+        tokens: uint16 [n]. Tokens before the first begin token are skipped.
+        begin: The first token of every document.
+        longest: Maximum tokens per document, including the begin token.
         row_tokens: T + 1.
     Returns:
-        The full rows, uint16 [rows, T + 1], and where in `tokens` the first document behind them begins.
+        The full rows, uint16 [rows, T + 1], and the index in `tokens` of the first document after those rows.
     """
     starts = np.flatnonzero(tokens == begin)
-    taken = np.minimum(np.diff(starts, append=len(tokens)), longest)
-    kept = np.concatenate([tokens[:0], *(tokens[s : s + n] for s, n in zip(starts, taken, strict=True))])
-    places = np.concatenate([[0], np.cumsum(taken)])  # of the documents in `kept`
+    lengths = np.minimum(np.diff(starts, append=len(tokens)), longest)
+    kept = np.concatenate([tokens[:0], *(tokens[s : s + n] for s, n in zip(starts, lengths, strict=True))])
+    offsets = np.concatenate([[0], np.cumsum(lengths)])  # document starts in `kept`
     rows, first = list[Tokens](), 0
-    while places[first] + row_tokens <= len(kept):
-        rows.append(kept[places[first] : places[first] + row_tokens])
-        first = int(np.searchsorted(places, places[first] + row_tokens))
-    rest = int(starts[first]) if first < len(starts) else len(tokens)
-    return np.stack(rows) if rows else np.empty((0, row_tokens), np.uint16), rest
+    while offsets[first] + row_tokens <= len(kept):
+        rows.append(kept[offsets[first] : offsets[first] + row_tokens])
+        first = int(np.searchsorted(offsets, offsets[first] + row_tokens))
+    next_start = int(starts[first]) if first < len(starts) else len(tokens)
+    return np.stack(rows) if rows else np.empty((0, row_tokens), np.uint16), next_start
 
 
 def pack_stream(pieces: Iterable[Tokens], *, begin: int, longest: int, row_tokens: int) -> Iterator[Tokens]:
-    """Pack a text that comes in pieces, cut anywhere, as if it were one."""
-    held = np.empty(0, np.uint16)
+    """Pack a token stream that arrives in pieces. The rows do not depend on the piece boundaries."""
+    pending = np.empty(0, np.uint16)
     for piece in pieces:
-        held = np.concatenate([held, piece])
-        rows, rest = pack(held, begin=begin, longest=longest, row_tokens=row_tokens)
-        held = held[rest:]
+        pending = np.concatenate([pending, piece])
+        rows, next_start = pack(pending, begin=begin, longest=longest, row_tokens=row_tokens)
+        pending = pending[next_start:]
         yield rows

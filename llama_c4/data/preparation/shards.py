@@ -1,4 +1,4 @@
-"""Writing the tokens of a split into shards, so that it can be stopped and continued at the border of any two."""
+"""Write the tokens of a split to shards, so that writing can resume at any shard boundary."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from llama_c4.runtime.atomic_io import FULL, flush_to_disk, move
 
 @dataclass(frozen=True)
 class EncodedBatch:
-    """Consecutive documents as tokens.
+    """Consecutive tokenized documents.
 
     Attributes:
-        tokens: Of all documents, each with its EOS; uint16 [n].
-        documents: The documents; empty for a source that has none.
+        tokens: Concatenated documents, each ending with EOS; uint16 [n].
+        documents: The source documents; empty for a source without documents.
         ends: Position after each document's EOS, [documents].
-        start: Position of the first document's first token: 0, or below it where a part is in the cache already.
+        start: Position of the first document's first token; negative if part of the document is already in the cache.
     """
 
     tokens: Tokens
@@ -35,7 +35,7 @@ class EncodedBatch:
     start: int = 0
 
     def first(self, num_documents: int) -> EncodedBatch:
-        """The same without its later documents."""
+        """Return a batch with only the first `num_documents` documents."""
         end = int(self.ends[num_documents - 1])
         return replace(
             self,
@@ -45,7 +45,7 @@ class EncodedBatch:
         )
 
     def without_first(self, num_tokens: int) -> EncodedBatch:
-        """The same without the first tokens of its first document."""
+        """Return a batch without the first `num_tokens` tokens of the first document."""
         return replace(
             self, tokens=self.tokens[num_tokens:], ends=self.ends - num_tokens, start=self.start - num_tokens
         )
@@ -53,13 +53,13 @@ class EncodedBatch:
 
 @dataclass(frozen=True)
 class Cursor:
-    """A place in the stream of documents: that of the first token which is not in a full shard.
+    """A position in the document stream: the first token that is not in a full shard.
 
     Attributes:
-        documents: Whole documents before it.
-        offset: Tokens of the next document before it.
-        text_bytes: UTF-8 bytes of the whole documents before it.
-        text_chain: Hash of their texts, one after the other, by which a changed corpus is found out.
+        documents: Number of complete documents before the position.
+        offset: Token offset into the next document.
+        text_bytes: UTF-8 bytes of the complete documents.
+        text_chain: Hash chain over their texts, which detects a changed corpus.
     """
 
     documents: int = 0
@@ -68,7 +68,7 @@ class Cursor:
     text_chain: str = ""
 
     def after(self, document: Document) -> Cursor:
-        """The start of the next document: the chain goes on with SHA-256(chain, text)."""
+        """Return the cursor at the start of the next document, extending the chain with SHA-256(chain, text)."""
         chain = hashlib.sha256(self.text_chain.encode())
         chain.update(document.text)
         return Cursor(
@@ -80,7 +80,7 @@ class Cursor:
 
 @dataclass(frozen=True)
 class FullShards:
-    """The full shards of a split (manifest records: file, tokens, sha256), and where to go on after them."""
+    """The manifest records (file, tokens, sha256) of a split's full shards, and the cursor to resume from."""
 
     shards: tuple[dict[str, Any], ...] = ()
     cursor: Cursor = field(default_factory=Cursor)
@@ -94,7 +94,7 @@ class FullShards:
 
     @classmethod
     def of_record(cls, record: dict[str, Any], shard_tokens: int) -> FullShards:
-        """Those of a manifest's record of a split, without the incomplete last one."""
+        """Extract the full shards from the manifest record of a split, dropping a partial last shard."""
         shards = tuple(shard for shard in record["shards"] if shard["tokens"] == shard_tokens)
         return cls(shards, Cursor(**record["cursor"]))
 
@@ -104,18 +104,19 @@ class FullShards:
 
 
 class SplitWriter:
-    """Writes the tokens of one split as shards of `shard_tokens` little-endian uint16 tokens.
+    """Writes one split as shards of `shard_tokens` little-endian uint16 tokens.
 
-    A full shard is `train-00007.bin`, an incomplete last one carries its length, `train-00008-123456.bin`: its
-    completion is another file, so a reader of the shorter one is never disturbed.
+    A full shard is named like `train-00007.bin`. A partial last shard includes its length, as in
+    `train-00008-123456.bin`,
+    so extending the cache writes a new file and does not affect readers of the partial shard.
 
     Args:
-        folder: Where the shards go.
+        folder: Destination of the shards.
         name: The split.
-        shard_tokens: Tokens of a full shard.
-        start: Full shards that exist already; the first tokens added are those at its cursor.
-        on_full_shard: Called with all full shards once another one is safe on disk.
-        unknown_id: The token for text that the tokenizer has no entry for; it is counted.
+        shard_tokens: Tokens per full shard.
+        start: Existing full shards. The first tokens added must start at their cursor.
+        on_full_shard: Called with all full shards after each new shard is synced to disk.
+        unknown_id: The tokenizer's unknown token, whose occurrences are counted.
     """
 
     def __init__(
@@ -136,7 +137,7 @@ class SplitWriter:
         self._shard_unknown = 0
         self._full = start
         self._shard: _OpenShard | None = None
-        self._next = replace(start.cursor, offset=0)  # the first document that is not whole in what was added
+        self._next = replace(start.cursor, offset=0)  # the first document that has not been added completely
         self.num_tokens = start.num_tokens
         self.seen = Seen()
 
@@ -146,31 +147,33 @@ class SplitWriter:
 
     @property
     def num_unknown(self) -> int:
-        """Tokens so far that stand for text without an entry in the vocabulary."""
+        """Number of unknown tokens written so far."""
         return unknown_tokens(self._full.shards) + self._shard_unknown
 
     def add(self, batch: EncodedBatch) -> None:
-        """Append a batch; its first document may have begun in the shard before (see `Cursor.offset`)."""
-        done = whole = 0
-        while done < len(batch.tokens):
+        """Append a batch. Its first document may have started in the previous shard (see `Cursor.offset`)."""
+        num_written = num_complete = 0
+        while num_written < len(batch.tokens):
             shard = self._open_shard()
-            take = min(self._shard_tokens - shard.num_tokens, len(batch.tokens) - done)
-            shard.write(batch.tokens[done : done + take])
+            length = min(self._shard_tokens - shard.num_tokens, len(batch.tokens) - num_written)
+            shard.write(batch.tokens[num_written : num_written + length])
             if self._unknown_id is not None:
-                self._shard_unknown += int(np.count_nonzero(batch.tokens[done : done + take] == self._unknown_id))
-            done += take
-            self.num_tokens += take
-            now_whole = int(np.searchsorted(batch.ends, done, side="right"))
-            for document in batch.documents[whole:now_whole]:
+                self._shard_unknown += int(
+                    np.count_nonzero(batch.tokens[num_written : num_written + length] == self._unknown_id)
+                )
+            num_written += length
+            self.num_tokens += length
+            now_complete = int(np.searchsorted(batch.ends, num_written, side="right"))
+            for document in batch.documents[num_complete:now_complete]:
                 self._next = self._next.after(document)
                 self.seen = document.seen
-            whole = now_whole
+            num_complete = now_complete
             if shard.num_tokens == self._shard_tokens:
-                start = int(batch.ends[whole - 1]) if whole else batch.start
-                self._close_full(replace(self._next, offset=done - start))
+                start = int(batch.ends[num_complete - 1]) if num_complete else batch.start
+                self._close_full(replace(self._next, offset=num_written - start))
 
     def finish(self) -> dict[str, Any]:
-        """Close the incomplete last shard and give the split's record for the manifest."""
+        """Close the partial last shard and return the manifest record of the split."""
         shards = list(self._full.shards)
         if self._shard is not None:
             shards.append(self._close(self._shard, f"{self._name}-{len(shards):05d}-{self._shard.num_tokens}.bin"))
@@ -183,7 +186,7 @@ class SplitWriter:
         }
 
     def abort(self) -> None:
-        """Remove the file that is being written; it is not part of anything."""
+        """Delete the unfinished shard file, which no journal or manifest refers to."""
         if self._shard is not None:
             self._shard.remove()
             self._shard = None
@@ -208,7 +211,7 @@ class SplitWriter:
 
 
 class _OpenShard:
-    """A shard while it is written, under a side name."""
+    """A shard that is being written to a temporary file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -225,7 +228,7 @@ class _OpenShard:
             self.file.write(data)
 
     def close(self, name: str) -> dict[str, Any]:
-        """Sync, rename, and give the manifest's record."""
+        """Sync and rename the file, and return its manifest record."""
         with disk_faults(self.path):
             try:
                 flush_to_disk(self.file)
@@ -235,27 +238,27 @@ class _OpenShard:
         return {"file": name, "tokens": self.num_tokens, "sha256": self._digest.hexdigest()}
 
     def remove(self) -> None:
-        """Close and remove it."""
-        with suppress(OSError):  # on a full disk, closing fails to write what is buffered and closes all the same
+        """Close and delete the file."""
+        with suppress(OSError):  # on a full disk, the final flush fails, but the file is still closed
             self.file.close()
         self.path.unlink(missing_ok=True)
 
 
 class DiskFull(DataError):
-    """A file of a preparation for which there is no space."""
+    """The disk ran out of space during preparation."""
 
 
 @contextmanager
 def disk_faults(path: Path) -> Iterator[None]:
-    """Turn a failed write into a DataError that says what to do."""
+    """Convert an OSError from a write into a DataError with a hint."""
     try:
         yield
     except OSError as error:
         if error.errno in FULL:
             raise DiskFull(
-                f"{path}: no space left on the device; free some, or set data.cache_dir to another disk, and run the "
-                "same command again"
+                f"{path}: no space left on the device. Free some space, or set data.cache_dir to another disk, and "
+                "run the same command again."
             ) from error
         raise DataError(
-            f"{path}: cannot be written ({error.strerror or error}); set data.cache_dir to another place"
+            f"{path}: cannot be written ({error.strerror or error}). Choose another data.cache_dir."
         ) from error

@@ -1,4 +1,4 @@
-"""From the configuration to a corpus and a tokenizer, and to the settings that a manifest records of them."""
+"""Build the corpus and tokenizer of a data config, and the settings that the manifest records for them."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_token
 
 
 def build_source(data: TextConfig, *, working: Path, legacy: bool = False) -> DocumentSource:
-    """The corpus of a configuration.
+    """Build the document source of a data config.
 
     Args:
-        data: The configuration.
-        working: Folder for files that exist only while the corpus is read.
+        data: The data config.
+        working: Folder for files that are needed only while the corpus is read.
         legacy: See `provenance.is_legacy`.
     Raises:
-        DataError: Local files that are not there.
+        DataError: Local files are missing.
     """
     if isinstance(data, C4Config):
         return HubDataset(data.dataset, data.dataset_config, revision=data.revision)
@@ -60,16 +60,16 @@ def build_source(data: TextConfig, *, working: Path, legacy: bool = False) -> Do
 def load_tokenizer(
     data: TextConfig, source: DocumentSource, *, vocab_size: int
 ) -> tuple[Tokenizer, dict[str, str | None]]:
-    """Read, download or train the tokenizer of a configuration.
+    """Read, download or train the configured tokenizer.
 
     Args:
-        data: The configuration.
-        source: The corpus, whose training text a tokenizer is trained on.
-        vocab_size: V of the model; the tokenizer must have exactly as many entries.
+        data: The data config.
+        source: The corpus. With `data.tokenizer=train`, its training split is used to train the tokenizer.
+        vocab_size: V of the model, which must equal the tokenizer's vocabulary size.
     Returns:
-        The tokenizer, and where it comes from: `origin` (`train`, `file` or a repository) and `revision` (a commit).
+        The tokenizer, and its `origin` (`train`, `file` or a repository) and `revision` (a commit).
     Raises:
-        DataError: It cannot be had, is none that can be used, or has another vocabulary size.
+        DataError: The tokenizer is unavailable, unsupported, or has a different vocabulary size.
     """
     origin, revision = tokenizer_origin(data)
     if origin == "train":
@@ -84,7 +84,7 @@ def load_tokenizer(
 
 
 def tokenizer_origin(data: TextConfig) -> tuple[str, str | None]:
-    """Where a tokenizer comes from: `train`, `file`, or a hub repository, and the revision asked for there."""
+    """Return the tokenizer's origin (`train`, `file` or a Hub repository) and the requested Hub revision."""
     if data.tokenizer == "train":
         return "train", None
     if is_local_tokenizer(data.tokenizer):
@@ -101,41 +101,41 @@ def _train(source: DocumentSource, data: TextConfig, *, vocab_size: int) -> Toke
 
 
 def no_document(data: TextConfig, split: str) -> DataError:
-    """What is said about a split without any text."""
+    """Build the error for a split without any text."""
     if isinstance(data, FilesConfig) and data.validation_files is None and data.holdout_fraction is None:
-        way = "it takes two documents at least"
-        way += "" if data.separator is None else f", and data.separator='{data.separator}' did not produce them"
-        way += ". Hold out the end of a single text with data.holdout_fraction=0.1, or set data.validation_files."
-        way += " Files named test or eval are skipped unless data.split_by_name=false." if data.split_by_name else ""
+        hint = "At least two documents are required"
+        hint += "" if data.separator is None else f", and data.separator='{data.separator}' did not produce them"
+        hint += ". Hold out the end of a single text with data.holdout_fraction=0.1, or set data.validation_files."
+        hint += " Files named test or eval are skipped unless data.split_by_name=false." if data.split_by_name else ""
         if data.separator not in ("\n", r"\n"):
-            way += r" For one document per line, use 'data.separator=\n'."
+            hint += r" For one document per line, use 'data.separator=\n'."
     else:
-        way = "it needs some in both splits"
-    place = f"data.files={data.files}" if isinstance(data, C4FilesConfig | FilesConfig) else f"data={data.name}"
-    return DataError(f"{place}: no document with a text in the {split} split; {way}")
+        hint = "Both splits need documents."
+    setting = f"data.files={data.files}" if isinstance(data, C4FilesConfig | FilesConfig) else f"data={data.name}"
+    return DataError(f"{setting}: the {split} split has no document with text. {hint}")
 
 
 def text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:
-    """What decides the tokens of a text cache, but for the tokenizer and the files; part of the manifest."""
+    """Build the manifest settings that determine a text cache's tokens, apart from the tokenizer and the files."""
     return {
         "dtype": DTYPE,
-        "source": source.settings() | _optional_settings(data),
+        "source": source.settings() | _select_optional_settings(data),
         "shuffle": {"documents": data.shuffle_documents, "seed": data.shuffle_seed},
         "shard_tokens": data.shard_tokens,
         "vocab_size": vocab_size,
     }
 
 
-def _optional_settings(data: TextConfig | TokenFilesConfig) -> dict[str, Any]:
+def _select_optional_settings(data: TextConfig | TokenFilesConfig) -> dict[str, Any]:
     values = {name: getattr(data, name, default) for name, default in OPTIONAL_SETTINGS.items()}
     return {name: value for name, value in values.items() if value != OPTIONAL_SETTINGS[name]}
 
 
 def row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | None = None) -> dict[str, Any]:
-    """How the training tokens are packed, as the manifest of a cache of rows has it; another one lacks it.
+    """Build the manifest's sequence packing settings. Manifests of unpacked caches omit them.
 
     Args:
-        context_length: T of a row; None does not compare it.
+        context_length: T, targets per row; None leaves it out of comparisons.
     """
     rows: dict[str, Any] = {"longest_document": data.longest_document}
     if context_length is not None:
@@ -144,10 +144,10 @@ def row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | N
 
 
 def token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str, Any]:
-    """What decides the tokens of a cache of token files, but for the files; part of the manifest."""
+    """Build the manifest settings that determine a token-file cache's tokens, apart from the files."""
     return {
         "dtype": DTYPE,
-        "source": {"kind": data.name, "document_begin": data.document_begin, **_optional_settings(data)},
+        "source": {"kind": data.name, "document_begin": data.document_begin, **_select_optional_settings(data)},
         "shuffle": None,
         "shard_tokens": data.shard_tokens,
         "vocab_size": vocab_size,
@@ -155,7 +155,7 @@ def token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str,
 
 
 def markov_settings(data: MarkovConfig, *, vocab_size: int) -> dict[str, Any]:
-    """What decides the tokens of a synthetic cache; part of the manifest."""
+    """Build the manifest settings that determine a synthetic cache's tokens."""
     source = {
         "kind": "markov",
         "successors": data.successors,

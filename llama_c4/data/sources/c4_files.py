@@ -1,4 +1,4 @@
-"""English C4 from local files: gzip JSON-lines under the hub's names, or whatever a glob finds."""
+"""Read English C4 from local gzipped JSON Lines files, selected by their Hub names or by a glob."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
 
 
 class C4Files:
-    """The document source over local files.
+    """A document source over local C4 files.
 
     Args:
         train: Files of the training split, in reading order.
@@ -34,7 +34,7 @@ class C4Files:
         return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._paths[split]]
 
     def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
-        """Documents in file and line order; see `documents_of_files`."""
+        """Yield the documents of a split in file and line order."""
         yield from documents_of_files([(path.name, path) for path in self._paths[split]], reading, TextForm())
 
 
@@ -42,50 +42,59 @@ class C4Files:
 def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> C4Files:
     """Find the files of both splits.
 
-    A folder gives its `c4-train.*-of-*.json.gz` and `c4-validation.*-of-*.json.gz` (or those of its subfolder `en`) and
-    nothing else, in the order of their numbers, whatever the directory listing says. A glob gives the training files
-    that it finds, numbers in names compared as numbers; the validation files are found by their own glob or beside
-    them, and are never training files. Unless `legacy` is set, other files named as held-out data are skipped.
+    From a folder (or its subfolder `en`), only `c4-train.*-of-*.json.gz` and `c4-validation.*-of-*.json.gz` are used,
+    sorted by shard number. A glob selects the training files, in natural sort order. Validation files come from a
+    separate
+    glob or from the folder of the training files, and are never used for training. Unless `legacy` is set, other files
+    named as held-out data are skipped.
 
     Raises:
-        DataError: Nothing is found for a split, two files carry one number, or one cannot be read.
+        DataError: A split has no files, two files have the same shard number, or a file cannot be read.
     """
     if files is None:
-        raise DataError("data.files=null: name the folder (or a glob) of the json.gz files, data.files=/path/to/en")
+        raise DataError("data.files=null: expected a folder or glob of json.gz files, such as data.files=/path/to/en.")
     folder = Path(files).expanduser()
     if folder.is_dir():
-        if not _hub_files(folder, "train") and (folder / "en").is_dir():
+        if not _list_hub_files(folder, "train") and (folder / "en").is_dir():
             folder = folder / "en"
-        train, beside = _hub_files(folder, "train"), folder
+        train, validation_folder = _list_hub_files(folder, "train"), folder
     else:
         train = find_files(files)
-        beside = train[0].parent if train else Path()
-    validation = find_files(validation_files) if validation_files is not None else _hub_files(beside, "validation")
-    found, train = train, [path for path in train if path.resolve() not in {v.resolve() for v in validation}]
+        validation_folder = train[0].parent if train else Path()
+    validation = (
+        find_files(validation_files)
+        if validation_files is not None
+        else _list_hub_files(validation_folder, "validation")
+    )
+    matches, train = train, [path for path in train if path.resolve() not in {v.resolve() for v in validation}]
     selection = FileSelection(train) if legacy else select_by_name(relative_names(train), explicit=True)
     selection.replace_validation(validation)
     train = selection.train
     if folder.is_dir():
         selection.skip_others(sorted(path for path in folder.glob("[!.]*") if path.is_file()), "in no split")
-    if found and not train:
-        raise DataError(f"data.files={files}: holds the validation files alone; name training files in data.files")
+    if matches and not train:
+        raise DataError(f"data.files={files}: contains only validation files. Set data.files to the training files.")
     if not train:
-        raise DataError(f"data.files={files}: no training files there (c4-train.*-of-*.json.gz in a folder, or a glob)")
+        raise DataError(f"data.files={files}: no training files found. Expected c4-train.*-of-*.json.gz or a glob.")
     if not validation:
-        asked = f"data.validation_files={validation_files}" if validation_files else f"{beside}"
-        raise DataError(f"{asked}: no validation files there; set data.validation_files to a glob of held-out files")
+        location = f"data.validation_files={validation_files}" if validation_files else f"{validation_folder}"
+        raise DataError(
+            f"{location}: no validation files found. Set data.validation_files to a glob of held-out files."
+        )
     for path in (*train, *validation):
         check_file(path, TextForm())
     return C4Files(train=train, validation=validation, skipped=selection.skipped)
 
 
-def _hub_files(folder: Path, split: str) -> list[Path]:
-    found: dict[int, Path] = {}
+def _list_hub_files(folder: Path, split: str) -> list[Path]:
+    by_number: dict[int, Path] = {}
     for path in folder.iterdir():
         match = _HUB_NAME.fullmatch(path.name)
         if match is None or match[1] != split:
             continue
-        other = found.setdefault(int(match[2]), path)
+        other = by_number.setdefault(int(match[2]), path)
         if other is not path:
-            raise DataError(f"data.files={folder}: {other.name} and {path.name} carry one number; keep one of them")
-    return [found[number] for number in sorted(found)]
+            raise DataError(
+                f"data.files={folder}: {other.name} and {path.name} have the same shard number. Remove one."
+            )
+    return [by_number[number] for number in sorted(by_number)]

@@ -1,4 +1,4 @@
-"""A corpus of the user's own: a class that gives texts."""
+"""Read a custom corpus from a user-defined class that yields texts."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ from llama_c4.data.sources.documents import Document, Reading, SourceFile, docum
 
 @runtime_checkable
 class Corpus(Protocol):
-    """What the class has to have."""
+    """The interface of a custom corpus class."""
 
     def texts(self, split: str) -> Iterable[str]:
-        """The documents of `train` or `validation`, always in the same order."""
+        """Yield the documents of `train` or `validation`, always in the same order."""
         ...
 
 
 @final
 class CustomCorpus:
-    """The document source over such a class, which is imported only when documents are asked for.
+    """A document source over a custom class, which is imported only when documents are read.
 
     Args:
-        data: Names the class. These settings alone identify the corpus.
+        data: The class path and its arguments. The corpus is identified only by these settings.
     """
 
     def __init__(self, data: CustomDataConfig) -> None:
         self._data = data
 
     def settings(self) -> dict[str, object]:
-        arguments = json.dumps(self._data.init_args, sort_keys=True)  # one value, so that none can be missing
+        arguments = json.dumps(self._data.init_args, sort_keys=True)  # one string, so a removed argument differs too
         return {"kind": "custom", "class_path": self._data.class_path, "init_args": arguments}
 
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
     def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
-        """Raises ConfigError where the class or its arguments cannot be used."""
+        """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
         corpus: Corpus = custom_class(self._data, Corpus, given={})()
         yield from documents_of_rows(({"text": text} for text in corpus.texts(split)), split, reading)

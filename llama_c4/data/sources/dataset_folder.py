@@ -11,7 +11,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.data.sources.split_names import File, FileSelection, infer_split, relative_names
 from llama_c4.data.sources.text_files import has_row_suffix, readable
 
-_SIDE_FILE = re.compile(
+_METADATA_FILE = re.compile(
     r"(readme([-_]\w+)?|licen[cs]e|copying|notice|citation|changelog|requirements|(md5|sha256|check)sums)"
     r"(\.(md|txt|rst))?"
     r"|(dataset_infos?|dataset_dict|state|config|(dataset-)?metadata|stats|tokenizer(_config)?)\.json"
@@ -25,27 +25,27 @@ def find_side_files(names: Mapping[Path, str]) -> list[Path]:
 
     In other folders, such as a collection of Markdown pages or source code, these files are part of the corpus.
     """
-    others = [name for path, name in names.items() if not _SIDE_FILE.fullmatch(path.name)]
+    others = [name for path, name in names.items() if not _METADATA_FILE.fullmatch(path.name)]
     is_dataset = any(has_row_suffix(name) or infer_split(name) == "train" for name in others)
-    cards = (_front_matter(path.parent) for path, name in names.items() if name == "README.md")
+    cards = (_read_front_matter(path.parent) for path, name in names.items() if name == "README.md")
     is_dataset |= any(
         re.search(r"^(license|language|task_categories|dataset_info):", card, re.MULTILINE) for card in cards
     )
-    return [path for path in names if _SIDE_FILE.fullmatch(path.name)] if is_dataset else []
+    return [path for path in names if _METADATA_FILE.fullmatch(path.name)] if is_dataset else []
 
 
 def read_saved_splits(folder: Path) -> dict[str, list[Path]] | None:
     """Return the Arrow files of each split that `save_to_disk` wrote; None for another kind of folder."""
 
-    def shards(dataset: Path) -> list[Path]:
+    def list_shards(dataset: Path) -> list[Path]:
         # Other Arrow files in the folder are cached results of `map`, `filter` or `shuffle`.
         return [dataset / file["filename"] for file in json.loads((dataset / "state.json").read_bytes())["_data_files"]]
 
     try:
         if (index := folder / "dataset_dict.json").is_file():
-            return {split: shards(folder / split) for split in json.loads(index.read_bytes())["splits"]}
+            return {split: list_shards(folder / split) for split in json.loads(index.read_bytes())["splits"]}
         if (folder / "state.json").is_file() and (folder / "dataset_info.json").is_file():
-            return {"train": shards(folder)}
+            return {"train": list_shards(folder)}
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise DataError(f"{folder}: incomplete or corrupt save_to_disk folder ({error}). Save it again.") from None
     return None
@@ -53,7 +53,7 @@ def read_saved_splits(folder: Path) -> dict[str, list[Path]] | None:
 
 def read_card_splits(folder: Path) -> dict[str, list[Path]] | None:
     """Return the files of each split of a dataset card's default configuration; None if no card declares any."""
-    if not re.search(r"^configs:", _front_matter(folder), re.MULTILINE):
+    if not re.search(r"^configs:", _read_front_matter(folder), re.MULTILINE):
         return None
     import datasets
 
@@ -68,7 +68,7 @@ def read_card_splits(folder: Path) -> dict[str, list[Path]] | None:
         ) from None
 
 
-def _front_matter(folder: Path) -> str:
+def _read_front_matter(folder: Path) -> str:
     card = folder / "README.md"
     with readable(card):
         text = card.read_text("utf-8", "replace").lstrip() if card.is_file() else ""

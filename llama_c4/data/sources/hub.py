@@ -1,6 +1,6 @@
-"""The Hugging Face hub: the adapter of `datasets` (streaming) and of the download of a tokenizer.
+"""Stream datasets and download tokenizers from the Hugging Face Hub.
 
-Both libraries are imported where they are used: a run on local files must not wait seconds for them.
+`datasets` and `huggingface_hub` take seconds to import, so they are imported only where they are used.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from llama_c4.data.sources.documents import Document, Reading, SourceFile, docum
 from llama_c4.runtime.atomic_io import UNWRITABLE, disk_fault
 
 OPEN_DELAYS_SECONDS = (1.0,)
-"""Waits before opening a stream again that has not given a row yet; the hub's own client has retried by then."""
+"""Delays before reopening a stream that has yielded no rows. The Hub client has already retried by then."""
 READ_DELAYS_SECONDS = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 60.0, 60.0)
-"""Waits after a break in the middle; a new row starts the count anew."""
+"""Backoff delays after a failure in mid-stream. A successfully read row resets the backoff."""
 BOOKMARK_ROWS = 1000
-"""Rows between two places from which a broken stream can be opened again."""
+"""Rows between the bookmarks from which a failed stream can resume."""
 
-_WITHOUT_THE_HUB = (
-    "without the network use local files (data=c4_files data.files=/path/to/en data.tokenizer=/path/to/tokenizer.json) "
-    "or the embedded corpus (data=sample)"
+_OFFLINE_HINT = (
+    "To work offline, use local files (data=c4_files data.files=/path/to/en data.tokenizer=/path/to/tokenizer.json) "
+    "or the embedded corpus (data=sample)."
 )
 
 
 @final
-class _Retries(logging.Filter):
-    """The clients log every retry in several lines; one of ours stands for them all."""
+class _RetryLogFilter(logging.Filter):
+    """Replaces the clients' multi-line retry messages with a single line."""
 
     _LOGGED = re.compile(r"thrown while requesting|retry", re.IGNORECASE)
     _is_told = False
@@ -45,21 +45,21 @@ class _Retries(logging.Filter):
             return True
         if self._is_told:
             return False
-        record.msg, record.args, self._is_told = "the Hugging Face hub does not answer; trying again", (), True
+        record.msg, record.args, self._is_told = "the Hugging Face Hub is not responding; retrying", (), True
         return True
 
 
 @contextlib.contextmanager
-def _client(name: str) -> Iterator[Any]:
+def _use_client(name: str) -> Iterator[Any]:
     """Import `datasets` or `huggingface_hub`, and limit its retries and retry messages inside the context."""
     library = importlib.import_module(name)
-    importlib.import_module("huggingface_hub.utils.logging")  # makes its handler
+    importlib.import_module("huggingface_hub.utils.logging")  # installs its log handler
     with contextlib.ExitStack() as restore:
         if name == "datasets":  # otherwise it multiplies each of our attempts by twenty
             for key in ("STREAMING_OPEN_MAX_RETRIES", "STREAMING_READ_MAX_RETRIES"):
                 restore.callback(setattr, library.config, key, getattr(library.config, key))
                 setattr(library.config, key, 1)
-        retries = _Retries()
+        retries = _RetryLogFilter()
         for handler in logging.getLogger("huggingface_hub").handlers + logging.getLogger("datasets").handlers:
             handler.addFilter(retries)
             restore.callback(handler.removeFilter, retries)
@@ -67,12 +67,13 @@ def _client(name: str) -> Iterator[Any]:
 
 
 class HubDataset:
-    """The document source over a streamed data set of the hub.
+    """A document source over a streamed Hub dataset.
 
     Args:
-        dataset, config: Name and configuration, such as `allenai/c4` and `en`.
-        revision: Commit, 40 hexadecimal digits: a branch would change under our feet.
-        sleep: Waits so many seconds between two tries.
+        dataset: Dataset name, such as `allenai/c4`.
+        config: Dataset configuration, such as `en`.
+        revision: A 40-digit commit hash. A branch could change during preparation.
+        sleep: Waits for the given number of seconds between retries.
     """
 
     def __init__(
@@ -95,10 +96,10 @@ class HubDataset:
         return None
 
     def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
-        """Documents of a split in the order of the hub's files, each once, over any number of breaks.
+        """Yield each document of a split exactly once, in file order, resuming after network failures.
 
         Raises:
-            DataError: The hub cannot be reached, or breaks off and stays away for minutes.
+            DataError: The Hub is unreachable at the start, or stays unreachable for minutes after a failure.
         """
         with contextlib.closing(stream_rows(lambda: self._open(split), self._name(split), self._sleep)) as rows:
             yield from documents_of_rows(rows, split, reading)
@@ -118,49 +119,49 @@ DatasetRow = Mapping[str, Any]
 def stream_rows(
     open_stream: Callable[[], Any], name: str, sleep: Callable[[float], None]
 ) -> Generator[DatasetRow, None, None]:
-    """Every row of a stream once: after a break it is opened again and continued.
+    """Yield each row of a stream exactly once, reopening the stream and resuming after failures.
 
     Raises:
-        DataError: It cannot be opened, or breaks off and stays away for minutes.
+        DataError: The stream cannot be opened, or stays unavailable for minutes after a failure.
     """
-    place = _Place()
+    position = _StreamPosition()
     failures = 0
-    with _client("datasets"):
+    with _use_client("datasets"):
         while True:
-            given = place.given
+            rows_before = position.given
             try:
-                yield from place.rows(open_stream())
+                yield from position.rows(open_stream())
                 return
-            except _Misplaced:
+            except _ResumeMismatchError:
                 continue
             except DataError:
                 raise
             except Exception as error:  # HTTP, fsspec and Arrow errors share no base class; retried or re-raised
-                failures = 1 if place.given > given else failures + 1
-                delays = READ_DELAYS_SECONDS if place.given else OPEN_DELAYS_SECONDS
+                failures = 1 if position.given > rows_before else failures + 1
+                delays = READ_DELAYS_SECONDS if position.given else OPEN_DELAYS_SECONDS
                 if not _is_transient(error) or failures > len(delays):
-                    raise DataError(_fault(name, place.given, error)) from error
+                    raise DataError(_format_error(name, position.given, error)) from error
                 sleep(delays[failures - 1])
 
 
-class _Misplaced(Exception):
-    """A stream that was told where to resume began somewhere else."""
+class _ResumeMismatchError(Exception):
+    """A resumed stream did not start at its bookmark."""
 
 
 @dataclass(frozen=True)
 class _Bookmark:
-    """A place in a stream: its row number, what `datasets` must hear to get there, and the row that stands there."""
+    """A resume point: the row index, the `datasets` state that seeks to it, and the hash of that row."""
 
     row: int
     state: dict[str, Any]
     digest: str
 
 
-class _Place:
-    """How far a stream was read, and how to get there again without reading all that lies before.
+class _StreamPosition:
+    """The read position of a stream, with a bookmark for resuming without rereading everything before it.
 
     Attributes:
-        given: Rows handed out.
+        given: Number of rows yielded.
     """
 
     def __init__(self) -> None:
@@ -168,25 +169,26 @@ class _Place:
         self._bookmark: _Bookmark | None = None
 
     def rows(self, stream: Any) -> Iterator[DatasetRow]:
-        """The rows that were not handed out yet.
+        """Yield the rows that were not yielded yet.
 
-        `datasets` has releases whose second resume starts from the top without a word, so the first row after a resume
-        is compared with the one that stood there; where it is another, the stream is read from the top.
+        In some releases of `datasets`, a second resume silently restarts from the beginning. The first row after a
+        resume is
+        therefore compared with the bookmarked row, and on a mismatch the stream is reread from the beginning.
         """
         bookmark, resumable, state = self._bookmark, hasattr(stream, "load_state_dict"), None
         if bookmark is not None:
             stream.load_state_dict(bookmark.state)
         first = bookmark.row if bookmark is not None else 0
-        for number, row in enumerate(stream, start=first):
-            if bookmark is not None and number == first and _digest(row) != bookmark.digest:
+        for index, row in enumerate(stream, start=first):
+            if bookmark is not None and index == first and _digest(row) != bookmark.digest:
                 self._bookmark = None
-                raise _Misplaced
+                raise _ResumeMismatchError
             if state is not None:
-                self._bookmark, state = _Bookmark(number, state, _digest(row)), None
-            if number >= self.given:
-                self.given = number + 1
+                self._bookmark, state = _Bookmark(index, state, _digest(row)), None
+            if index >= self.given:
+                self.given = index + 1
                 yield row
-            if resumable and (number + 1) % BOOKMARK_ROWS == 0:
+            if resumable and (index + 1) % BOOKMARK_ROWS == 0:
                 state = stream.state_dict()
 
 
@@ -194,77 +196,82 @@ def _digest(row: DatasetRow) -> str:
     return hashlib.sha256(repr(row).encode("utf-8", "surrogatepass")).hexdigest()
 
 
-_PERMANENT = {"DatasetNotFoundError", "RepositoryNotFoundError", "RevisionNotFoundError", "GatedRepoError"}
-_UNREACHED = {"ConnectionError", "ConnectError", "LocalEntryNotFoundError", "TimeoutError", "TimeoutException"}
+_PERMANENT_ERRORS = {"DatasetNotFoundError", "RepositoryNotFoundError", "RevisionNotFoundError", "GatedRepoError"}
+_CONNECTION_ERRORS = {"ConnectionError", "ConnectError", "LocalEntryNotFoundError", "TimeoutError", "TimeoutException"}
 
 
 def _is_transient(error: Exception) -> bool:
-    """Whether a later try may succeed: a refused or broken connection, a time-out, what a server in trouble answers.
+    """Check whether a retry may succeed, as after a refused or dropped connection, a timeout or a server error.
 
-    A busy server's 403 arrives as a missing file, so that one is transient too. Clients of the network, whatever their
-    names, have errors that are an OSError or a plain exception; those of data and programs are ValueError and the like.
+    A busy server's 403 surfaces as a missing file, so that counts as transient too. Network clients raise subclasses of
+    OSError or plain Exception, whereas data errors and bugs raise ValueError and similar built-in types.
     """
-    kinds = type(error).__mro__
-    if any(kind.__name__ in _PERMANENT for kind in kinds) or "OfflineModeIsEnabled" in f"{error!r} {error.__cause__!r}":
+    classes = type(error).__mro__
+    if (
+        any(cls.__name__ in _PERMANENT_ERRORS for cls in classes)
+        or "OfflineModeIsEnabled" in f"{error!r} {error.__cause__!r}"
+    ):
         return False
     if isinstance(error, OSError):
         return error.errno not in UNWRITABLE
-    return next(kind for kind in kinds if kind.__module__ == "builtins") in (Exception, EOFError)
+    return next(cls for cls in classes if cls.__module__ == "builtins") in (Exception, EOFError)
 
 
-def _fault(name: str, given: int, error: Exception) -> str:
+def _format_error(name: str, num_rows: int, error: Exception) -> str:
     cause = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
     if isinstance(error, OSError) and error.errno in UNWRITABLE:
-        return f"{name}: {disk_fault(error)}; HF_HOME says where the hub's files go"
+        return f"{name}: {disk_fault(error)}. HF_HOME sets the location of the Hub cache."
     if "zstd not supported" in cause:
-        return f"{name}: its files are packed with zstd, which needs the package zstandard; pip install zstandard"
-    kinds = {kind.__name__ for kind in type(error).__mro__}
-    if not given and kinds & _UNREACHED:
-        return f"the Hugging Face hub cannot be reached ({_reason(error)}); {_WITHOUT_THE_HUB}; it was asked for {name}"
-    if not given:
-        return f"{name}: cannot be read from the hub ({cause}); {_WITHOUT_THE_HUB}"
+        return f"{name}: its files are compressed with zstd. Run `pip install zstandard`."
+    class_names = {kind.__name__ for kind in type(error).__mro__}
+    if not num_rows and class_names & _CONNECTION_ERRORS:
+        return f"{name}: the Hugging Face Hub cannot be reached ({_find_connection_failure(error)}). {_OFFLINE_HINT}"
+    if not num_rows:
+        return f"{name}: cannot be read from the Hub ({cause}). {_OFFLINE_HINT}"
     return (
-        f"{name}: broke off after row {given} ({cause}); run the same command again, it continues after the last "
-        f"complete shard; {_WITHOUT_THE_HUB}"
+        f"{name}: the stream failed after row {num_rows} ({cause}). Run the same command to resume from the last "
+        f"full shard. {_OFFLINE_HINT}"
     )
 
 
-def _reason(error: BaseException | None) -> str:
-    """Why there is no connection, such as `[Errno 111] Connection refused`, from the errors behind an error."""
-    told = ""
+def _find_connection_failure(error: BaseException | None) -> str:
+    """Extract the reason for a failed connection, such as `[Errno 111] Connection refused`, from the error chain."""
+    chain = ""
     while error is not None:
-        told, error = f"{told}{type(error).__name__}: {error}\n", error.__cause__ or error.__context__
-    if "OfflineMode" in told:
+        chain, error = f"{chain}{type(error).__name__}: {error}\n", error.__cause__ or error.__context__
+    if "OfflineMode" in chain:
         return "HF_HUB_OFFLINE is set"
-    found = re.search(r"\[(Errno|SSL).{,80}|(Client|Server) [Ee]rror.{,60}", told)
-    return found[0] if found else told.partition(":")[0]
+    match = re.search(r"\[(Errno|SSL).{,80}|(Client|Server) [Ee]rror.{,60}", chain)
+    return match[0] if match else chain.partition(":")[0]
 
 
-def newest_commit(dataset: str) -> str:
-    """The newest commit of a data set; DataError where the hub cannot be reached or has none of that name."""
-    if dataset.startswith(("/", ".", "~")):  # no name of the hub
+def fetch_latest_commit(dataset: str) -> str:
+    """Fetch the latest commit of a dataset. Raises DataError if the Hub is unreachable or has no such dataset."""
+    if dataset.startswith(("/", ".", "~")):  # a path, not a Hub name
         raise DataError(f"data.dataset={dataset}: no such folder")
     try:
-        with _client("huggingface_hub") as huggingface_hub:
+        with _use_client("huggingface_hub") as huggingface_hub:
             return str(huggingface_hub.HfApi().dataset_info(dataset).sha)
-    except Exception as error:  # whatever the client of the day raises
-        raise DataError(_fault(f"data.dataset={dataset}", 0, error)) from error
+    except Exception as error:  # the exception types vary between client releases
+        raise DataError(_format_error(f"data.dataset={dataset}", 0, error)) from error
 
 
 def download_tokenizer(repository: str, revision: str | None) -> tuple[bytes, str]:
-    """Fetch a repository's tokenizer.json (from the local hub cache where it is there).
+    """Download a repository's tokenizer.json, or read it from the local Hub cache.
 
     Returns:
-        Its bytes, and the commit that they are of.
+        The file's bytes and the resolved commit.
     Raises:
-        DataError: The hub cannot be reached, or has no such file.
+        DataError: The Hub is unreachable or has no such file.
     """
     try:
-        with _client("huggingface_hub") as huggingface_hub:
+        with _use_client("huggingface_hub") as huggingface_hub:
             path = Path(huggingface_hub.hf_hub_download(repository, "tokenizer.json", revision=revision))
         return path.read_bytes(), path.parent.name
-    except Exception as error:  # whatever the client of the day raises
+    except Exception as error:  # the exception types vary between client releases
         name = f"data.tokenizer={repository} (revision {revision})"
         if type(error).__name__ == "RevisionNotFoundError":
-            raise DataError(f"{name}: set data.tokenizer_revision to a commit of its own") from error
-        raise DataError(_fault(name, 0, error)) from error
+            raise DataError(
+                f"{name}: not found. Set data.tokenizer_revision to a commit of this repository."
+            ) from error
+        raise DataError(_format_error(name, 0, error)) from error

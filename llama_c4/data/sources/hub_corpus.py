@@ -1,4 +1,4 @@
-"""Any data set of the hub that has a text in each row; where it has no validation split, a part is held out."""
+"""Read any Hugging Face dataset with a text column, holding out part of it if it has no validation split."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _MIN_HASHED_BYTES = 1 << 30
 
 
 class HubCorpus:
-    """The document source over a streamed data set.
+    """A document source over a streamed dataset.
 
     Args:
-        data: Names it and says how its texts stand in it.
-        sleep: Waits so many seconds between two tries.
+        data: The dataset's name, files and text field.
+        sleep: Waits for the given number of seconds between retries.
         legacy: See `provenance.is_legacy`.
     Attributes:
         folder: The dataset's local folder; None if it is on the Hub.
@@ -43,14 +43,14 @@ class HubCorpus:
     def settings(self) -> dict[str, object]:
         data = self._data
         names = ("dataset", "dataset_config", "dataset_files", "text_field", "holdout_every")
-        commit = {} if data.revision is None else {"revision": data.revision}  # any one will do
+        commit = {} if data.revision is None else {"revision": data.revision}  # unset matches any cached commit
         return {"kind": "hub", **{name: getattr(data, name) for name in names}, **commit}
 
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
     def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
-        """Documents in the order of the hub's files; raises what `stream_rows` does."""
+        """Yield the documents of a split in file order. See `stream_rows` for errors."""
         data = self._data
         name = f"{data.dataset} ({data.dataset_config or 'default'}, {split}, revision {data.revision})"
         with contextlib.closing(stream_rows(lambda: self._open(split), name, self._sleep)) as rows:
@@ -129,8 +129,8 @@ class HubCorpus:
         elif not selection.validation:
             if len(selection.train) < 2:
                 raise DataError(
-                    f"data.dataset={data.dataset}: has no validation split, and one file alone; hold one document in "
-                    "a hundred out with data.holdout_every=100"
+                    f"data.dataset={data.dataset}: has no validation split and only one file. Hold out one document "
+                    "in a hundred with data.holdout_every=100."
                 )
             selection.validation = [selection.train.pop()]
         return selection

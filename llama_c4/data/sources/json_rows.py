@@ -1,4 +1,4 @@
-"""Rows to texts: what a row of JSON must hold, and what is said about those that hold no text."""
+"""Extract text from JSON rows, and count and report the rows without usable text."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from typing import Any, NoReturn
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import counted
-from llama_c4.data.sources import json_rows, utf8
+from llama_c4.data.sources import utf8
 
-KINDS = {
+SKIP_REASONS = {
     "not_utf8": "not UTF-8",
     "not_json": "not JSON",
-    "not_an_object": "no JSON object",
-    "missing_text": "without the field of the text",
-    "null_text": "null for a text",
-    "text_not_a_string": "another value for a text",
-    "lone_surrogate": "half a character",
+    "not_an_object": "not a JSON object",
+    "missing_text": "missing the text field",
+    "null_text": "with null text",
+    "text_not_a_string": "with non-string text",
+    "lone_surrogate": "with a lone surrogate",
 }
-"""Why a row is skipped, as the manifest names it → in words."""
-_WAYS = {
-    "not_utf8": "write the file as UTF-8 (iconv -f WINDOWS-1252 -t UTF-8)",
-    "not_json": "mend it (data=files reads plain text too)",
-    "missing_text": "name the field of the text with data.text_field, which data=files and data=hub have",
+"""Reason for skipping a row, as the manifest stores it → its description in messages."""
+_HINTS = {
+    "not_utf8": "Convert the file to UTF-8 (iconv -f WINDOWS-1252 -t UTF-8)",
+    "not_json": "Fix the file (data=files also reads plain text)",
+    "missing_text": "Set data.text_field (available with data=files and data=hub)",
 }
-_TOLD_FILES = 4
+_MAX_LISTED_FILES = 4
 _DECODER = json.JSONDecoder()
-_BETWEEN = re.compile(r"[\s,]*")
+_SEPARATORS = re.compile(r"[\s,]*")
 
 
 class SkippedRow(ValueError):
-    """A row without a usable text.
+    """A row without usable text.
 
     Attributes:
-        kind: One of `KINDS`.
-        fields: What an object without the text has instead.
+        kind: A key of `SKIP_REASONS`.
+        fields: The fields of an object that lacks the text field.
     """
 
     def __init__(self, kind: str, fields: Iterable[str] = ()) -> None:
@@ -49,15 +49,15 @@ class SkippedRow(ValueError):
 
 
 def values_of_line(line: bytes) -> list[object]:
-    """The JSON values of a line, of which there should be one; what is none ends the list as a `SkippedRow`.
+    """Parse the JSON values in a line, normally exactly one. Invalid input ends the list with a `SkippedRow`.
 
-    Python's own JSON reader, a line at a time: the columnar readers lose a whole file to one bad row.
+    Uses Python's JSON parser line by line, because columnar readers reject an entire file for one bad row.
     """
-    if len(line) < json_rows.LONG_STRING_BYTES:
+    if len(line) < LONG_STRING_BYTES:
         return _parse(line)
-    shortened, strings = json_rows.extract_long_strings(line)
+    shortened, strings = extract_long_strings(line)
     values = _parse(shortened)
-    json_rows.restore_long_strings(values, strings)
+    restore_long_strings(values, strings)
     return values
 
 
@@ -74,26 +74,26 @@ def _parse(line: bytes) -> list[object]:
 
 
 def _values(text: str) -> list[object]:
-    """Several values, with or without commas between and behind them."""
+    """Parse concatenated JSON values, with optional commas between and after them."""
     values: list[object] = []
-    place = _after_commas(text, 0)
-    while place < len(text):
+    position = _skip_separators(text, 0)
+    while position < len(text):
         try:
-            value, place = _DECODER.raw_decode(text, place)
+            value, position = _DECODER.raw_decode(text, position)
         except (ValueError, RecursionError):
             return [*values, SkippedRow("not_json")]
         values.append(value)
-        place = _after_commas(text, place)
+        position = _skip_separators(text, position)
     return values
 
 
-def _after_commas(text: str, place: int) -> int:
-    found = _BETWEEN.match(text, place)
-    return found.end() if found else place
+def _skip_separators(text: str, position: int) -> int:
+    match = _SEPARATORS.match(text, position)
+    return match.end() if match else position
 
 
 def text_of_value(value: object, text_field: str) -> bytes:
-    """The text of a JSON value, in UTF-8; raises what `text_of_row` does."""
+    """Return the UTF-8 text of a JSON value. Raises SkippedRow if it has no usable text."""
     if isinstance(value, SkippedRow):
         raise value
     if not isinstance(value, dict):
@@ -102,18 +102,18 @@ def text_of_value(value: object, text_field: str) -> bytes:
 
 
 def text_of_row(row: Mapping[str, object], text_field: str) -> bytes:
-    """The text of a parsed row, in UTF-8.
+    """Return the UTF-8 text of a parsed row.
 
     Raises:
-        SkippedRow: There is none, or it holds a lone surrogate, which no UTF-8 can carry.
+        SkippedRow: The text is missing, or contains a lone surrogate, which UTF-8 cannot encode.
     """
     if text_field not in row:
         raise SkippedRow("missing_text", row)
     text = row[text_field]
     if text is None:
         raise SkippedRow("null_text")
-    if isinstance(text, bytes):  # a parquet file does not always say that its bytes are text
-        return _checked(text)
+    if isinstance(text, bytes):  # parquet files sometimes store text in a binary column
+        return _validate_utf8(text)
     if not isinstance(text, str):
         raise SkippedRow("text_not_a_string")
     try:
@@ -122,7 +122,7 @@ def text_of_row(row: Mapping[str, object], text_field: str) -> bytes:
         raise SkippedRow("lone_surrogate") from None
 
 
-def _checked(text: bytes) -> bytes:
+def _validate_utf8(text: bytes) -> bytes:
     try:
         utf8.validate(text)
     except UnicodeDecodeError:
@@ -131,11 +131,11 @@ def _checked(text: bytes) -> bytes:
 
 
 class SkippedRows:
-    """Counts the rows of a file, and those that were skipped.
+    """Counts the total and skipped rows of a file.
 
     Attributes:
-        rows: All of them.
-        number: The skipped ones.
+        rows: Number of rows.
+        number: Number of skipped rows.
     """
 
     def __init__(self) -> None:
@@ -145,39 +145,39 @@ class SkippedRows:
         self._first: dict[str, tuple[int, SkippedRow]] = {}
 
     def add(self, row: SkippedRow) -> None:
-        """One more row, which was skipped."""
+        """Count a skipped row."""
         self.rows += 1
         self.number += 1
         self._kinds[row.kind] += 1
         self._first.setdefault(row.kind, (self.rows, row))
 
     def refuse(self, file: str, limit: float) -> NoReturn:
-        """Raise the DataError that says what is wrong with the rows and what can be done."""
+        """Raise a DataError that describes the skipped rows and suggests a fix."""
         kind = self._kinds.most_common(1)[0][0]
-        number, row = self._first[kind]
+        row_number, row = self._first[kind]
         fields = f" and has the fields {', '.join(map(str, row.fields[:12]))}" if row.fields else ""
-        enough = -(-100 * self.number // self.rows) / 100
+        sufficient_limit = -(-100 * self.number // self.rows) / 100
         raise DataError(
-            f"{file}: {self.number} of {self.rows} rows have no usable text ({in_words(self._kinds)}), more than "
-            f"data.max_skipped={limit:g} allows; the first is row {number}{fields}; "
-            f"{_WAYS.get(kind, 'mend it')}, or leave them out with data.max_skipped={enough:g}"
+            f"{file}: {self.number} of {self.rows} rows have no usable text ({format_skip_counts(self._kinds)}), "
+            f"more than data.max_skipped={limit:g} allows. The first is row {row_number}{fields}. "
+            f"{_HINTS.get(kind, 'Fix the file')}, or skip them with data.max_skipped={sufficient_limit:g}."
         )
 
 
 def skipped_rows(manifest: Mapping[str, Any]) -> str | None:
-    """What a cache was made without, in a line; None where nothing was left out."""
+    """Summarize a cache's skipped rows in one line; None if no rows were skipped."""
     files = {name: kinds for split in manifest["splits"].values() for name, kinds in split.get("skipped", {}).items()}
     if not files:
         return None
-    told = [f"{file} ({in_words(kinds)})" for file, kinds in list(files.items())[:_TOLD_FILES]]
-    more = [f"{len(files) - _TOLD_FILES:,} more files"] if len(files) > _TOLD_FILES else []
-    number = sum(sum(kinds.values()) for kinds in files.values())
-    return f"{counted(number, 'row')} left out for want of a usable text: {', '.join([*told, *more])}"
+    listed = [f"{file} ({format_skip_counts(kinds)})" for file, kinds in list(files.items())[:_MAX_LISTED_FILES]]
+    remainder = [f"{len(files) - _MAX_LISTED_FILES:,} more files"] if len(files) > _MAX_LISTED_FILES else []
+    num_skipped = sum(sum(kinds.values()) for kinds in files.values())
+    return f"{counted(num_skipped, 'row')} without usable text skipped: {', '.join([*listed, *remainder])}"
 
 
-def in_words(kinds: Mapping[str, int]) -> str:
-    """Such as `3 not UTF-8, 1 not JSON`."""
-    return ", ".join(f"{number:,} {KINDS.get(kind, kind)}" for kind, number in kinds.items())
+def format_skip_counts(kinds: Mapping[str, int]) -> str:
+    """Format counts by reason, such as `3 not UTF-8, 1 not JSON`."""
+    return ", ".join(f"{count:,} {SKIP_REASONS.get(kind, kind)}" for kind, count in kinds.items())
 
 
 LONG_STRING_BYTES = 1 << 20

@@ -36,7 +36,7 @@ class FilesCorpus:
         return [SourceFile(name, path.stat().st_size, path=path) for name, path in self._named(split)]
 
     def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
-        """Documents in the order of the files' names, numbers compared as numbers; see `documents_of_files`."""
+        """Yield the documents of a split, reading the files in natural sort order."""
         documents = documents_of_files(self._named(split), reading, self._form)
         if self.selection.validation:
             yield from documents
@@ -56,7 +56,9 @@ class FilesCorpus:
         selection = self._select("data.files", data.files or "", {path.resolve() for path in validation.validation})
         if data.validation_files is not None:
             train = {path.resolve() for path in selection.train}
-            selection.skipped |= {path: why for path, why in validation.skipped.items() if path.resolve() not in train}
+            selection.skipped |= {
+                path: reason for path, reason in validation.skipped.items() if path.resolve() not in train
+            }
             selection.replace_validation(validation.validation)
         if not selection.train:
             raise DataError(
@@ -81,12 +83,12 @@ class FilesCorpus:
         """
         files, folder = find_files(location), Path(location).expanduser()
         if not files:
-            raise DataError(f"{key}={location}: no files there; name a folder that holds some, a file or a glob")
+            raise DataError(f"{key}={location}: no files found. Expected a non-empty folder, a file or a glob.")
         names = {path: name for path, name in relative_names(files).items() if path.resolve() not in (held_out or ())}
         has_layout = self._by_name and folder.is_dir()
         declared = (read_saved_splits(folder) or read_card_splits(folder)) if has_layout else None
-        side_files = dict.fromkeys(find_side_files(names) if has_layout else [], "side file")
-        names = {path: name for path, name in names.items() if path not in side_files}
+        metadata_files = dict.fromkeys(find_side_files(names) if has_layout else [], "side file")
+        names = {path: name for path, name in names.items() if path not in metadata_files}
         if declared:
             selection = select_declared(declared)
             selection.train = [path for path in selection.train if path.resolve() not in (held_out or ())]
@@ -100,7 +102,7 @@ class FilesCorpus:
             selection = FileSelection(train=list(names))
         if held_out is None and not selection.validation:
             raise DataError(f"{key}={location}: has no validation split. Select the files with a glob.")
-        selection.skip_others(side_files, "side file")
+        selection.skip_others(metadata_files, "side file")
         selection.skip_others(names, "in no split")
         return selection
 

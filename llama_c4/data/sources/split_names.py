@@ -41,8 +41,8 @@ class FileSelection(Generic[File]):
 
     def skip_others(self, files: Iterable[File], reason: str) -> None:
         """Record the files that are neither used nor already skipped."""
-        known = {*self.train, *self.validation, *self.skipped}
-        self.skipped |= {file: reason for file in files if file not in known}
+        assigned = {*self.train, *self.validation, *self.skipped}
+        self.skipped |= {file: reason for file in files if file not in assigned}
 
     def skipped_names(self) -> dict[str, str]:
         """Map the relative name of each skipped file to the reason."""

@@ -1,7 +1,7 @@
-"""The texts of local files, packed or not, in any encoding that names itself: the one place that reads them.
+"""Read texts from local files: plain or compressed text, JSON, parquet and Arrow.
 
-The first bytes determine the format. Gzip, zstd, xz and bzip2 are unpacked; parquet, Arrow and JSON are rows; a
-byte-order mark names UTF-8, UTF-16 or UTF-32. All else is UTF-8, or an error that names the file.
+The format is detected from the first bytes. Gzip, zstd, xz and bzip2 are decompressed, and parquet, Arrow and JSON are
+read as rows. A byte-order mark selects UTF-8, UTF-16 or UTF-32. Any other file must be valid UTF-8.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from llama_c4.data.sources.utf8 import concatenate
 _LINE_BUFFER_BYTES = 1 << 20
 _HEAD_BYTES = 1024
 _PARQUET_ROWS = 256
-_PACKED = {
+_CONTAINER_MAGIC = {
     b"\x1f\x8b": "gzip",
     b"\x28\xb5\x2f\xfd": "zstd",
     b"\xfd7zXZ\x00": "xz",
@@ -43,26 +43,27 @@ _PACKED = {
     b"\xff\xff\xff\xff": "arrow stream",
     b"ARROW1\0\0": "arrow file",
 }
-_COMPRESSED_NAMES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
-_PACKED_NAMES = (*_COMPRESSED_NAMES, ".parquet", ".arrow")
-_ROW_NAMES = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow")
-_ROWS_BEGIN = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")
-_FOREIGN = {
-    b"version https://git-lfs": "a Git LFS pointer and not the file itself; run `git lfs pull`",
-    b"PK\x03\x04": "a zip archive or an office document; unpack it, or save its text",
-    b"%PDF": "a PDF; save its text",
+_COMPRESSED_SUFFIXES = (".gz", ".zst", ".zstd", ".xz", ".bz2")
+_CONTAINER_SUFFIXES = (*_COMPRESSED_SUFFIXES, ".parquet", ".arrow")
+_ROW_SUFFIXES = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow")
+_JSON_START = re.compile(rb"\s*(\{\s*(\"|$)|\[\s*(\{|$))")
+_UNSUPPORTED_MAGIC = {
+    b"version https://git-lfs": "a Git LFS pointer. Run `git lfs pull`",
+    b"PK\x03\x04": "a zip archive or an office document. Extract it, or save it as text",
+    b"%PDF": "a PDF. Save it as text",
 }
-_OTHERS = "; other files can be named by a glob, data.files='FOLDER/**/*.txt'"
+_GLOB_HINT = ". To select other files, use a glob: data.files='FOLDER/**/*.txt'"
 
 
 @dataclass(frozen=True)
 class TextForm:
-    """How texts stand in files.
+    """Options for extracting documents from files.
 
     Attributes:
-        field: Where the text of a row stands.
-        plain: Whether a file without rows is plain text, and a document; else its lines are bad rows.
-        separator, legacy: See `plain_text.split_documents`.
+        field: The field of a row that contains the text.
+        plain: Read a file without rows as plain text. Otherwise its lines count as invalid rows.
+        separator: See `plain_text.split_documents`.
+        legacy: See `plain_text.split_documents`.
     """
 
     field: str = "text"
@@ -72,35 +73,35 @@ class TextForm:
 
 
 @contextmanager
-def readable(place: Path | str) -> Iterator[None]:
-    """What cannot be read becomes a DataError that names the file and the way out."""
+def readable(path: Path | str) -> Iterator[None]:
+    """Convert read and decompression errors into a DataError with the file name and a hint."""
     try:
         yield
     except (OSError, EOFError, zlib.error, lzma.LZMAError) as error:
-        # An archive's checksum stands at its end: what came before looked good and is worth nothing.
+        # An archive's checksum is at its end, so data that was already read may be corrupt too.
         if getattr(error, "errno", None) is None:
-            raise DataError(_corrupt(place, error)) from error
+            raise DataError(_format_corrupt_archive(path, error)) from error
         raise DataError(
-            f"{cast('OSError', error).filename or place}: cannot be read ({cast('OSError', error).strerror or error}); "
-            "make it a file that you may read, or name others by data.files and data.validation_files"
+            f"{cast('OSError', error).filename or path}: cannot be read ({cast('OSError', error).strerror or error}). "
+            "Make it a readable file, or select other files with data.files and data.validation_files."
         ) from error
 
 
-def _corrupt(place: Path | str, reason: object) -> str:
+def _format_corrupt_archive(path: Path | str, reason: object) -> str:
     return (
-        f"{place}: the archive is truncated or corrupt ({reason}); fetch the file again, then run the same command: "
-        "it continues after the last complete shard"
+        f"{path}: the archive is truncated or corrupt ({reason}). Download it again, then run the same command to "
+        "resume from the last full shard."
     )
 
 
-def find_files(place: str) -> list[Path]:
-    """The files of a folder at any depth but hidden ones, a file, or those of a glob; shard 2 comes before shard 10."""
-    path = Path(place).expanduser()
+def find_files(location: str) -> list[Path]:
+    """List a file, the matches of a glob, or the non-hidden files under a folder, in natural sort order."""
+    path = Path(location).expanduser()
     if _is_file(path):
         return [path]
     pattern = f"{glob.escape(str(path))}/**" if path.is_dir() else str(path)
-    found = [Path(name) for name in glob.glob(pattern, recursive=True)]  # noqa: PTH207
-    return sorted(filter(_is_file, found), key=_numeric_order)
+    matches = [Path(name) for name in glob.glob(pattern, recursive=True)]  # noqa: PTH207
+    return sorted(filter(_is_file, matches), key=_natural_sort_key)
 
 
 def _is_file(path: Path) -> bool:
@@ -116,47 +117,47 @@ def _is_file(path: Path) -> bool:
             raise
 
 
-def _numeric_order(path: Path) -> list[tuple[int, int, str]]:
-    """Sort key that takes runs of digits as numbers."""
+def _natural_sort_key(path: Path) -> list[tuple[int, int, str]]:
+    """Build a sort key that compares digits as numbers, so that shard 2 precedes shard 10."""
     parts = re.split(r"(\d+)", str(path))
     return [(1, int(part), part) if part.isdigit() else (0, 0, part) for part in parts]
 
 
-def check_file(path: Path, form: TextForm) -> None:
-    """Raise DataError if the first bytes of a file tell that it holds no texts; the last one is read after hours."""
+def check_file(path: Path, text_format: TextForm) -> None:
+    """Reject a file whose first bytes show that it has no text, instead of failing hours later when it is read."""
     with readable(path), path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
-    if form.plain and uncompressed_name(path.name).endswith((".csv", ".tsv")):
-        raise DataError(f"{path}: is a table; save it as parquet or JSON lines, or use data=hub{_OTHERS}")
-    if path.suffix == ".bin" and b"\0" in head and not _packing(head):
-        raise DataError(f"{path}: is neither text nor a known archive; for token files use data=tokens{_OTHERS}")
-    if not _packing(head):
-        _check_head(path, head, form)
+    if text_format.plain and uncompressed_name(path.name).endswith((".csv", ".tsv")):
+        raise DataError(f"{path}: is a table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}")
+    if path.suffix == ".bin" and b"\0" in head and not _detect_container(head):
+        raise DataError(f"{path}: is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}")
+    if not _detect_container(head):
+        _check_head(path, head, text_format)
 
 
 def documents_of_files(
-    files: Sequence[tuple[str, Path]], reading: Reading, form: TextForm
+    files: Sequence[tuple[str, Path]], reading: Reading, text_format: TextForm
 ) -> Generator[Document, None, None]:
-    """The documents of files in their order.
+    """Yield the documents of files, in order.
 
     Args:
-        files: Name for the records, and place.
-        reading: Is kept up to date.
-        form: How the texts stand in them.
+        files: The name to record and the path of each file.
+        reading: Progress to update.
+        text_format: Options for extracting the documents.
     Raises:
-        DataError: A file is truncated, corrupt or in an unknown encoding (what stood before the damage was handed out
-            already), cannot be read, or has too many rows without a text.
+        DataError: A file is unreadable, truncated, corrupt or in an unknown encoding, or has too many rows without
+            text. Documents before the corruption have already been yielded.
     """
-    total = sum(path.stat().st_size for _, path in files) or 1
-    before = 0
+    total_bytes = sum(path.stat().st_size for _, path in files) or 1
+    finished_bytes = 0
     for name, path in files:
         with readable(path), path.open("rb") as raw:
             reading.seen = reading.seen.begin(SourceFile(name, path.stat().st_size))
             file = _HashedFile(raw)
-            for value in _values(path, file, form):
-                reading.fraction = (before + file.num_bytes) / total
+            for value in _read_values(path, file, text_format):
+                reading.fraction = (finished_bytes + file.num_bytes) / total_bytes
                 try:
-                    text = value if isinstance(value, bytes) else text_of_value(value, form.field)
+                    text = value if isinstance(value, bytes) else text_of_value(value, text_format.field)
                 except SkippedRow as row:
                     reading.skip(name, row)
                     continue
@@ -164,7 +165,7 @@ def documents_of_files(
             reading.end_file(name)
             file.read_up_to(None)
         reading.seen = reading.seen.finish(file.hexdigest())
-        before += file.num_bytes
+        finished_bytes += file.num_bytes
     reading.fraction = 1.0
 
 
@@ -179,57 +180,61 @@ class _HashedFile(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, place: bytearray) -> int:  # type: ignore[override]
-        data = self._file.read(len(place))
-        place[: len(data)] = data
+    def readinto(self, buffer: bytearray) -> int:  # type: ignore[override]
+        data = self._file.read(len(buffer))
+        buffer[: len(data)] = data
         self._digest.update(data)
         self.num_bytes += len(data)
         return len(data)
 
     def read_up_to(self, num_bytes: int | None) -> None:
-        """Read on to a place, or to the end, for the hash alone."""
-        place = bytearray(_LINE_BUFFER_BYTES)
-        while (num_bytes is None or self.num_bytes < num_bytes) and self.readinto(place):
+        """Advance the hash to a byte offset, or to the end of the file if it is None."""
+        buffer = bytearray(_LINE_BUFFER_BYTES)
+        while (num_bytes is None or self.num_bytes < num_bytes) and self.readinto(buffer):
             pass
 
     def hexdigest(self) -> str:
         return self._digest.hexdigest()
 
 
-def _packing(head: bytes) -> str | None:
-    return next((kind for magic, kind in _PACKED.items() if head.startswith(magic)), None)
+def _detect_container(head: bytes) -> str | None:
+    return next((kind for magic, kind in _CONTAINER_MAGIC.items() if head.startswith(magic)), None)
 
 
-def _check_head(path: Path, head: bytes, form: TextForm) -> None:
-    """Raise DataError for what is neither packed nor text."""
-    what = next((what for magic, what in _FOREIGN.items() if head.startswith(magic)), None)
-    if path.name.endswith(_PACKED_NAMES):
-        raise DataError(_corrupt(path, what or ("it begins as no known archive does" if head else "it has 0 bytes")))
-    if what is None and not head and (not form.plain or path.name.endswith(_ROW_NAMES)):
-        what = "empty; fetch it again, or remove it"
-    if what is None and b"\0" in head and json.detect_encoding(head[:4]) == "utf-8":
-        what = "neither text nor a known archive"
-    if what is not None:
-        raise DataError(f"{path}: is {what}{_OTHERS}")
+def _check_head(path: Path, head: bytes, text_format: TextForm) -> None:
+    """Raise DataError unless a file without a known container format looks like text."""
+    problem = next((problem for magic, problem in _UNSUPPORTED_MAGIC.items() if head.startswith(magic)), None)
+    if path.name.endswith(_CONTAINER_SUFFIXES):
+        raise DataError(
+            _format_corrupt_archive(path, problem or ("unknown file signature" if head else "it has 0 bytes"))
+        )
+    if problem is None and not head and (not text_format.plain or path.name.endswith(_ROW_SUFFIXES)):
+        problem = "empty. Download it again, or remove it"
+    if problem is None and b"\0" in head and json.detect_encoding(head[:4]) == "utf-8":
+        problem = "neither text nor a known archive"
+    if problem is not None:
+        raise DataError(f"{path}: is {problem}{_GLOB_HINT}")
 
 
-def _values(path: Path, file: _HashedFile, form: TextForm) -> Iterator[object]:
-    """The rows of a file as JSON values, bad ones as `SkippedRow`; plain texts as bytes."""
-    with path.open("rb") as beginning:
-        head = beginning.read(_HEAD_BYTES)
-    packing = _packing(head)
-    if packing in ("parquet", "arrow stream", "arrow file"):
-        yield from _table_rows(path, file, packing, form.field)
+def _read_values(path: Path, file: _HashedFile, text_format: TextForm) -> Iterator[object]:
+    """Yield a file's rows as JSON values, invalid rows as `SkippedRow`, and plain-text documents as bytes."""
+    with path.open("rb") as raw:
+        head = raw.read(_HEAD_BYTES)
+    container = _detect_container(head)
+    if container in ("parquet", "arrow stream", "arrow file"):
+        yield from _read_table_rows(path, file, container, text_format.field)
         return
-    if packing is None:
-        _check_head(path, head, form)
-    stream = io.BufferedReader(_unpacked(file, packing), _LINE_BUFFER_BYTES)
-    if packing and not stream.peek(1):
-        raise DataError(f"{path}: is an archive of an empty file; fetch it again, or remove it{_OTHERS}")
-    lines = _utf8_lines(path, stream)
-    first = next((line for line in lines if form.plain or line.strip()), b"")
-    if form.plain and not _begins_rows(path, first):
-        yield from split_documents(path, itertools.chain([first], lines), form.separator, legacy=form.legacy)
+    if container is None:
+        _check_head(path, head, text_format)
+    stream = io.BufferedReader(_decompress(file, container), _LINE_BUFFER_BYTES)
+    if container and not stream.peek(1):
+        raise DataError(f"{path}: is an archive of an empty file. Download it again, or remove it{_GLOB_HINT}")
+    lines = _read_utf8_lines(path, stream)
+    first = next((line for line in lines if text_format.plain or line.strip()), b"")
+    if text_format.plain and not _has_rows(path, first):
+        yield from split_documents(
+            path, itertools.chain([first], lines), text_format.separator, legacy=text_format.legacy
+        )
     elif first.lstrip()[:1] == b"[" or first.strip() == b"{":  # one value over many lines
         values = values_of_line(concatenate(itertools.chain([first], lines)))
         yield from values[0] if len(values) == 1 and isinstance(values[0], list) else values
@@ -239,39 +244,39 @@ def _values(path: Path, file: _HashedFile, form: TextForm) -> Iterator[object]:
                 yield from values_of_line(line)
 
 
-def _unpacked(file: _HashedFile, packing: str | None) -> Any:
-    if packing == "gzip":
+def _decompress(file: _HashedFile, container: str | None) -> Any:
+    if container == "gzip":
         return gzip.GzipFile(fileobj=file)
-    if packing == "bzip2":
+    if container == "bzip2":
         return bz2.BZ2File(cast("Any", file))
-    if packing == "xz":
+    if container == "xz":
         return lzma.LZMAFile(cast("Any", file))
-    if packing == "zstd":
+    if container == "zstd":
         import pyarrow
 
         return pyarrow.CompressedInputStream(pyarrow.PythonFile(file, mode="r"), "zstd")
     return file
 
 
-def _utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[bytes]:
-    """Lines that end in a line feed and in nothing else, so that U+2028 or U+0085 in a text cuts nothing."""
+def _read_utf8_lines(path: Path, stream: io.BufferedReader[Any]) -> Iterator[bytes]:
+    """Yield UTF-8 lines, splitting only at line feeds and not at U+2028 or U+0085."""
     head = stream.peek(_HEAD_BYTES)[:_HEAD_BYTES]
     encoding = json.detect_encoding(head[:4])
     if encoding == "utf-8-sig":
         stream.read(3)
     if encoding.startswith("utf-8"):
         if b"\0" in head:
-            raise DataError(f"{path}: holds neither text nor rows")
-        yield from _whole_lines(partial(stream.readline, _LINE_BUFFER_BYTES))
+            raise DataError(f"{path}: contains neither text nor rows")
+        yield from _assemble_lines(partial(stream.readline, _LINE_BUFFER_BYTES))
         return
     try:
         decoded = io.TextIOWrapper(stream, encoding, newline="\n")
-        yield from _whole_lines(lambda: decoded.readline(_LINE_BUFFER_BYTES).encode())
+        yield from _assemble_lines(lambda: decoded.readline(_LINE_BUFFER_BYTES).encode())
     except UnicodeError as error:
-        raise DataError(f"{path}: begins as {encoding.upper()} and is none ({error}); write it as UTF-8") from None
+        raise DataError(f"{path}: invalid {encoding.upper()} ({error}). Convert it to UTF-8.") from None
 
 
-def _whole_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
+def _assemble_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
     """Assemble lines from bounded reads; an unbounded `readline` holds a long line twice."""
 
     def fragments(fragment: bytes) -> Iterator[bytes]:
@@ -283,34 +288,34 @@ def _whole_lines(read_fragment: Callable[[], bytes]) -> Iterator[bytes]:
         yield first if first.endswith(b"\n") else concatenate(fragments(first))
 
 
-def _begins_rows(path: Path, first: bytes) -> bool:
-    return has_row_suffix(path.name) or _ROWS_BEGIN.match(first) is not None
+def _has_rows(path: Path, first: bytes) -> bool:
+    return has_row_suffix(path.name) or _JSON_START.match(first) is not None
 
 
 def has_row_suffix(name: str) -> bool:
     """Check whether a file name indicates JSON, parquet or Arrow rows."""
-    return uncompressed_name(name).endswith(_ROW_NAMES)
+    return uncompressed_name(name).endswith(_ROW_SUFFIXES)
 
 
 def uncompressed_name(name: str) -> str:
     """Remove compression suffixes such as `.gz` from a file name."""
-    for ending in _COMPRESSED_NAMES:
+    for ending in _COMPRESSED_SUFFIXES:
         name = name.removesuffix(ending)
     return name
 
 
-def _record_batches(path: Path, kind: str, text_field: str) -> Iterator[tuple[Any, float]]:
+def _read_record_batches(path: Path, kind: str, text_field: str) -> Iterator[tuple[Any, float]]:
     """Yield the record batches of a parquet or Arrow file, each with the fraction of the file read so far."""
     import pyarrow
     from pyarrow import ipc, parquet
 
     with pyarrow.OSFile(str(path)) as source:
         if kind == "parquet":
-            table, done = parquet.ParquetFile(source), 0
+            table, num_rows = parquet.ParquetFile(source), 0
             columns = [text_field] if table.schema_arrow.names.count(text_field) == 1 else None
             for batch in table.iter_batches(_PARQUET_ROWS, columns=columns):
-                done += batch.num_rows
-                yield batch, done / table.metadata.num_rows
+                num_rows += batch.num_rows
+                yield batch, num_rows / table.metadata.num_rows
         elif kind == "arrow stream":
             for batch in ipc.open_stream(source):
                 yield batch, source.tell() / source.size()
@@ -320,21 +325,21 @@ def _record_batches(path: Path, kind: str, text_field: str) -> Iterator[tuple[An
                 yield reader.get_batch(index), (index + 1) / reader.num_record_batches
 
 
-def _table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) -> Iterator[object]:
+def _read_table_rows(path: Path, file: _HashedFile, kind: str, text_field: str) -> Iterator[object]:
     import pyarrow
 
     size = path.stat().st_size
     try:
-        for batch, fraction in _record_batches(path, kind, text_field):
+        for batch, fraction in _read_record_batches(path, kind, text_field):
             names = batch.schema.names
             if names.count(text_field) > 1:
-                raise DataError(f"{path}: has several columns {text_field}; write it with one of them")
+                raise DataError(f"{path}: has several columns named {text_field}. Keep only one.")
             if text_field in names:
                 yield from batch.select([text_field]).to_pylist()
             else:
                 yield from itertools.repeat(SkippedRow("missing_text", names), batch.num_rows)
             file.read_up_to(int(size * fraction))
     except UnicodeDecodeError as error:
-        raise DataError(f"{path}: holds text that is not UTF-8 ({error}); write it as UTF-8") from None
+        raise DataError(f"{path}: contains text that is not UTF-8 ({error}). Convert it to UTF-8.") from None
     except pyarrow.ArrowException as error:
-        raise DataError(_corrupt(path, error)) from error
+        raise DataError(_format_corrupt_archive(path, error)) from error

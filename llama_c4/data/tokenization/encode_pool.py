@@ -1,7 +1,7 @@
-"""Documents to tokens, in order, over a bounded number of processes.
+"""Tokenize documents in order with a pool of worker processes.
 
-The processes are started as fresh interpreters with a pipe each, not forked: a fork after the tokenizer library has
-used its threads would hang, and a pool that shares its pipes among its members would outlive a killed parent.
+Workers are fresh interpreters with private pipes. A fork would hang once `tokenizers` has used its threads, and workers
+that share pipes would outlive a killed parent.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from llama_c4.data.tokenization.tokenizer import Tokenizer
 BATCH_BYTES = 1 << 19
 BATCH_DOCUMENTS = 1024
 BATCHES_PER_PROCESS = 2
-"""At most so many batches of every process are on their way; it bounds the memory and keeps the processes busy."""
+"""Maximum batches in flight per process, which bounds memory while keeping the workers busy."""
 MAX_WORKER_BYTES = 1 << 26
 """Larger batches are encoded in the main process, because a worker would hold a second copy of text and tokens."""
 
@@ -38,16 +38,16 @@ Encoding = tuple[Tokens, NDArray[np.int64]]
 
 
 class Encoder(Protocol):
-    """Something that encodes batches: one process or many.
+    """Encodes batches of documents in one or more processes.
 
     Attributes:
-        tokenizer: What it encodes with.
+        tokenizer: The tokenizer in use.
     """
 
     tokenizer: Tokenizer
 
     def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
-        """Encoded batches in the order of the batches. Close the generator to stop early."""
+        """Yield the encoded batches in input order. Close the generator to stop early."""
         ...
 
 
@@ -59,7 +59,7 @@ class SerialEncoder:
 
     def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
         for batch in batches:
-            yield _encoded(batch, self.tokenizer.encoder.encode([document.text for document in batch]))
+            yield _build_batch(batch, self.tokenizer.encoder.encode([document.text for document in batch]))
 
     def __enter__(self) -> SerialEncoder:
         return self
@@ -71,7 +71,7 @@ class SerialEncoder:
 class EncoderPool:
     """Encodes in `processes` processes; use as a context manager.
 
-    On a clean exit the processes end by themselves; on an exception they are killed. Either way none is left.
+    The workers shut down on a clean exit and are killed on an exception, so none is left running.
     """
 
     def __init__(self, tokenizer: Tokenizer, *, processes: int) -> None:
@@ -92,7 +92,7 @@ class EncoderPool:
         self._threads = ThreadPoolExecutor(processes, thread_name_prefix="encode")
 
     def encode_in_order(self, batches: Iterator[list[Document]]) -> Generator[EncodedBatch, None, None]:
-        """See `Encoder`; a slow batch holds up the later ones, which wait encoded.
+        """Yield the encoded batches in input order. A slow batch delays later batches that are already encoded.
 
         Raises:
             DataError: A document cannot be encoded, or a process was killed.
@@ -102,14 +102,14 @@ class EncoderPool:
             for batch in batches:
                 if sum(len(document.text) for document in batch) > MAX_WORKER_BYTES:
                     while pending:
-                        yield _finished(pending)
+                        yield _wait_for_oldest(pending)
                     yield from SerialEncoder(self.tokenizer).encode_in_order(iter([batch]))
                     continue
                 pending.append((batch, self._threads.submit(self._encode, [document.text for document in batch])))
                 if len(pending) == BATCHES_PER_PROCESS * self._processes:
-                    yield _finished(pending)
+                    yield _wait_for_oldest(pending)
             while pending:
-                yield _finished(pending)
+                yield _wait_for_oldest(pending)
         finally:
             for _, future in pending:
                 future.cancel()
@@ -128,7 +128,7 @@ class EncoderPool:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if kind is not None:
-            # The threads wait for answers; the death of their processes wakes them up.
+            # The threads are blocked on responses; killing the workers unblocks them.
             self._threads.shutdown(wait=False, cancel_futures=True)
             for worker in self._workers:
                 worker.kill()
@@ -138,10 +138,10 @@ class EncoderPool:
 
 
 class _Worker:
-    """One process and its pipe."""
+    """A worker process and its pipes."""
 
     def __init__(self, tokenizer: Tokenizer) -> None:
-        # Its own process group, so that Ctrl-C reaches the parent alone, which then ends the pool in order.
+        # A separate process group, so that Ctrl-C reaches only the parent, which then shuts the pool down.
         code = (
             f"import sys; sys.path[:] = {sys.path!r}; from llama_c4.data.tokenization.encode_worker import main; main()"
         )
@@ -158,7 +158,7 @@ class _Worker:
             kind, value = pickle.load(self._process.stdout)
         except EOFError:
             raise DataError(self._death()) from None
-        if kind == "fault":
+        if kind == "error":
             raise DataError(value)
         return value
 
@@ -172,15 +172,15 @@ class _Worker:
 
     def _death(self) -> str:
         return (
-            f"a tokenizing process ended with status {self._process.wait()} (-9: killed, often for want of memory); "
-            "run the same command again, perhaps with fewer data.prepare_processes"
+            f"a tokenizer process exited with status {self._process.wait()} (-9 means killed, often out of memory). "
+            "Run the same command again, perhaps with fewer data.prepare_processes."
         )
 
     def kill(self) -> None:
         self._process.kill()
 
     def close(self) -> None:
-        """Close the pipe, which ends the process, and wait for that."""
+        """Close the worker's stdin, which makes it exit, and wait for it."""
         assert self._process.stdin is not None and self._process.stdout is not None
         with contextlib.suppress(BrokenPipeError):
             self._process.stdin.close()
@@ -189,22 +189,22 @@ class _Worker:
 
 
 def build_encoder(tokenizer: Tokenizer, *, processes: int) -> SerialEncoder | EncoderPool:
-    """One process encodes here; a pool is started for more."""
+    """Build an in-process encoder for one process, or a pool for several."""
     return SerialEncoder(tokenizer) if processes == 1 else EncoderPool(tokenizer, processes=processes)
 
 
-def _encoded(batch: list[Document], encoding: Encoding) -> EncodedBatch:
+def _build_batch(batch: list[Document], encoding: Encoding) -> EncodedBatch:
     tokens, ends = encoding
     return EncodedBatch(tokens=tokens, documents=batch, ends=ends)
 
 
-def _finished(pending: deque[tuple[list[Document], Future[Encoding]]]) -> EncodedBatch:
+def _wait_for_oldest(pending: deque[tuple[list[Document], Future[Encoding]]]) -> EncodedBatch:
     batch, future = pending.popleft()
-    return _encoded(batch, future.result())
+    return _build_batch(batch, future.result())
 
 
 def batches_of(documents: Iterator[Document]) -> Iterator[list[Document]]:
-    """Group documents into batches of about `BATCH_BYTES`; a larger document is a batch of its own."""
+    """Group documents into batches of about `BATCH_BYTES`; documents are never split."""
     batch: list[Document] = []
     size = 0
     for document in documents:
@@ -220,7 +220,7 @@ def batches_of(documents: Iterator[Document]) -> Iterator[list[Document]]:
 def warn_of_forced_cuts(
     documents: Iterator[Document], tokenizer: Tokenizer, split: str, reading: Reading, warn: Callable[[str], None]
 ) -> Iterator[Document]:
-    """Pass documents through, and warn about each one that cannot be cut at word boundaries."""
+    """Pass documents through, and warn about each document that cannot be cut at word boundaries."""
     for document in documents:
         if len(document.text) > MAX_PIECE_LENGTH and tokenizer.encoder.needs_forced_cuts(document.text):
             file = reading.seen.files[-1].name if reading.seen.files else f"the {split} split"

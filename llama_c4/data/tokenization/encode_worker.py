@@ -1,8 +1,7 @@
-"""A process that turns documents into tokens until its input ends.
+"""The worker process of `EncoderPool`, which tokenizes documents until its stdin closes.
 
-It speaks pickles over its standard input and output: first the encoder's settings, then batches of documents, one
-answer each. The parent's death closes the input, however it died, so no such process outlives it for longer than a
-batch.
+It reads pickles from stdin (the encoder settings, then batches of documents) and writes one response per batch to
+stdout. Stdin closes however the parent dies, so a worker outlives its parent by at most one batch.
 """
 
 from __future__ import annotations
@@ -18,19 +17,19 @@ from llama_c4.data.tokenization.tokenizer import DocumentEncoder
 
 
 def main() -> None:
-    """Serve batches; an answer is `("tokens", (tokens, ends))` or `("fault", message)` for a DataError."""
+    """Serve batches. A response is `("tokens", (tokens, ends))`, or `("error", message)` for a DataError."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent decides when to stop
-    source = sys.stdin.buffer
-    answers = os.fdopen(os.dup(1), "wb")
-    os.dup2(2, 1)  # whatever prints goes to the parent's standard error, not between the answers
+    requests = sys.stdin.buffer
+    responses = os.fdopen(os.dup(1), "wb")
+    os.dup2(2, 1)  # stray output goes to stderr, where it cannot corrupt the responses
     with contextlib.suppress(EOFError, pickle.UnpicklingError, BrokenPipeError):
-        encoder = DocumentEncoder(pickle.load(source))
+        encoder = DocumentEncoder(pickle.load(requests))
         while True:
-            texts = pickle.load(source)
+            texts = pickle.load(requests)
             try:
-                answer: tuple[str, object] = ("tokens", encoder.encode(texts))
+                response: tuple[str, object] = ("tokens", encoder.encode(texts))
             except DataError as error:
-                answer = ("fault", str(error))
-            pickle.dump(answer, answers, protocol=5)
-            answers.flush()
-    os._exit(0)  # an answer that nobody waits for is not flushed
+                response = ("error", str(error))
+            pickle.dump(response, responses, protocol=5)
+            responses.flush()
+    os._exit(0)  # skips flushing a response that the parent will not read

@@ -21,7 +21,7 @@ DISTINCT_WORD_BYTES = 6_000_000
 
 _PIECE_LENGTH = 1 << 14
 # The byte-level pre-tokenizer splits here too, so these cuts do not change the word counts.
-_BORDER = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
+_BOUNDARY = re.compile(f"[^{WHITESPACE}](?=[{WHITESPACE}])")
 # Approximates the pre-tokenizer's words. Their length is capped because merging takes quadratic time in it.
 _MAX_WORD_LENGTH = 1024
 _WORD = re.compile("|".join(f"{kind}{{1,{_MAX_WORD_LENGTH}}}" for kind in (r" ?[^\W\d]", r" ?\d", r" ?[^\w\s]", r"\s")))
@@ -32,7 +32,7 @@ def sample_texts(documents: Generator[Document, None, None]) -> Generator[str, N
     remaining, words, word_bytes = SAMPLE_BYTES, set[str](), 0
     with closing(documents):
         for text, _ in documents:
-            for piece in cut(decode_chunks(text), _BORDER, _PIECE_LENGTH):
+            for piece in cut(decode_chunks(text), _BOUNDARY, _PIECE_LENGTH):
                 if len(text) <= LONG_DOCUMENT_BYTES:
                     remaining -= len(piece.encode())
                     yield piece

@@ -1,15 +1,15 @@
-"""Tokenizing word by word, each word once: exact for the tokenizers that never join what stands on the two sides of a
-space, and several times as fast as the library, which does all its work anew for every occurrence of `the`.
+"""Tokenize word by word with a cache, which is several times faster than re-encoding every occurrence of `the`.
 
-A text is cut into *words*: white space and what follows it up to the next white space. Where no token can reach over
-such a border, ids(text) = ids(word 1) ids(word 2) …, so the ids of a word can be kept in a table. Two kinds of
-tokenizer are known to have that property, and both are recognised from their JSON alone:
+A *word* is a run of whitespace plus the text up to the next whitespace. If no token can span a word boundary, then
+ids(text) = ids(word 1) ids(word 2) …, so the ids of each word can be cached. Two kinds of tokenizer have this property,
+and both are recognized from their JSON:
 
-* sentencepiece BPE (Llama, Mistral): spaces become `▁`, and no piece has a `▁` behind another character;
-* byte-level BPE with GPT-2's pattern, whose every alternative is white space, or a run without any and at most a
-  space before it; its one look-ahead, `\\s+(?!\\S)`, sees the character behind the white space, of the same word.
+* SentencePiece BPE (Llama, Mistral): spaces become `▁`, and no piece has a `▁` after another character.
+* Byte-level BPE with GPT-2's pattern: every alternative matches either whitespace, or non-whitespace with at most one
+  leading space. Its only lookahead, `\\s+(?!\\S)`, inspects the character after the whitespace, in the same word.
 
-The library's way are texts of other tokenizers, and here those with an added token, or to be normalized (GPT-NeoX).
+The `tokenizers` library handles all other tokenizers, and texts that contain an added token or need NFC normalization
+(GPT-NeoX).
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ from numpy.typing import NDArray
 from llama_c4.data.tokenization.text_pieces import WHITESPACE, cut
 from llama_c4.data.tokenization.tokenizer_json import BYTE_ALPHABET, model_type, ordinary_tokens, without_added_tokens
 
-_META = "▁"
+_METASPACE = "▁"
 
 MAX_WORDS = 1 << 17
-"""Words in the table, tens of MB; the frequent ones come early, so it is filled once and kept."""
+"""Capacity of the word cache (tens of MB). Frequent words appear early, so nothing is evicted."""
 MAX_WORD_LENGTH = 64
-"""A longer word is encoded every time; it would rarely be met again."""
+"""Longer words rarely recur and are not cached."""
 PIECE_LENGTH = 1 << 20
-"""Characters of a text that are cut into words at once; it bounds the memory that a huge document takes."""
+"""Characters that are split into words at once, which bounds the memory for a huge document."""
 
 
 @dataclass(frozen=True)
 class WordRule:
-    """How the texts of a tokenizer are cut into words.
+    """The rule that splits a tokenizer's texts into words.
 
     Attributes:
-        normalizes: Whether words come out of the cut normalized, so that the library must not do it again.
-        piece_bytes: UTF-8 bytes of a word that each id stands for, [V]; by them the ids of many words are told apart.
-        prefix: What the tokenizer puts before a text.
-        always_prefixed: Whether it does so where a text begins with that already.
-        space: What stands for a space in a cut text.
-        space_class: White space in a cut text, as the inside of a regular expression's brackets.
-        added: What a cut text with an ordinary added token contains.
-        composed: Whether the tokenizer brings texts into Unicode's normal form C first.
+        normalizes: Whether splitting also normalizes the words, so that the library must not do it again.
+        piece_bytes: UTF-8 bytes of input per token id, [V]. Used to divide the ids of a batch among its words.
+        prefix: The string that the tokenizer prepends to a text.
+        always_prefixed: Whether the prefix is added even if the text already starts with it.
+        space: The replacement for a space in normalized text.
+        space_class: The whitespace of normalized text, as the content of a regex character class.
+        added: Substrings that indicate a non-special added token in normalized text.
+        composed: Whether the tokenizer first applies Unicode NFC normalization.
     """
 
     normalizes: bool
@@ -62,18 +62,18 @@ class WordRule:
     composed: bool = False
 
     def of_words(self, settings: Mapping[str, Any]) -> dict[str, Any]:
-        """The tokenizer.json for single words, from that for whole texts."""
+        """Adapt a tokenizer.json for encoding pre-split words."""
         plain = {**without_added_tokens(settings), "normalizer": None}
         return {**plain, "pre_tokenizer": None} if self.normalizes else plain
 
 
 class WordEncoder:
-    """The table of words of one tokenizer.
+    """Encodes texts through a cache of word → token ids.
 
     Args:
-        rule: How texts are cut.
-        encode_words: Words → the ids of all of them, one after the other.
-        compose: Text → its normal form C, by the library's tables, which may be newer than Python's.
+        rule: Splits texts into words.
+        encode_words: Encodes a list of words into their concatenated ids.
+        compose: NFC normalization with the library's Unicode tables, which may be newer than Python's.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class WordEncoder:
         self._encode_words = encode_words
         self._words = re.compile(f"[{rule.space_class}]*[^{rule.space_class}]+|[{rule.space_class}]+")
         self._border = re.compile(f"[^{rule.space_class}](?=[{rule.space_class}])")
-        self._table = _Table()
+        self._table = _WordCache()
 
     def covers(self, chunks: Iterable[str]) -> bool:
         """Check whether a text, given in consecutive chunks, can be encoded word by word."""
@@ -102,7 +102,7 @@ class WordEncoder:
         return True
 
     def encode(self, texts: Sequence[str]) -> list[bytes]:
-        """The ids of every text that is covered, as uint16 bytes in the machine's order; an empty text has none."""
+        """Encode texts that pass `covers`, as uint16 bytes in native byte order. An empty text has no ids."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
             return self.encode_pieces([self._normalized(text) for text in texts])
         return [b"".join(ids for piece in self.pieces([text]) for ids in self.encode_pieces([piece])) for text in texts]
@@ -123,26 +123,26 @@ class WordEncoder:
     def encode_pieces(self, pieces: list[str]) -> list[bytes]:
         """Encode normalized pieces as uint16 bytes."""
         words = [self._words.findall(piece) for piece in pieces]
-        unknown = {word for of_piece in words for word in of_piece if word not in self._table}
-        self._table.fresh = self._encoded_words(list(unknown)) if unknown else {}
-        ids = [b"".join(map(self._table.__getitem__, of_piece)) for of_piece in words]
+        uncached = {word for piece_words in words for word in piece_words if word not in self._table}
+        self._table.fresh = self._encoded_words(list(uncached)) if uncached else {}
+        ids = [b"".join(map(self._table.__getitem__, piece_words)) for piece_words in words]
         self._table.keep_fresh()
         return ids
 
     def _encoded_words(self, words: list[str]) -> dict[str, bytes]:
-        """Encode many words in one call, which gives one list of ids."""
+        """Encode many words in one library call, and divide the resulting ids among them."""
         ids = np.array(self._encode_words(words), np.uint32)
-        reached = np.cumsum(self._rule.piece_bytes[ids])
-        borders = np.cumsum([len(word.encode()) for word in words])
-        last = np.searchsorted(reached, borders)
-        assert np.array_equal(reached[last], borders), "the ids of a word do not spell it"
+        token_ends = np.cumsum(self._rule.piece_bytes[ids])
+        word_ends = np.cumsum([len(word.encode()) for word in words])
+        last_tokens = np.searchsorted(token_ends, word_ends)
+        assert np.array_equal(token_ends[last_tokens], word_ends), "the ids of a word do not spell it"
         data = ids.astype(np.uint16).tobytes()
-        ends = (2 * (last + 1)).tolist()
+        ends = (2 * (last_tokens + 1)).tolist()
         return {word: data[start:end] for word, start, end in zip(words, [0, *ends], ends, strict=False)}
 
 
-class _Table(dict[str, bytes]):
-    """Word → ids: the words that are kept, and behind them the fresh ones of the texts at hand."""
+class _WordCache(dict[str, bytes]):
+    """Word → ids. Lookups fall back to the new words of the current batch."""
 
     fresh: Mapping[str, bytes]
 
@@ -150,7 +150,7 @@ class _Table(dict[str, bytes]):
         return self.fresh[word]
 
     def keep_fresh(self) -> None:
-        """Keep what is likely to be met again, as long as there is room."""
+        """Cache the short words of the current batch while there is capacity."""
         for word, ids in self.fresh.items():
             if len(self) >= MAX_WORDS:
                 break
@@ -160,7 +160,7 @@ class _Table(dict[str, bytes]):
 
 
 def word_rule(settings: Mapping[str, Any]) -> WordRule | None:
-    """The rule for a tokenizer.json; None where cutting texts into words may not be exact."""
+    """Build the rule for a tokenizer.json; None if word-level encoding may not be exact."""
     model = settings["model"]
     variants = ("dropout", "ignore_merges", "continuing_subword_prefix", "end_of_word_suffix")
     if model_type(settings) != "BPE" or any(model.get(key) for key in variants):
@@ -169,48 +169,50 @@ def word_rule(settings: Mapping[str, Any]) -> WordRule | None:
     if _is_sentencepiece(settings):
         return WordRule(
             normalizes=True,
-            piece_bytes=_piece_bytes(model["vocab"], lambda p: 1 if _BYTE_PIECE.fullmatch(p) else len(p.encode())),
-            prefix=_META,
+            piece_bytes=_count_piece_bytes(
+                model["vocab"], lambda p: 1 if _BYTE_PIECE.fullmatch(p) else len(p.encode())
+            ),
+            prefix=_METASPACE,
             always_prefixed=settings.get("normalizer") is not None,
-            space=_META,
-            space_class=_META,
-            added=_shortest(token.replace(" ", _META) for token in added),
+            space=_METASPACE,
+            space_class=_METASPACE,
+            added=_select_minimal_tokens(token.replace(" ", _METASPACE) for token in added),
         )
     if _is_byte_level(settings):
         composed = settings.get("normalizer") is not None
         return WordRule(
             normalizes=False,
-            piece_bytes=_piece_bytes(model["vocab"], len),
+            piece_bytes=_count_piece_bytes(model["vocab"], len),
             prefix="",
             always_prefixed=False,
             space=" ",
             space_class=WHITESPACE,
-            added=_shortest(unicodedata.normalize("NFC", token) if composed else token for token in added),
+            added=_select_minimal_tokens(unicodedata.normalize("NFC", token) if composed else token for token in added),
             composed=composed,
         )
     return None
 
 
-def _shortest(tokens: Iterable[str]) -> tuple[str, ...]:
-    """Those that contain no other: a text with any of the tokens has one of them."""
-    found: list[str] = []
+def _select_minimal_tokens(tokens: Iterable[str]) -> tuple[str, ...]:
+    """Select the tokens that contain no other token. A text with any of the tokens contains one of these."""
+    minimal: list[str] = []
     for token in sorted(tokens, key=len):
-        if not any(other in token for other in found):
-            found.append(token)
-    return tuple(found)
+        if not any(other in token for other in minimal):
+            minimal.append(token)
+    return tuple(minimal)
 
 
 _BYTE_PIECE = re.compile("<0x[0-9A-F]{2}>")
 _SENTENCEPIECE_NORMALIZER = {
     "type": "Sequence",
     "normalizers": [
-        {"type": "Prepend", "prepend": _META},
-        {"type": "Replace", "pattern": {"String": " "}, "content": _META},
+        {"type": "Prepend", "prepend": _METASPACE},
+        {"type": "Replace", "pattern": {"String": " "}, "content": _METASPACE},
     ],
 }
 _SENTENCEPIECE_SPLIT = {
     "type": "Split",
-    "pattern": {"Regex": f"{_META}*[^{_META}]+|{_META}+"},
+    "pattern": {"Regex": f"{_METASPACE}*[^{_METASPACE}]+|{_METASPACE}+"},
     "behavior": "Isolated",
     "invert": False,
 }
@@ -218,25 +220,25 @@ _SENTENCEPIECE_FORMS = [
     (_SENTENCEPIECE_NORMALIZER, None),
     (_SENTENCEPIECE_NORMALIZER, _SENTENCEPIECE_SPLIT),
     *(
-        (None, {"type": "Metaspace", "replacement": _META, "prepend_scheme": scheme, "split": False})
+        (None, {"type": "Metaspace", "replacement": _METASPACE, "prepend_scheme": scheme, "split": False})
         for scheme in ("first", "always")
     ),
 ]
 
 
 def _is_sentencepiece(settings: Mapping[str, Any]) -> bool:
-    """Llama's form: with byte fallback there is no unknown character, whose ids could be fused over a border."""
+    """Check for Llama's layout. Byte fallback rules out unknown tokens, which could fuse across a word boundary."""
     model = settings["model"]
     return (
         (settings.get("normalizer"), settings.get("pre_tokenizer")) in _SENTENCEPIECE_FORMS
         and bool(model.get("byte_fallback"))
         and all(f"<0x{byte:02X}>" in model["vocab"] for byte in range(256))
-        and not any(_META in piece.lstrip(_META) for piece in model["vocab"])
+        and not any(_METASPACE in piece.lstrip(_METASPACE) for piece in model["vocab"])
     )
 
 
 def _is_byte_level(settings: Mapping[str, Any]) -> bool:
-    """GPT-2's form, or GPT-NeoX's with its normal form C, with every byte of UTF-8 in the vocabulary."""
+    """Check for GPT-2's layout, or GPT-NeoX's with NFC, with every UTF-8 byte in the vocabulary."""
     pre_tokenizer = settings.get("pre_tokenizer") or {}
     return (
         settings.get("normalizer") in (None, {"type": "NFC"})
@@ -248,7 +250,7 @@ def _is_byte_level(settings: Mapping[str, Any]) -> bool:
     )
 
 
-def _piece_bytes(vocabulary: Mapping[str, int], length: Callable[[str], int]) -> NDArray[np.int64]:
+def _count_piece_bytes(vocabulary: Mapping[str, int], length: Callable[[str], int]) -> NDArray[np.int64]:
     lengths = np.zeros(max(vocabulary.values()) + 1, np.int64)
     for piece, index in vocabulary.items():
         lengths[index] = length(piece)

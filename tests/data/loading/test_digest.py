@@ -1,4 +1,4 @@
-"""The digest of what a run reads: the same where the blocks and their order are."""
+"""The stream digest is equal exactly when the blocks and their order are equal."""
 
 import numpy as np
 import torch
@@ -18,7 +18,7 @@ def stream(cache, *, seed=3, total_blocks=20, **data):
     )
 
 
-def test_other_blocks_or_another_order_have_another_digest(tmp_path):
+def test_different_blocks_or_order_change_the_digest(tmp_path):
     cache = write_cache(tmp_path / "a")
     other = write_cache(tmp_path / "b", train=small_tokens(129, seed=9))
     streams = [
@@ -29,12 +29,18 @@ def test_other_blocks_or_another_order_have_another_digest(tmp_path):
         stream(cache, fixed_tokens=80),
         stream(other),
     ]
-    assert len({*(one.digest(20) for one in streams), streams[0].digest(19)}) == 7
+    assert len({*(candidate.digest(20) for candidate in streams), streams[0].digest(19)}) == 7
 
 
-def test_what_reads_the_same_has_the_same_digest(tmp_path):
+def test_equivalent_streams_have_the_same_digest(tmp_path):
     cache, expected = write_cache(tmp_path / "a"), stream(write_cache(tmp_path / "b")).digest(20)
     grown = write_cache(tmp_path / "grown", train=np.concatenate([small_tokens(129, seed=1), small_tokens(50)]))
     whole = stream(cache)
-    for one in (whole, stream(grown), SplitStream(whole, 2), SharedStream(whole, 2), SeparateStreams([whole, whole])):
-        assert one.digest(20) == expected
+    for candidate in (
+        whole,
+        stream(grown),
+        SplitStream(whole, 2),
+        SharedStream(whole, 2),
+        SeparateStreams([whole, whole]),
+    ):
+        assert candidate.digest(20) == expected

@@ -1,4 +1,4 @@
-"""Validation blocks: 30 tokens are 7 whole blocks of 4 targets and a rest of one target."""
+"""Validation blocks: 30 tokens give 7 full blocks of 4 targets and a partial block of one target."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def split(tmp_path_factory: pytest.TempPathFactory) -> TokenSplit:
     return write_cache(tmp_path_factory.mktemp("blocks") / "cache").validation
 
 
-def by_hand(tokens: np.ndarray, block: int, context_length: int) -> tuple[list[int], list[int]]:
-    """Inputs and targets of a block, position by position."""
+def reference_block(tokens: np.ndarray, block: int, context_length: int) -> tuple[list[int], list[int]]:
+    """Build the inputs and targets of a block, position by position."""
     inputs, targets = [0] * context_length, [IGNORED] * context_length
-    for place in range(context_length):
-        at = block * context_length + place
-        if at + 1 < len(tokens):
-            inputs[place], targets[place] = int(tokens[at]), int(tokens[at + 1])
+    for offset in range(context_length):
+        index = block * context_length + offset
+        if index + 1 < len(tokens):
+            inputs[offset], targets[offset] = int(tokens[index]), int(tokens[index + 1])
     return inputs, targets
 
 
@@ -37,13 +37,13 @@ def test_all_blocks_in_order_have_the_exact_targets_and_count(split: TokenSplit)
     tokens = small_tokens(VALIDATION_TOKENS, seed=2)
     assert num_blocks_with_rest(split, CONTEXT_LENGTH) == 8
     batch = read_blocks(split, range(8), context_length=CONTEXT_LENGTH, device=CPU)
-    expected = [by_hand(tokens, block, CONTEXT_LENGTH) for block in range(8)]
+    expected = [reference_block(tokens, block, CONTEXT_LENGTH) for block in range(8)]
     assert batch.tokens.tolist() == [inputs for inputs, _ in expected]
     assert batch.targets.tolist() == [targets for _, targets in expected]
     assert batch.num_targets == int((batch.targets != IGNORED).sum()) == 29
 
 
-def test_whole_blocks_alone_have_28_targets(split: TokenSplit) -> None:
+def test_full_blocks_have_no_padding(split: TokenSplit) -> None:
     batch = read_blocks(split, range(7), context_length=CONTEXT_LENGTH, device=CPU)
     assert batch.num_targets == 28
     assert bool((batch.targets != IGNORED).all())
@@ -59,7 +59,7 @@ def test_padded_last_block_has_input_0_and_target_minus_100(split: TokenSplit) -
 
 @settings(max_examples=60, deadline=None)
 @given(st.data(), st.integers(2, 40), st.integers(1, 7))
-def test_any_choice_of_blocks_equals_the_definition(
+def test_any_block_selection_matches_the_reference(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject, num_tokens: int, context_length: int
 ) -> None:
     tokens = small_tokens(num_tokens, seed=num_tokens)
@@ -68,21 +68,21 @@ def test_any_choice_of_blocks_equals_the_definition(
     last = num_blocks_with_rest(split, context_length) - 1
     indices = data.draw(st.lists(st.integers(0, last), min_size=1, max_size=12))
     batch = read_blocks(split, indices, context_length=context_length, device=CPU)
-    expected = [by_hand(tokens, block, context_length) for block in indices]
+    expected = [reference_block(tokens, block, context_length) for block in indices]
     assert batch.tokens.tolist() == [inputs for inputs, _ in expected]
     assert batch.targets.tolist() == [targets for _, targets in expected]
     assert batch.num_targets == sum(target != IGNORED for _, targets in expected for target in targets)
 
 
 @pytest.mark.parametrize(("num_tokens", "blocks"), [(0, 0), (1, 0), (2, 1), (5, 1), (6, 2), (9, 2)])
-def test_number_of_blocks_with_rest(tmp_path: Path, num_tokens: int, blocks: int) -> None:
+def test_block_count_includes_a_partial_block(tmp_path: Path, num_tokens: int, blocks: int) -> None:
     cache = write_cache(tmp_path / "cache", validation=small_tokens(num_tokens))
     assert num_blocks_with_rest(cache.validation, CONTEXT_LENGTH) == blocks
 
 
-def test_the_validation_split_of_c4_has_192784_full_blocks_and_one_of_479_targets() -> None:
+def test_c4_validation_block_count() -> None:
     tokens, context_length = 197_411_296, 1024
-    shard = Shard(Path("nowhere.bin"), tokens, "")  # opened by nobody
+    shard = Shard(Path("nowhere.bin"), tokens, "")  # never opened
     split = TokenSplit("validation", (shard,), vocab_size=32_000, num_documents=1, text_bytes=None, complete=True)
     assert split.num_blocks(context_length) == 192_784
     assert num_blocks_with_rest(split, context_length) == 192_785
@@ -90,12 +90,12 @@ def test_the_validation_split_of_c4_has_192784_full_blocks_and_one_of_479_target
 
 
 @pytest.mark.parametrize("indices", [[8], [-1], [0, 9]])
-def test_a_block_that_does_not_exist_is_refused(split: TokenSplit, indices: list[int]) -> None:
-    with pytest.raises(IndexError, match="not all among the 8 of the validation split"):
+def test_out_of_range_block_is_rejected(split: TokenSplit, indices: list[int]) -> None:
+    with pytest.raises(IndexError, match="8 blocks of the validation"):
         read_blocks(split, indices, context_length=CONTEXT_LENGTH, device=CPU)
 
 
-def test_kept_blocks_are_read_once_in_one_ascending_scan(split: TokenSplit, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_memory_blocks_are_read_in_one_ascending_scan(split: TokenSplit, monkeypatch: pytest.MonkeyPatch) -> None:
     read, ranges = TokenSplit.read, []
 
     def recording(split: TokenSplit, start: int, count: int, out: np.ndarray | None = None) -> np.ndarray:
@@ -110,7 +110,7 @@ def test_kept_blocks_are_read_once_in_one_ascending_scan(split: TokenSplit, monk
 
 
 @pytest.mark.parametrize("batch_size", [1, 2, 3, 5, 128])
-def test_kept_blocks_equal_those_that_are_read(split: TokenSplit, batch_size: int) -> None:
+def test_in_memory_blocks_match_direct_reads(split: TokenSplit, batch_size: int) -> None:
     indices = [0, 3, 4, 6, 7]
     direct = read_blocks(split, indices, context_length=CONTEXT_LENGTH, device=CPU)
     batches = list(KeptBlocks(split, indices, context_length=CONTEXT_LENGTH).batches(batch_size, device=CPU))
@@ -120,7 +120,7 @@ def test_kept_blocks_equal_those_that_are_read(split: TokenSplit, batch_size: in
     assert sum(batch.num_targets for batch in batches) == direct.num_targets == 17
 
 
-def test_writing_into_a_batch_does_not_change_the_kept_blocks(split: TokenSplit) -> None:
+def test_modifying_a_batch_does_not_change_in_memory_blocks(split: TokenSplit) -> None:
     kept = KeptBlocks(split, [0, 1], context_length=CONTEXT_LENGTH)
     (first,) = kept.batches(2, device=CPU)
     before = first.tokens.clone()
@@ -129,7 +129,7 @@ def test_writing_into_a_batch_does_not_change_the_kept_blocks(split: TokenSplit)
     assert torch.equal(again.tokens, before)
 
 
-def test_largest_id_of_uint16_survives_widening(tmp_path: Path) -> None:
+def test_largest_uint16_id_survives_conversion_to_int64(tmp_path: Path) -> None:
     tokens = np.array([65_535, 32_768, 0, 65_535, 1], dtype=np.uint16)
     cache: TokenCache = write_cache(tmp_path / "cache", validation=tokens, vocab_size=65_536)
     batch = read_blocks(cache.validation, [0], context_length=CONTEXT_LENGTH, device=CPU)

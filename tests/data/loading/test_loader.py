@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import itertools
 import json
+import re
 import threading
 import time
 import weakref
@@ -40,7 +41,7 @@ BLOCKS = 28
 
 @pytest.fixture(scope="module")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
-    """Every training token another id, so that a block names its place."""
+    """A cache whose token ids equal their positions, so that every block is identifiable."""
     tokens = np.arange(TRAIN_TOKENS, dtype=np.uint16)
     return write_cache(tmp_path_factory.mktemp("data") / "cache", train=tokens, vocab_size=TRAIN_TOKENS)
 
@@ -66,8 +67,8 @@ def stream(cache: TokenCache) -> Iterator[ShuffledStream]:
     stream.close()
 
 
-def blocks_of(stream: BlockStream, first: int, count: int) -> list[int]:
-    """Which blocks stand at these positions; the whole rows are checked on the way."""
+def read_block_indices(stream: BlockStream, first: int, count: int) -> list[int]:
+    """Return the indices of the blocks at these positions, checking the content of each row."""
     batch = stream.batch(first, count)
     starts = batch.tokens[:, 0]
     expected = starts[:, None] + torch.arange(CONTEXT_LENGTH)
@@ -81,12 +82,12 @@ def in_batches(stream: BlockStream, sizes: Iterator[int], *, start: int = 0, end
     blocks = []
     while start < end:
         count = min(next(sizes), end - start)
-        blocks += blocks_of(stream, start, count)
+        blocks += read_block_indices(stream, start, count)
         start += count
     return blocks
 
 
-def test_every_block_of_the_usable_groups_comes_exactly_once(stream: ShuffledStream) -> None:
+def test_every_usable_block_is_read_exactly_once(stream: ShuffledStream) -> None:
     assert stream.capacity == BLOCKS
     assert sorted(in_batches(stream, itertools.repeat(3))) == list(range(BLOCKS))
 
@@ -100,23 +101,23 @@ def test_batches_are_contiguous_int64(stream: ShuffledStream) -> None:
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(1, BLOCKS), min_size=1), st.booleans(), st.integers(0, 3))
-def test_stream_is_the_same_with_prefetch_on_or_off_and_for_all_batch_sizes(
+def test_order_is_independent_of_prefetch_and_batch_size(
     cache: TokenCache, sizes: list[int], prefetch: bool, seed: int
 ) -> None:
     whole, parts = open_stream(cache, prefetch=False, seed=seed), open_stream(cache, prefetch=prefetch, seed=seed)
-    assert in_batches(parts, itertools.cycle(sizes)) == blocks_of(whole, 0, BLOCKS)
+    assert in_batches(parts, itertools.cycle(sizes)) == read_block_indices(whole, 0, BLOCKS)
     parts.close()
 
 
 def test_groups_advance_in_file_order_and_are_shuffled_inside(stream: ShuffledStream) -> None:
-    blocks = blocks_of(stream, 0, BLOCKS)
+    blocks = read_block_indices(stream, 0, BLOCKS)
     groups = [block * CONTEXT_LENGTH // (2 * SHARD_TOKENS) for block in blocks]
     assert groups == sorted(groups)
     assert blocks != sorted(blocks)
 
 
 def test_shorter_budget_gives_a_prefix_of_a_longer_one(cache: TokenCache) -> None:
-    longest = blocks_of(open_stream(cache, prefetch=False), 0, BLOCKS)
+    longest = read_block_indices(open_stream(cache, prefetch=False), 0, BLOCKS)
     for total in range(1, BLOCKS):
         shorter = open_stream(cache, total_blocks=total)
         assert in_batches(shorter, itertools.repeat(5), end=total) == longest[:total]
@@ -124,14 +125,14 @@ def test_shorter_budget_gives_a_prefix_of_a_longer_one(cache: TokenCache) -> Non
 
 
 def test_seeds_differ_and_no_seed_is_file_order(cache: TokenCache) -> None:
-    streams = [blocks_of(open_stream(cache, seed=seed), 0, BLOCKS) for seed in (None, 0, 1, 2)]
+    streams = [read_block_indices(open_stream(cache, seed=seed), 0, BLOCKS) for seed in (None, 0, 1, 2)]
     assert streams[0] == list(range(BLOCKS))
     assert len(set(map(tuple, streams))) == 4
 
 
 @pytest.mark.parametrize("prefetch", [True, False])
-def test_resume_from_every_cursor_gives_the_rest(cache: TokenCache, prefetch: bool) -> None:
-    whole = blocks_of(open_stream(cache, prefetch=not prefetch), 0, BLOCKS)
+def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache, prefetch: bool) -> None:
+    whole = read_block_indices(open_stream(cache, prefetch=not prefetch), 0, BLOCKS)
     for cursor in range(BLOCKS):
         resumed = open_stream(cache, prefetch=prefetch)
         assert in_batches(resumed, itertools.repeat(4), start=cursor) == whole[cursor:]
@@ -140,15 +141,18 @@ def test_resume_from_every_cursor_gives_the_rest(cache: TokenCache, prefetch: bo
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.integers(0, BLOCKS - 1), max_size=12), st.booleans())
-def test_positions_may_be_asked_for_in_any_order(cache: TokenCache, positions: list[int], prefetch: bool) -> None:
-    whole, jumping = blocks_of(open_stream(cache, prefetch=False), 0, BLOCKS), open_stream(cache, prefetch=prefetch)
+def test_random_access_matches_sequential_access(cache: TokenCache, positions: list[int], prefetch: bool) -> None:
+    whole, jumping = (
+        read_block_indices(open_stream(cache, prefetch=False), 0, BLOCKS),
+        open_stream(cache, prefetch=prefetch),
+    )
     for position in positions:
         count = min(3, BLOCKS - position)
-        assert blocks_of(jumping, position, count) == whole[position : position + count]
+        assert read_block_indices(jumping, position, count) == whole[position : position + count]
     jumping.close()
 
 
-def test_batches_of_a_run_that_was_resumed_three_times_are_all_distinct(cache: TokenCache) -> None:
+def test_repeated_resumes_never_repeat_a_batch(cache: TokenCache) -> None:
     seen, cursor = [], 0
     for stop in (5, 13, 14, BLOCKS):
         resumed = open_stream(cache)
@@ -162,7 +166,7 @@ def test_batches_of_a_run_that_was_resumed_three_times_are_all_distinct(cache: T
 
 
 @pytest.mark.parametrize("num_workers", [4, 8])
-def test_workers_rows_are_disjoint_and_their_union_is_the_stream(cache: TokenCache, num_workers: int) -> None:
+def test_workers_partition_the_stream(cache: TokenCache, num_workers: int) -> None:
     owned: list[list[int]] = [[] for _ in range(num_workers)]
     stream, sizes = open_stream(cache), itertools.cycle([num_workers, 2 * num_workers])
     cursor = 0
@@ -172,25 +176,25 @@ def test_workers_rows_are_disjoint_and_their_union_is_the_stream(cache: TokenCac
             owned[worker] += (tokens[worker, :, 0] // CONTEXT_LENGTH).tolist()
         cursor += count
     assert cursor >= BLOCKS - 2 * num_workers
-    order = blocks_of(stream, 0, cursor)
+    order = read_block_indices(stream, 0, cursor)
     assert owned == [order[worker::num_workers] for worker in range(num_workers)]
     assert len(set(itertools.chain(*owned))) == cursor
     stream.close()
 
 
-def test_worker_view_keeps_input_and_target_together_and_refuses_uneven_rows(stream: ShuffledStream) -> None:
+def test_worker_view_aligns_targets_and_rejects_uneven_rows(stream: ShuffledStream) -> None:
     view = for_workers(stream.batch(0, 6), 3)
     assert view.tokens.shape == view.targets.shape == (3, 2, CONTEXT_LENGTH)
     assert torch.equal(view.targets, view.tokens + 1)
     assert view.num_targets == 24
-    with pytest.raises(ValueError, match="6 rows do not divide among 4 workers"):
+    with pytest.raises(ValueError, match=r"6 rows .* 4 workers"):
         for_workers(stream.batch(0, 6), 4)
 
 
 # --- state ------------------------------------------------------------------------------------------------------------
 
 
-def test_state_is_small_and_scalar_and_prefetch_is_not_in_it(cache: TokenCache) -> None:
+def test_state_is_scalar_and_excludes_prefetch(cache: TokenCache) -> None:
     state = open_stream(cache).state_dict(7)
     assert state == {
         "version": 2,
@@ -207,7 +211,7 @@ def test_state_is_small_and_scalar_and_prefetch_is_not_in_it(cache: TokenCache) 
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
-        ({"version": 1}, r"data\.loader: .*v1, this run uses v2.*loader=v1"),
+        ({"version": 1}, r"data\.loader: .*v1.* v2.*loader=v1"),
         ({"version": True}, "vTrue"),
         ({"cache_identity": "ab12"}, r"token cache .* is '[0-9a-f]{64}' in this run and 'ab12' in the checkpoint"),
         ({"context_length": 8}, r"model\.context_length is 4 in this run and 8"),
@@ -215,13 +219,13 @@ def test_state_is_small_and_scalar_and_prefetch_is_not_in_it(cache: TokenCache) 
         ({"shuffle_group_size": 2.0}, r"data\.shuffle_group_size is 2 in this run and 2\.0"),
         ({"seed": 4}, r"runtime\.seed is 3 in this run and 4"),
         ({"seed": None}, r"runtime\.seed is 3 in this run and None"),
-        ({"cursor": 29}, "cursor 29 is not among the 28 blocks"),
+        ({"cursor": 29}, "cursor 29 .* 28 blocks"),
         ({"cursor": -1}, "cursor -1"),
         ({"cursor": True}, "cursor True"),
-        ({"prefetch": True}, "odd or missing prefetch"),
+        ({"prefetch": True}, "keys: prefetch"),
     ],
 )
-def test_another_stream_is_refused_naming_both_sides(
+def test_mismatched_state_is_rejected_with_both_values(
     stream: ShuffledStream, changes: dict[str, object], message: str
 ) -> None:
     with pytest.raises(CheckpointError, match=message):
@@ -229,21 +233,21 @@ def test_another_stream_is_refused_naming_both_sides(
 
 
 @pytest.mark.parametrize("key", ["version", "cache_identity", "shuffle_group_size", "seed", "cursor"])
-def test_state_without_one_of_its_fields_is_refused(stream: ShuffledStream, key: str) -> None:
+def test_state_with_a_missing_field_is_rejected(stream: ShuffledStream, key: str) -> None:
     state = stream.state_dict(0)
     del state[key]
     with pytest.raises(CheckpointError):
         stream.check_state(state)
 
 
-def test_state_of_the_cache_that_this_one_extends_is_continued(cache: TokenCache, tmp_path: Path) -> None:
+def test_state_of_an_ancestor_cache_is_accepted(cache: TokenCache, tmp_path: Path) -> None:
     tokens = np.arange(2 * TRAIN_TOKENS, dtype=np.uint16)
     extended = write_cache(
         tmp_path / "cache", train=tokens, vocab_size=300, ancestors=((cache.identity, TRAIN_TOKENS),)
     )
     continued = open_stream(extended, prefetch=False)
     continued.check_state(open_stream(cache).state_dict(BLOCKS))
-    assert blocks_of(continued, 0, BLOCKS) == blocks_of(open_stream(cache), 0, BLOCKS)
+    assert read_block_indices(continued, 0, BLOCKS) == read_block_indices(open_stream(cache), 0, BLOCKS)
     with pytest.raises(CheckpointError, match="token cache"):
         open_stream(cache).check_state(continued.state_dict(0))
 
@@ -255,19 +259,19 @@ def build(cache: TokenCache, data: MarkovConfig, total_blocks: int) -> BlockStre
     return build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=total_blocks, device=CPU)
 
 
-def test_budget_beyond_the_usable_groups_is_refused_with_what_would_be_enough(cache: TokenCache) -> None:
+def test_excessive_budget_error_suggests_sufficient_values(cache: TokenCache) -> None:
     build(cache, markov(cache), BLOCKS).close()
     with pytest.raises(DataError) as caught:
         build(cache, markov(cache), BLOCKS + 1)
-    assert "takes 29 blocks of 4 targets, but its 129 training tokens give 28" in str(caught.value)
+    assert re.search(r"29 blocks of 4 targets.* 129 training tokens \w+ 28", str(caught.value))
     assert "data.train_tokens=133" in str(caught.value)  # group 5 ends at token 131, its look-ahead is token 132
     assert "training.total_tokens=112" in str(caught.value)
 
 
-def test_a_source_that_has_ended_gives_its_last_group_too(tmp_path: Path) -> None:
+def test_exhausted_source_includes_its_partial_last_group(tmp_path: Path) -> None:
     ended = write_cache(tmp_path / "cache", complete=True)
     build(ended, markov(ended), 32).close()
-    with pytest.raises(DataError, match="takes 33 blocks of 4 targets, but its 129 training tokens give 32"):
+    with pytest.raises(DataError, match=r"33 blocks of 4 targets.* 129 training tokens \w+ 32"):
         build(ended, markov(ended), 33)
 
 
@@ -302,7 +306,7 @@ GROUP_RANGES = [(0, 25), (24, 45), (44, 69), (68, 89), (88, 113)]
 
 
 @pytest.mark.parametrize("prefetch", [True, False])
-def test_each_group_is_read_once_in_one_piece(
+def test_each_group_is_loaded_with_a_single_read(
     cache: TokenCache, prefetch: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads, stream = Reads(monkeypatch), open_stream(cache, prefetch=prefetch)
@@ -323,7 +327,7 @@ def test_resume_reads_only_the_groups_still_needed(
 
 
 @pytest.mark.parametrize(("prefetch", "most"), [(True, 2), (False, 1)])
-def test_never_more_than_two_buffers_are_alive_and_none_after_close(
+def test_at_most_two_buffers_are_alive(
     cache: TokenCache, prefetch: bool, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reads, stream = Reads(monkeypatch), open_stream(cache, prefetch=prefetch)
@@ -336,9 +340,7 @@ def test_never_more_than_two_buffers_are_alive_and_none_after_close(
 
 
 @pytest.mark.parametrize("end", [1, 20, BLOCKS])
-def test_close_frees_all_buffers_wherever_the_stream_stands(
-    cache: TokenCache, end: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_close_frees_all_buffers_at_any_position(cache: TokenCache, end: int, monkeypatch: pytest.MonkeyPatch) -> None:
     reads, stream = Reads(monkeypatch), open_stream(cache)
     in_batches(stream, itertools.repeat(1), end=end)
     stream.close()
@@ -372,7 +374,7 @@ def wait_until(condition: Callable[[], bool]) -> None:
 # --- failures ---------------------------------------------------------------------------------------------------------
 
 
-def test_close_ends_the_thread_and_may_be_repeated(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_stops_the_thread_and_is_idempotent(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
     read, entered, release = TokenSplit.read, threading.Event(), threading.Event()
 
     def slow(split: TokenSplit, start: int, count: int, out: np.ndarray | None = None) -> np.ndarray:
@@ -395,16 +397,16 @@ def test_close_ends_the_thread_and_may_be_repeated(cache: TokenCache, monkeypatc
 
 
 def test_close_does_not_wait_for_the_rest_of_a_large_group(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
-    read, join, told_to_stop, ranges = TokenSplit.read, threading.Thread.join, threading.Event(), []
+    read, join, stop_requested, ranges = TokenSplit.read, threading.Thread.join, threading.Event(), []
 
     def waiting(split: TokenSplit, start: int, count: int, out: np.ndarray | None = None) -> np.ndarray:
         if threading.current_thread() is not threading.main_thread():
             ranges.append((start, start + count))
-            assert told_to_stop.wait(300)
+            assert stop_requested.wait(300)
         return read(split, start, count, out)
 
     def joined(thread: threading.Thread, timeout: float | None = None) -> None:
-        told_to_stop.set()
+        stop_requested.set()
         join(thread, timeout)
 
     monkeypatch.setattr("llama_c4.data.loading.block_stream.READ_TOKENS", 2)
@@ -435,7 +437,7 @@ def test_error_of_the_background_reader_reaches_the_caller(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("prefetch", [True, False])
-def test_file_that_ends_early_is_an_error_and_no_short_batch(tmp_path: Path, prefetch: bool) -> None:
+def test_truncated_shard_raises_instead_of_giving_a_short_batch(tmp_path: Path, prefetch: bool) -> None:
     cache = write_cache(tmp_path / "cache")
     cache.train.shards[4].path.write_bytes(b"\0" * 4)
     stream = open_stream(cache, prefetch=prefetch)
@@ -444,17 +446,15 @@ def test_file_that_ends_early_is_an_error_and_no_short_batch(tmp_path: Path, pre
         stream.batch(11, 2)
 
 
-def test_reads_are_complete_where_the_system_returns_short_ones(
-    cache: TokenCache, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_short_reads_are_completed(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
     class ShortReads(io.FileIO):
-        def readinto(self, place: memoryview) -> int:  # type: ignore[override]
-            return super().readinto(place[: min(len(place), 3)])
+        def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
+            return super().readinto(buffer[: min(len(buffer), 3)])
 
-    expected = blocks_of(open_stream(cache, prefetch=False), 0, BLOCKS)
+    expected = read_block_indices(open_stream(cache, prefetch=False), 0, BLOCKS)
     monkeypatch.setattr(Path, "open", lambda path, mode, buffering: ShortReads(path, mode))
     stream = open_stream(cache)
-    assert blocks_of(stream, 0, BLOCKS) == expected
+    assert read_block_indices(stream, 0, BLOCKS) == expected
     stream.close()
 
 
@@ -499,7 +499,7 @@ def test_interruption_while_waiting_for_the_next_group_ends_the_thread(
 
 
 @pytest.mark.parametrize(("first", "count"), [(-1, 1), (0, 0), (0, 29), (28, 1), (3, -2)])
-def test_positions_outside_the_stream_are_refused_and_harm_nothing(
+def test_out_of_range_positions_are_rejected_and_leave_the_stream_usable(
     stream: ShuffledStream, first: int, count: int
 ) -> None:
     with pytest.raises(ValueError, match="not in a stream of 28"):
@@ -507,7 +507,7 @@ def test_positions_outside_the_stream_are_refused_and_harm_nothing(
     assert stream.batch(27, 1).num_targets == 4
 
 
-def test_default_group_of_random_tokens_crosses_shard_borders_exactly(tmp_path: Path) -> None:
+def test_blocks_cross_shard_boundaries_exactly(tmp_path: Path) -> None:
     tokens = small_tokens(TRAIN_TOKENS, seed=9)
     stream = open_stream(write_cache(tmp_path / "cache", train=tokens), seed=None)
     batch = stream.batch(0, BLOCKS)
@@ -521,14 +521,14 @@ def test_default_group_of_random_tokens_crosses_shard_borders_exactly(tmp_path: 
 
 @pytest.mark.cuda
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-def test_batches_on_another_cuda_stream_stay_right_after_their_host_buffers_are_gone(cache: TokenCache) -> None:
+def test_async_cuda_copies_outlive_their_host_buffers(cache: TokenCache) -> None:
     expected = open_stream(cache, prefetch=False).batch(0, BLOCKS)
     stream = open_group_stream(
         cache, context_length=4, group_size=2, seed=3, total_blocks=BLOCKS, device=torch.device("cuda"), prefetch=True
     )
     side = torch.cuda.Stream()
     with torch.cuda.stream(side):
-        torch.cuda._sleep(200_000_000)  # the copies are queued behind it, long after the host buffers were dropped
+        torch.cuda._sleep(200_000_000)  # the copies are queued after it, long after the host buffers were dropped
         batches = [stream.batch(position, 1) for position in range(BLOCKS)]
     stream.close()
     side.synchronize()

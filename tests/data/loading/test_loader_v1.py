@@ -21,7 +21,7 @@ BLOCKS = 30
 
 @pytest.fixture(scope="module")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> TokenCache:
-    """Block i holds the id i everywhere; one token more than 30 blocks."""
+    """A cache of 30 blocks plus one token, in which block i consists of the id i."""
     tokens = np.append(np.repeat(np.arange(BLOCKS, dtype=np.uint16), CONTEXT_LENGTH), np.uint16(BLOCKS))
     return write_cache(tmp_path_factory.mktemp("v1") / "cache", train=tokens, shard_tokens=700_001, vocab_size=99)
 
@@ -40,7 +40,7 @@ def open_stream(
     )
 
 
-def blocks_of(stream: ShuffledStream, first: int, count: int) -> list[int]:
+def read_block_indices(stream: ShuffledStream, first: int, count: int) -> list[int]:
     batch = stream.batch(first, count)
     blocks = batch.tokens[:, 0]
     assert bool((batch.tokens == blocks[:, None]).all())
@@ -49,36 +49,38 @@ def blocks_of(stream: ShuffledStream, first: int, count: int) -> list[int]:
 
 
 @pytest.mark.parametrize("prefetch", [False, True])
-def test_every_block_of_the_prefix_comes_once_in_the_defined_order(cache: TokenCache, prefetch: bool) -> None:
+def test_order_matches_the_definition(cache: TokenCache, prefetch: bool) -> None:
     stream = open_stream(cache, prefetch=prefetch)
     expected = []
     for r in np.random.default_rng(np.random.SeedSequence([3, 0])).permutation(8):
         rows = np.random.default_rng(np.random.SeedSequence([3, 1, int(r)])).permutation(min(4, BLOCKS - 4 * r))
         expected += [4 * int(r) + int(row) for row in rows]
-    found = [block for first in range(0, BLOCKS, 7) for block in blocks_of(stream, first, min(7, BLOCKS - first))]
-    assert found == expected
-    assert sorted(found) == list(range(BLOCKS))
+    actual = [
+        block for first in range(0, BLOCKS, 7) for block in read_block_indices(stream, first, min(7, BLOCKS - first))
+    ]
+    assert actual == expected
+    assert sorted(actual) == list(range(BLOCKS))
     stream.close()
     assert reader_threads() == []
 
 
-def test_resume_from_every_cursor_gives_the_rest(cache: TokenCache) -> None:
-    whole = blocks_of(open_stream(cache), 0, BLOCKS)
+def test_resume_from_any_cursor_continues_the_stream(cache: TokenCache) -> None:
+    whole = read_block_indices(open_stream(cache), 0, BLOCKS)
     for cursor in range(BLOCKS):
-        assert blocks_of(open_stream(cache), cursor, min(3, BLOCKS - cursor)) == whole[cursor : cursor + 3]
+        assert read_block_indices(open_stream(cache), cursor, min(3, BLOCKS - cursor)) == whole[cursor : cursor + 3]
 
 
 def test_seeds_differ_and_no_seed_is_file_order(cache: TokenCache) -> None:
-    streams = [blocks_of(open_stream(cache, seed=seed), 0, BLOCKS) for seed in (None, 0, 1)]
+    streams = [read_block_indices(open_stream(cache, seed=seed), 0, BLOCKS) for seed in (None, 0, 1)]
     assert streams[0] == list(range(BLOCKS))
     assert len(set(map(tuple, streams))) == 3
 
 
-def test_order_depends_on_the_budget_and_another_budget_is_refused(cache: TokenCache) -> None:
+def test_order_depends_on_the_budget_so_a_changed_budget_is_rejected(cache: TokenCache) -> None:
     long, short = open_stream(cache), open_stream(cache, total_blocks=20)
     assert short.capacity == 20
-    assert sorted(blocks_of(short, 0, 20)) == list(range(20))
-    assert blocks_of(long, 0, 20) != blocks_of(short, 0, 20)
+    assert sorted(read_block_indices(short, 0, 20)) == list(range(20))
+    assert read_block_indices(long, 0, 20) != read_block_indices(short, 0, 20)
     with pytest.raises(CheckpointError, match=r"budget in blocks.* is 30 in this run and 20 in the checkpoint"):
         long.check_state(short.state_dict(4))
 
@@ -90,7 +92,7 @@ def test_buffer_size_is_part_of_the_state(cache: TokenCache) -> None:
         open_stream(cache, mib=2).check_state(state)
 
 
-def test_the_loaders_refuse_each_others_states(cache: TokenCache) -> None:
+def test_loaders_reject_each_others_state(cache: TokenCache) -> None:
     v1 = open_stream(cache)
     v2 = open_group_stream(
         cache,
@@ -101,14 +103,14 @@ def test_the_loaders_refuse_each_others_states(cache: TokenCache) -> None:
         device=CPU,
         prefetch=False,
     )
-    with pytest.raises(CheckpointError, match="written with loader v1, this run uses v2"):
+    with pytest.raises(CheckpointError, match=r"loader v1.* v2.*loader=v1"):
         v2.check_state(v1.state_dict(0))
-    with pytest.raises(CheckpointError, match="written with loader v2, this run uses v1"):
+    with pytest.raises(CheckpointError, match=r"loader v2.* v1.*loader=v2"):
         v1.check_state(v2.state_dict(0))
 
 
-def test_budget_beyond_the_cache_is_refused_with_what_would_be_enough(cache: TokenCache) -> None:
+def test_excessive_budget_error_suggests_sufficient_tokens(cache: TokenCache) -> None:
     data = markov(cache, loader="v1", shuffle_group_size=None, buffer_size_mib=1, prefetch=False)
     build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=BLOCKS, device=CPU).close()
-    with pytest.raises(DataError, match=r"takes 31 blocks .* give 30; .*data\.train_tokens=4063233"):
+    with pytest.raises(DataError, match=r"31 blocks .* 30\..*data\.train_tokens=4063233"):
         build_stream(data, cache, context_length=CONTEXT_LENGTH, seed=3, total_blocks=31, device=CPU)

@@ -1,4 +1,4 @@
-"""The orders of the two loaders against their definitions, written out anew with plain loops."""
+"""Compare the orders of both loaders with plain-loop implementations of their definitions."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def group_order(
 
 
 def stream(order: GroupOrder | RangeOrder) -> list[int]:
-    """Block at every position, by asking for each position alone."""
+    """List the block at every position, querying each position separately."""
     blocks = []
     for position in range(order.capacity):
         span = order.span(order.place_of(position))
@@ -81,7 +81,7 @@ def test_v2_stream_is_the_seeded_permutation_of_each_group_in_file_order(sizes: 
 
 @settings(max_examples=60, deadline=None)
 @given(sizes)
-def test_v2_uses_every_full_block_once_when_the_source_has_ended(sizes: dict[str, int]) -> None:
+def test_v2_uses_every_full_block_of_an_exhausted_source(sizes: dict[str, int]) -> None:
     order = group_order(**sizes, complete=True)
     assert sorted(stream(order)) == list(range(max(sizes["num_tokens"] - 1, 0) // sizes["context_length"]))
     unfinished = group_order(**sizes)
@@ -90,7 +90,7 @@ def test_v2_uses_every_full_block_once_when_the_source_has_ended(sizes: dict[str
 
 @settings(max_examples=60, deadline=None)
 @given(sizes, st.integers(0, 200))
-def test_v2_stream_of_a_cache_is_a_prefix_of_the_stream_of_its_extension(sizes: dict[str, int], more: int) -> None:
+def test_v2_extending_the_cache_keeps_the_stream_prefix(sizes: dict[str, int], more: int) -> None:
     short = stream(group_order(**sizes))
     longer = stream(group_order(**{**sizes, "num_tokens": sizes["num_tokens"] + more}))
     assert longer[: len(short)] == short
@@ -100,7 +100,7 @@ def test_v2_rejects_an_incomplete_last_group_and_keeps_the_earlier_ones() -> Non
     order = group_order()  # 6 groups of 22 tokens, of which the last has 19
     assert order.num_spans == 5
     assert order.capacity == 28
-    assert [order.span(place).num_blocks for place in range(5)] == [6, 5, 6, 5, 6]
+    assert [order.span(index).num_blocks for index in range(5)] == [6, 5, 6, 5, 6]
 
 
 @pytest.mark.parametrize(("num_tokens", "capacity"), [(24, 0), (25, 6), (44, 6), (45, 11)])
@@ -120,9 +120,7 @@ def test_v2_without_seed_keeps_the_order_of_the_files() -> None:
     st.integers(1, 4),
     st.integers(1, 12),
 )
-def test_tokens_needed_by_v2_are_the_fewest(
-    total: int, shard_tokens: int, group_size: int, context_length: int
-) -> None:
+def test_v2_tokens_needed_is_minimal(total: int, shard_tokens: int, group_size: int, context_length: int) -> None:
     needed = group_tokens_needed(total, shard_tokens=shard_tokens, group_size=group_size, context_length=context_length)
     sizes = {"shard_tokens": shard_tokens, "group_size": group_size, "context_length": context_length}
     assert group_order(needed, **sizes).capacity >= total
@@ -131,7 +129,7 @@ def test_tokens_needed_by_v2_are_the_fewest(
 
 @pytest.mark.parametrize("group_size", [0, -1, True, 1.0, "2"])
 def test_group_size_must_be_a_positive_integer(group_size: object) -> None:
-    with pytest.raises(ValueError, match=r"group_size=.* is not a positive integer"):
+    with pytest.raises(ValueError, match=r"group_size=.* positive integer"):
         group_order(group_size=group_size)  # type: ignore[arg-type]
 
 
@@ -156,7 +154,7 @@ def test_v1_shuffles_ranges_globally_and_rows_inside(total_blocks: int, seed: in
 def test_v1_range_of_64_mib_is_32768_blocks_of_1024() -> None:
     order = RangeOrder(100_000, buffer_size_mib=64, context_length=1024, seed=0)
     assert order.range_blocks == 32_768
-    assert sorted(order.span(place).num_blocks for place in range(order.num_spans)) == [1696, 32_768, 32_768, 32_768]
+    assert sorted(order.span(index).num_blocks for index in range(order.num_spans)) == [1696, 32_768, 32_768, 32_768]
 
 
 def test_v1_range_holds_at_least_one_block() -> None:

@@ -1,4 +1,4 @@
-"""How the training stream reaches packed workers: who reads what, over shuffle groups and epochs, and nothing twice."""
+"""Distribution of the training stream to packed workers, across shuffle groups and epochs."""
 
 from __future__ import annotations
 
@@ -37,57 +37,55 @@ def plain(cache: TokenCache, *, seed: int = 42, loader: str = "v2") -> BlockStre
 
 
 def read(stream: BlockStream, *, start: int = 0, micro_batch: int = 8) -> Tensor:
-    """Inputs and targets of the plan's micro-steps from a position on, as training reads them: [N, blocks, 2·T]."""
+    """Read the plan's micro-steps from `start`, as training does. Returns inputs and targets, [N, blocks, 2·T]."""
     parts = []
     for update in map(PLAN.update, range(PLAN.num_updates)):
-        at = max(update.first_block, start)
-        while at < update.end_block:
-            count = min(micro_batch, update.end_block - at)
-            batch = stream.batch(at, count)
+        position = max(update.first_block, start)
+        while position < update.end_block:
+            count = min(micro_batch, update.end_block - position)
+            batch = stream.batch(position, count)
             assert batch.num_targets == batch.targets.numel() and batch.tokens.is_contiguous()
             parts.append(torch.cat((batch.tokens, batch.targets), dim=-1))
-            at += count
+            position += count
     stream.close()
     return torch.cat(parts, dim=-2)
 
 
 @pytest.mark.parametrize("loader", LOADERS)
 @pytest.mark.parametrize("workers", [1, 2, 4])
-def test_worker_i_reads_blocks_i_and_every_nth_after_it_across_groups_and_epochs(
-    workers: int, loader: str, cache: TokenCache
-) -> None:
+def test_workers_read_blocks_round_robin_across_groups_and_epochs(workers: int, loader: str, cache: TokenCache) -> None:
     stream = read(plain(cache, loader=loader))
-    dealt = read(SplitStream(plain(cache, loader=loader), workers))
-    assert dealt.shape[:2] == (workers, 28 // workers)
+    per_worker = read(SplitStream(plain(cache, loader=loader), workers))
+    assert per_worker.shape[:2] == (workers, 28 // workers)
     for i in range(workers):
-        assert torch.equal(dealt[i], stream[i::workers])
+        assert torch.equal(per_worker[i], stream[i::workers])
 
 
-def test_the_workers_blocks_are_disjoint_and_together_the_stream(cache: TokenCache) -> None:
-    stream, dealt = read(plain(cache)), read(SplitStream(plain(cache), 4))
-    rows = [tuple(row.tolist()) for row in dealt.flatten(0, 1)]
+def test_workers_partition_the_stream(cache: TokenCache) -> None:
+    stream, per_worker = read(plain(cache)), read(SplitStream(plain(cache), 4))
+    rows = [tuple(row.tolist()) for row in per_worker.flatten(0, 1)]
     assert len(set(rows)) == 28  # random tokens: a block that is read twice would show
     assert sorted(rows) == sorted(tuple(row.tolist()) for row in stream)
-    assert torch.equal(dealt, read(SplitStream(plain(cache), 4)))
-    assert not torch.equal(dealt, read(SplitStream(plain(cache, seed=43), 4)))
+    assert torch.equal(per_worker, read(SplitStream(plain(cache), 4)))
+    assert not torch.equal(per_worker, read(SplitStream(plain(cache, seed=43), 4)))
 
 
-def test_a_stream_that_is_opened_at_a_later_position_deals_out_the_rest(cache: TokenCache) -> None:
+def test_split_stream_resumes_at_a_later_position(cache: TokenCache) -> None:
     whole = read(SplitStream(plain(cache), 4))
     for start in (8, 12, 20, 24):
         assert torch.equal(read(SplitStream(plain(cache), 4), start=start), whole[:, start // 4 :])
 
 
-def test_a_turn_that_does_not_begin_with_the_first_worker_is_refused(cache: TokenCache) -> None:
+def test_split_stream_rejects_unaligned_reads(cache: TokenCache) -> None:
     stream = SplitStream(plain(cache), 4)
-    with pytest.raises(ValueError, match="position 6 is not the start of a turn of 4 workers"):
+    with pytest.raises(ValueError, match=r"position 6 .* 4 workers"):
         stream.batch(6, 4)
-    with pytest.raises(ValueError, match="6 rows do not divide among 4 workers"):
+    with pytest.raises(ValueError, match=r"6 rows .* 4 workers"):
         stream.batch(0, 6)
 
 
 @pytest.mark.parametrize("micro_batch", [1, 3, 8])
-def test_shared_and_separate_streams_are_those_of_the_lone_runs(micro_batch: int, cache: TokenCache) -> None:
+def test_shared_and_separate_streams_match_single_runs(micro_batch: int, cache: TokenCache) -> None:
     shared = read(SharedStream(plain(cache), 3), micro_batch=micro_batch)
     separate = read(SeparateStreams([plain(cache, seed=seed) for seed in (42, 7, 42)]), micro_batch=micro_batch)
     for worker, seed in enumerate((42, 7, 42)):
@@ -95,7 +93,7 @@ def test_shared_and_separate_streams_are_those_of_the_lone_runs(micro_batch: int
         assert torch.equal(separate[worker], read(plain(cache, seed=seed)))
 
 
-def test_the_state_of_a_stream_continues_its_own_and_no_other(cache: TokenCache) -> None:
+def test_only_a_matching_state_is_accepted(cache: TokenCache) -> None:
     for stream in (SplitStream(plain(cache), 4), SharedStream(plain(cache), 4)):
         stream.check_state(stream.state_dict(8))
     separate = SeparateStreams([plain(cache, seed=seed) for seed in (1, 2)])
@@ -103,9 +101,9 @@ def test_the_state_of_a_stream_continues_its_own_and_no_other(cache: TokenCache)
     exchanged = SeparateStreams([plain(cache, seed=seed) for seed in (2, 1)])
     with pytest.raises(CheckpointError, match="seed"):
         exchanged.check_state(separate.state_dict(8))
-    with pytest.raises(CheckpointError, match="not that of 1 workers"):
+    with pytest.raises(CheckpointError, match="1 workers"):
         SeparateStreams([plain(cache, seed=1)]).check_state(separate.state_dict(8))
-    with pytest.raises(CheckpointError, match="not that of 2 workers"):
+    with pytest.raises(CheckpointError, match="2 workers"):
         separate.check_state(SplitStream(plain(cache), 2).state_dict(8))
 
 

@@ -1,4 +1,4 @@
-"""Any corpus of text as packed rows: those of its stream, as many as are asked for, and known from it."""
+"""Sequence packing of text corpora."""
 
 from __future__ import annotations
 
@@ -29,36 +29,36 @@ def data(tmp_path: Path) -> C4FilesConfig:
     return write_corpus(tmp_path, documents=200, words=10)
 
 
-def tokens_of(cache: TokenCache, split: str = "train") -> np.ndarray:
+def read_tokens(cache: TokenCache, split: str = "train") -> np.ndarray:
     whole = getattr(cache, split)
     return whole.read(0, whole.num_tokens)
 
 
-def test_the_rows_are_those_of_the_stream_and_the_validation_text_stays_one(data: C4FilesConfig) -> None:
+def test_training_split_is_packed_and_validation_stays_a_stream(data: C4FilesConfig) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     assert packed.eos_id is not None
-    text = np.concatenate([[packed.eos_id], tokens_of(stream)]).astype(np.uint16)
+    text = np.concatenate([[packed.eos_id], read_tokens(stream)]).astype(np.uint16)
     expected = pack(text, begin=packed.eos_id, longest=50, row_tokens=9)[0]
-    assert tokens_of(packed).reshape(-1, 9).tolist() == expected.tolist()
-    assert tokens_of(packed, "validation").tolist() == tokens_of(stream, "validation").tolist()
+    assert read_tokens(packed).reshape(-1, 9).tolist() == expected.tolist()
+    assert read_tokens(packed, "validation").tolist() == read_tokens(stream, "validation").tolist()
     assert packed.validation.text_bytes == stream.validation.text_bytes
     assert run(data, **PACKED).identity == packed.identity
 
 
-def test_a_target_counts_what_the_rows_hold_and_is_extended_behind_them(data: C4FilesConfig) -> None:
+def test_target_counts_packed_tokens_and_extension_appends_rows(data: C4FilesConfig) -> None:
     short = run(data, **PACKED, train_tokens=500)
-    had = tokens_of(short).tolist()
-    assert len(had) >= 500 and not short.train.complete
+    prefix = read_tokens(short).tolist()
+    assert len(prefix) >= 500 and not short.train.complete
     longer = run(data, **PACKED, train_tokens=900)
-    assert longer.train.num_tokens >= 900 and tokens_of(longer)[: len(had)].tolist() == had
-    assert longer.ancestors == {short.identity: len(had)}
+    assert longer.train.num_tokens >= 900 and read_tokens(longer)[: len(prefix)].tolist() == prefix
+    assert longer.ancestors == {short.identity: len(prefix)}
 
 
-def test_rows_and_a_stream_are_not_taken_for_each_other(data: C4FilesConfig) -> None:
+def test_packed_and_unpacked_caches_are_not_interchangeable(data: C4FilesConfig) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     for cache, other, message in (
-        (packed, data, "rows.longest_document: 50 in the cache, None asked for"),
-        (stream, replace(data, **PACKED), "rows.longest_document: None in the cache, 50 asked for"),
+        (packed, data, "rows.longest_document: 50 in the cache, None requested"),
+        (stream, replace(data, **PACKED), "rows.longest_document: None in the cache, 50 requested"),
     ):
         with pytest.raises(DataError, match=message):
             check_cache(cache, other, vocab_size=VOCAB_SIZE)
@@ -69,21 +69,21 @@ def test_rows_and_a_stream_are_not_taken_for_each_other(data: C4FilesConfig) -> 
 def test_text_as_token_files_gives_the_same_rows(data: C4FilesConfig, tmp_path: Path) -> None:
     packed, stream = run(data, **PACKED), run(data, cache_dir=f"{data.cache_dir}-stream")
     for split, name in (("train", "train_000001"), ("validation", "val_000000")):
-        write_token_file(tmp_path / f"fineweb_{name}.bin", np.append(stream.eos_id, tokens_of(stream, split)[:-1]))
-    words = [f"data.files={tmp_path}", f"data.document_begin={stream.eos_id}", f"model.vocab_size={VOCAB_SIZE}"]
-    words += ["data.longest_document=50", "data.train_tokens=1000000", f"data.cache_dir={tmp_path}/of-files"]
-    config = compose_config(["model=tiny", "data=fineweb10b", *words])
+        write_token_file(tmp_path / f"fineweb_{name}.bin", np.append(stream.eos_id, read_tokens(stream, split)[:-1]))
+    overrides = [f"data.files={tmp_path}", f"data.document_begin={stream.eos_id}", f"model.vocab_size={VOCAB_SIZE}"]
+    overrides += ["data.longest_document=50", "data.train_tokens=1000000", f"data.cache_dir={tmp_path}/of-files"]
+    config = compose_config(["model=tiny", "data=fineweb10b", *overrides])
     cache = prepare(config.data, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=None, progress=False)
-    assert tokens_of(cache).tolist() == tokens_of(packed).tolist()
+    assert read_tokens(cache).tolist() == read_tokens(packed).tolist()
 
 
-def test_the_folder_of_rows_says_how_long_they_are(data: C4FilesConfig) -> None:
-    words = ["model=tiny", f"data.cache_dir={run(data, **PACKED).path}"]
-    config = compose_config(words)
+def test_cache_dir_sets_the_row_length(data: C4FilesConfig) -> None:
+    overrides = ["model=tiny", f"data.cache_dir={run(data, **PACKED).path}"]
+    config = compose_config(overrides)
     assert (config.data.longest_document, config.model.context_length) == (50, 8)
-    assert compose_config([*words, *words_of_cache(words)], follows_cache=False) == config
-    words = ["model=tiny", f"data.cache_dir={run(data, cache_dir=f'{data.cache_dir}-stream').path}"]
-    config = compose_config(words)
+    assert compose_config([*overrides, *words_of_cache(overrides)], follows_cache=False) == config
+    overrides = ["model=tiny", f"data.cache_dir={run(data, cache_dir=f'{data.cache_dir}-stream').path}"]
+    config = compose_config(overrides)
     assert (config.data.longest_document, config.model.context_length) == (None, 256)
 
 

@@ -1,4 +1,4 @@
-"""Preparation: the tokens are the documents', the same for any number of processes; reused, extended or refused."""
+"""Preparation gives the documents' tokens for any process count, and reuses, extends or rejects existing caches."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4Config, C4FilesConfig, MarkovConfig
 from llama_c4.data.cache import MANIFEST, TokenCache
 from llama_c4.data.preparation import text as text_preparation
+from llama_c4.data.preparation import text_split
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources.markov import MarkovChain
 from llama_c4.data.tokenization import encode_pool
@@ -42,7 +43,7 @@ def data(tmp_path: Path) -> C4FilesConfig:
     return write_corpus(tmp_path)
 
 
-def tokens_of(cache: TokenCache, split: str = "train") -> np.ndarray:
+def read_tokens(cache: TokenCache, split: str = "train") -> np.ndarray:
     whole = getattr(cache, split)
     return whole.read(0, whole.num_tokens)
 
@@ -51,33 +52,35 @@ def ids(text: str) -> list[int]:
     return tokenizer().encoder.encode([text.encode()])[0].tolist()[:-1]
 
 
-def test_every_document_is_there_once_with_one_eos_and_validation_in_order(data: C4FilesConfig) -> None:
+def test_each_document_appears_once_and_validation_keeps_file_order(data: C4FilesConfig) -> None:
     cache = run(data)
-    train = documents_of(tokens_of(cache), cache.eos_id or 0)
+    train = documents_of(read_tokens(cache), cache.eos_id or 0)
     assert Counter(map(tuple, train)) == Counter(tuple(ids(text(seed))) for seed in range(60))
     assert train != [ids(text(seed)) for seed in range(60)]
-    assert documents_of(tokens_of(cache, "validation"), cache.eos_id or 0) == [ids(text(s)) for s in range(1000, 1005)]
+    assert documents_of(read_tokens(cache, "validation"), cache.eos_id or 0) == [
+        ids(text(s)) for s in range(1000, 1005)
+    ]
 
 
-def test_there_is_a_process_for_each_core_that_the_container_has(
+def test_process_count_follows_the_cgroup_cpu_limit(
     data: C4FilesConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     show_groups(tmp_path, monkeypatch, {"cgroup2/cpu.max": "300000 100000"})
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
-    asked, build = list[int](), text_preparation.build_encoder
+    process_counts, build = list[int](), text_preparation.build_encoder
 
     def counted(tokenizer: Tokenizer, *, processes: int) -> AbstractContextManager[Encoder]:
-        asked.append(processes)
+        process_counts.append(processes)
         return build(tokenizer, processes=1)
 
     monkeypatch.setattr(text_preparation, "build_encoder", counted)
     run(data, prepare_processes=None)
-    assert asked == [3]
+    assert process_counts == [3]
 
 
-def test_without_a_buffer_the_documents_stand_in_file_order(data: C4FilesConfig) -> None:
+def test_zero_shuffle_buffer_keeps_file_order(data: C4FilesConfig) -> None:
     cache = run(data, shuffle_documents=0)
-    assert documents_of(tokens_of(cache), cache.eos_id or 0) == [ids(text(seed)) for seed in range(60)]
+    assert documents_of(read_tokens(cache), cache.eos_id or 0) == [ids(text(seed)) for seed in range(60)]
 
 
 def test_the_manifest_counts_documents_tokens_and_bytes(data: C4FilesConfig) -> None:
@@ -95,13 +98,13 @@ def test_the_manifest_counts_documents_tokens_and_bytes(data: C4FilesConfig) -> 
     ]
 
 
-def test_empty_documents_and_bad_rows_are_counted_where_they_stand(tmp_path: Path) -> None:
+def test_empty_documents_are_kept_and_bad_rows_counted_per_file(tmp_path: Path) -> None:
     data = write_corpus(tmp_path)
     name = "c4-train.00002-of-01024.json.gz"
     rows = ["", b'{"text": null}', b"{", b'{"url": "x"}', rb'{"text": "\ud83d"}', b'{"text": "\xff"}', "  ", EOS]
     write_rows(tmp_path / "en" / name, rows)
     cache = run(data, shuffle_documents=0, max_skipped=0.7)
-    last = documents_of(tokens_of(cache), cache.eos_id or 0)[60:]
+    last = documents_of(read_tokens(cache), cache.eos_id or 0)[60:]
     assert last == [[], ids("  "), ids(EOS)]
     kinds = ["null_text", "not_json", "missing_text", "lone_surrogate", "not_utf8"]
     assert cache.manifest["splits"]["train"]["skipped"] == {name: dict.fromkeys(kinds, 1)}
@@ -116,24 +119,24 @@ def test_the_bytes_do_not_depend_on_the_number_of_processes(
     assert shard_bytes(caches[0]) == shard_bytes(caches[1])
 
 
-def test_the_identity_changes_with_tokenizer_shuffle_and_files_and_not_with_the_place(tmp_path: Path) -> None:
+def test_identity_depends_on_content_and_settings_but_not_location(tmp_path: Path) -> None:
     data = write_corpus(tmp_path / "a")
     same, more = write_corpus(tmp_path / "b"), write_corpus(tmp_path / "c", documents=61)
     other = tmp_path / "other.json"
     other.write_bytes(train_tokenizer([text(s) for s in range(9, 60)], vocab_size=VOCAB_SIZE, eos_token=EOS).data)
-    one = run(data).identity
-    assert run(same).identity == one
+    identity = run(data).identity
+    assert run(same).identity == identity
     others = {
         run(more).identity,
         run(same, cache_dir=f"{tmp_path}/1", shuffle_seed=1).identity,
         run(same, cache_dir=f"{tmp_path}/2", tokenizer=str(other)).identity,
         run(same, cache_dir=f"{tmp_path}/3", shard_tokens=501).identity,
     }
-    assert one not in others
+    assert identity not in others
     assert len(others) == 4
 
 
-def test_a_matching_cache_is_reused_without_a_process_or_a_write(
+def test_matching_cache_is_reused_without_workers_or_writes(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = run(data)
@@ -144,12 +147,12 @@ def test_a_matching_cache_is_reused_without_a_process_or_a_write(
     assert {path: path.stat().st_mtime_ns for path in [again.path, *again.path.iterdir()]} == before
 
 
-def test_a_kill_right_before_the_places_are_noted_leaves_them_to_the_next_start(data: C4FilesConfig) -> None:
+def test_missing_source_locations_are_written_by_the_next_prepare(data: C4FilesConfig) -> None:
     cache = run(data)
-    places = cache.path / "places.json"
-    noted = places.read_bytes()
-    places.unlink()
-    assert run(data).identity == cache.identity and places.read_bytes() == noted
+    locations_file = cache.path / "places.json"
+    content = locations_file.read_bytes()
+    locations_file.unlink()
+    assert run(data).identity == cache.identity and locations_file.read_bytes() == content
 
 
 def test_one_process_needs_no_pool(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,7 +165,7 @@ def test_reuse_hashes_every_shard(data: C4FilesConfig) -> None:
     content = bytearray(shard.read_bytes())
     content[100] ^= 1
     shard.write_bytes(content)
-    with pytest.raises(DataError, match=f"{shard.name}: sha256"):
+    with pytest.raises(DataError, match=f"{shard.name}: .*sha256"):
         run(data)
 
 
@@ -172,27 +175,25 @@ def test_verification_builds_nothing(data: C4FilesConfig) -> None:
             data, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=None, verify=True, progress=False
         )
 
-    with pytest.raises(DataError, match="no token cache there; make it with `llama-c4 prepare"):
+    with pytest.raises(DataError, match=r"no token cache.*`llama-c4 prepare"):
         verify()
     assert not Path(data.cache_dir + ".partial").exists()
     assert run(data).identity == verify().identity
 
 
-def test_a_target_ends_with_the_document_that_it_falls_in(data: C4FilesConfig) -> None:
+def test_split_ends_with_the_document_that_reaches_the_target(data: C4FilesConfig) -> None:
     cache = run(data, train_tokens=1200, validation_tokens=100)
     whole = run(data, cache_dir=f"{data.cache_dir}-whole")
     assert 1200 <= cache.train.num_tokens < 1200 + max(len(ids(text(seed))) for seed in range(60)) + 1
-    assert np.array_equal(tokens_of(cache), tokens_of(whole)[: cache.train.num_tokens])
-    assert tokens_of(cache)[-1] == cache.eos_id
+    assert np.array_equal(read_tokens(cache), read_tokens(whole)[: cache.train.num_tokens])
+    assert read_tokens(cache)[-1] == cache.eos_id
     assert not cache.train.complete
     assert not cache.manifest["validation_complete"]
     assert run(data).train.complete  # which extends it
 
 
 @pytest.mark.parametrize("steps", [(1200, None), (300, 700, 1500, None), (1000, 1001, 1900), (4000, None)])
-def test_an_extended_cache_has_the_bytes_of_one_prepared_at_once(
-    data: C4FilesConfig, steps: tuple[int | None, ...]
-) -> None:
+def test_extended_cache_matches_a_cache_prepared_at_once(data: C4FilesConfig, steps: tuple[int | None, ...]) -> None:
     earlier: list[TokenCache] = []
     for target in steps:
         earlier.append(run(data, train_tokens=target))
@@ -200,22 +201,22 @@ def test_an_extended_cache_has_the_bytes_of_one_prepared_at_once(
     extended = earlier[-1]
     assert shard_bytes(extended) == shard_bytes(once)
     assert extended.manifest["splits"] == once.manifest["splits"]
-    for cache in earlier[:-1]:  # a reader of the shorter cache goes on undisturbed
+    for cache in earlier[:-1]:  # readers of the shorter cache are unaffected
         cache.verify()
-        assert np.array_equal(tokens_of(cache), tokens_of(once)[: cache.train.num_tokens])
+        assert np.array_equal(read_tokens(cache), read_tokens(once)[: cache.train.num_tokens])
         if cache.identity != extended.identity:
             assert extended.ancestors[cache.identity] == cache.train.num_tokens
 
 
 @pytest.mark.parametrize("first_limit", [1000, math.inf])
-def test_a_cache_keeps_the_bound_of_its_shuffle_when_it_is_extended(
+def test_extension_keeps_the_shuffle_byte_limit(
     data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch, first_limit: float
 ) -> None:
-    """One that was made without a bound, as older ones were, goes on without."""
-    monkeypatch.setattr(text_preparation, "SHUFFLE_BYTES", first_limit)
+    """A cache that was prepared without a limit, as older caches were, is extended without one."""
+    monkeypatch.setattr(text_split, "SHUFFLE_BYTES", first_limit)
     once = run(data, cache_dir=f"{data.cache_dir}-once")
     short = run(data, train_tokens=1200)
-    monkeypatch.setattr(text_preparation, "SHUFFLE_BYTES", 900)
+    monkeypatch.setattr(text_split, "SHUFFLE_BYTES", 900)
     extended = run(data)
     assert shard_bytes(extended) == shard_bytes(once)
     assert extended.manifest["splits"] == once.manifest["splits"]
@@ -223,20 +224,20 @@ def test_a_cache_keeps_the_bound_of_its_shuffle_when_it_is_extended(
     assert once.manifest["splits"]["train"].get("shuffle_bytes", math.inf) == first_limit
 
 
-def test_a_cache_that_holds_more_than_is_asked_for_is_left_as_it_is(data: C4FilesConfig) -> None:
+def test_larger_cache_is_left_unchanged(data: C4FilesConfig) -> None:
     assert run(data, train_tokens=1500).identity == run(data, train_tokens=400, validation_tokens=3).identity
 
 
 @pytest.mark.parametrize(
     ("changes", "difference"),
     [
-        ({"shuffle_seed": 7}, "shuffle.seed: 42 in the cache, 7 asked for"),
-        ({"shuffle_documents": 0}, "shuffle.documents: 20 in the cache, 0 asked for"),
-        ({"shard_tokens": 600}, "shard_tokens: 500 in the cache, 600 asked for"),
-        ({"eos_token": "<s>"}, "tokenizer.eos_token: </s> in the cache, <s> asked for"),
+        ({"shuffle_seed": 7}, "shuffle.seed: 42 in the cache, 7 requested"),
+        ({"shuffle_documents": 0}, "shuffle.documents: 20 in the cache, 0 requested"),
+        ({"shard_tokens": 600}, "shard_tokens: 500 in the cache, 600 requested"),
+        ({"eos_token": "<s>"}, "tokenizer.eos_token: </s> in the cache, <s> requested"),
     ],
 )
-def test_a_cache_of_other_settings_is_refused_with_the_differences(
+def test_cache_with_different_settings_is_rejected(
     data: C4FilesConfig, changes: dict[str, Any], difference: str
 ) -> None:
     run(data)
@@ -244,7 +245,7 @@ def test_a_cache_of_other_settings_is_refused_with_the_differences(
         run(data, **changes)
 
 
-def test_a_tokenizer_of_the_same_size_and_other_content_is_refused(data: C4FilesConfig) -> None:
+def test_different_tokenizer_of_equal_size_is_rejected(data: C4FilesConfig) -> None:
     run(data)
     other = train_tokenizer([text(seed) for seed in range(9, 60)], vocab_size=VOCAB_SIZE, eos_token=EOS)
     Path(data.tokenizer).write_bytes(other.data)
@@ -255,14 +256,14 @@ def test_a_tokenizer_of_the_same_size_and_other_content_is_refused(data: C4Files
         run(data)
 
 
-def test_another_vocabulary_of_the_model_is_refused(data: C4FilesConfig) -> None:
+def test_different_vocab_size_is_rejected(data: C4FilesConfig) -> None:
     for _ in range(2):  # before there is a cache, and with one
-        with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 in the cache, 400 asked for"):
+        with pytest.raises(DataError, match=r"320.*model\.vocab_size=|vocab_size: 320 in the cache, 400 requested"):
             prepare(data, vocab_size=400, context_length=8, train_tokens_needed=None, progress=False)
         run(data)
 
 
-def test_more_files_extend_a_cache_of_a_part_and_are_refused_for_one_of_the_whole(tmp_path: Path) -> None:
+def test_new_files_extend_a_partial_cache_but_not_a_complete_cache(tmp_path: Path) -> None:
     data = write_corpus(tmp_path)
     part, whole = run(data, train_tokens=400), run(data, cache_dir=f"{tmp_path}/whole")
     write_rows(tmp_path / "en" / "c4-train.00002-of-01024.json.gz", [text(99)])
@@ -271,7 +272,7 @@ def test_more_files_extend_a_cache_of_a_part_and_are_refused_for_one_of_the_whol
         run(data, cache_dir=str(whole.path))
 
 
-def test_a_corpus_that_changed_is_found_out_when_a_cache_is_extended(tmp_path: Path) -> None:
+def test_changed_corpus_is_detected_on_extension(tmp_path: Path) -> None:
     data = write_corpus(tmp_path, files=1)
     run(data, train_tokens=1200)  # which ends inside the file
     first = tmp_path / "en" / "c4-train.00000-of-01024.json.gz"
@@ -280,36 +281,36 @@ def test_a_corpus_that_changed_is_found_out_when_a_cache_is_extended(tmp_path: P
         write_rows(first, [text(seed + n) for n in range(60)])
         content = first.read_bytes()
         if len(content) <= size:
-            first.write_bytes(content + b"\0" * (size - len(content)))  # zero padding is legal behind a gzip member
+            first.write_bytes(content + b"\0" * (size - len(content)))  # zero padding is legal after a gzip member
             break
-    with pytest.raises(DataError, match="train: the corpus is not the one that the cache was made of"):
+    with pytest.raises(DataError, match="train: the corpus has changed"):
         run(data)
 
 
-def test_an_altered_copy_of_the_tokenizer_is_found_out(data: C4FilesConfig) -> None:
+def test_modified_cached_tokenizer_is_detected(data: C4FilesConfig) -> None:
     cache = run(data)
     (cache.path / "tokenizer.json").write_bytes(tokenizer().data + b" ")
-    with pytest.raises(DataError, match=r"cache/tokenizer.json: sha256 .* where the manifest says"):
+    with pytest.raises(DataError, match=r"cache/tokenizer.json: .*sha256 [0-9a-f]{64}.* [0-9a-f]{64}"):
         run(data)
 
 
 @pytest.mark.parametrize("rows", [[b""], [b'{"text": null}', b"7"]])
-def test_a_corpus_without_a_document_is_refused(tmp_path: Path, rows: list[bytes]) -> None:
+def test_empty_corpus_is_rejected(tmp_path: Path, rows: list[bytes]) -> None:
     data = write_corpus(tmp_path, files=1)
     write_rows(tmp_path / "en" / "c4-train.00000-of-01024.json.gz", rows)
-    with pytest.raises(DataError, match=r"data.files=.*: no document with a text in the train split"):
+    with pytest.raises(DataError, match=r"data.files=.*: .*train split .*no document"):
         run(data, max_skipped=1.0)
     assert not Path(data.cache_dir).exists()
 
 
-def test_a_preparation_that_never_began_leaves_nothing_behind(data: C4FilesConfig) -> None:
+def test_early_failure_leaves_no_working_folder(data: C4FilesConfig) -> None:
     with pytest.raises(DataError, match="cannot be read"):
         run(data, tokenizer="/none/tokenizer.json")
     assert not Path(data.cache_dir + ".partial").exists()
 
 
-def test_a_cache_without_one_block_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"hold no block of model.context_length=100000 targets"):
+def test_cache_smaller_than_one_block_is_rejected(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"too few .*model.context_length=100000"):
         prepare(
             write_corpus(tmp_path),
             vocab_size=VOCAB_SIZE,
@@ -319,16 +320,16 @@ def test_a_cache_without_one_block_is_refused(tmp_path: Path) -> None:
         )
 
 
-def test_a_folder_that_is_no_cache_is_never_overwritten(data: C4FilesConfig) -> None:
+def test_unrelated_folder_is_never_overwritten(data: C4FilesConfig) -> None:
     Path(data.cache_dir).mkdir()
     (Path(data.cache_dir) / "precious").touch()
-    with pytest.raises(DataError, match="is no token cache; name another folder"):
+    with pytest.raises(DataError, match="not a token cache"):
         run(data)
     (Path(data.cache_dir) / "precious").unlink()
     assert run(data).train.num_documents == 60
 
 
-def test_a_budget_decides_for_the_hub_and_not_for_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_budget_limits_a_hub_corpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import datasets
 
     data = write_corpus(tmp_path)
@@ -339,14 +340,14 @@ def test_a_budget_decides_for_the_hub_and_not_for_files(tmp_path: Path, monkeypa
     cache = prepare(hub, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=900, progress=False)
     assert 900 <= cache.train.num_tokens < 1200
     assert cache.manifest["source"]["revision"] == "0" * 40
-    with pytest.raises(DataError, match="say how many to prepare"):
+    with pytest.raises(DataError, match=r"data\.train_tokens=null"):
         prepare(hub, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=None, progress=False)
-    with pytest.raises(DataError, match=r"source\.revision: 0{40} in the cache, 1{40} asked for"):
+    with pytest.raises(DataError, match=r"source\.revision: 0{40} in the cache, 1{40} requested"):
         other = replace(hub, revision="1" * 40)
         prepare(other, vocab_size=VOCAB_SIZE, context_length=8, train_tokens_needed=900, progress=False)
 
 
-def test_a_tokenizer_can_be_trained_on_the_training_text_alone(data: C4FilesConfig) -> None:
+def test_tokenizer_is_trained_only_on_the_training_split(data: C4FilesConfig) -> None:
     cache = run(data, tokenizer="train")
     expected = train_tokenizer([text(seed) for seed in range(60)], vocab_size=VOCAB_SIZE, eos_token=EOS)
     assert cache.manifest["tokenizer"]["fingerprint"] == expected.fingerprint
@@ -374,22 +375,22 @@ def markov(tmp_path: Path, train_tokens: int = 2500) -> MarkovConfig:
     )
 
 
-def test_a_synthetic_cache_holds_the_chain_and_its_floor(tmp_path: Path) -> None:
+def test_markov_cache_stores_the_tokens_and_entropy(tmp_path: Path) -> None:
     chain = MarkovChain(vocab_size=64, successors=4, seed=5)
     cache = prepare(markov(tmp_path), vocab_size=64, context_length=8, train_tokens_needed=9, progress=False)
-    assert np.array_equal(tokens_of(cache), np.concatenate(list(chain.tokens("train", 2500))))
-    assert np.array_equal(tokens_of(cache, "validation"), np.concatenate(list(chain.tokens("validation", 700))))
+    assert np.array_equal(read_tokens(cache), np.concatenate(list(chain.tokens("train", 2500))))
+    assert np.array_equal(read_tokens(cache, "validation"), np.concatenate(list(chain.tokens("validation", 700))))
     assert (cache.entropy_floor, cache.entropy_std) == (chain.entropy_rate, chain.entropy_std)
     assert (cache.eos_id, cache.train.text_bytes, cache.train.complete) == (None, None, True)
 
 
-def test_a_synthetic_corpus_of_another_length_is_another_corpus(tmp_path: Path) -> None:
+def test_markov_cache_of_a_different_length_is_rejected(tmp_path: Path) -> None:
     prepare(markov(tmp_path), vocab_size=64, context_length=8, train_tokens_needed=9, progress=False)
-    with pytest.raises(DataError, match=r"source\.train_tokens: 2500 in the cache, 3000 asked for"):
+    with pytest.raises(DataError, match=r"source\.train_tokens: 2500 in the cache, 3000 requested"):
         prepare(markov(tmp_path, 3000), vocab_size=64, context_length=8, train_tokens_needed=9, progress=False)
 
 
-def test_a_cache_is_two_bytes_a_token_and_little_more(data: C4FilesConfig) -> None:
+def test_cache_has_two_bytes_per_token_plus_metadata(data: C4FilesConfig) -> None:
     cache = run(data)
     tokens = cache.train.num_tokens + cache.validation.num_tokens
     assert sum(map(len, shard_bytes(cache).values())) == 2 * tokens

@@ -1,4 +1,4 @@
-"""An interrupted preparation: never taken for complete, no process left, and the same bytes in the end."""
+"""An interrupted preparation never looks complete, leaves no process, and resumes to identical bytes."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ def data(tmp_path: Path) -> C4FilesConfig:
 
 
 class Stopped(Exception):
-    """Ends a preparation from the inside."""
+    """Interrupts a preparation from within."""
 
 
 def stop_before_shard(number: int, monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
-    """Let the preparation fail when it closes its n-th full shard from now on."""
+    """Make the preparation fail after it has closed `number` more shards."""
     true_close, left = shards._OpenShard.close, [number]
 
     def close(self: Any, name: str) -> dict[str, Any]:
@@ -59,14 +59,14 @@ def expected_bytes(data: C4FilesConfig) -> dict[str, bytes]:
     return shard_bytes(run(data, cache_dir=f"{data.cache_dir}-uninterrupted"))
 
 
-def test_a_preparation_stopped_at_any_shard_continues_behind_the_last_complete_one(data: C4FilesConfig) -> None:
+def test_preparation_resumes_from_any_shard(data: C4FilesConfig) -> None:
     expected = expected_bytes(data)
     for number in range(len(expected)):
         with pytest.MonkeyPatch.context() as patch:
             stop_before_shard(number, patch, Stopped())
             with pytest.raises(Stopped):
                 run(data)
-        with pytest.raises(DataError, match="its preparation is incomplete"):
+        with pytest.raises(DataError, match="incomplete"):
             TokenCache.open(data.cache_dir)
         kept = {p.name: p.stat().st_mtime_ns for p in partial_path(Path(data.cache_dir)).glob("*.bin")}
         assert len(kept) == number
@@ -76,7 +76,7 @@ def test_a_preparation_stopped_at_any_shard_continues_behind_the_last_complete_o
         cache.path.rename(f"{data.cache_dir}-{number}")
 
 
-def test_an_extension_stopped_anywhere_leaves_the_old_cache_and_continues(data: C4FilesConfig) -> None:
+def test_interrupted_extension_keeps_the_old_cache_and_resumes(data: C4FilesConfig) -> None:
     expected = expected_bytes(data)
     old = run(data, train_tokens=1100)
     for number in range(3):
@@ -89,9 +89,7 @@ def test_an_extension_stopped_anywhere_leaves_the_old_cache_and_continues(data: 
     assert not partial_path(Path(data.cache_dir)).exists()
 
 
-def test_other_settings_start_anew_and_take_nothing_of_the_interrupted_work(
-    data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_different_settings_discard_interrupted_work(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
         with pytest.raises(Stopped):
@@ -100,9 +98,7 @@ def test_other_settings_start_anew_and_take_nothing_of_the_interrupted_work(
     assert shard_bytes(cache) == shard_bytes(run(data, shuffle_seed=7, cache_dir=f"{data.cache_dir}-fresh"))
 
 
-def test_a_damaged_shard_of_the_interrupted_work_is_found_out(
-    data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_corrupt_shard_in_the_working_folder_is_detected(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
         with pytest.raises(Stopped):
@@ -113,7 +109,7 @@ def test_a_damaged_shard_of_the_interrupted_work_is_found_out(
 
 
 @pytest.mark.parametrize("damage", ["truncated", "flipped"])
-def test_a_damaged_archive_leaves_no_cache_and_after_its_repair_the_work_continues(
+def test_preparation_resumes_after_a_corrupt_archive_is_repaired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
 ) -> None:
     monkeypatch.setattr(encode_pool, "BATCH_DOCUMENTS", 4)
@@ -137,17 +133,15 @@ def test_a_damaged_archive_leaves_no_cache_and_after_its_repair_the_work_continu
     assert shard_bytes(run(data)) == expected
 
 
-def test_a_hub_that_stays_away_leaves_no_cache_and_later_the_work_continues(
-    data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_preparation_resumes_after_a_hub_outage(data: C4FilesConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     shared = {key: value for key, value in vars(data).items() if key not in ("name", "files", "validation_files")}
     pinned = C4Config(name="c4", dataset="allenai/c4", dataset_config="en", revision="0" * 40, **shared)
-    fault: list[Exception] = []
+    pending_errors: list[Exception] = []
 
     def rows(*_: Any, split: str, **__: Any) -> Iterator[dict[str, str]]:
         for seed in range(60):
-            if split == "train" and seed == 50 and fault:
-                raise fault[0]
+            if split == "train" and seed == 50 and pending_errors:
+                raise pending_errors[0]
             yield {"text": text(seed)}
 
     def prepared(folder: str) -> TokenCache:
@@ -159,18 +153,18 @@ def test_a_hub_that_stays_away_leaves_no_cache_and_later_the_work_continues(
     monkeypatch.setattr(hub, "READ_DELAYS_SECONDS", (0.0,))
     expected = shard_bytes(prepared(f"{data.cache_dir}-uninterrupted"))
     for error in (FileNotFoundError("403"), TimeoutError("timed out")):
-        fault[:] = [error]
-        with pytest.raises(DataError, match=r"broke off after row 50 .* run the same command again"):
+        pending_errors[:] = [error]
+        with pytest.raises(DataError, match=r"row 50 .* same command"):
             prepared(data.cache_dir)
         assert not Path(data.cache_dir).exists()
     kept = {p.name: p.stat().st_mtime_ns for p in partial_path(Path(data.cache_dir)).glob("train-*.bin")}
-    fault.clear()
+    pending_errors.clear()
     cache = prepared(data.cache_dir)
     assert shard_bytes(cache) == expected
     assert kept and all((cache.path / name).stat().st_mtime_ns == written for name, written in kept.items())
 
 
-def test_rows_of_an_archive_that_was_replaced_are_not_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shards_from_a_replaced_archive_are_discarded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_corpus(tmp_path, files=1)
     with monkeypatch.context() as patch:
         stop_before_shard(3, patch, Stopped())
@@ -199,7 +193,7 @@ def test_a_full_disk_is_a_clear_error_and_the_file_is_closed(
     with monkeypatch.context() as patch:
         patch.setattr(shards._OpenShard, "__init__", remember)
         patch.setattr(os, "fsync", full)
-        with pytest.raises(DataError, match=r"no space left on the device; free some, .*run the same command again"):
+        with pytest.raises(DataError, match=r"no space left.*data\.cache_dir.*same command"):
             run(data)
     assert all(file.closed for file in opened)
     assert not Path(data.cache_dir).exists()
@@ -230,18 +224,18 @@ def test_one_cache_is_prepared_by_one_process_at_a_time(data: C4FilesConfig) -> 
         fcntl.flock(lock, fcntl.LOCK_EX)
         lock.write('{"pid": 4711, "host": "elsewhere"}')
         lock.flush()
-        with pytest.raises(DataError, match=r"being prepared by process 4711 on elsewhere .*; wait for it"):
+        with pytest.raises(DataError, match=r"being prepared by process 4711 on elsewhere .*data\.cache_dir"):
             run(data)
     assert run(data).train.num_documents == 60
 
 
-def test_a_lock_that_was_renamed_away_with_its_folder_is_not_the_lock(data: C4FilesConfig) -> None:
+def test_renamed_working_folder_does_not_hold_the_lock(data: C4FilesConfig) -> None:
     from llama_c4.data.preparation.partial_cache import claim_working_folder
 
     path = Path(data.cache_dir)
-    with claim_working_folder(path) as work:
-        work.path.rename(path)
-        with claim_working_folder(path) as other:  # a new folder with a lock of its own
+    with claim_working_folder(path) as working_folder:
+        working_folder.path.rename(path)
+        with claim_working_folder(path) as other:  # a new folder with a new lock
             assert other.path.exists()
 
 
@@ -256,10 +250,10 @@ with exit_on_sigterm(owns_process=True):
 """
 
 
-# A shell starts its background jobs with SIGINT ignored, and what a test runner has is inherited.
+# A shell starts its background jobs with SIGINT ignored, and subprocesses inherit that from the test runner.
 UNTIL_A_SIGNAL = """
 import signal, sys, time
-from llama_c4.data import shards
+from llama_c4.data.preparation import shards
 signal.signal(signal.SIGINT, signal.default_int_handler)
 true_close, left = shards._OpenShard.close, int(sys.argv[2])
 def close(shard, name):
@@ -275,7 +269,7 @@ shards._OpenShard.close = close
 
 
 def start(data: C4FilesConfig, *, after_shards: int) -> subprocess.Popen[str]:
-    """The preparation in a process of its own, two processes beneath it; it waits for a signal after so many shards."""
+    """Start a preparation subprocess with two workers, which waits for a signal after `after_shards` shards."""
     settings = json.dumps({**asdict(data), "prepare_processes": 2})
     command = [sys.executable, "-c", UNTIL_A_SIGNAL + SCRIPT, settings, str(after_shards)]
     process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
@@ -286,7 +280,7 @@ def start(data: C4FilesConfig, *, after_shards: int) -> subprocess.Popen[str]:
 
 @pytest.fixture(scope="module")
 def large(tmp_path_factory: pytest.TempPathFactory) -> tuple[C4FilesConfig, dict[str, bytes]]:
-    """A corpus that takes some batches, and the bytes of its cache."""
+    """A corpus of several batches, and the bytes of its cache."""
     data = replace(write_corpus(tmp_path_factory.mktemp("large"), documents=2000, words=200), shard_tokens=50_000)
     return data, expected_bytes(data)
 
@@ -300,7 +294,7 @@ def large(tmp_path_factory: pytest.TempPathFactory) -> tuple[C4FilesConfig, dict
         (signal.SIGKILL, 0, -signal.SIGKILL),
     ],
 )
-def test_a_signal_leaves_the_partial_folder_and_no_process_and_the_next_run_ends_in_the_same_bytes(
+def test_signal_stops_all_workers_and_preparation_resumes_identically(
     large: tuple[C4FilesConfig, dict[str, bytes]], tmp_path: Path, number: int, after_shards: int, status: int
 ) -> None:
     data = replace(large[0], cache_dir=str(tmp_path / "cache"))
@@ -328,7 +322,7 @@ def test_a_second_sigterm_does_no_harm(large: tuple[C4FilesConfig, dict[str, byt
     assert process.returncode == 75
 
 
-def test_the_callers_handler_of_sigterm_is_put_back(data: C4FilesConfig) -> None:
+def test_sigterm_handler_is_restored(data: C4FilesConfig) -> None:
     before = signal.getsignal(signal.SIGTERM)
     run(data)
     assert signal.getsignal(signal.SIGTERM) is before

@@ -1,4 +1,4 @@
-"""The memory of a preparation does not grow with its corpus, nor much with one huge document."""
+"""Preparation memory does not grow with the corpus, and stays bounded for a huge document."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PEAK = (
     SCRIPT
     + """
 import re, resource
-# What getrusage tells of a process itself begins with the peak of the one that started it.
+# getrusage(RUSAGE_SELF) inherits the parent's peak, so read VmHWM instead.
 own = int(re.search(r"VmHWM:\\s+(\\d+)", open("/proc/self/status").read())[1])
 print(own / 1024, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024)
 """
@@ -26,15 +26,15 @@ print(own / 1024, resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss / 1024)
 
 
 def peak_megabytes(data: C4FilesConfig) -> tuple[float, float]:
-    """Peak resident memory of a preparation with two processes: its own, and that of the larger one of them."""
+    """Measure the peak resident memory of the main process and of the larger of its two workers."""
     command = [sys.executable, "-c", PEAK, json.dumps({**asdict(data), "prepare_processes": 2})]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    own, children = map(float, done.stdout.splitlines()[-1].split())
-    return own, children
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    parent, children = map(float, result.stdout.splitlines()[-1].split())
+    return parent, children
 
 
 def corpus(folder: Path, files: int) -> C4FilesConfig:
-    """So many files of 3 MB of different documents."""
+    """Write `files` files, each with 3 MB of distinct documents."""
     data = write_corpus(folder)
     base = [text(seed, words=400) for seed in range(100)]
     for number in range(files):
@@ -56,6 +56,6 @@ def test_a_document_of_forty_megabytes_takes_a_bounded_multiple_of_its_size(tmp_
     usual = peak_megabytes(data)
     huge = (text(1, words=400) + " ") * 20_000
     write_rows(tmp_path / "en" / "c4-train.00002-of-01024.json.gz", ["before", huge[:40_000_000], "behind"])
-    own, children = peak_megabytes(replace(data, cache_dir=f"{tmp_path}/huge", shard_tokens=10_000_000))
-    assert own - usual[0] < 12 * 40
+    parent, children = peak_megabytes(replace(data, cache_dir=f"{tmp_path}/huge", shard_tokens=10_000_000))
+    assert parent - usual[0] < 12 * 40
     assert children - usual[1] < 12 * 40

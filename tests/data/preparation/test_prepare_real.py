@@ -1,4 +1,4 @@
-"""Real English C4 with a real 32,000-entry tokenizer, and the embedded corpus whole."""
+"""Prepare real English C4 with a real 32,000-entry tokenizer, and the entire embedded corpus."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ def data(shared: Path, tmp_path_factory: pytest.TempPathFactory) -> C4FilesConfi
     )
 
 
-def prepared(data: C4FilesConfig | SampleConfig, vocab_size: int = 32_000) -> TokenCache:
+def prepare_cache(data: C4FilesConfig | SampleConfig, vocab_size: int = 32_000) -> TokenCache:
     return prepare(data, vocab_size=vocab_size, context_length=1024, train_tokens_needed=None, progress=False)
 
 
 @pytest.fixture(scope="module")
 def cache(data: C4FilesConfig) -> TokenCache:
-    return prepared(data)
+    return prepare_cache(data)
 
 
-def test_the_c4_sample_has_the_tokens_that_sentencepiece_counts(cache: TokenCache) -> None:
+def test_c4_sample_token_count_matches_sentencepiece(cache: TokenCache) -> None:
     assert cache.train.num_tokens == 526_309 + 494_735 + 1_900  # one EOS for each document
     assert cache.validation.num_tokens == 43_476 + 100
     assert (cache.train.num_documents, cache.validation.num_documents) == (1_900, 100)
@@ -59,17 +59,17 @@ def test_the_c4_sample_has_the_tokens_that_sentencepiece_counts(cache: TokenCach
         assert np.count_nonzero(split.read(0, split.num_tokens) == 2) == split.num_documents
 
 
-def test_one_process_gives_the_bytes_of_two(data: C4FilesConfig, cache: TokenCache) -> None:
-    one = prepared(replace(data, prepare_processes=1, cache_dir=data.cache_dir + "-1"))
-    assert one.identity == cache.identity
+def test_one_and_two_processes_give_identical_caches(data: C4FilesConfig, cache: TokenCache) -> None:
+    serial = prepare_cache(replace(data, prepare_processes=1, cache_dir=data.cache_dir + "-1"))
+    assert serial.identity == cache.identity
 
 
 @pytest.mark.slow
-def test_the_embedded_corpus_fills_a_demonstration(tmp_path: Path, data: C4FilesConfig) -> None:
+def test_embedded_corpus_has_the_expected_size(tmp_path: Path, data: C4FilesConfig) -> None:
     shared_settings = {k: v for k, v in vars(data).items() if k not in ("name", "files", "validation_files")}
     settings = {**shared_settings, "tokenizer": "train", "shard_tokens": 524_288, "cache_dir": str(tmp_path / "sample")}
     sample = SampleConfig(name="sample", document_bytes=2000, holdout_every=20, **settings)
-    cache = prepared(sample, vocab_size=4096)
+    cache = prepare_cache(sample, vocab_size=4096)
     assert cache.train.num_documents == 7_130
     assert cache.validation.num_documents == 401
     assert 2_600_000 < cache.train.num_tokens < 2_800_000

@@ -1,7 +1,8 @@
-"""What a preparation says: lines elsewhere than on a terminal, a bar there, and nothing when told so."""
+"""Preparation progress: a bar on a terminal, lines otherwise, and only warnings when silenced."""
 
 from __future__ import annotations
 
+import logging
 import os
 import pty
 import re
@@ -17,7 +18,7 @@ from tests.processes import shown_on
 
 
 class Clock:
-    """A monotonic clock that the test turns."""
+    """A monotonic clock that the test advances."""
 
     now = 100.0
 
@@ -36,12 +37,10 @@ def lines(text: str) -> list[str]:
     return [line for line in text.splitlines() if line]
 
 
-def test_a_line_every_ten_seconds_tells_documents_tokens_rate_and_time_left(
-    clock: Clock, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_progress_line_is_printed_every_ten_seconds(clock: Clock, capsys: pytest.CaptureFixture[str]) -> None:
     with PreparationDisplay(enabled=True) as display:
         display.start("train")
-        display.update(documents=5, tokens=1_000, fraction=0.1)  # those of an earlier preparation
+        display.update(documents=5, tokens=1_000, fraction=0.1)  # tokens from an earlier attempt
         clock.now += 9
         display.update(documents=10, tokens=3_000, fraction=0.3)
         clock.now += 1
@@ -49,7 +48,7 @@ def test_a_line_every_ten_seconds_tells_documents_tokens_rate_and_time_left(
     assert lines(capsys.readouterr().err) == ["train: 20 documents  6,000 tokens  500 tokens/s  8.0 s left"]
 
 
-def test_without_an_end_in_sight_there_is_no_time_left(clock: Clock, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_total_omits_the_remaining_time(clock: Clock, capsys: pytest.CaptureFixture[str]) -> None:
     with PreparationDisplay(enabled=True) as display:
         display.start("train")
         clock.now += 4000
@@ -57,13 +56,34 @@ def test_without_an_end_in_sight_there_is_no_time_left(clock: Clock, capsys: pyt
     assert lines(capsys.readouterr().err) == ["train: 1 documents  10 tokens  0 tokens/s"]
 
 
-def test_switched_off_it_says_nothing(clock: Clock, capsys: pytest.CaptureFixture[str]) -> None:
+def test_disabled_display_prints_nothing(clock: Clock, capsys: pytest.CaptureFixture[str]) -> None:
     with PreparationDisplay(enabled=False) as display:
         display.note("a note")
         display.start("train")
         clock.now += 20
         display.update(documents=1, tokens=10, fraction=0.5)
     assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.parametrize(("level", "expected"), [(logging.WARNING, "warning: careful\n"), (logging.ERROR, "")])
+@pytest.mark.parametrize("is_terminal", ["0", "1"])
+def test_log_level_silences_progress(
+    clock: Clock,
+    capsys: pytest.CaptureFixture[str],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    level: int,
+    expected: str,
+    is_terminal: str,
+) -> None:
+    monkeypatch.setenv("TTY_COMPATIBLE", is_terminal)
+    with caplog.at_level(level, logger="llama_c4"), PreparationDisplay(enabled=True) as display:
+        display.note("a note")
+        display.start("train")
+        clock.now += 20
+        display.update(documents=1, tokens=10, fraction=0.5)
+        display.warn("careful")
+    assert capsys.readouterr() == ("", expected)
 
 
 CODE = """

@@ -19,7 +19,7 @@ def numbers(text: str) -> np.ndarray:
 
 
 def packed_one_by_one(tokens: list[int], *, begin: int, longest: int, row_tokens: int) -> list[list[int]]:
-    """The rules as they are said: a document after the other."""
+    """Pack documents one at a time, following the rules literally."""
     starts = [i for i, token in enumerate(tokens) if token == begin]
     documents = [tokens[a:b] for a, b in zip(starts, [*starts[1:], len(tokens)], strict=True)]
     rows, row = [], []
@@ -30,7 +30,7 @@ def packed_one_by_one(tokens: list[int], *, begin: int, longest: int, row_tokens
     return rows
 
 
-def test_documents_are_cut_to_their_longest_length_and_to_the_room_of_the_row() -> None:
+def test_documents_are_truncated_to_the_length_limit_and_row_space() -> None:
     rows, rest = pack(numbers(STREAM), **SHAPE)
     assert rows.tolist() == [numbers(row).tolist() for row in ROWS]
     assert numbers(STREAM)[rest:].tolist() == []
@@ -39,7 +39,7 @@ def test_documents_are_cut_to_their_longest_length_and_to_the_room_of_the_row() 
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_packing_is_that_of_one_document_after_the_other_however_the_text_comes(seed: int) -> None:
+def test_packing_matches_the_reference_for_any_chunking(seed: int) -> None:
     random = np.random.default_rng(seed)
     tokens = random.choice(10, size=500, p=[0.1] * 10).astype(np.uint16)
     shape = {"begin": BEGIN, "longest": int(random.integers(1, 15)), "row_tokens": int(random.integers(2, 40))}

@@ -1,4 +1,4 @@
-"""Local C4 files: which are taken, in what order, and what bad rows and damaged archives do."""
+"""Local C4 files: selection, order, invalid rows and corrupt archives."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from llama_c4.data.sources.documents import Reading
 from tests.data.small_corpus import write_rows
 
 
-def texts_of(*files: Path) -> tuple[list[str], Reading]:
-    """All texts of some files, and how they were read."""
+def read_texts(*files: Path) -> tuple[list[str], Reading]:
+    """Read all texts of the files, and return them with the read progress."""
     reading = Reading()
     source = C4Files(train=list(files), validation=[])
     return [document.text.decode() for document in source.documents("train", reading)], reading
@@ -33,7 +33,7 @@ def touch(folder: Path, *file_names: str) -> None:
         write_rows(folder / name, [name])
 
 
-def test_only_the_clean_english_files_of_a_folder_are_taken(tmp_path: Path) -> None:
+def test_only_clean_english_files_are_selected(tmp_path: Path) -> None:
     train, validation = "c4-train.00000-of-01024.json.gz", "c4-validation.00000-of-00008.json.gz"
     touch(tmp_path, train, validation, "c4-train.00001-of-01024.json.gz.part", "c4-en-train.00000-of-00008.json.gz")
     touch(tmp_path, "c4-train.tfrecord-00000-of-01024", "README.json.gz", "c4-train.00002-of-01024.json")
@@ -43,17 +43,15 @@ def test_only_the_clean_english_files_of_a_folder_are_taken(tmp_path: Path) -> N
     assert (names(source, "train"), names(source, "validation")) == ([train], [validation])
 
 
-def test_the_english_subfolder_of_a_whole_copy_is_taken(tmp_path: Path) -> None:
+def test_english_subfolder_is_selected_from_a_full_copy(tmp_path: Path) -> None:
     for folder in ("en", "en.noclean", "realnewslike"):
         touch(tmp_path / folder, "c4-train.00000-of-00002.json.gz", "c4-validation.00000-of-00001.json.gz")
-    texts, _ = texts_of(*find_c4_files(str(tmp_path), None)._paths["train"])
+    texts, _ = read_texts(*find_c4_files(str(tmp_path), None)._paths["train"])
     assert texts == ["c4-train.00000-of-00002.json.gz"]
     assert find_c4_files(str(tmp_path), None)._paths["train"][0].parent.name == "en"
 
 
-def test_files_are_read_by_number_whatever_the_listing_and_the_padding(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_files_are_sorted_by_shard_number(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     touch(tmp_path, *(f"c4-train.{number}-of-12.json.gz" for number in (10, 2, 1)), "c4-validation.0-of-1.json.gz")
     expected = [f"c4-train.{number}-of-12.json.gz" for number in (1, 2, 10)]
     assert names(find_c4_files(str(tmp_path), None), "train") == expected
@@ -67,9 +65,9 @@ def test_files_are_read_by_number_whatever_the_listing_and_the_padding(
     assert names(find_c4_files(str(tmp_path), None), "train") == expected
 
 
-def test_two_files_of_one_number_are_refused(tmp_path: Path) -> None:
+def test_duplicate_shard_numbers_are_rejected(tmp_path: Path) -> None:
     touch(tmp_path, "c4-train.1-of-12.json.gz", "c4-train.00001-of-01024.json.gz")
-    with pytest.raises(DataError, match="carry one number; keep one of them"):
+    with pytest.raises(DataError, match="same shard number"):
         find_c4_files(str(tmp_path), None)
 
 
@@ -82,29 +80,27 @@ def test_a_glob_never_trains_on_the_validation_files(tmp_path: Path) -> None:
     assert names(source, "validation") == ["c4-train.1-of-2.json.gz"]
 
 
-def test_a_file_that_cannot_be_read_is_told_by_name_before_any_is_read(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreadable_file_is_reported_before_reading_starts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     touch(tmp_path, "c4-train.0-of-2.json.gz", "c4-validation.0-of-1.json.gz")
     (folder := tmp_path / "c4-train.1-of-2.json.gz").mkdir()
-    with pytest.raises(DataError, match=rf"{folder}: cannot be read \(Is a directory\); make it a file"):
+    with pytest.raises(DataError, match=rf"{folder}: cannot be read \(Is a directory\).*data\.files"):
         find_c4_files(str(tmp_path), None)
 
-    def refuse(folder: Path) -> Never:
+    def deny(folder: Path) -> Never:
         raise PermissionError(errno.EACCES, "Permission denied", str(folder))
 
-    monkeypatch.setattr(Path, "iterdir", refuse)  # a test may run as root, who may read everything
+    monkeypatch.setattr(Path, "iterdir", deny)  # a test may run as root, who may read everything
     with pytest.raises(DataError, match=rf"{tmp_path}: cannot be read \(Permission denied\)"):
         find_c4_files(str(tmp_path), None)
 
 
-def test_missing_files_say_which_setting_to_change(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"data\.files=null: name the folder"):
+def test_missing_files_error_names_the_setting(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"data\.files=null: .*data\.files="):
         find_c4_files(None, None)
-    with pytest.raises(DataError, match="no training files there"):
+    with pytest.raises(DataError, match="no training files"):
         find_c4_files(str(tmp_path), None)
     touch(tmp_path, "c4-train.0-of-2.json.gz")
-    with pytest.raises(DataError, match=r"no validation files there; set data\.validation_files"):
+    with pytest.raises(DataError, match=r"no validation files.*data\.validation_files"):
         find_c4_files(str(tmp_path), None)
     with pytest.raises(DataError, match=r"data.validation_files=/none\*: no validation files"):
         find_c4_files(str(tmp_path), "/none*")
@@ -121,10 +117,10 @@ BAD_ROWS = {
 }
 
 
-def test_bad_rows_are_skipped_and_counted_by_kind_and_spoil_nothing(tmp_path: Path) -> None:
+def test_bad_rows_are_skipped_and_counted_by_kind(tmp_path: Path) -> None:
     rows = ["first", *BAD_ROWS.values(), b"[" * 100_000, "", b'{"text": "whole \\ud83d\\ude00"}', "last"]
     path = write_rows(tmp_path / "a.json.gz", rows)
-    texts, reading = texts_of(path, write_rows(tmp_path / "b.json.gz", ["other", BAD_ROWS["null_text"]]))
+    texts, reading = read_texts(path, write_rows(tmp_path / "b.json.gz", ["other", BAD_ROWS["null_text"]]))
     assert texts == ["first", "", "whole 😀", "last", "other"]
     assert reading.seen.skipped == {
         "a.json.gz": {**dict.fromkeys(BAD_ROWS, 1), "not_json": 2},
@@ -133,35 +129,35 @@ def test_bad_rows_are_skipped_and_counted_by_kind_and_spoil_nothing(tmp_path: Pa
     assert reading.documents == 5
 
 
-def test_blank_lines_are_no_rows(tmp_path: Path) -> None:
-    texts, reading = texts_of(write_rows(tmp_path / "a.json.gz", ["one", b"", b"  ", b"\r", "two"]))
+def test_blank_lines_are_not_rows(tmp_path: Path) -> None:
+    texts, reading = read_texts(write_rows(tmp_path / "a.json.gz", ["one", b"", b"  ", b"\r", "two"]))
     assert texts == ["one", "two"]
     assert reading.seen.skipped == {}
 
 
 def test_raw_line_separators_of_unicode_survive(tmp_path: Path) -> None:
     line = '{"text": "a\u2028b\u2029c\u0085d"}'.encode()
-    assert texts_of(write_rows(tmp_path / "a.json.gz", [line]))[0] == ["a\u2028b\u2029c\u0085d"]
+    assert read_texts(write_rows(tmp_path / "a.json.gz", [line]))[0] == ["a\u2028b\u2029c\u0085d"]
 
 
 def test_all_members_of_an_archive_are_read(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "a.json.gz", ["one"])
     path.write_bytes(path.read_bytes() + gzip.compress(b'{"text": "two"}\n') + gzip.compress(b'{"text": "three"}'))
-    assert texts_of(path)[0] == ["one", "two", "three"]
+    assert read_texts(path)[0] == ["one", "two", "three"]
 
 
-def test_a_plain_file_is_read_as_it_is(tmp_path: Path) -> None:
+def test_uncompressed_file_is_read(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text('{"text": "one"}\n{"text": "two"}')
-    assert texts_of(tmp_path / "a.jsonl")[0] == ["one", "two"]
+    assert read_texts(tmp_path / "a.jsonl")[0] == ["one", "two"]
 
 
 def test_a_line_of_forty_megabytes_is_read_whole(tmp_path: Path) -> None:
     long = "word and " * 4_500_000
-    texts, _ = texts_of(write_rows(tmp_path / "a.json.gz", ["before", long, "behind"]))
+    texts, _ = read_texts(write_rows(tmp_path / "a.json.gz", ["before", long, "behind"]))
     assert texts == ["before", long, "behind"]
 
 
-def damaged(path: Path, kind: str) -> Path:
+def corrupt(path: Path, kind: str) -> Path:
     content = bytearray(path.read_bytes())
     if kind == "truncated":
         del content[len(content) * 6 // 10 :]
@@ -178,13 +174,13 @@ def damaged(path: Path, kind: str) -> Path:
 
 
 @pytest.mark.parametrize("kind", ["truncated", "flipped", "checksum", "garbage behind", "no archive"])
-def test_a_damaged_archive_is_an_error_that_names_the_file(tmp_path: Path, kind: str) -> None:
-    path = damaged(write_rows(tmp_path / "c4.json.gz", [f"text {n} {n * n}" for n in range(2000)]), kind)
-    with pytest.raises(DataError, match=r"c4.json.gz: the archive is truncated or corrupt .*; fetch the file again"):
-        texts_of(path)
+def test_corrupt_archive_error_names_the_file(tmp_path: Path, kind: str) -> None:
+    path = corrupt(write_rows(tmp_path / "c4.json.gz", [f"text {n} {n * n}" for n in range(2000)]), kind)
+    with pytest.raises(DataError, match=r"c4.json.gz: .*corrupt.*Download"):
+        read_texts(path)
 
 
-def test_files_are_recorded_with_size_and_hash_once_they_are_read_to_the_end(tmp_path: Path) -> None:
+def test_file_hash_is_recorded_once_the_file_is_fully_read(tmp_path: Path) -> None:
     one, two = write_rows(tmp_path / "1.json.gz", ["a", "b"]), write_rows(tmp_path / "2.json.gz", ["c", "d"])
     reading = Reading()
     documents = list(C4Files(train=[one, two], validation=[]).documents("train", reading))

@@ -1,4 +1,4 @@
-"""A corpus by `class_path`: prepared as every other one, and not needed again for training."""
+"""A custom corpus (`class_path`) is prepared like any other, and its class is not needed for training."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ VOCABULARY = 270
 
 
 class Numbers:
-    """Counts, in words of digits; the fifth document has no UTF-8."""
+    """Yields texts of numbers. The fifth document cannot be encoded as UTF-8."""
 
     def __init__(self, documents: int) -> None:
         self._documents = documents
@@ -31,43 +31,43 @@ class Numbers:
             yield f"{split} {text}" if number != 4 else "\ud800"
 
 
-def corpus(place: Path, **changes: Any) -> Any:
-    words = [
+def corpus(cache_dir: Path, **changes: Any) -> Any:
+    overrides = [
         "data=custom",
         f"data.class_path={__name__}.Numbers",
         "data.shard_tokens=4096",
         "data.init_args.documents=90",
         "data.max_skipped=0.02",
     ]
-    return replace(compose_config([*words, f"data.cache_dir={place}"]).data, **changes)
+    return replace(compose_config([*overrides, f"data.cache_dir={cache_dir}"]).data, **changes)
 
 
-def prepared(data: Any) -> TokenCache:
+def prepare_cache(data: Any) -> TokenCache:
     return prepare(data, vocab_size=VOCABULARY, context_length=16, train_tokens_needed=None, progress=False)
 
 
-def test_one_process_gives_the_bytes_of_two(tmp_path: Path) -> None:
-    caches = [prepared(corpus(tmp_path / str(n), prepare_processes=n)) for n in (1, 2)]
+def test_one_and_two_processes_give_identical_caches(tmp_path: Path) -> None:
+    caches = [prepare_cache(corpus(tmp_path / str(n), prepare_processes=n)) for n in (1, 2)]
     assert caches[0].identity == caches[1].identity
     record = caches[0].manifest["splits"]["train"]
     assert record["documents"] == 89 and record["skipped"] == {"train": {"lone_surrogate": 1}}
 
 
-def test_training_needs_the_settings_of_a_corpus_and_not_its_class(tmp_path: Path) -> None:
+def test_cache_check_compares_settings_without_importing_the_class(tmp_path: Path) -> None:
     data = corpus(tmp_path / "cache")
-    cache = prepared(data)
+    cache = prepare_cache(data)
     check_cache(cache, data, vocab_size=VOCABULARY)
-    with pytest.raises(DataError, match=r'init_args: \{"documents": 90\} in the cache, \{\} asked for'):
+    with pytest.raises(DataError, match=r'init_args: \{"documents": 90\} in the cache, \{\} requested'):
         check_cache(cache, replace(data, init_args={}), vocab_size=VOCABULARY)
-    with pytest.raises(DataError, match=r"class_path: .* in the cache, gone.Numbers asked for"):
+    with pytest.raises(DataError, match=r"class_path: .* in the cache, gone.Numbers requested"):
         check_cache(cache, replace(data, class_path="gone.Numbers"), vocab_size=VOCABULARY)
 
 
-def test_a_class_that_cannot_be_used_leaves_nothing_behind(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"has no class with a method `texts` of that name; it has Numbers"):
-        prepared(corpus(tmp_path / "cache", class_path=f"{__name__}.TokenCache"))
-    with pytest.raises(ConfigError, match=r"data\.init_args\.documents=many is not int"):
-        prepared(corpus(tmp_path / "cache", init_args={"documents": "many"}))
+def test_invalid_class_leaves_no_files(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"TokenCache.*`texts`.*Numbers"):
+        prepare_cache(corpus(tmp_path / "cache", class_path=f"{__name__}.TokenCache"))
+    with pytest.raises(ConfigError, match=r"data\.init_args\.documents=many.*int"):
+        prepare_cache(corpus(tmp_path / "cache", init_args={"documents": "many"}))
     assert not list(tmp_path.iterdir())
 
 
@@ -80,4 +80,4 @@ def test_a_constructor_may_name_a_type_that_is_not_imported(tmp_path: Path, monk
         "        super().__init__(documents)\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    assert prepared(corpus(tmp_path / "cache", class_path="deferred_annotations.Corpus")).identity
+    assert prepare_cache(corpus(tmp_path / "cache", class_path="deferred_annotations.Corpus")).identity

@@ -1,4 +1,4 @@
-"""The shuffle buffer, and what documents know of the reader."""
+"""The shuffle buffer and the read snapshots of documents."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from llama_c4.data.sources.documents import ByteBound, Document, Seen, SourceFil
 
 
 def numbered(count: int) -> Iterator[Document]:
-    """Documents 0, 1, …; each has seen as many skipped rows as its number."""
+    """Yield documents 0, 1, …, where the snapshot of document n has n skipped rows."""
     seen = Seen()
     for number in range(count):
         yield Document(str(number).encode(), seen)
@@ -32,33 +32,33 @@ def test_a_buffer_of_zero_or_one_keeps_the_order() -> None:
     assert shuffled(30, buffer_size=0) == shuffled(30, buffer_size=1) == list(range(30))
 
 
-def test_the_order_depends_on_the_seed_and_nothing_else() -> None:
+def test_order_depends_only_on_the_seed() -> None:
     assert shuffled(500, buffer_size=50) == shuffled(500, buffer_size=50)
     assert shuffled(500, buffer_size=50) != shuffled(500, buffer_size=50, seed=43)
 
 
-def test_a_longer_corpus_begins_as_the_shorter_one_until_that_ends() -> None:
+def test_longer_corpus_has_the_same_shuffled_prefix() -> None:
     assert shuffled(500, buffer_size=50)[:450] == shuffled(900, buffer_size=50)[:450]
 
 
-def test_a_document_travels_far_only_backwards() -> None:
+def test_document_moves_forward_by_at_most_the_buffer_size() -> None:
     order = shuffled(1000, buffer_size=10)
-    assert all(number <= place + 10 for place, number in enumerate(order))
+    assert all(number <= position + 10 for position, number in enumerate(order))
 
 
-def test_a_shuffled_document_has_seen_what_was_read_before_it_was_handed_out() -> None:
+def test_shuffled_document_carries_the_latest_snapshot() -> None:
     documents = list(shuffle_documents(numbered(30), buffer_size=10, seed=1))
     skipped = [document.seen.skipped.get("f", {}).get("null_text", 0) for document in documents]
     assert skipped == [*range(10, 30), *[29] * 10]
 
 
 def sized(count: int) -> Iterator[Document]:
-    """Documents of 10 to 90 bytes that begin with their number."""
+    """Yield documents of 10 to 90 bytes that start with their index."""
     for number in range(count):
         yield Document(f"{number}".ljust(10 + number * 7 % 81).encode(), Seen())
 
 
-def test_a_buffer_holds_no_more_than_its_bytes_and_gives_every_document_once() -> None:
+def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
     read: list[int] = []
 
     def counted() -> Iterator[Document]:
@@ -66,15 +66,15 @@ def test_a_buffer_holds_no_more_than_its_bytes_and_gives_every_document_once() -
             read.append(len(document.text))
             yield document
 
-    given, bound = list[bytes](), ByteBound(limit=1000)
+    yielded, bound = list[bytes](), ByteBound(limit=1000)
     for document in shuffle_documents(counted(), buffer_size=100, seed=1, bound=bound):
-        assert sum(read) - sum(map(len, given)) <= 1000 + 90 + len(document.text)
-        given.append(document.text)
-    assert sorted(given) == sorted(document.text for document in sized(2000))
-    assert given != [document.text for document in sized(2000)]
+        assert sum(read) - sum(map(len, yielded)) <= 1000 + 90 + len(document.text)
+        yielded.append(document.text)
+    assert sorted(yielded) == sorted(document.text for document in sized(2000))
+    assert yielded != [document.text for document in sized(2000)]
 
 
-def test_the_bound_changes_nothing_before_it_matters() -> None:
+def test_byte_limit_changes_nothing_until_it_is_exceeded() -> None:
     def order(bound: ByteBound) -> list[bytes]:
         return [document.text for document in shuffle_documents(sized(500), buffer_size=20, seed=1, bound=bound)]
 
@@ -90,7 +90,7 @@ def test_the_bound_changes_nothing_before_it_matters() -> None:
     assert order(ByteBound(1150, unless_before=tight.acted_after + 1)) == plain
 
 
-def test_what_was_seen_is_never_changed_behind_a_document() -> None:
+def test_snapshots_are_immutable() -> None:
     first = Seen().begin(SourceFile("a", 10))
     later = first.skip("a", "null_text").finish("00").begin(SourceFile("b", 20)).skip("a", "null_text")
     assert (first.files, first.skipped) == ((SourceFile("a", 10),), {})

@@ -1,4 +1,4 @@
-"""The hub: what is asked of `datasets`, and that breaks neither lose nor double a row."""
+"""Hub streaming: the calls to `datasets`, and that failures neither lose nor duplicate rows."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ EXPECTED = [f"document {number}" for number in range(ROWS)]
 
 
 def rows_that_break(breaks: dict[int, list[Exception]]) -> Callable[[], Iterator[dict[str, Any]]]:
-    """Rows of a stream; before row n the exceptions of `breaks[n]` are raised, one at each try."""
+    """Build a row stream that raises the exceptions in `breaks[n]` before row n, one per attempt."""
 
     def rows() -> Iterator[dict[str, Any]]:
         for number in range(ROWS):
@@ -39,7 +39,7 @@ def rows_that_break(breaks: dict[int, list[Exception]]) -> Callable[[], Iterator
 
 
 class FakeHub:
-    """Stands in the place of `load_dataset` and remembers what it was asked for."""
+    """Replaces `load_dataset` and records its calls."""
 
     def __init__(self, rows: Callable[[], Iterator[dict[str, Any]]], *, plain: bool = False) -> None:
         self.rows = rows
@@ -65,9 +65,7 @@ def test_the_pinned_revision_is_streamed(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.parametrize("plain", [False, True])
-def test_a_stream_that_breaks_again_and_again_gives_every_row_once(
-    monkeypatch: pytest.MonkeyPatch, plain: bool
-) -> None:
+def test_repeated_failures_yield_every_row_once(monkeypatch: pytest.MonkeyPatch, plain: bool) -> None:
     breaks: dict[int, list[Exception]] = {
         150: [FileNotFoundError("403"), TimeoutError()],
         333: [ConnectionError("reset")],
@@ -80,7 +78,7 @@ def test_a_stream_that_breaks_again_and_again_gives_every_row_once(
     assert waits == [1.0, 2.0, 1.0, 1.0, 1.0, 1.0]
 
 
-def test_a_continued_stream_is_not_read_from_the_top(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_stream_starts_at_its_bookmark(monkeypatch: pytest.MonkeyPatch) -> None:
     read_rows: list[int] = []
     breaks = [ConnectionError("reset")]
     files = [list(range(start, start + 50)) for start in range(0, ROWS, 50)]
@@ -99,34 +97,32 @@ def test_a_continued_stream_is_not_read_from_the_top(monkeypatch: pytest.MonkeyP
     assert len(read_rows) <= ROWS + 100 + 50  # a bookmark's distance and a file
 
 
-def test_a_library_that_resumes_at_the_wrong_place_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_at_the_wrong_row_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     fake = FakeHub(rows_that_break({555: [ConnectionError("reset")]}))
     monkeypatch.setattr(datasets.IterableDataset, "load_state_dict", lambda self, state: None)  # as if from the top
     assert read(fake, monkeypatch) == EXPECTED
 
 
-def test_a_hub_that_stays_away_ends_in_a_clear_error_after_waiting_longer_and_longer(
+def test_persistent_outage_raises_after_exponential_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     waits: list[float] = []
-    with pytest.raises(
-        DataError, match=r"broke off after row 400 \(ConnectionError: gone\); run the same command again"
-    ):
+    with pytest.raises(DataError, match=r"row 400 \(ConnectionError: gone\).*same command"):
         read(FakeHub(rows_that_break({400: [ConnectionError("gone")] * 50})), monkeypatch, waits)
     assert waits == list(READ_DELAYS_SECONDS)
 
 
-def test_a_refused_connection_is_tried_again_whatever_the_client_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_connection_is_retried_for_any_client(monkeypatch: pytest.MonkeyPatch) -> None:
     refused = type("ConnectError", (Exception,), {"__module__": "a_client_to_come"})("[Errno 111] Connection refused")
     waits: list[float] = []
     assert read(FakeHub(rows_that_break({0: [refused]})), monkeypatch, waits) == EXPECTED
     assert waits == list(OPEN_DELAYS_SECONDS)
-    with pytest.raises(DataError, match=r"hub cannot be reached \(\[Errno 111\] Connection refused\)"):
+    with pytest.raises(DataError, match=r"cannot be reached \(\[Errno 111\] Connection refused\)"):
         read(FakeHub(rows_that_break({0: [refused] * 2})), monkeypatch)
 
 
-def test_a_break_reaches_us_after_one_try_of_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its own tries would stretch each of our waits to half an hour."""
+def test_library_retries_are_limited_to_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The library's default retries would stretch each of our delays to half an hour."""
     read(FakeHub(rows_that_break({})), monkeypatch)
     monkeypatch.setattr(datasets.config, "STREAMING_READ_RETRY_INTERVAL", 0)
     tries: list[int] = []
@@ -141,13 +137,13 @@ def test_a_break_reaches_us_after_one_try_of_the_library(monkeypatch: pytest.Mon
     assert tries == [1]
 
 
-def test_a_used_up_quota_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_exceeded_disk_quota_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     full = OSError(errno.EDQUOT, os.strerror(errno.EDQUOT), "/home/me/.cache/huggingface/a")
-    with pytest.raises(DataError, match=r"huggingface/a: cannot be written \(Disk quota exceeded\); free .*HF_HOME"):
+    with pytest.raises(DataError, match=r"huggingface/a: .*Disk quota exceeded.*HF_HOME"):
         read(FakeHub(rows_that_break({0: [full]})), monkeypatch)
 
 
-def test_an_error_that_no_waiting_mends_is_not_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanent_error_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     for error in (ValueError("no such config"), datasets.exceptions.DatasetNotFoundError("no such data set")):
         waits: list[float] = []
         with pytest.raises(DataError, match="no such"):
@@ -180,34 +176,32 @@ def test_stopping_early_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> No
     assert closed == [True]
 
 
-def test_offline_the_hub_fails_at_once_and_names_the_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_offline_mode_fails_immediately_with_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(
-        DataError, match=r"^the Hugging Face hub cannot be reached \(HF_HUB_OFFLINE is set\); .*data=c4_files"
-    ):
+    with pytest.raises(DataError, match=r"allenai/c4.*\(HF_HUB_OFFLINE is set\).*data=c4_files"):
         list(HubDataset("allenai/c4", "en", revision=REVISION, sleep=pytest.fail).documents("train", Reading()))
-    with pytest.raises(DataError, match=r"data=sample\); it was asked for data.tokenizer=owner/none"):
+    with pytest.raises(DataError, match=r"data.tokenizer=owner/none.*data=sample"):
         download_tokenizer("owner/none", REVISION)
 
 
-def test_a_tokenizer_comes_with_the_commit_that_it_is_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tokenizer_download_returns_the_resolved_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "snapshots" / REVISION / "tokenizer.json"
     file.parent.mkdir(parents=True)
     file.write_bytes(b"{}")
-    asked: list[Any] = []
+    calls: list[Any] = []
 
     def fake(*args: Any, **options: Any) -> str:
-        asked.append((args, options))
+        calls.append((args, options))
         return str(file)
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", fake)
     assert download_tokenizer("owner/name", "main") == (b"{}", REVISION)
-    assert asked == [(("owner/name", "tokenizer.json"), {"revision": "main"})]
+    assert calls == [(("owner/name", "tokenizer.json"), {"revision": "main"})]
 
 
-def test_of_the_retries_of_the_client_one_line_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As its log goes without a network: its address and waits, six times over."""
+def test_client_retry_messages_collapse_to_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replays the messages that the client logs without a network."""
     logger, shown = logging.getLogger("huggingface_hub"), io.StringIO()
     monkeypatch.setattr(logger.handlers[0], "stream", shown)
 
@@ -219,20 +213,21 @@ def test_of_the_retries_of_the_client_one_line_is_told(monkeypatch: pytest.Monke
         raise ConnectionError("refused")
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", fake)
-    with pytest.raises(DataError, match=r"^the Hugging Face hub cannot be reached \(ConnectionError\); without the"):
+    with pytest.raises(DataError, match=r"cannot be reached \(ConnectionError\).*data=c4_files"):
         download_tokenizer("owner/name", "main")
-    assert shown.getvalue() == "the Hugging Face hub does not answer; trying again\nsomething else\n"
+    summary, other = shown.getvalue().splitlines()
+    assert "Hugging Face" in summary and other == "something else"
 
 
-def test_a_commit_of_another_tokenizer_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_tokenizer_revision_names_the_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     class RevisionNotFoundError(Exception):
-        """As the client of the hub calls it."""
+        """Has the name of the Hub client's exception."""
 
     def fake(*_: Any, **__: Any) -> str:
         raise RevisionNotFoundError
 
     monkeypatch.setattr(huggingface_hub, "hf_hub_download", fake)
-    with pytest.raises(DataError, match=r"owner/name .* set data\.tokenizer_revision to a commit of its own"):
+    with pytest.raises(DataError, match=r"owner/name .* data\.tokenizer_revision"):
         download_tokenizer("owner/name", REVISION)
 
 

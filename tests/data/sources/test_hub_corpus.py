@@ -1,4 +1,4 @@
-"""Corpora of the hub, on small copies of their repositories: the same folders, files, fields and types."""
+"""Hub corpora, tested on small copies of their repositories with the same folders, files, fields and types."""
 
 from __future__ import annotations
 
@@ -36,39 +36,39 @@ def story(number: int) -> str:
 
 
 def write(file: Path, numbers: range, others: dict[str, Any], *, text_field: str = "text") -> None:
-    """A parquet file with several row groups."""
+    """Write a parquet file with several row groups."""
     file.parent.mkdir(parents=True, exist_ok=True)
     texts = [story(number) for number in numbers]
     table = pyarrow.table({text_field: texts, **{name: [value] * len(texts) for name, value in others.items()}})
     parquet.write_table(table, file, row_group_size=20)
 
 
-def fineweb_edu(place: Path) -> None:
-    place.mkdir()
-    (place / "README.md").write_text(
+def fineweb_edu(root: Path) -> None:
+    root.mkdir()
+    (root / "README.md").write_text(
         "---\nconfigs:\n- config_name: default\n  data_files:\n  - split: train\n    path: data/*/*\n"
         "- config_name: sample-10BT\n  data_files:\n  - split: train\n    path: sample/10BT/*\n---\n"
     )
-    write(place / "data" / "CC-MAIN-2024-10" / "000_00000.parquet", range(900, 950), WEB)
+    write(root / "data" / "CC-MAIN-2024-10" / "000_00000.parquet", range(900, 950), WEB)
     for file in range(3):
-        write(place / "sample" / "10BT" / f"{file:03}_00000.parquet", range(50 * file, 50 * file + 50), WEB)
+        write(root / "sample" / "10BT" / f"{file:03}_00000.parquet", range(50 * file, 50 * file + 50), WEB)
 
 
-def dclm(place: Path) -> None:
+def dclm(root: Path) -> None:
     for part in range(2):
-        folder = place / "filtered" / "OH_eli5" / "fasttext" / "processed_data" / "global-shard_01_of_10"
+        folder = root / "filtered" / "OH_eli5" / "fasttext" / "processed_data" / "global-shard_01_of_10"
         for file in range(3):
             name = f"shard_{file:08}_processed.parquet"
             first = 1000 * part + 50 * file
             write(folder / f"local-shard_{part}_of_10" / name, range(first, first + 50), DCLM)
 
 
-def tinystories(place: Path) -> None:
+def tinystories(root: Path) -> None:
     for file in range(2):
         write(
-            place / "data" / f"train-{file:05}-of-00002-2d5a1467fff1081b.parquet", range(50 * file, 50 * file + 50), {}
+            root / "data" / f"train-{file:05}-of-00002-2d5a1467fff1081b.parquet", range(50 * file, 50 * file + 50), {}
         )
-    write(place / "data" / "validation-00000-of-00001-869c898b519ad725.parquet", range(100, 150), {})
+    write(root / "data" / "validation-00000-of-00001-869c898b519ad725.parquet", range(100, 150), {})
 
 
 LAYOUTS = {"fineweb_edu": fineweb_edu, "dclm": dclm, "tinystories": tinystories}
@@ -81,12 +81,12 @@ def _own_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", str(tmp_path / "hf"))
 
 
-def corpus(place: Path, *words: str) -> Any:
-    own = ["data.shard_tokens=4096", "data.shuffle_documents=0", "data.prepare_processes=1"]
-    return compose_config([*words, f"data.dataset={place}", f"data.cache_dir={place}-cache", *own]).data
+def corpus(root: Path, *overrides: str) -> Any:
+    defaults = ["data.shard_tokens=4096", "data.shuffle_documents=0", "data.prepare_processes=1"]
+    return compose_config([*overrides, f"data.dataset={root}", f"data.cache_dir={root}-cache", *defaults]).data
 
 
-def prepared(data: Any, needed: int | None = 10**6) -> TokenCache:
+def prepare_cache(data: Any, needed: int | None = 10**6) -> TokenCache:
     return prepare(data, vocab_size=VOCABULARY, context_length=16, train_tokens_needed=needed, progress=False)
 
 
@@ -95,10 +95,10 @@ def sizes(cache: TokenCache) -> dict[str, tuple[int, int | None]]:
 
 
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_a_corpus_is_prepared_by_its_name_with_a_part_held_out(tmp_path: Path, name: str) -> None:
+def test_preset_corpus_gets_a_held_out_split(tmp_path: Path, name: str) -> None:
     LAYOUTS[name](tmp_path / "copy")
     data = corpus(tmp_path / "copy", f"data={name}")
-    cache = prepared(data)
+    cache = prepare_cache(data)
     held_out = [story(number) for number in range(100, 150)]
     texts = [story(number) for number in range(100)]
     expected = {"train": texts, "validation": held_out}
@@ -106,18 +106,18 @@ def test_a_corpus_is_prepared_by_its_name_with_a_part_held_out(tmp_path: Path, n
     check_cache(cache, data, vocab_size=VOCABULARY)
 
 
-def test_any_corpus_is_prepared_by_the_names_of_its_repository_and_field(tmp_path: Path) -> None:
+def test_any_dataset_is_prepared_given_its_text_field(tmp_path: Path) -> None:
     write(tmp_path / "copy" / "train.parquet", range(100), {"title": "x"}, text_field="body")
-    with pytest.raises(DataError, match=r"has no validation split, and one file alone; .* data.holdout_every=100"):
-        prepared(corpus(tmp_path / "copy", "data=hub", "data.text_field=body"))
-    with pytest.raises(DataError, match=r"has the fields body, title; name the field of the text with data.text_field"):
-        prepared(corpus(tmp_path / "copy", "data=hub", "data.holdout_every=10"))
-    cache = prepared(corpus(tmp_path / "copy", "data=hub", "data.text_field=body", "data.holdout_every=10"))
+    with pytest.raises(DataError, match=r"no validation split.* data.holdout_every=100"):
+        prepare_cache(corpus(tmp_path / "copy", "data=hub", "data.text_field=body"))
+    with pytest.raises(DataError, match=r"body, title.*data.text_field"):
+        prepare_cache(corpus(tmp_path / "copy", "data=hub", "data.holdout_every=10"))
+    cache = prepare_cache(corpus(tmp_path / "copy", "data=hub", "data.text_field=body", "data.holdout_every=10"))
     assert (cache.train.num_documents, cache.validation.num_documents) == (90, 10)
 
 
-def test_the_newest_commit_is_recorded_and_kept_to(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The name is no folder, so it is asked for on the hub, which a copy stands in for."""
+def test_latest_commit_is_recorded_and_pinned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The dataset name is not a folder, so it is looked up on the Hub, which is replaced by a local copy."""
     import datasets
 
     tinystories(tmp_path / "copy")
@@ -125,32 +125,32 @@ def test_the_newest_commit_is_recorded_and_kept_to(tmp_path: Path, monkeypatch: 
 
     def from_copy(dataset: str, *args: Any, revision: str, **options: Any) -> Any:
         opened.append(revision)
-        if len(opened) == 2:  # behind the training of the tokenizer
+        if len(opened) == 2:  # after the tokenizer is trained
             raise KeyboardInterrupt
         return build(str(tmp_path / "copy"), *args, **options)
 
     commits = iter(COMMITS)
-    monkeypatch.setattr(text, "newest_commit", lambda dataset: next(commits))
+    monkeypatch.setattr(text, "fetch_latest_commit", lambda dataset: next(commits))
     monkeypatch.setattr(datasets, "load_dataset_builder", from_copy)
     data = replace(corpus(tmp_path / "x", "data=tinystories"), dataset="roneneldan/TinyStories", train_tokens=2000)
     with pytest.raises(KeyboardInterrupt):
-        prepared(data)
-    assert prepared(data).manifest["source"]["revision"] == COMMITS[0]
-    longer = prepared(replace(data, train_tokens=5000))
+        prepare_cache(data)
+    assert prepare_cache(data).manifest["source"]["revision"] == COMMITS[0]
+    longer = prepare_cache(replace(data, train_tokens=5000))
     assert longer.manifest["source"]["revision"] == COMMITS[0] and set(opened) == {COMMITS[0]}
     check_cache(longer, data, vocab_size=VOCABULARY)
-    with pytest.raises(DataError, match=f"source.revision: {COMMITS[0]} in the cache, {COMMITS[1]} asked for"):
+    with pytest.raises(DataError, match=f"source.revision: {COMMITS[0]} in the cache, {COMMITS[1]} requested"):
         check_cache(longer, replace(data, revision=COMMITS[1]), vocab_size=VOCABULARY)
 
 
-def test_a_folder_that_is_not_there_is_no_fault_of_the_hub(tmp_path: Path) -> None:
+def test_missing_folder_is_not_looked_up_on_the_hub(tmp_path: Path) -> None:
     with pytest.raises(DataError, match=r"none: no such folder$"):
-        prepared(corpus(tmp_path / "none", "data=hub"))
+        prepare_cache(corpus(tmp_path / "none", "data=hub"))
 
 
-def test_raw_files_of_dclm_name_the_package_that_unpacks_them() -> None:
+def test_zstd_error_names_the_missing_package() -> None:
     def unpack() -> Any:
         raise ValueError("Compression type zstd not supported")
 
-    with pytest.raises(DataError, match=r"pip install zstandard$"):
+    with pytest.raises(DataError, match=r"pip install zstandard"):
         list(stream_rows(unpack, "mlfoundations/dclm-baseline-1.0", pytest.fail))

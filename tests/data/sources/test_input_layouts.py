@@ -324,7 +324,7 @@ def test_hub_cache_snapshot_of_symbolic_links_is_read(source: tuple[str, ...]) -
 @pytest.mark.parametrize(
     ("source", "names", "resumes"), [(FILES, "ab", True), (HUB, "ab", True), (FILES, ("train", "val"), False)]
 )
-def test_a_preparation_interrupted_in_version_0_1_resumes_if_its_splits_are_right(source, names, resumes, monkeypatch):
+def test_version_0_1_preparation_resumes_only_if_its_splits_are_unchanged(source, names, resumes, monkeypatch):
     for name in names:
         write_rows(f"{name}.jsonl")
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ZeroDivisionError):

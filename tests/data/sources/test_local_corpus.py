@@ -1,7 +1,8 @@
-"""Texts of one's own: which files are taken, which documents are held out, and what is said where there are none."""
+"""Local text corpora: file selection, held-out documents, and errors for missing data."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -21,13 +22,13 @@ SMALL = [
 ]  # fmt: skip
 
 
-def configured(*words: str) -> Any:
-    return compose_config([*SMALL, *words])
+def build_config(*overrides: str) -> Any:
+    return compose_config([*SMALL, *overrides])
 
 
-def texts(*words: str) -> dict[str, list[str]]:
-    """Split → its documents."""
-    corpus = FilesCorpus(configured(*words).data)
+def texts(*overrides: str) -> dict[str, list[str]]:
+    """Read the documents of each split."""
+    corpus = FilesCorpus(build_config(*overrides).data)
     return {
         split: [document.text.decode() for document in corpus.documents(split, Reading())]
         for split in ("train", "validation")
@@ -41,49 +42,49 @@ def write(folder: Path, **files: str) -> None:
         path.write_text(text, encoding="utf-8")
 
 
-def test_all_that_lies_in_a_folder_is_read_by_number_and_a_part_is_held_out(tmp_path: Path) -> None:
+def test_folder_is_read_in_natural_order_with_documents_held_out(tmp_path: Path) -> None:
     write(tmp_path / "own texts", a10_txt="ten", a2_txt="two", sub__b_md="deep", _hidden="no")
     write(tmp_path / "own texts", rows_jsonl='{"text": "first"}\n{"text": "second"}\n')
-    found = texts(f"data.files={tmp_path}/own texts", "data.holdout_every=3")
-    assert found == {"train": ["ten", "first", "deep"], "validation": ["two", "second"]}
+    splits = texts(f"data.files={tmp_path}/own texts", "data.holdout_every=3")
+    assert splits == {"train": ["ten", "first", "deep"], "validation": ["two", "second"]}
 
 
 def test_named_validation_files_are_never_training_text(tmp_path: Path) -> None:
     write(tmp_path, a_txt="a", b_txt="b", held_txt="held")
-    for place in (tmp_path, f"{tmp_path}/*.txt"):
-        found = texts(f"data.files={place}", f"data.validation_files={tmp_path}/held.txt")
-        assert found == {"train": ["a", "b"], "validation": ["held"]}
+    for location in (tmp_path, f"{tmp_path}/*.txt"):
+        splits = texts(f"data.files={location}", f"data.validation_files={tmp_path}/held.txt")
+        assert splits == {"train": ["a", "b"], "validation": ["held"]}
     with pytest.raises(DataError, match="only validation or test files"):
         texts(f"data.files={tmp_path}/held.txt", f"data.validation_files={tmp_path}/held.txt")
 
 
-def test_what_is_missing_is_told_before_a_tokenizer_is_trained_on_nothing(tmp_path: Path) -> None:
-    own = f"data.cache_dir={tmp_path}/cache"
+def test_missing_data_is_reported_before_tokenizer_training(tmp_path: Path) -> None:
+    cache_override = f"data.cache_dir={tmp_path}/cache"
 
-    def prepare(*words: str) -> None:
-        run_preparation(configured(own, *words), verify=False)
+    def prepare(*overrides: str) -> None:
+        run_preparation(build_config(cache_override, *overrides), verify=False)
 
-    with pytest.raises(DataError, match="none: no files there; name a folder that holds some"):
+    with pytest.raises(DataError, match="none: no files"):
         prepare(f"data.files={tmp_path}/none")
     write(tmp_path / "one", a_txt="A single text.")
-    with pytest.raises(DataError, match=r"no document .* in the train split; it takes two documents at least"):
+    with pytest.raises(DataError, match=r"train split .*no document.*two documents"):
         prepare(f"data.files={tmp_path}/one")
     write(tmp_path / "rows", a_jsonl='{"body": "x", "url": "u"}\n' * 9)
-    with pytest.raises(DataError, match=r"a.jsonl: 9 of 9 rows .* has the fields body, url; .* data.text_field"):
+    with pytest.raises(DataError, match=r"a.jsonl: 9 of 9 rows .* has the fields body, url.* data.text_field"):
         prepare(f"data.files={tmp_path}/rows")
     assert not list(tmp_path.glob("cache*"))
 
 
-def test_a_preparation_says_what_it_left_out_and_serves_the_same_settings(
+def test_preparation_reports_skipped_rows_and_matches_its_config(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = [" ".join(str(number * word * 7919 % 9973) for word in range(30)) for number in range(60)]
     write(tmp_path / "in", a_jsonl="".join(f'{{"body": "{row} é"}}\n' for row in rows) + '{"body": null}\n')
-    config = configured(
+    config = build_config(
         f"data.files={tmp_path}/in", "data.text_field=body", "data.max_skipped=0.02", f"data.cache_dir={tmp_path}/cache"
     )
     assert run_preparation(config, verify=False) == 0
-    assert "\n1 row left out for want of a usable text: a.jsonl (1 null for a text)" in capsys.readouterr().out
+    assert re.search(r"\n1 row .*skipped: a\.jsonl \(1 .*null", capsys.readouterr().out)
     cache = TokenCache.open(tmp_path / "cache")
     assert (cache.train.num_documents, cache.validation.num_documents) == (57, 3)
     total = sum(len(f"{row} é".encode()) for row in rows)

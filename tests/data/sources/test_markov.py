@@ -1,4 +1,4 @@
-"""The Markov chain: its transitions, its entropy and the independence of its streams, from the sampled tokens alone."""
+"""Check the Markov chain's transitions, entropy and independent splits against its sampled tokens."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def sample(chain: MarkovChain, split: str = "train", num_tokens: int = 1 << 19) 
 
 
 def transitions(tokens: np.ndarray, vocab_size: int) -> np.ndarray:
-    """Relative frequency of every pair, [V, V]."""
+    """Compute the relative frequency of each token pair, [V, V]."""
     counts = np.zeros((vocab_size, vocab_size))
     np.add.at(counts, (tokens[:-1], tokens[1:]), 1)
     return counts / counts.sum()
@@ -34,7 +34,7 @@ def test_a_token_is_followed_by_its_successors_with_their_probabilities() -> Non
 
 
 @pytest.mark.parametrize(("vocab_size", "successors"), [(64, 4), (17, 17), (50, 1), (2, 2)])
-def test_the_floor_is_the_entropy_of_the_sampled_pairs(vocab_size: int, successors: int) -> None:
+def test_entropy_rate_matches_the_sampled_entropy(vocab_size: int, successors: int) -> None:
     chain = MarkovChain(vocab_size=vocab_size, successors=successors, seed=3)
     joint = transitions(sample(chain), vocab_size)
     conditional = joint / joint.sum(axis=1, keepdims=True)
@@ -59,7 +59,7 @@ def test_the_chain_reaches_every_token() -> None:
         assert len(np.unique(sample(MarkovChain(vocab_size=vocab_size, successors=successors, seed=0)))) == vocab_size
 
 
-def test_a_shorter_stream_is_the_beginning_of_a_longer_one() -> None:
+def test_shorter_stream_is_a_prefix() -> None:
     chain = MarkovChain(vocab_size=64, successors=4, seed=0)
     long = sample(chain, num_tokens=3 * CHUNK_TOKENS)
     for num_tokens in (1, 1000, CHUNK_TOKENS, CHUNK_TOKENS + 1):
@@ -74,18 +74,18 @@ def test_the_splits_are_different_streams_of_one_chain() -> None:
     assert {(int(a), int(b)) for a, b in itertools.pairwise(validation)} <= pairs
 
 
-def test_another_seed_is_another_chain() -> None:
+def test_different_seeds_give_different_chains() -> None:
     one, two = (MarkovChain(vocab_size=64, successors=4, seed=seed) for seed in (1, 2))
     assert not np.array_equal(np.sort(one.successors), np.sort(two.successors))
 
 
-def test_more_successors_than_tokens_are_refused() -> None:
-    with pytest.raises(DataError, match=r"data\.successors=9 is more than model\.vocab_size=8"):
+def test_more_successors_than_tokens_are_rejected() -> None:
+    with pytest.raises(DataError, match=r"data\.successors=9.*model\.vocab_size=8"):
         MarkovChain(vocab_size=8, successors=9, seed=0)
 
 
-def test_python_works_for_chunks_of_tokens_and_not_for_each() -> None:
-    """So that a billion of them take minutes."""
+def test_sampling_is_vectorized_per_chunk() -> None:
+    """This lets a billion tokens be sampled in minutes."""
     chain, events = MarkovChain(vocab_size=32_000, successors=8, seed=42), itertools.count()
     sys.setprofile(lambda *_: next(events))
     try:

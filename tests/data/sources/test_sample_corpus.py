@@ -1,4 +1,4 @@
-"""The embedded corpus: packing, the split by speeches, and that it goes through the C4 path."""
+"""The embedded corpus: paragraph packing, the split by speech, and reading through the C4 reader."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_whole_paragraphs_are_packed_while_they_fit() -> None:
     assert list(pack_paragraphs(text, 18)) == ["One one.\n\nTwo two.", "Three."]
 
 
-def test_what_is_too_long_is_cut_between_sentences_then_words_then_characters() -> None:
+def test_long_text_is_cut_between_sentences_then_words_then_characters() -> None:
     assert list(pack_paragraphs("Aa bb. Cc dd? Ee ff.", 14)) == ["Aa bb. Cc dd?", "Ee ff."]
     assert list(pack_paragraphs("aa bb cc", 5)) == ["aa bb", "cc"]
     assert list(pack_paragraphs("éééé", 5)) == ["éé", "éé"]
@@ -43,14 +43,14 @@ def test_whole_speeches_are_held_out_and_the_splits_share_none(tmp_path: Path) -
     assert not set(train) & set(validation)
 
 
-def test_the_corpus_is_read_as_c4_files_of_documents_of_a_pages_size(tmp_path: Path) -> None:
+def test_corpus_is_read_as_c4_files_of_page_sized_documents(tmp_path: Path) -> None:
     corpus = SampleCorpus(document_bytes=2000, holdout_every=20, working=tmp_path)
     reading = Reading()
     documents = [document.text for document in corpus.documents("validation", reading)]
     assert max(map(len, documents)) <= 2000
     assert sum(map(len, documents)) > 600_000
     assert [file.name for file in reading.seen.files] == ["c4-validation.00000-of-00001.json.gz"]
-    assert corpus.files("validation") is None  # they are ours and gone after the preparation
+    assert corpus.files("validation") is None  # the generated files are temporary
 
 
 def test_the_settings_identify_the_texts() -> None:

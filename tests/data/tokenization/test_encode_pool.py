@@ -1,4 +1,4 @@
-"""The pool: order, bounds, ends. Real processes, so each test starts few."""
+"""The encoder pool: order, memory bound and shutdown. The tests use real processes, so each starts only a few."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ def batch(*texts: str) -> list[Document]:
 
 
 def children() -> list[int]:
-    """Process ids of this process's encoders, not of a compiler that an earlier test may have left."""
+    """List the pids of this process's encoder workers, ignoring compiler processes from earlier tests."""
     return [pid for pid in processes.children(os.getpid()) if b"encode_worker" in processes.command(pid)]
 
 
 def wait_for_the_end_of(pids: list[int]) -> None:
-    """Until no process is left."""
+    """Wait until all the processes have exited."""
     while not all(map(processes.has_ended, pids)):
         time.sleep(0.02)
 
 
-def test_batches_come_in_order_even_if_a_later_one_is_done_first() -> None:
+def test_batches_keep_their_order_when_a_later_batch_finishes_first() -> None:
     batches = [batch(text(0, words=60_000)), *(batch(text(seed)) for seed in range(1, 12))]
     serial = list(SerialEncoder(tokenizer()).encode_in_order(iter(batches)))
     with EncoderPool(tokenizer(), processes=2) as pool:
@@ -51,7 +51,7 @@ def test_batches_come_in_order_even_if_a_later_one_is_done_first() -> None:
     assert children() == []
 
 
-def test_at_most_two_batches_of_a_process_are_on_their_way_and_an_early_end_leaves_nothing() -> None:
+def test_in_flight_batches_are_bounded_and_early_stop_leaves_no_worker() -> None:
     drawn = 0
 
     def endless() -> Iterator[list[Document]]:
@@ -63,26 +63,26 @@ def test_at_most_two_batches_of_a_process_are_on_their_way_and_an_early_end_leav
     with EncoderPool(tokenizer(), processes=2) as pool:
         assert len(children()) == 2
         with closing(pool.encode_in_order(endless())) as encoded:
-            for given in range(1, 30):
+            for num_yielded in range(1, 30):
                 next(encoded)
-                assert drawn - given < 2 * BATCHES_PER_PROCESS
+                assert drawn - num_yielded < 2 * BATCHES_PER_PROCESS
         assert len(list(pool.encode_in_order(iter([batch("again")])))) == 1
     assert children() == []
 
 
-def test_a_fault_in_a_process_reaches_the_caller_and_ends_the_pool() -> None:
-    forged = Document(b"\xff", Seen())  # not UTF-8: no source gives such a text
+def test_worker_crash_reaches_the_caller_and_stops_the_pool() -> None:
+    invalid = Document(b"\xff", Seen())  # not UTF-8: no source gives such a text
     with (
-        pytest.raises(DataError, match="a tokenizing process ended with status 1"),
+        pytest.raises(DataError, match="status 1"),
         EncoderPool(tokenizer(), processes=1) as pool,
     ):
-        list(pool.encode_in_order(iter([batch("a"), [forged], batch("b")])))
+        list(pool.encode_in_order(iter([batch("a"), [invalid], batch("b")])))
     assert children() == []
 
 
 def test_a_killed_process_is_a_clear_error() -> None:
     with (
-        pytest.raises(DataError, match=r"ended with status -9 .*fewer data.prepare_processes"),
+        pytest.raises(DataError, match=r"status -9 .*fewer data.prepare_processes"),
         EncoderPool(tokenizer(), processes=1) as pool,
     ):
         next(pool.encode_in_order(iter([batch("a")])))
@@ -91,7 +91,7 @@ def test_a_killed_process_is_a_clear_error() -> None:
     assert children() == []
 
 
-def test_an_exception_in_the_parent_ends_processes_that_would_not_end_by_themselves() -> None:
+def test_parent_exception_kills_stuck_workers() -> None:
     with pytest.raises(KeyboardInterrupt), EncoderPool(tokenizer(), processes=2) as pool:
         next(pool.encode_in_order(iter([batch("a"), batch("b")] * 2)))
         for pid in children():
@@ -117,7 +117,7 @@ def test_no_process_outlives_a_killed_parent() -> None:
     wait_for_the_end_of(pids)
 
 
-def test_the_pool_works_after_the_library_has_used_its_threads_here() -> None:
+def test_pool_works_after_tokenizers_has_used_its_threads() -> None:
     code = (
         "import tokenizers; from tests.data.small_corpus import *\n"
         "from tests.data.tokenization.test_encode_pool import batch\n"
@@ -126,15 +126,15 @@ def test_the_pool_works_after_the_library_has_used_its_threads_here() -> None:
         "with EncoderPool(tokenizer(), processes=2) as pool:\n"
         "    print(len(list(pool.encode_in_order(iter([batch('a')] * 8)))))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert done.stdout.strip() == "8", done.stderr
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    assert result.stdout.strip() == "8", result.stderr
 
 
-def test_documents_are_grouped_by_bytes_and_a_huge_one_is_a_batch_of_its_own() -> None:
+def test_documents_are_batched_by_size() -> None:
     sizes = [10, BATCH_BYTES - 10, 3 * BATCH_BYTES, 1, 2]
     groups = list(batches_of(Document(b"x" * size, Seen()) for size in sizes))
     assert [[len(document.text) for document in group] for group in groups] == [sizes[:2], sizes[2:3], sizes[3:]]
 
 
-def test_one_process_encodes_here() -> None:
+def test_one_process_uses_the_serial_encoder() -> None:
     assert isinstance(build_encoder(tokenizer(), processes=1), SerialEncoder)

@@ -1,4 +1,4 @@
-"""Word by word is exact: the ids are the library's, for every character and any mixture of white space."""
+"""The word encoder matches the `tokenizers` library for every character and any mix of whitespace."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ SPACES = [chr(point) for point in range(0x110000) if chr(point).isspace()]
 ODD = [*SPACES, "\u200b", "\ufeff", "▁", "'", "s", "'s", "a", "é", "1", "²", "漢", "😀", ".", "-", "\x00", "\u0300"]
 
 
-def parts(content: bytes) -> tuple[WordEncoder, Callable[[list[str]], list[bytes]]]:
-    """The word encoder of a tokenizer.json, and the library on whole texts."""
+def build_encoders(content: bytes) -> tuple[WordEncoder, Callable[[list[str]], list[bytes]]]:
+    """Build the word encoder of a tokenizer.json, and a reference that encodes entire texts with the library."""
     plain = {**json.loads(content), "added_tokens": []}
     rule = word_rule(plain)
     assert rule is not None
@@ -38,13 +38,13 @@ def parts(content: bytes) -> tuple[WordEncoder, Callable[[list[str]], list[bytes
     return WordEncoder(rule, encode_words, compose=str), library
 
 
-FORMS = {"byte level": parts(byte_level_json()), "sentencepiece": parts(sentencepiece_json())}
+FORMS = {"byte level": build_encoders(byte_level_json()), "sentencepiece": build_encoders(sentencepiece_json())}
 
 
 @pytest.mark.parametrize("form", FORMS)
 @settings(max_examples=300, deadline=None)
 @given(pieces=st.lists(st.sampled_from(ODD) | st.text(max_size=3), max_size=12))
-def test_any_text_has_the_librarys_ids(form: str, pieces: list[str]) -> None:
+def test_any_text_matches_the_library(form: str, pieces: list[str]) -> None:
     words, library = FORMS[form]
     mixed = "".join(pieces).encode("utf-8", "ignore").decode()
     assert words.encode([mixed, mixed + " a"]) == library([mixed, mixed + " a"])
@@ -52,7 +52,7 @@ def test_any_text_has_the_librarys_ids(form: str, pieces: list[str]) -> None:
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("frame", ["a{0}b", "a{0} b", "{0}{0} ", "a \n{0}\n b"])
-def test_every_character_has_the_librarys_ids_wherever_it_stands(form: str, frame: str) -> None:
+def test_every_character_matches_the_library_in_any_position(form: str, frame: str) -> None:
     words, library = FORMS[form]
     points = [p for p in range(0x3100) if unicodedata.category(chr(p)) != "Cs"] + list(range(0xFE00, 0x10000))
     texts = ["".join(frame.format(chr(p)) for p in points[k : k + 32]) for k in range(0, len(points), 32)]
@@ -60,10 +60,10 @@ def test_every_character_has_the_librarys_ids_wherever_it_stands(form: str, fram
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_full_table_changes_nothing(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_word_cache_does_not_change_the_ids(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(word_encoder, "MAX_WORDS", 5)
     monkeypatch.setattr(word_encoder, "MAX_WORD_LENGTH", 3)
-    words, library = parts({"byte level": byte_level_json, "sentencepiece": sentencepiece_json}[form]())
+    words, library = build_encoders({"byte level": byte_level_json, "sentencepiece": sentencepiece_json}[form]())
     for seed in range(5):
         texts = [text(seed), text(seed + 100)]
         assert words.encode(texts) == library(texts)
@@ -71,7 +71,7 @@ def test_a_full_table_changes_nothing(form: str, monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_a_huge_text_is_cut_at_borders_of_words(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_text_is_cut_at_word_boundaries(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(word_encoder, "PIECE_LENGTH", 7)
     words, library = FORMS[form]
     texts = [text(1, words=200), "", " \n " * 20, "x" * 50, "a  " + "b" * 20 + "  \n c"]
@@ -108,7 +108,7 @@ def test_a_tokenizer_that_may_join_words_is_left_to_the_library(settings: dict[s
     assert word_rule(settings) is None
 
 
-def test_a_piece_that_joins_words_would_have_made_the_cut_wrong() -> None:
+def test_joining_piece_spans_a_word_boundary() -> None:
     settings = {**with_joining_piece(), "added_tokens": []}
     settings["model"]["merges"] = [["e", "▁a"], *settings["model"]["merges"]]
     whole = tokenizers.Tokenizer.from_str(json.dumps(settings))

@@ -1,4 +1,4 @@
-"""Small tokenizers in the forms of well-known ones, made with the library on the spot."""
+"""Small tokenizers with the structure of well-known tokenizers, built on demand."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TEXTS = [text(seed) for seed in range(50)]
 
 
 def _with(content: bytes, *ordinary: str | AddedToken, **changes: Any) -> bytes:
-    """A tokenizer.json with ordinary added tokens, and some of its top-level entries replaced."""
+    """Add non-special tokens to a tokenizer.json and replace top-level entries."""
     library = tokenizers.Tokenizer.from_str(json.dumps({**json.loads(content), **changes}))
     library.add_tokens(list(ordinary))
     return library.to_str().encode()
@@ -31,7 +31,7 @@ def _unigram(special: list[str], normalizer: Any, pre_tokenizer: Any) -> tokeniz
 
 @cache
 def gpt_neox() -> bytes:
-    """Byte-level BPE behind normal form C, with runs of spaces."""
+    """Byte-level BPE with NFC normalization and added tokens for runs of spaces."""
     return _with(byte_level_json(), *(" " * length for length in (4, 3, 2)), normalizer={"type": "NFC"})
 
 
@@ -56,7 +56,7 @@ def albert() -> bytes:
 
 @cache
 def t5() -> bytes:
-    """Unigram behind two splitters, with special tokens that are no pieces, and an ordinary one behind them."""
+    """Unigram with two pre-tokenizers, special tokens outside the model, and non-special tokens after them."""
     splitters = pre_tokenizers.Sequence([pre_tokenizers.WhitespaceSplit(), pre_tokenizers.Metaspace()])
     library = _unigram(["<pad>", "</s>", "<unk>"], normalizers.NFKC(), splitters)
     library.add_special_tokens(["<extra_id_1>", "<extra_id_0>"])
@@ -77,7 +77,7 @@ def bert() -> bytes:
 
 @cache
 def llama_with_added() -> bytes:
-    """Llama 2's form, which begins texts with <s>, and ordinary added tokens, one of which takes white space."""
+    """Llama 2's layout, with a <s> template and non-special added tokens, one of which strips whitespace."""
     begin = {"SpecialToken": {"id": "<s>", "type_id": 0}}
     first, second = ({"Sequence": {"id": name, "type_id": 0}} for name in "AB")
     template = {
@@ -92,7 +92,7 @@ def llama_with_added() -> bytes:
 
 @cache
 def llama_of_transformers_5() -> bytes:
-    """Llama's form as transformers 5 writes it: a text that begins with a space gets no other."""
+    """Llama's layout as transformers 5 writes it: a text that starts with a space gets no extra space."""
     return _with(sentencepiece_json(), normalizer=None, pre_tokenizer=METASPACE)
 
 
