@@ -1,1 +1,1 @@
-"""Records and the views of them: JSONL, terminal, W&B."""
+"""Metric records and their sinks: JSONL, the console, W&B and TensorBoard."""

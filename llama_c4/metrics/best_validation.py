@@ -1,4 +1,4 @@
-"""The best subset validation so far."""
+"""Track the best loss on the validation subset."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from llama_c4.metrics.records import Record
 
 
 class BestTracker:
-    """Remembers the validation record with the least finite loss; the earlier one of equals. NaN is never best.
+    """Tracks the validation record with the lowest finite loss. The earlier record wins a tie.
 
     Attributes:
-        record: The best record; None while there is none.
+        record: The best record so far, or None.
     """
 
     def __init__(self) -> None:
         self.record: dict[str, Any] | None = None
 
     def offer(self, record: Record) -> bool:
-        """Take a record in; returns whether it is the best now."""
+        """Compare a record with the best so far, and return True if it is the new best."""
         loss = record["loss"]
-        # Comparisons with NaN are false whichever way they are put, so finiteness is asked first.
+        # Every comparison with NaN is false, so check finiteness first.
         if loss is None or not math.isfinite(loss):
             return False
         if self.record is not None and loss >= self.record["loss"]:
@@ -30,9 +30,9 @@ class BestTracker:
         return True
 
     def state_dict(self) -> dict[str, Any]:
-        """The record, for a checkpoint."""
+        """Return the best record, for a checkpoint."""
         return {"record": self.record}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over what `state_dict` gave."""
+        """Restore the output of `state_dict`."""
         self.record = state["record"]

@@ -1,9 +1,12 @@
-"""What people see while a run goes on: a bar on a terminal, plain lines elsewhere. Nothing here can stop a run."""
+"""Show training progress: a bar on a terminal, plain lines otherwise. Output errors never stop a run."""
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
+import re
+import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +16,7 @@ from rich.console import Console
 from rich.text import Text
 
 from llama_c4.config.formatting import duration
+from llama_c4.log import get_logger
 from llama_c4.metrics.console_text import TimeLeft, line_of, number
 from llama_c4.metrics.formatting import count
 from llama_c4.metrics.records import Record
@@ -20,42 +24,51 @@ from llama_c4.metrics.sinks import FINAL, TRAINING, Display
 from llama_c4.runtime.progress_line import live_line, progress_line
 from llama_c4.training_plan import TrainingPlan
 
+logger = get_logger(__name__)
+
+_WARNING = re.compile(r"(\[.*\] )?warning: ")
+"""Matches a warning message, after the label that it has in a pack of runs."""
+
 
 def build_display(
     mode: Literal["auto", "bar", "plain", "off"], *, stream: TextIO | None, plan: TrainingPlan, final_targets: int = 0
 ) -> Display | None:
-    """The display for a terminal or a pipe.
+    """Build the console display of a run.
+
+    If the package's log level is above INFO, only warnings are shown. Above WARNING, nothing is shown.
 
     Args:
-        mode: auto draws a bar on a terminal and prints plain lines elsewhere; off shows nothing.
-        stream: Standard output; None where the process has none.
-        plan: How much there is to do.
-        final_targets: Of the final evaluation; 0 where there is none.
+        mode: `auto` draws a bar on a terminal and prints plain lines otherwise; `off` shows nothing.
+        stream: Standard output; None if the process has none.
+        plan: The training plan, for totals and the time estimate.
+        final_targets: Targets in the final evaluation; 0 if there is none.
     """
-    if mode == "off" or stream is None:
+    if mode == "off" or stream is None or not logger.isEnabledFor(logging.WARNING):
         return None
+    if not logger.isEnabledFor(logging.INFO):
+        return WarningSink(GuardedStream(sys.stderr or stream))
     guarded = GuardedStream(stream)
-    is_able = guarded.isatty() and not Console(file=guarded.as_file()).is_dumb_terminal
-    if mode == "bar" or (mode == "auto" and is_able):
+    is_interactive = guarded.isatty() and not Console(file=guarded.as_file()).is_dumb_terminal
+    if mode == "bar" or (mode == "auto" and is_interactive):
         return BarSink(guarded, plan=plan, final_targets=final_targets)
     return PlainSink(guarded, plan=plan, final_targets=final_targets)
 
 
 def open_log(path: Path, *, plan: TrainingPlan, final_targets: int = 0) -> PlainSink:
-    """run.log: the plain lines with their time, added to what is there. A full disk silences it, and nothing else."""
+    """Open run.log for appending timestamped lines, at any log level. A full disk only stops the logging."""
     stream = GuardedStream(path.open("a", encoding="utf-8"))
-    return PlainSink(stream, plan=plan, final_targets=final_targets, timestamp=_now)
+    return PlainSink(stream, plan=plan, final_targets=final_targets, timestamp=_format_timestamp)
 
 
-def _now() -> str:
+def _format_timestamp() -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S")
 
 
 class GuardedStream:
-    """A text stream that never raises: once writing fails (closed, hung up, full), it swallows everything.
+    """A text stream that never raises. After a failed write (closed, hung up or full), it discards all output.
 
-    What the encoding cannot say is written as "?". A broken pipe is pointed to the null device, lest the interpreter
-    complain about unwritten text at exit and change the exit code.
+    Unencodable characters are written as "?". A broken stream is redirected to the null device, because the interpreter
+    would otherwise fail to flush it at exit and change the exit code.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -65,8 +78,8 @@ class GuardedStream:
 
     def write(self, text: str) -> int:
         if not self.is_dead:
-            sayable = text.encode(self.encoding, "replace").decode(self.encoding)
-            self._attempt(lambda: self._stream.write(sayable))
+            encodable = text.encode(self.encoding, "replace").decode(self.encoding)
+            self._attempt(lambda: self._stream.write(encodable))
         return len(text)
 
     def flush(self) -> None:
@@ -83,11 +96,11 @@ class GuardedStream:
         return self._stream.fileno()
 
     def close(self) -> None:
-        """Close the stream behind it."""
+        """Close the underlying stream."""
         self._attempt(self._stream.close)
 
     def as_file(self) -> IO[str]:
-        """Itself, for libraries that are typed for files."""
+        """Return this stream, typed as a file for libraries that require one."""
         return self  # type: ignore[return-value]
 
     def _attempt(self, action: Callable[[], object]) -> None:
@@ -102,8 +115,36 @@ class GuardedStream:
                 os.close(null)
 
 
+class WarningSink:
+    """A display that prints only warnings."""
+
+    def __init__(self, stream: GuardedStream) -> None:
+        self._stream = stream
+
+    def write(self, record: Record) -> None:
+        """Ignore the record."""
+
+    def message(self, text: str) -> None:
+        if _WARNING.match(text):
+            self._stream.write(f"{text}\n")
+            self._stream.flush()
+
+    def advance(self, update: int, targets: int) -> None:
+        """Ignore the position."""
+
+    def phase(self, name: str) -> None:
+        """Ignore the phase."""
+
+    def close(self, exit_code: int) -> None:
+        """Leave the stream open."""
+
+
 class PlainSink:
-    """A line a record, a line a message."""
+    """A display that prints one line per record or message.
+
+    Args:
+        timestamp: Returns the prefix of each line; None adds no prefix.
+    """
 
     def __init__(
         self,
@@ -113,10 +154,6 @@ class PlainSink:
         final_targets: int = 0,
         timestamp: Callable[[], str] | None = None,
     ) -> None:
-        """
-        Args:
-            timestamp: Gives the text in front of a line; None puts nothing there.
-        """
         self._stream = stream
         self._plan = plan
         self._final_targets = final_targets
@@ -125,31 +162,33 @@ class PlainSink:
 
     def write(self, record: Record) -> None:
         self._pace.add(record)
-        left = self._pace.seconds_left(record["targets"]) if record["kind"] == "train" else None
-        self.message(line_of(record, plan=self._plan, seconds_left=left))
+        time_left = self._pace.seconds_left(record["targets"]) if record["kind"] == "train" else None
+        self.message(line_of(record, plan=self._plan, seconds_left=time_left))
 
     def message(self, text: str) -> None:
-        head = f"{self._timestamp()}  " if self._timestamp else ""
-        self._stream.write("".join(f"{head}{line}\n" for line in text.splitlines()))
+        prefix = f"{self._timestamp()}  " if self._timestamp else ""
+        self._stream.write("".join(f"{prefix}{line}\n" for line in text.splitlines()))
         self._stream.flush()
 
     def advance(self, update: int, targets: int) -> None:
-        """Lines are for records."""
+        """Ignore the position: lines are printed only for records."""
 
     def phase(self, name: str) -> None:
-        """Of all phases only the final evaluation is long and has no lines."""
+        """Announce the final evaluation, the only long phase that produces no lines."""
         if name == FINAL and self._pace.begin_final():
-            left = duration(self._pace.seconds_left(self._plan.total_targets))
-            self.message(f"evaluating the whole validation split, {count(self._final_targets)} targets  {left} left")
+            time_left = duration(self._pace.seconds_left(self._plan.total_targets))
+            self.message(
+                f"evaluating the full validation split, {count(self._final_targets)} targets  {time_left} left"
+            )
 
     def close(self, exit_code: int) -> None:
         self._stream.flush()
-        if self._timestamp:  # a file of its own; standard output stays open
+        if self._timestamp:  # a log file; stdout stays open
             self._stream.close()
 
 
 class BarSink:
-    """A live line at the bottom of the terminal; validations and messages scroll above it."""
+    """A progress bar at the bottom of the terminal. Validation results and messages scroll above it."""
 
     def __init__(self, stream: GuardedStream, *, plan: TrainingPlan, final_targets: int = 0) -> None:
         self._plan = plan
@@ -210,12 +249,13 @@ def bar_line(
     seconds_left: float | None,
     can_draw: bool = True,
 ) -> Text:
-    """The live line, at most `width` cells: what matters least is left out first.
+    """Render the progress bar in at most `width` cells, dropping the least important fields first.
 
     Args:
-        train, validation: The latest records of their kinds.
-        seconds_left: Estimate; None is shown as a dash.
-        can_draw: Whether the terminal knows line-drawing characters.
+        train: The latest training record.
+        validation: The latest validation record.
+        seconds_left: Estimated remaining time; None is shown as a dash.
+        can_draw: Whether the terminal supports box-drawing characters.
     """
     fraction = targets / plan.total_targets
     fields = [(0, f"{100 * fraction:5.1f}%"), (3, f"{count(targets)}/{count(plan.total_targets)} targets")]

@@ -1,4 +1,4 @@
-"""Records and progress as people read them: lines of text, and numbers that fit into them."""
+"""Format records as console lines, and estimate the remaining time."""
 
 from __future__ import annotations
 
@@ -12,25 +12,24 @@ from llama_c4.metrics.records import VALIDATIONS, Record
 from llama_c4.training_plan import TrainingPlan
 
 
-def number(value: float | None, form: str) -> str:
-    """A number in a format such as ".4f"; a dash where there is none. "nan" and "inf" are said."""
-    return MISSING if value is None else format(value, form)
+def number(value: float | None, format_spec: str) -> str:
+    """Format a number with a spec such as ".4f", or return a dash for None. NaN and infinity are shown as such."""
+    return MISSING if value is None else format(value, format_spec)
 
 
 class TimeLeft:
-    """Estimates the seconds left of a run.
+    """Estimates the remaining time of a run.
 
-    Training goes on at the elapsed rate since the first record, evaluation and saving included; the final evaluation
-    takes as long for a target as the latest validation.
+    Training is extrapolated from the wall-clock throughput since the first record, which includes evaluation and
+    checkpointing. The final evaluation is extrapolated from the latest validation's time per target.
+
+    Args:
+        total_targets: The training budget.
+        final_targets: Targets in the final evaluation; 0 if there is none.
+        clock: A monotonic clock, in seconds.
     """
 
     def __init__(self, total_targets: int, final_targets: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        """
-        Args:
-            total_targets: To train on.
-            final_targets: Of the final evaluation; 0 where there is none.
-            clock: Seconds that never go back.
-        """
         self._total, self._final_targets, self._clock = total_targets, final_targets, clock
         self._first: tuple[int, float] | None = None
         self._rate: float | None = None
@@ -39,7 +38,7 @@ class TimeLeft:
         self._end: float | None = None
 
     def add(self, record: Record) -> None:
-        """Take a record in."""
+        """Update the estimate with a record."""
         if record["kind"] == "validation":
             self._final = self._final_targets * record["seconds"] / record["num_targets"]
         elif record["kind"] == "train":
@@ -54,38 +53,38 @@ class TimeLeft:
             self._rate = (targets - self._first[0]) / (elapsed - self._first[1])
 
     def begin_final(self) -> bool:
-        """The final evaluation begins; False where that of another run in this process did before."""
+        """Start timing the final evaluation. Returns False if another run in this process has already started it."""
         is_first, self._is_final = not self._is_final, True
         if is_first and self._final is not None:
             self._end = self._clock() + self._final
         return is_first
 
     def seconds_left(self, targets: int) -> float | None:
-        """Seconds from this position to the end of the run; None where nothing was measured yet."""
+        """Estimate the seconds from `targets` to the end of the run; None before the first measurement."""
         if self._end is not None:
             return max(0.0, self._end - self._clock())
         return (self._total - targets) / self._rate + (self._final or 0.0) if self._rate else None
 
 
 def line_of(record: Record, *, plan: TrainingPlan, seconds_left: float | None = None) -> str:
-    """A record in one line."""
+    """Format a record as one line."""
     if record["kind"] == "train":
-        return _train_line(record, plan, seconds_left)
+        return _format_train(record, plan, seconds_left)
     if record["kind"] in VALIDATIONS:
-        return _validation_line(record)
+        return _format_validation(record)
     if record["kind"] == "consensus":
-        return _consensus_line(record)
+        return _format_consensus(record)
     if record["kind"] == "forward_agreement":
-        return _agreement_line(record)
+        return _format_agreement(record)
     if record["kind"] == "diverged":
         return f"worker {record['worker']} diverged in update {record['update']}, epoch {record['epoch']}"
     if record["kind"] == "dynamics_time":
-        return _dynamics_line(record)
-    fields = "  ".join(f"{key}={_plain(value)}" for key, value in record.items() if key != "kind")
+        return _format_dynamics_time(record)
+    fields = "  ".join(f"{key}={_format_value(value)}" for key, value in record.items() if key != "kind")
     return f"{record['kind']}  {fields}"
 
 
-def _train_line(record: Record, plan: TrainingPlan, seconds_left: float | None) -> str:
+def _format_train(record: Record, plan: TrainingPlan, seconds_left: float | None) -> str:
     parts = (
         f"update {record['update']}/{plan.num_updates}",
         f"epoch {record['epoch']}/{plan.num_epochs}",
@@ -99,40 +98,41 @@ def _train_line(record: Record, plan: TrainingPlan, seconds_left: float | None) 
     return "  ".join(parts)
 
 
-def _validation_line(record: Mapping[str, Any]) -> str:
+def _format_validation(record: Mapping[str, Any]) -> str:
     bits = record["bits_per_byte"]
-    what = {"full": "full validation", "sample": "training sample"}.get(record["scope"], "validation")
+    label = {"full": "full validation", "sample": "training sample"}.get(record["scope"], "validation")
     parts = [f"loss {number(record['loss'], '.4f')}", f"perplexity {number(record['perplexity'], '.4g')}"]
     parts += [] if bits is None else [f"{bits:.4f} bits per byte"]
     parts += [f"{count(record['num_targets'])} targets in {duration(record['seconds'])}"]
-    return f"{what} after update {record['update']}, epoch {record['epoch']}: {', '.join(parts)}"
+    return f"{label} after update {record['update']}, epoch {record['epoch']}: {', '.join(parts)}"
 
 
-def _consensus_line(record: Mapping[str, Any]) -> str:
-    """Of the many tensors only the one whose workers are farthest apart."""
-    head = "consensus_distance/"
-    where = max((key for key in record if key.startswith(head)), key=lambda key: record[key])
+def _format_consensus(record: Mapping[str, Any]) -> str:
+    """Format the consensus distance, naming only the tensor with the largest distance."""
+    prefix = "consensus_distance/"
+    largest = max((key for key in record if key.startswith(prefix)), key=lambda key: record[key])
     return (
-        f"consensus after update {record['update']}, epoch {record['epoch']}: workers "
-        f"{record['consensus_distance']:.4g} from their mean, most in {where.removeprefix(head)}: {record[where]:.4g}"
+        f"consensus after update {record['update']}, epoch {record['epoch']}: distance "
+        f"{record['consensus_distance']:.4g}, largest in {largest.removeprefix(prefix)}: {record[largest]:.4g}"
     )
 
 
-def _agreement_line(record: Mapping[str, Any]) -> str:
+def _format_agreement(record: Mapping[str, Any]) -> str:
     trained, evaluated, full = (record[f"{name}_loss"] for name in ("training", "evaluation", "full_precision"))
     return (
-        f"the same tokens after update {record['update']}, epoch {record['epoch']}: loss {number(trained, '.4f')} as "
-        f"trained, {number(evaluated, '.4f')} as evaluated, {number(full, '.4f')} in full precision"
+        f"forward check after update {record['update']}, epoch {record['epoch']}: loss "
+        f"{number(trained, '.4f')} in training, {number(evaluated, '.4f')} in evaluation, "
+        f"{number(full, '.4f')} in full precision"
     )
 
 
-def _dynamics_line(record: Mapping[str, Any]) -> str:
-    """The longest first."""
-    head = "seconds/"
-    seconds = {key.removeprefix(head): value for key, value in record.items() if key.startswith(head)}
+def _format_dynamics_time(record: Mapping[str, Any]) -> str:
+    """Format the time spent on each dynamics measurement, longest first."""
+    prefix = "seconds/"
+    seconds = {key.removeprefix(prefix): value for key, value in record.items() if key.startswith(prefix)}
     parts = [f"{name} {seconds[name]:.1f} s" for name in sorted(seconds, key=lambda name: -seconds[name])]
-    return f"measuring the dynamics took {duration(sum(seconds.values()))}: {', '.join(parts)}"
+    return f"dynamics measurements took {duration(sum(seconds.values()))}: {', '.join(parts)}"
 
 
-def _plain(value: Any) -> str:
+def _format_value(value: Any) -> str:
     return f"{value:.5g}" if isinstance(value, float) else str(value)

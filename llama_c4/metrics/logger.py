@@ -1,4 +1,4 @@
-"""From updates to records: window sums, rates, phases, and everybody who is told."""
+"""Aggregate updates into metric records and dispatch them to the sinks and displays."""
 
 from __future__ import annotations
 
@@ -15,10 +15,20 @@ from llama_c4.training_plan import Progress, Update
 
 
 class RunLogger:
-    """Turns updates into records and hands every record to the journal, the sinks and the displays.
+    """Builds training records and sends every record to the journal, the sinks and the displays.
 
-    A training record is due after each update whose number is a multiple of `log_every`, and after the last one of the
-    run; it covers the updates since the record before. Seconds inside `phase` are elapsed but not training.
+    A training record is written every `log_every` updates and after the last update, and covers the updates since the
+    previous record. Time inside `phase` counts as elapsed time but not as training time.
+
+    Args:
+        journal: The run's `metrics.jsonl`.
+        displays: Receive records, messages, phase changes and the position after each update.
+        log_every: Updates per training record.
+        clock: Started with the process, so that startup counts as elapsed time.
+        memory: Tracks the peak memory of training.
+        synchronize: Waits for the device. Called at phase boundaries, so that queued work is timed in the right phase.
+        on_best: Called with each new best subset validation (as strict JSON values), and once in `begin` with the
+            restored best, which may be None.
     """
 
     def __init__(
@@ -34,16 +44,6 @@ class RunLogger:
         synchronize: Callable[[], object] = lambda: None,
         on_best: Callable[[dict[str, Any] | None], None] = lambda record: None,
     ) -> None:
-        """
-        Args:
-            displays: Take records, messages, the position after each update, and phases.
-            log_every: Updates of a training record.
-            clock, memory: Started with the process, so that start-up counts as elapsed.
-            synchronize: Wait for the device; called where a phase begins or ends, so that queued work is not counted
-                on the wrong side.
-            on_best: Called with the best subset validation (strict JSON values) when there is a new one, and once at
-                `begin` with what the restored state knows, None included.
-        """
         self._journal = journal
         self._external_sinks = sinks
         self._sinks: list[Sink] = [journal, *sinks]
@@ -64,26 +64,27 @@ class RunLogger:
 
     @property
     def best(self) -> dict[str, Any] | None:
-        """The best subset validation so far, with values fit for JSON."""
+        """The best subset validation so far, as strict JSON values."""
         return None if self._best.record is None else to_strict(self._best.record)
 
     @property
     def training_seconds(self) -> float:
-        """Seconds of training alone, over all starts."""
+        """Training time, summed over all attempts."""
         return self._clock.training_seconds
 
     @property
     def elapsed_seconds(self) -> float:
-        """Seconds of all starts, each up to its last state."""
+        """Wall-clock time, summed over all attempts. Earlier attempts count up to their last checkpoint."""
         return self._clock.elapsed_seconds
 
     def begin(self, *, update: int = 0, targets: int = 0) -> None:
-        """Once, after a state was restored or none was found: cut the records that the state does not know.
+        """Truncate the journal to the restored checkpoint. Call once, after the checkpoint (if any) is loaded.
 
         Args:
-            update, targets: Where training goes on, for the displays.
+            update: The update count at which training resumes, for the displays.
+            targets: The target count at which training resumes, for the displays.
         Raises:
-            CheckpointError: The journal has fewer records than the state.
+            CheckpointError: The journal has fewer records than the checkpoint expects.
         """
         self._journal.rewind(self._rows)
         self._on_best(self.best)
@@ -99,7 +100,7 @@ class RunLogger:
             sink.backfill()
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
-        """After an update: add it to the window, and write the training record if it is due."""
+        """Add a finished update to the window, and write a training record if one is due."""
         self._window.add(outcome, targets=update.targets)
         for display in self._displays:
             display.advance(progress.update, update.end_targets)
@@ -112,10 +113,10 @@ class RunLogger:
     def _worker_diverged(self, worker: int, reason: str, progress: Progress, update: Update) -> None:
         position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
         self.log_record({"kind": "diverged", "worker": worker, **position})
-        self.message(f"worker {worker} has diverged and stands still, the others go on: {reason}")
+        self.message(f"warning: worker {worker} diverged and is frozen; the other workers continue: {reason}")
 
     def _train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
-        window = self._window.fetch(outcome)  # waits for the device, so the clock is right
+        window = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
         training, elapsed = self._clock.training_seconds, self._clock.elapsed_seconds
         record = {
             "kind": "train",
@@ -127,8 +128,8 @@ class RunLogger:
             "grad_norm": window.grad_norm,
             "clipped_updates": window.clipped,
             "window_updates": self._window.updates,
-            "targets_per_second": _rate(self._window.targets, training - self._last_training),
-            "elapsed_targets_per_second": _rate(self._window.targets, elapsed - self._last_elapsed),
+            "targets_per_second": _compute_throughput(self._window.targets, training - self._last_training),
+            "elapsed_targets_per_second": _compute_throughput(self._window.targets, elapsed - self._last_elapsed),
             "training_seconds": training,
             "elapsed_seconds": elapsed,
             "peak_memory_bytes": self._memory.peak_bytes,
@@ -140,9 +141,9 @@ class RunLogger:
         return record
 
     def log_record(self, record: Record) -> None:
-        """Hand on a record of any kind; a subset validation may become the best."""
+        """Log a record of any kind, and track the best subset validation."""
         if not self._has_begun:
-            raise RuntimeError("a record before begin(): the journal does not know yet which of its rows stand")
+            raise RuntimeError("log_record() called before begin(): the journal has not been truncated yet")
         check_record(record)
         for sink in (*self._sinks, *self._displays):
             sink.write(record)
@@ -151,18 +152,18 @@ class RunLogger:
             self._on_best(self.best)
 
     def show(self, record: Record) -> None:
-        """Hand on a record that is kept in a file of its own, to the sinks alone."""
+        """Send a record only to the external sinks, because it is stored in a separate file."""
         for sink in self._sinks[1:]:
             sink.write(record)
 
     def message(self, text: str) -> None:
-        """Tell people something; no record is made of it."""
+        """Show a message on the displays without writing a record. Start a warning with "warning: "."""
         for display in self._displays:
             display.message(text)
 
     @contextmanager
     def phase(self, name: str) -> Iterator[None]:
-        """What happens inside is not training. A phase inside another changes nothing but the display.
+        """Exclude a block from training time and peak memory. A nested phase changes only the display.
 
         Args:
             name: startup, evaluation, saving or `FINAL`.
@@ -192,13 +193,13 @@ class RunLogger:
             display.phase(self._phases[-1] if self._phases else TRAINING)
 
     def close(self, exit_code: int = 0) -> None:
-        """Close everything; a second time does nothing. Displays come last, since a sink may have something to tell."""
+        """Close all sinks and displays. Idempotent. Displays close last, because a closing sink may show a message."""
         for sink in (*self._sinks, *self._displays):
             sink.close(exit_code)
         self._displays, self._sinks = [], []
 
     def state_dict(self) -> dict[str, Any]:
-        """Everything that the next records depend on, for a checkpoint; the rows it counts are on the disk then."""
+        """Sync the journal to disk, and return the state that later records depend on."""
         self._journal.sync()
         return {
             "rows": self._rows,
@@ -210,7 +211,7 @@ class RunLogger:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over what `state_dict` gave; before `begin`."""
+        """Restore the output of `state_dict`. Call before `begin`."""
         self._rows = state["rows"]
         self._window.load_state_dict(state["window"])
         self._clock.load_state_dict(state["clock"])
@@ -219,5 +220,5 @@ class RunLogger:
         self._best.load_state_dict(state["best"])
 
 
-def _rate(targets: int, seconds: float) -> float | None:
+def _compute_throughput(targets: int, seconds: float) -> float | None:
     return targets / seconds if seconds > 0 else None

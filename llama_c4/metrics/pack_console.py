@@ -1,4 +1,4 @@
-"""One screen for the lanes of a pack: their records as one, in the middle of which each lane may say something."""
+"""Share one console display among the runs (lanes) of a pack, merging their records and labelling their messages."""
 
 from __future__ import annotations
 
@@ -12,43 +12,44 @@ from llama_c4.metrics.sinks import Display
 
 
 class PackScreen:
-    """Gives every lane a display of its own and shows what they have in common.
+    """Gives each lane a display and shows their merged records.
 
-    A record is shown once all open lanes have written it: with the mean of their finite losses, the perplexity of that
-    mean and the largest norm; the rest is the first lane's.
+    A record is shown once all open lanes have written it, with the mean of their finite losses, the perplexity of that
+    mean
+    and the largest gradient norm. Other fields come from the first lane.
     """
 
-    def __init__(self, screen: Display, labels: Sequence[str]) -> None:
-        self._screen = screen
-        self._open = {label: LaneScreen(self, label) for label in labels}
+    def __init__(self, display: Display, labels: Sequence[str]) -> None:
+        self._screen = display
+        self._open = {label: LaneDisplay(self, label) for label in labels}
         self._waiting: dict[tuple[object, ...], dict[str, Record]] = {}
 
-    def lane(self, label: str) -> LaneScreen:
-        """The display of one lane."""
+    def lane(self, label: str) -> LaneDisplay:
+        """Return the display of one lane."""
         return self._open[label]
 
     def take(self, label: str, record: Record) -> None:
-        """A lane's record."""
+        """Add a lane's record, and show the merged record once it is complete."""
         key = (record["kind"], record.get("scope"), record.get("update"))
         self._waiting.setdefault(key, {})[label] = record
         self._show_complete()
 
     def message(self, label: str, text: str) -> None:
-        """A lane's message."""
+        """Show a lane's message, prefixed with its label."""
         self._screen.message(f"[{label}] {text}")
 
     def advance(self, label: str, update: int, targets: int) -> None:
-        """The lanes advance together: the first one speaks for all."""
+        """Forward the position of the first open lane. All lanes advance together."""
         if self._is_first(label):
             self._screen.advance(update, targets)
 
     def phase(self, label: str, name: str) -> None:
-        """As `advance`."""
+        """Forward the phase of the first open lane."""
         if self._is_first(label):
             self._screen.phase(name)
 
     def close(self, label: str, exit_code: int) -> None:
-        """A lane has nothing more to say; the last one closes the screen."""
+        """Close a lane. Closing the last lane closes the shared display."""
         if self._open.pop(label, None) is not None:
             self._show_complete()
             if not self._open:
@@ -61,23 +62,23 @@ class PackScreen:
         for key, records in list(self._waiting.items()):
             if self._open.keys() <= records.keys():
                 del self._waiting[key]
-                self._screen.write(_in_common(list(records.values())))
+                self._screen.write(_merge_records(list(records.values())))
 
 
-def _in_common(records: Sequence[Record]) -> dict[str, Any]:
-    shown = dict(records[0])
+def _merge_records(records: Sequence[Record]) -> dict[str, Any]:
+    merged = dict(records[0])
     for name in ("loss", "bits_per_byte"):
         values = [record[name] for record in records if record.get(name) is not None]
         if values:
-            shown[name] = statistics.fmean([x for x in values if math.isfinite(x)] or values)
-    if "perplexity" in shown:
-        shown["perplexity"] = perplexity(shown["loss"])
-    if "grad_norm" in shown:
-        shown["grad_norm"] = max(record["grad_norm"] for record in records)
-    return shown
+            merged[name] = statistics.fmean([x for x in values if math.isfinite(x)] or values)
+    if "perplexity" in merged:
+        merged["perplexity"] = perplexity(merged["loss"])
+    if "grad_norm" in merged:
+        merged["grad_norm"] = max(record["grad_norm"] for record in records)
+    return merged
 
 
-class LaneScreen:
+class LaneDisplay:
     """The display of one lane; implements `Display`."""
 
     def __init__(self, pack: PackScreen, label: str) -> None:

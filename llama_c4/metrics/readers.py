@@ -1,6 +1,6 @@
-"""The files of a run folder as plain values, with every damage named by file and line instead of raised.
+"""Read the files of a run folder, collecting errors with their file and line instead of raising them.
 
-What a crash may leave (a torn last line of a JSONL file) is no damage. Each reader appends to a list of faults.
+Each reader appends to a list of error messages. A partial last JSONL line, which a crash can leave, is not an error.
 """
 
 from __future__ import annotations
@@ -15,52 +15,52 @@ from llama_c4.config.formatting import counted
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.metrics.records import Record, from_line
 
-_FAULTS_OF_A_FILE = 5
-# Fields that tables and figures reckon with, whatever file they stand in.
-_NUMBERS = {
+_MAX_ERRORS_PER_FILE = 5
+# Fields that tables and figures compute with, in any file.
+_NUMERIC_FIELDS = {
     *("update", "epoch", "targets", "total_targets", "num_targets", "loss", "perplexity", "bits_per_byte"),
     *("lr", "grad_norm", "targets_per_second", "training_seconds", "elapsed_seconds", "peak_memory_bytes"),
     *("num_parameters", "parameters", "non_embedding_parameters"),
 }
 
 
-def read_settings(path: Path, faults: list[str]) -> dict[str, Any]:
-    """Dotted key → value of a config.yaml, in its order; empty when it is damaged."""
+def read_settings(path: Path, errors: list[str]) -> dict[str, Any]:
+    """Read a config.yaml as dotted key → value, in file order. Returns an empty dict if it is corrupt."""
     try:
         return flat(read_tree(path))
     except ConfigError as error:
-        faults += error.faults
+        errors += error.faults
         return {}
 
 
-def read_json(path: Path, faults: list[str]) -> Record:
-    """The object of a JSON file; empty when there is none or it is damaged."""
+def read_json(path: Path, errors: list[str]) -> Record:
+    """Read a JSON object. Returns an empty dict if the file is missing or corrupt."""
     if not path.exists():
         return {}
     try:
-        return _record(path.read_bytes())
+        return _parse_record(path.read_bytes())
     except ValueError as error:
-        faults.append(f"{path}: {error}")
+        errors.append(f"{path}: {error}")
         return {}
 
 
-def read_lines(path: Path, faults: list[str]) -> tuple[Record, ...]:
-    """The records of a JSONL file; a last line without its line break is still being written and no fault."""
+def read_lines(path: Path, errors: list[str]) -> tuple[Record, ...]:
+    """Read the records of a JSONL file, ignoring a last line without a newline, which is still being written."""
     lines = path.read_bytes().split(b"\n") if path.exists() else [b""]
-    records, damaged = [], []
+    records, line_errors = [], []
     for number, line in enumerate(lines[:-1], start=1):
         try:
-            records.append(_record(line))
+            records.append(_parse_record(line))
         except ValueError as error:
-            damaged.append(f"{path}, line {number}: {error}")
-    faults += damaged[:_FAULTS_OF_A_FILE]
-    if len(damaged) > _FAULTS_OF_A_FILE:
-        faults.append(f"{path}: {counted(len(damaged) - _FAULTS_OF_A_FILE, 'more damaged line')}")
+            line_errors.append(f"{path}, line {number}: {error}")
+    errors += line_errors[:_MAX_ERRORS_PER_FILE]
+    if len(line_errors) > _MAX_ERRORS_PER_FILE:
+        errors.append(f"{path}: {counted(len(line_errors) - _MAX_ERRORS_PER_FILE, 'more corrupt line')}")
     return tuple(records)
 
 
-def _record(text: bytes) -> Record:
-    """One strict JSON object with its non-finite numbers put back; ValueError says what else it is."""
+def _parse_record(text: bytes) -> Record:
+    """Parse a strict JSON object and restore its non-finite numbers. Raises ValueError if it is invalid."""
     try:
         record = from_line(text)
     except UnicodeDecodeError as error:
@@ -68,6 +68,6 @@ def _record(text: bytes) -> Record:
     except json.JSONDecodeError as error:
         raise ValueError(f"is not JSON ({error.msg} at column {error.colno})") from error
     for key, value in record.items():
-        if key in _NUMBERS and not isinstance(value, (int, float, type(None))):
+        if key in _NUMERIC_FIELDS and not isinstance(value, (int, float, type(None))):
             raise ValueError(f"{key} is {value!r}, not a number")
     return record

@@ -1,7 +1,7 @@
-"""Records: flat dicts of plain numbers and words, with a `kind`. What each kind holds, and how it becomes strict JSON.
+"""Metric records, which are flat dicts of scalars with a `kind`: their required fields and strict JSON encoding.
 
-`docs/runs.md` has the meaning and the unit of each field. Non-finite numbers have no place in JSON: they are written as
-null with a sibling "<field>_nonfinite" that says "nan", "inf" or "-inf".
+`docs/runs.md` gives the meaning and unit of each field. JSON cannot represent non-finite numbers, so they are written
+as null, with a sibling "<field>_nonfinite" whose value is "nan", "inf" or "-inf".
 """
 
 from __future__ import annotations
@@ -45,13 +45,13 @@ VALIDATION_FIELDS = (
     "seconds",
 )
 VALIDATIONS = ("validation", "final_validation", "training_sample")
-"""Kinds of records with the fields of a validation."""
+"""Record kinds that have the validation fields."""
 FIELDS = {"train": TRAIN_FIELDS, **dict.fromkeys(VALIDATIONS, VALIDATION_FIELDS)}
-"""Kind → the fields that every record of it has. Records may have more, and there may be more kinds."""
+"""Kind → required fields. Additional fields and kinds are allowed."""
 
 
 def perplexity(loss: float) -> float:
-    """exp(loss); infinity where that is beyond float64."""
+    """Compute exp(loss), or infinity if it overflows float64."""
     try:
         return math.exp(loss)
     except OverflowError:
@@ -59,64 +59,66 @@ def perplexity(loss: float) -> float:
 
 
 def worker_fields(name: str, values: Iterable[tuple[int, float]]) -> dict[str, float]:
-    """One field for each worker: `worker_003_loss` is the loss of worker 3."""
+    """Build one field per worker: `worker_003_loss` is the loss of worker 3."""
     return {f"worker_{worker:03d}_{name}": value for worker, value in values}
 
 
 def check_record(record: Record) -> None:
-    """Check that a record is one."""
+    """Raise ValueError unless a record has its required fields and only scalar values."""
     missing = [field for field in FIELDS.get(record.get("kind", ""), ("kind",)) if field not in record]
     if missing:
         raise ValueError(f"a record of kind {record.get('kind')!r} lacks {', '.join(missing)}")
-    odd = {key: type(value).__qualname__ for key, value in record.items() if type(value) not in _PLAIN}
-    if odd:
-        raise ValueError(f"a record of kind {record['kind']!r} holds more than plain numbers and words: {odd}")
+    invalid = {key: type(value).__qualname__ for key, value in record.items() if type(value) not in _PLAIN}
+    if invalid:
+        raise ValueError(
+            f"a record of kind {record['kind']!r} has values that are not plain numbers or strings: {invalid}"
+        )
 
 
 _PLAIN = (bool, int, float, str, type(None))
 
 
 def to_strict(record: Record) -> dict[str, Any]:
-    """The record with every non-finite number as null and a sibling that says which one it was."""
+    """Replace each non-finite number with null, and add a sibling field that names the value."""
     strict: dict[str, Any] = {}
     for key, value in record.items():
-        is_number = not isinstance(value, float) or math.isfinite(value)
-        strict[key] = value if is_number else None
-        if not is_number:
+        is_valid_json = not isinstance(value, float) or math.isfinite(value)
+        strict[key] = value if is_valid_json else None
+        if not is_valid_json:
             strict[key + NONFINITE_SUFFIX] = str(float(value))
     return strict
 
 
 def from_strict(strict: Record) -> dict[str, Any]:
-    """The inverse of `to_strict`."""
-    words = {
+    """Restore the non-finite numbers that `to_strict` replaced."""
+    nonfinite = {
         key.removesuffix(NONFINITE_SUFFIX): value for key, value in strict.items() if key.endswith(NONFINITE_SUFFIX)
     }
     plain = {key: value for key, value in strict.items() if not key.endswith(NONFINITE_SUFFIX)}
-    return plain | {key: float(word) for key, word in words.items()}
+    return plain | {key: float(spelling) for key, spelling in nonfinite.items()}
 
 
 def to_line(record: Record) -> bytes:
-    """One line of JSONL, with its line break."""
+    """Encode a record as one JSONL line, including the newline."""
     return json.dumps(to_strict(record), allow_nan=False, ensure_ascii=False).encode() + b"\n"
 
 
 def from_line(line: bytes) -> dict[str, Any]:
-    """Read a line strictly.
+    """Parse one line of strict JSON.
 
     Raises:
-        ValueError: It is not one JSON object, or holds a bare NaN or Infinity.
+        ValueError: The line is not a JSON object, or contains a bare NaN or Infinity.
     """
     value = _DECODER.decode(line.decode(json.detect_encoding(line), "surrogatepass"))
     if not isinstance(value, dict):
-        raise ValueError(f"is no JSON object but {type(value).__name__}")
+        raise ValueError(f"expected a JSON object, got {type(value).__name__}")
     return from_strict(value) if _NONFINITE in line else value
 
 
-def _refuse_constant(word: str) -> float:
-    raise ValueError(f"holds a bare {word}, which is not JSON")
+def _reject_constant(constant: str) -> float:
+    raise ValueError(f"contains a bare {constant}, which is not JSON")
 
 
-# A study has hundreds of thousands of lines: one decoder serves all.
-_DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
+# A study has hundreds of thousands of lines, so the decoder is reused.
+_DECODER = json.JSONDecoder(parse_constant=_reject_constant)
 _NONFINITE = NONFINITE_SUFFIX.encode()

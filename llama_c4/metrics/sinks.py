@@ -1,4 +1,4 @@
-"""Where records go. `metrics.jsonl` is the truth; everything else is a view of the same records."""
+"""The sink and display interfaces, and `metrics.jsonl`, which is the source of truth for all other sinks."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from llama_c4.metrics.records import Record, from_line, to_line
 from llama_c4.runtime.atomic_io import write_failure
 
 TRAINING = "training"
-"""The phase outside of all others; those are startup, evaluation, saving and `FINAL`."""
+"""The default phase. The other phases are startup, evaluation, saving and `FINAL`."""
 FINAL = "final evaluation"
-"""That of the whole validation split, after the last update."""
+"""The phase that evaluates the full validation split after the last update."""
 LiveState = Literal["starting", "training", "evaluating"]
-"""What status.json says of a run that goes on."""
+"""The states that status.json reports for an active run."""
 
 
 class Sink(Protocol):
-    """Takes records."""
+    """A destination for records."""
 
     def write(self, record: Record) -> None:
-        """Take a record; it is not kept or changed."""
+        """Write a record without modifying it."""
 
     def close(self, exit_code: int) -> None:
-        """No more records come; the run's exit code."""
+        """Close the sink, given the run's exit code."""
 
 
 class ExternalSink(Sink, Protocol):
@@ -37,30 +37,31 @@ class ExternalSink(Sink, Protocol):
 
 
 class Display(Sink, Protocol):
-    """Shows people what happens."""
+    """A sink that shows progress to the user."""
 
     def message(self, text: str) -> None:
         """Show a line of text."""
 
     def advance(self, update: int, targets: int) -> None:
-        """An update is done: updates and targets so far. Called after each, so it must be cheap."""
+        """Report the updates and targets completed so far. Called after every update, so it must be cheap."""
 
     def phase(self, name: str) -> None:
-        """What the run is doing from now on: `TRAINING` or another phase."""
+        """Report that the run has entered `TRAINING` or another phase."""
 
 
 class JsonlSink:
-    """`metrics.jsonl`: a record a line, each flushed, strict JSON.
+    """Writes `metrics.jsonl`: one strict JSON record per line, unbuffered.
 
-    On opening, a last line that a killed writer left torn is cut. The rows of an earlier process stand only as far as
-    the state that this one continues from knows them: `rewind` cuts the others, which are computed again.
+    Opening the file removes a partial last line left by a killed process. `rewind` removes the rows after the
+    checkpoint
+    being resumed, which are then recomputed.
 
     Attributes:
-        rows: Rows that stand.
+        rows: Number of rows in the file.
     """
 
     def __init__(self, path: Path) -> None:
-        """Open or make the file.
+        """Open or create the file.
 
         Raises:
             TrainingError: The file cannot be opened.
@@ -78,16 +79,16 @@ class JsonlSink:
         return len(self._ends)
 
     def _row_ends(self, data: bytes) -> Iterator[int]:
-        """Offsets behind each row."""
+        """Yield the byte offset after each row."""
         position = 0
         while (end := data.find(b"\n", position) + 1) > 0:
             try:
                 from_line(data[position:end])
             except ValueError as error:
-                number = data.count(b"\n", 0, end)
+                line_number = data.count(b"\n", 0, end)
                 raise CheckpointError(
-                    f"{self.path}, line {number}: {error}; only a last line can be torn by a kill, so the file was "
-                    f"edited or the disk is damaged: put it back, or start again under another run.name"
+                    f"{self.path}, line {line_number}: {error}. A crash can truncate only the last line, so the file "
+                    "was edited or is corrupt. Restore it, or start again with another run.name."
                 ) from error
             yield end
             position = end
@@ -97,15 +98,15 @@ class JsonlSink:
         os.ftruncate(self._descriptor, self._ends[-1] if self._ends else 0)
 
     def rewind(self, rows: int) -> None:
-        """Cut the rows beyond the first `rows`.
+        """Truncate the file to its first `rows` rows.
 
         Raises:
-            CheckpointError: The file has fewer.
+            CheckpointError: The file has fewer rows.
         """
         if rows > self.rows:
             raise CheckpointError(
-                f"{self.path}: holds {self.rows} records, the state to continue from was saved after {rows}; "
-                f"put the file back, or start again under another run.name"
+                f"{self.path}: has {self.rows} records, but the checkpoint was saved after {rows}. "
+                "Restore the file, or start again with another run.name."
             )
         self._cut_to(rows)
 
@@ -113,64 +114,64 @@ class JsonlSink:
         """Append a record."""
         data = to_line(record)
         end = (self._ends[-1] if self._ends else 0) + len(data)
-        left = memoryview(data)
+        unwritten = memoryview(data)
         try:
-            while left:
-                left = left[os.write(self._descriptor, left) :]
+            while unwritten:
+                unwritten = unwritten[os.write(self._descriptor, unwritten) :]
         except OSError as error:
             self._cut_to(self.rows)
             failure = write_failure(self.path, error, needed_bytes=len(data))
-            raise TrainingError(f"{failure}; free some space and give the same command again") from error
+            raise TrainingError(f"{failure}. Free some space and run the same command to resume.") from error
         self._ends.append(end)
 
     def sync(self) -> None:
-        """fsync: a state that says how many rows there are must not outlive them.
+        """Sync the file to disk, so that a checkpoint never counts rows that a crash could lose.
 
         Raises:
-            TrainingError: The file system refused, or the rows go to a file that has lost its name.
+            TrainingError: The sync failed, or the file was removed or replaced.
         """
         try:
             os.fsync(self._descriptor)
-            is_there = self.path.exists() and os.path.samestat(os.fstat(self._descriptor), self.path.stat())
+            is_same_file = self.path.exists() and os.path.samestat(os.fstat(self._descriptor), self.path.stat())
         except OSError as error:
             raise TrainingError(f"{self.path}: cannot be written ({error.strerror})") from error
-        if not is_there:
+        if not is_same_file:
             raise TrainingError(
-                f"{self.path}: was removed or replaced while the run was writing it; put it back and give the same "
-                f"command again, which goes on from the last state, or start again under another run.name"
+                f"{self.path}: was removed or replaced while the run was writing it. Restore it and run the same "
+                "command to resume from the latest checkpoint, or start again with another run.name."
             )
 
     def close(self, exit_code: int) -> None:
-        """Close the file; a second time does nothing."""
+        """Close the file. Idempotent."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
 
 
 class StatusDisplay:
-    """Passes what the run is doing to `status.json`, by a callable that writes it."""
+    """A display that reports the run's state and position to `status.json`.
+
+    Args:
+        write_status: Called with the state, updates and targets after every update. It must throttle its own writes.
+    """
 
     def __init__(self, write_status: Callable[[LiveState, int, int], None]) -> None:
-        """
-        Args:
-            write_status: Called with state, updates and targets after every update; decides itself how often to write.
-        """
         self._write_status = write_status
         self._state: LiveState = "starting"
         self._position = (0, 0)
 
     def write(self, record: Record) -> None:
-        """Records are not the status."""
+        """Ignore the record."""
 
     def message(self, text: str) -> None:
-        """Messages are not the status."""
+        """Ignore the message."""
 
     def advance(self, update: int, targets: int) -> None:
         self._position = (update, targets)
         self._write_status(self._state, *self._position)
 
     def phase(self, name: str) -> None:
-        # Saving is part of training to whoever looks at a run from outside.
+        # status.json reports checkpoint saving as training.
         states: dict[str, LiveState] = {"startup": "starting", "evaluation": "evaluating", FINAL: "evaluating"}
         state = states.get(name, "training")
         if state != self._state:
@@ -178,4 +179,4 @@ class StatusDisplay:
             self._write_status(self._state, *self._position)
 
     def close(self, exit_code: int) -> None:
-        """How a run ended is for the one who ends it to say."""
+        """Do nothing: the code that ends the run writes its final status."""

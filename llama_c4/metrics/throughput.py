@@ -1,4 +1,4 @@
-"""Seconds and memory of training alone: what start-up, evaluation and saving take is told apart."""
+"""Measure the time and peak memory of training, excluding startup, evaluation and checkpointing."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 
 
 class TrainingClock:
-    """Two stopwatches: all seconds since the start, and those outside of pauses. Both go on across resumes."""
+    """Measures elapsed time and training time, which excludes pauses. Both accumulate across attempts."""
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
@@ -19,30 +19,30 @@ class TrainingClock:
         self._paused_at: float | None = None
 
     def pause(self) -> None:
-        """What follows is not training; a second time changes nothing."""
+        """Stop counting training time. Idempotent."""
         if self._paused_at is None:
             self._paused_at = self._clock()
 
     def resume(self) -> None:
-        """What follows is training again."""
+        """Resume counting training time."""
         assert self._paused_at is not None
         self._paused += self._clock() - self._paused_at
         self._paused_at = None
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """What happens inside is not training; in a pause it changes nothing."""
-        is_first = self._paused_at is None
+        """Exclude a block from training time. Has no effect if the clock is already paused."""
+        was_running = self._paused_at is None
         self.pause()
         try:
             yield
         finally:
-            if is_first:
+            if was_running:
                 self.resume()
 
     @property
     def elapsed_seconds(self) -> float:
-        """Seconds that the run's processes have lived, those of earlier starts up to their last state."""
+        """Wall-clock time of this attempt, plus that of earlier attempts up to their last checkpoint."""
         return self._before + self._clock() - self._started
 
     @property
@@ -53,43 +53,42 @@ class TrainingClock:
         return self._before + now - self._started - self._paused - in_pause
 
     def state_dict(self) -> dict[str, Any]:
-        """Both readings, for a checkpoint."""
+        """Return both times, for a checkpoint."""
         return {"elapsed_seconds": self.elapsed_seconds, "training_seconds": self.training_seconds}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from these readings; what this process has taken so far is added to them."""
+        """Restore both times, adding the time that this process has already spent."""
         self._before = state["elapsed_seconds"]
         self._paused += state["elapsed_seconds"] - state["training_seconds"]
 
 
 class PeakMemory:
-    """The largest memory of training alone.
+    """Tracks the peak memory of training, excluding other phases.
 
-    A high-water mark cannot be told apart afterwards, so it is read when training pauses and reset when it goes on;
-    what was there before the first `resume` does not count.
+    The system keeps a single high-water mark, so it is read when training pauses and reset when training resumes. Peaks
+    before the first `resume` do not count.
+
+    Args:
+        read: Returns the high-water mark in bytes, or None if the system has none.
+        reset: Resets the mark, or returns False if the system does not allow it.
     """
 
     def __init__(self, read: Callable[[], int | None], reset: Callable[[], bool]) -> None:
-        """
-        Args:
-            read: The high-water mark in bytes, None where the system has none.
-            reset: Let the mark start again; False where the system does not allow it.
-        """
         self._read = read
         self._reset = reset
         self._peak: int | None = None
         self._is_clean = False
 
     def pause(self) -> None:
-        """What follows is not training."""
+        """Save the current peak before a non-training phase."""
         self._peak = self.peak_bytes
 
     def resume(self) -> None:
-        """What follows is training again."""
+        """Reset the high-water mark as training resumes."""
         self._is_clean = bool(self._reset())
 
     @property
     def peak_bytes(self) -> int | None:
-        """Largest memory of training in this process; None where it cannot be told from the rest."""
+        """Peak training memory of this process; None if it cannot be separated from other phases."""
         mark = self._read() if self._is_clean else None
         return mark if self._peak is None else self._peak if mark is None else max(mark, self._peak)

@@ -1,4 +1,4 @@
-"""What an update measured, and the sums over those of one training record; they stay on the device until it is due."""
+"""Per-update measurements, and their sums over a logging window, which stay on the device until a record is due."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from llama_c4.metrics.records import Record
 
 @dataclass(frozen=True, eq=False)
 class StepOutcome:
-    """What one update measured; tensors stay on the device."""
+    """The measurements of one update. Tensors stay on the device."""
 
     loss: Tensor
-    """Sum of target losses / targets of the update, before the step; float64 [] or [N]."""
+    """Mean loss per target, before the optimizer step; float64 [] or [N]."""
     grad_norm: Tensor
     """Norm of the whole update's mean gradient before clipping; float64 [] or [N]."""
     clipped: Tensor
     """Whether the gradient was scaled down; bool [] or [N]."""
     check: Callable[[], None] = lambda: None
-    """Raises DivergedError where this update, or one that nobody has looked at, was not finite; to be called before
-    anything is told of it."""
+    """Raises DivergedError if this update or an earlier unchecked update was not finite. Call before reporting."""
     details: Callable[[], Record] = dict
-    """What else a training record tells, computed when one is due; read before the next update."""
+    """Computes additional fields of a training record. Must be called before the next update."""
     diverged: Mapping[int, str] = field(default_factory=dict)
-    """Workers that were found diverged in this update and stand still from now on, with the reason."""
+    """Worker → reason, for the workers that diverged in this update and are now frozen."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Totals:
-    """A window on the host.
+    """The statistics of a window, copied to the host.
 
     Attributes:
-        loss: Mean over the window's targets; of workers, the mean of those whose loss is finite.
-        grad_norm: Norm of the last update, of workers the largest finite one.
-        clipped: Updates with a clipped gradient, of workers the sum over them.
-        worker_losses, worker_grad_norms: One entry a worker, NaN for one that stands still; empty for one model.
+        loss: Mean over the window's targets. With workers, the mean of their finite losses.
+        grad_norm: Gradient norm of the last update. With workers, the largest finite norm.
+        clipped: Number of clipped updates, summed over workers.
+        worker_losses: One loss per worker, NaN for a frozen worker; empty for a single model.
+        worker_grad_norms: One gradient norm per worker, with the same conventions.
     """
 
     loss: float
@@ -51,7 +51,7 @@ class Totals:
 
 
 class Window:
-    """Losses weighted by their targets, and how many gradients were clipped, since the last record.
+    """Accumulates the target-weighted loss and the number of clipped updates since the last record.
 
     Attributes:
         updates: Updates in the window.
@@ -65,36 +65,36 @@ class Window:
         self._clipped = torch.zeros((), dtype=torch.int64)
 
     def add(self, outcome: StepOutcome, *, targets: int) -> None:
-        """Add an update; the host does not wait for the device."""
+        """Add an update, without host synchronization."""
         loss, clipped = outcome.loss.detach().double() * targets, outcome.clipped.sum()
-        # An empty window is on the host, and to copy its zeros to the device would wait.
+        # An empty window is on the host, and copying its zeros to the device would synchronize.
         self._loss_sum = self._loss_sum.to(loss.device) + loss if self.updates else loss
         self._clipped = self._clipped.to(loss.device) + clipped if self.updates else clipped
         self.updates += 1
         self.targets += targets
 
     def fetch(self, outcome: StepOutcome) -> Totals:
-        """Bring the sums to the host, all at once.
+        """Copy the sums to the host in a single transfer.
 
         Raises:
-            DivergedError: an update of the window was not finite.
+            DivergedError: An update in the window was not finite.
         """
         outcome.check()
         norms = outcome.grad_norm.detach().double()
         numbers = torch.cat((self._loss_sum.view(-1), norms.view(-1), self._clipped.double().view(1))).tolist()
         count = norms.numel()
         losses, grad_norms = [value / self.targets for value in numbers[:count]], numbers[count:-1]
-        are_workers = norms.dim() == 1
+        has_worker_axis = norms.dim() == 1
         return Totals(
-            loss=_mean(losses),
+            loss=_average_finite(losses),
             grad_norm=max(filter(math.isfinite, grad_norms), default=grad_norms[0]),
             clipped=int(numbers[-1]),
-            worker_losses=tuple(losses) if are_workers else (),
-            worker_grad_norms=tuple(grad_norms) if are_workers else (),
+            worker_losses=tuple(losses) if has_worker_axis else (),
+            worker_grad_norms=tuple(grad_norms) if has_worker_axis else (),
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """The sums, for a checkpoint."""
+        """Return the sums, for a checkpoint."""
         return {
             "updates": self.updates,
             "targets": self.targets,
@@ -103,11 +103,11 @@ class Window:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over what `state_dict` gave."""
+        """Restore the output of `state_dict`."""
         self.updates, self.targets = state["updates"], state["targets"]
         self._loss_sum, self._clipped = state["loss_sum"], state["clipped"]
 
 
-def _mean(losses: list[float]) -> float:
+def _average_finite(losses: list[float]) -> float:
     finite = [loss for loss in losses if math.isfinite(loss)]
     return math.fsum(finite) / len(finite) if finite else losses[0]

@@ -1,4 +1,4 @@
-"""A run's display for a few seconds, for a look at it in a real terminal: `demo_bar.py [auto|bar|plain] [SECONDS]`."""
+"""Show a run's display for a few seconds in a real terminal: `demo_bar.py [auto|bar|plain] [SECONDS]`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PLAN = TrainingPlan(context_length=TARGETS, batch_blocks=1, boundaries=tuple(ran
 
 
 def show(display: Any, seconds: float) -> None:
-    """Start-up, updates with a record after each second one, and a validation after each epoch."""
+    """Simulate startup, a training record every second update, and a validation after each epoch."""
     display.phase("startup")
     display.message("outputs/demo: 20,403,520 parameters")
     time.sleep(seconds / 12)

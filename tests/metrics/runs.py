@@ -39,7 +39,7 @@ def update_at(index: int, *, num_blocks: int = 4) -> Update:
 
 
 class Clock:
-    """Seconds that pass when told to."""
+    """A clock that the test advances."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -49,7 +49,7 @@ class Clock:
 
 
 class Listener:
-    """A display that remembers everything."""
+    """A display that records all calls."""
 
     def __init__(self) -> None:
         self.records: list[dict[str, Any]] = []
@@ -72,10 +72,10 @@ class Listener:
 
 
 class MiniLogger:
-    """A logger on a file with a hand-driven clock."""
+    """A file-backed logger with a manual clock."""
 
     def __init__(
-        self, path: Path, *, log_every: int = 5, num_updates: int = 23, begin: bool = True, **more: Any
+        self, path: Path, *, log_every: int = 5, num_updates: int = 23, begin: bool = True, **options: Any
     ) -> None:
         self.path, self.clock, self.listener = path, Clock(), Listener()
         self.best: list[Any] = []
@@ -88,7 +88,7 @@ class MiniLogger:
             clock=TrainingClock(self.clock),
             memory=PeakMemory(lambda: self.memory[0], self._reset_memory),
             on_best=self.best.append,
-            **more,
+            **options,
         )
         self.progress = Progress()
         if begin:
@@ -110,7 +110,7 @@ class MiniLogger:
 
 
 def numbered_outcome(index: int) -> Outcome:
-    """Losses that no two windows share."""
+    """Build an outcome whose loss differs between all windows."""
     return outcome(5.0 - 0.1 * index + 0.01 * (index % 3), 1.0 + index / 7, clipped=index % 4 == 1)
 
 

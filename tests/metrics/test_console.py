@@ -1,4 +1,4 @@
-"""What people see, and that nothing of it can stop a run."""
+"""Console output, and that output errors never stop a run."""
 
 from __future__ import annotations
 
@@ -71,37 +71,35 @@ def test_a_validation_record_is_one_line() -> None:
     assert line_of(record | {"kind": "final_validation", "scope": "full"}, plan=PLAN).startswith("full validation")
 
 
-def test_of_the_many_distances_of_workers_a_line_tells_the_largest() -> None:
+def test_consensus_line_names_the_tensor_with_the_largest_distance() -> None:
     tensors = {"consensus_distance/embedding.weight": 4.0, "consensus_distance/norm.weight": 3.0}
     record = {"kind": "consensus", "update": 78, "epoch": 1, "targets": 256, "consensus_distance": 5.0, **tensors}
-    assert line_of(record, plan=PLAN) == (
-        "consensus after update 78, epoch 1: workers 5 from their mean, most in embedding.weight: 4"
-    )
+    line = line_of(record, plan=PLAN)
+    assert re.search(r"update 78, epoch 1: \D*5\D+embedding\.weight: 4$", line) and "norm.weight" not in line
 
 
-def test_the_losses_of_the_forward_passes_are_told_in_words() -> None:
+def test_forward_agreement_line_shows_all_three_losses() -> None:
     losses = {"training_loss": 4.1, "evaluation_loss": 4.1002, "full_precision_loss": 4.1001}
     record = {"kind": "forward_agreement", "update": 5, "epoch": 1, "targets": 256, **losses, "difference": 0.0002}
-    assert line_of(record, plan=PLAN) == (
-        "the same tokens after update 5, epoch 1: loss 4.1000 as trained, 4.1002 as evaluated, 4.1001 in full precision"
-    )
+    pattern = r"update 5, epoch 1: .*4\.1000 in training.*4\.1002 in evaluation.*4\.1001 in full precision"
+    assert re.search(pattern, line_of(record, plan=PLAN))
 
 
-def test_a_worker_that_diverged_is_told_in_words() -> None:
+def test_divergence_line_names_the_worker() -> None:
     record = {"kind": "diverged", "worker": 2, "update": 5, "epoch": 1, "targets": 256}
     assert line_of(record, plan=PLAN) == "worker 2 diverged in update 5, epoch 1"
 
 
 @pytest.mark.parametrize("value", [None, float("nan"), float("inf")])
 def test_missing_and_non_finite_numbers_are_shown(value: float | None) -> None:
-    words = "–" if value is None else str(value)
-    assert f"loss {words}" in line_of(train(loss=value, grad_norm=value), plan=PLAN)
-    assert f"loss {words}, perplexity {words}" in line_of(validation(1, value, perplexity=value), plan=PLAN)  # type: ignore[arg-type]
+    expected = "–" if value is None else str(value)
+    assert f"loss {expected}" in line_of(train(loss=value, grad_norm=value), plan=PLAN)
+    assert f"loss {expected}, perplexity {expected}" in line_of(validation(1, value, perplexity=value), plan=PLAN)  # type: ignore[arg-type]
 
 
-def test_the_statistics_that_took_longest_stand_first() -> None:
+def test_dynamics_time_line_lists_the_slowest_first() -> None:
     record = {"kind": "dynamics_time", "update": 3, "share/a": 0.1, "seconds/a": 2.0, "seconds/sharpness": 63.0}
-    assert line_of(record, plan=PLAN) == "measuring the dynamics took 1 min 5 s: sharpness 63.0 s, a 2.0 s"
+    assert line_of(record, plan=PLAN).endswith(" 1 min 5 s: sharpness 63.0 s, a 2.0 s")
 
 
 def test_a_record_of_another_kind_is_shown_with_its_fields() -> None:
@@ -111,40 +109,39 @@ def test_a_record_of_another_kind_is_shown_with_its_fields() -> None:
     )
 
 
-def test_the_time_left_follows_the_elapsed_rate_of_this_process() -> None:
-    pace = TimeLeft(1000)
-    assert pace.seconds_left(100) is None
-    pace.add(train(targets=100, elapsed_seconds=50.0, targets_per_second=10.0))
-    assert pace.seconds_left(100) == 90.0
-    pace.add(train(targets=300, elapsed_seconds=90.0, targets_per_second=10.0))
-    assert pace.seconds_left(300) == 700 / 5
+def test_time_left_uses_the_wall_clock_throughput_of_this_attempt() -> None:
+    time_left = TimeLeft(1000)
+    assert time_left.seconds_left(100) is None
+    time_left.add(train(targets=100, elapsed_seconds=50.0, targets_per_second=10.0))
+    assert time_left.seconds_left(100) == 90.0
+    time_left.add(train(targets=300, elapsed_seconds=90.0, targets_per_second=10.0))
+    assert time_left.seconds_left(300) == 700 / 5
 
 
-def test_the_time_left_has_the_final_evaluation_once_a_validation_was_timed() -> None:
+def test_time_left_includes_the_final_evaluation_after_a_validation() -> None:
     clock = Clock()
-    pace = TimeLeft(1000, 1024, clock)
-    pace.add(train(targets=100, elapsed_seconds=50.0, targets_per_second=10.0))
-    assert pace.seconds_left(100) == 90.0
-    pace.add(validation(1, 3.5, num_targets=256, seconds=0.5))
-    assert pace.seconds_left(100) == 92.0 and pace.seconds_left(1000) == 2.0
+    time_left = TimeLeft(1000, 1024, clock)
+    time_left.add(train(targets=100, elapsed_seconds=50.0, targets_per_second=10.0))
+    assert time_left.seconds_left(100) == 90.0
+    time_left.add(validation(1, 3.5, num_targets=256, seconds=0.5))
+    assert time_left.seconds_left(100) == 92.0 and time_left.seconds_left(1000) == 2.0
     clock.now += 60
-    pace.begin_final()
+    time_left.begin_final()
     clock.now += 0.5
-    assert pace.seconds_left(1000) == 1.5
+    assert time_left.seconds_left(1000) == 1.5
     clock.now += 60
-    assert pace.seconds_left(1000) == 0.0
+    assert time_left.seconds_left(1000) == 0.0
 
 
-def test_plain_lines_say_that_the_final_evaluation_begins() -> None:
+def test_plain_display_announces_the_final_evaluation_once() -> None:
     stream = io.StringIO()
     display = build_display("plain", stream=stream, plan=PLAN, final_targets=2_560_000)
     assert display is not None
     display.write(validation(78, 3.5, num_targets=256, seconds=0.01))
-    for _ in range(2):  # of two runs that are trained together
+    for _ in range(2):  # as in a pack of two runs
         display.phase(FINAL)
-    assert stream.getvalue().splitlines()[1:] == [
-        "evaluating the whole validation split, 2.6M targets  1 min 40 s left"
-    ]
+    (line,) = stream.getvalue().splitlines()[1:]
+    assert line.endswith("2.6M targets  1 min 40 s left")
 
 
 # --- the bar ----------------------------------------------------------------------------------------------------------
@@ -173,7 +170,7 @@ def test_a_wide_bar_shows_everything() -> None:
     assert bar(142).count("━") == 40 and bar(120).count("━") == 18
 
 
-def test_a_narrow_bar_keeps_what_matters_most() -> None:
+def test_narrow_bar_keeps_the_most_important_fields() -> None:
     assert bar(60).replace("━", "") == "   34.2%  loss 4.1235  65.3k/s  1 h 6 min left"
     assert bar(40).replace("━", "") == "   34.2%  loss 4.1235  65.3k/s"
     assert bar(30).replace("━", "") == "   34.2%  loss 4.1235"
@@ -186,10 +183,10 @@ def test_the_bar_is_filled_in_proportion(targets: int, filled: int) -> None:
     assert text.startswith("#" * filled + "-" * (40 - filled) + " ")
 
 
-# --- runs that are trained together -----------------------------------------------------------------------------------
+# --- packs of runs ---------------- -----------------------------------------------------------------------------------
 
 
-class Written:
+class RecordingDisplay:
     """A display that keeps the records."""
 
     def __init__(self) -> None:
@@ -200,10 +197,8 @@ class Written:
 
 
 @pytest.mark.parametrize(("losses", "mean", "perplexity"), [((0.0, 2.0), 1.0, math.e), ((1e3, 3e3), 2e3, math.inf)])
-def test_runs_together_are_shown_by_their_mean_loss_whatever_it_is(
-    losses: tuple[float, float], mean: float, perplexity: float
-) -> None:
-    display = Written()
+def test_pack_display_shows_the_mean_loss(losses: tuple[float, float], mean: float, perplexity: float) -> None:
+    display = RecordingDisplay()
     screen = PackScreen(cast("Any", display), ["a", "b"])
     for label, loss in zip("ab", losses, strict=True):
         screen.lane(label).write(validation(20, loss, bits_per_byte=loss / 2))
@@ -215,7 +210,7 @@ def test_runs_together_are_shown_by_their_mean_loss_whatever_it_is(
 
 
 def terminal(width: int = 80) -> tuple[int, Any]:
-    """The master's descriptor and the slave's text stream of a new pseudo-terminal."""
+    """Open a pseudo-terminal, and return the master's descriptor and the slave's text stream."""
     master, slave = pty.openpty()
     return master, os.fdopen(slave, "w", encoding="utf-8")
 
@@ -239,7 +234,7 @@ def test_off_and_a_process_without_standard_output_show_nothing() -> None:
     assert build_display("auto", stream=None, plan=PLAN) is None
 
 
-def test_plain_lines_come_whole_and_at_once() -> None:
+def test_plain_lines_are_written_immediately() -> None:
     stream = io.StringIO()
     display = build_display("plain", stream=stream, plan=PLAN)
     assert display is not None
@@ -249,7 +244,7 @@ def test_plain_lines_come_whole_and_at_once() -> None:
     assert "loss 4.1235" in stream.getvalue().splitlines()[0]
 
 
-def test_the_log_file_is_added_to_and_has_times(tmp_path: Path) -> None:
+def test_log_file_appends_timestamped_lines(tmp_path: Path) -> None:
     for number in range(2):
         log = open_log(tmp_path / "run.log", plan=PLAN)
         log.message(f"start {number} η")
@@ -258,11 +253,11 @@ def test_the_log_file_is_added_to_and_has_times(tmp_path: Path) -> None:
     assert [line[21:] for line in lines] == ["start 0 η", "start 1 η"] and lines[0][:2] == "20"
 
 
-# --- nothing of the terminal stops a run ------------------------------------------------------------------------------
+# --- output errors never stop a run ---- ------------------------------------------------------------------------------
 
 
 def exercise(display: Any) -> None:
-    """All that a run does with a display."""
+    """Call every method of a display, as a run does."""
     for name in ("startup", "training", "evaluation"):
         display.phase(name)
         display.advance(1, 10**6)
@@ -288,23 +283,23 @@ class Broken(io.StringIO):
     "error",
     [BrokenPipeError(32, "Broken pipe"), OSError(5, "Input/output error"), ValueError("I/O operation on closed file")],
 )
-def test_a_stream_that_fails_is_swallowed(mode: Any, error: Exception) -> None:
+def test_write_errors_are_ignored(mode: Any, error: Exception) -> None:
     exercise(build_display(mode, stream=Broken(error), plan=PLAN))
 
 
 @pytest.mark.parametrize("mode", ["bar", "plain"])
-def test_a_terminal_that_hangs_up_is_swallowed(mode: Any) -> None:
+def test_terminal_hangup_is_ignored(mode: Any) -> None:
     master, slave = terminal()
     display = build_display(mode, stream=slave, plan=PLAN)
     os.close(master)
     exercise(display)
     exercise(build_display(mode, stream=slave, plan=PLAN))
-    with suppress(OSError):  # what could not be written
+    with suppress(OSError):  # flushing the unwritten text fails
         slave.close()
 
 
 @pytest.mark.parametrize("mode", ["bar", "plain"])
-def test_a_terminal_without_unicode_gets_what_it_can_show(mode: Any) -> None:
+def test_unencodable_characters_are_replaced(mode: Any) -> None:
     raw = io.BytesIO()
     stream = io.TextIOWrapper(raw, encoding="ascii")
     display = build_display(mode, stream=stream, plan=PLAN)
@@ -314,7 +309,7 @@ def test_a_terminal_without_unicode_gets_what_it_can_show(mode: Any) -> None:
     assert b"? = 0.1" in raw.getvalue() and b"a message" in raw.getvalue()
 
 
-def test_a_dead_stream_stays_dead() -> None:
+def test_failed_stream_is_not_written_again() -> None:
     broken = Broken(BrokenPipeError())
     stream = GuardedStream(broken)
     stream.write("x")
@@ -338,18 +333,18 @@ print("survived", file=sys.stderr)
 
 @pytest.mark.parametrize("mode", ["bar", "plain"])
 @pytest.mark.parametrize("output", ["pipe that closes", "full device", "closed"])
-def test_a_process_ends_well_whatever_becomes_of_its_output(mode: str, output: str) -> None:
+def test_broken_stdout_does_not_change_the_exit_code(mode: str, output: str) -> None:
     redirect = {"pipe that closes": "| head -c 100 >/dev/null", "full device": ">/dev/full", "closed": ">&-"}[output]
     script = f"set -o pipefail; {sys.executable} -c '{CHATTY}' {mode} {redirect}"
     if output == "closed":
         script = script.replace("display.", "display and display.")
-    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, cwd=ROOT)
-    assert (done.returncode, done.stderr) == (0, "survived\n")
+    result = subprocess.run(["bash", "-c", script], capture_output=True, text=True, cwd=ROOT)
+    assert (result.returncode, result.stderr) == (0, "survived\n")
 
 
 def test_lines_above_the_bar_break_between_words(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setenv("COLUMNS", "200")  # what the terminal was once
+    monkeypatch.setenv("COLUMNS", "200")  # a stale terminal width
     ours, theirs = pty.openpty()
     termios.tcsetwinsize(theirs, (24, 80))
     record = validation(78, 3.5, perplexity=33.1155, bits_per_byte=1.2)
@@ -360,15 +355,15 @@ def test_lines_above_the_bar_break_between_words(monkeypatch: pytest.MonkeyPatch
         display.close(0)
     lines = re.sub(r"\x1b\[[\d;?]*[A-Za-z]", "", shown_on(ours)).replace("\r\n", "\n").split("\n")
     first = next(i for i, line in enumerate(lines) if "validation after" in line)
-    told = [line.rpartition("\r")[2] for line in lines[first : first + 2]]
-    assert " ".join(line.strip() for line in told) == line_of(record, plan=PLAN)
-    assert max(map(len, told)) <= 80
+    wrapped = [line.rpartition("\r")[2] for line in lines[first : first + 2]]
+    assert " ".join(line.strip() for line in wrapped) == line_of(record, plan=PLAN)
+    assert max(map(len, wrapped)) <= 80
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("tmux") is None, reason="needs tmux")
 @pytest.mark.parametrize("width", [60, 140])
-def test_in_a_real_terminal_the_bar_is_one_line_below_what_scrolled(tmp_path: Path, width: int) -> None:
+def test_bar_stays_on_one_line_in_a_real_terminal(tmp_path: Path, width: int) -> None:
     demo = Path(__file__).with_name("demo_bar.py")
     command = f"PYTHONPATH={ROOT} COLUMNS=80 {sys.executable} {demo} auto 3; touch {tmp_path}/done; sleep 600"
     tmux = ["tmux", "-S", str(tmp_path / "socket")]

@@ -1,4 +1,4 @@
-"""docs/runs.md names what the code writes into a run folder."""
+"""docs/runs.md documents the record fields and run states that the code writes."""
 
 from __future__ import annotations
 

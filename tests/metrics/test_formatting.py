@@ -25,7 +25,7 @@ from llama_c4.metrics import formatting
         (math.inf, "inf"),
     ],
 )
-def test_a_count_is_said_with_its_letter(value: float | None, text: str) -> None:
+def test_count_has_a_magnitude_suffix(value: float | None, text: str) -> None:
     assert formatting.count(value) == text
 
 
@@ -39,7 +39,7 @@ def test_a_tick_has_all_its_digits(value: float, text: str) -> None:
 @pytest.mark.parametrize(
     ("seconds", "text"), [(-5, "0 s"), (59, "59 s"), (60, "1 min"), (7199, "1 h"), (86_400, "1 d"), (9e6, "104 d")]
 )
-def test_an_age_is_said_in_its_largest_unit(seconds: float, text: str) -> None:
+def test_age_uses_the_largest_unit(seconds: float, text: str) -> None:
     assert formatting.age(seconds) == text
 
 

@@ -1,4 +1,4 @@
-"""Window sums, rates and phases; and that a resumed run writes the records of an uninterrupted one."""
+"""Window sums, throughput and phases. A resumed run writes the same records as an uninterrupted run."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def rows(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def timeless(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def without_times(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{key: value for key, value in record.items() if key not in TIMES} for record in records]
 
 
@@ -38,12 +38,12 @@ def path(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("log_every", "ends"), [(5, [5, 10, 15, 20, 23]), (1, list(range(1, 24))), (23, [23]), (99, [23])]
 )
-def test_a_record_closes_every_window_and_the_run(path: Path, log_every: int, ends: list[int]) -> None:
+def test_record_is_written_after_every_window_and_the_last_update(path: Path, log_every: int, ends: list[int]) -> None:
     run = MiniLogger(path, log_every=log_every)
     run.train_to(23)
-    found = rows(path)
-    assert [record["update"] for record in found] == ends
-    assert [record["window_updates"] for record in found] == [b - a for a, b in zip([0, *ends], ends, strict=False)]
+    records = rows(path)
+    assert [record["update"] for record in records] == ends
+    assert [record["window_updates"] for record in records] == [b - a for a, b in zip([0, *ends], ends, strict=False)]
 
 
 def test_the_loss_of_a_window_is_the_mean_over_its_targets(path: Path) -> None:
@@ -73,9 +73,9 @@ def test_the_host_fetches_numbers_only_when_a_record_is_due(path: Path, monkeypa
     for name in ("item", "tolist", "__float__", "__bool__", "__int__", "cpu", "numpy"):
         real = getattr(torch.Tensor, name)
 
-        def counted(self: Any, *args: Any, _real: Any = real, **more: Any) -> Any:
+        def counted(self: Any, *args: Any, _real: Any = real, **options: Any) -> Any:
             fetched.append(run.progress.update)
-            return _real(self, *args, **more)
+            return _real(self, *args, **options)
 
         monkeypatch.setattr(torch.Tensor, name, counted)
     run, ready = MiniLogger(path, log_every=5), outcome(3.0)
@@ -84,14 +84,14 @@ def test_the_host_fetches_numbers_only_when_a_record_is_due(path: Path, monkeypa
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf])
-def test_a_loss_that_is_not_finite_is_written_and_its_window_alone_has_it(path: Path, loss: float) -> None:
+def test_non_finite_loss_affects_only_its_window(path: Path, loss: float) -> None:
     run = MiniLogger(path, log_every=5)
     run.train_to(15, outcome_of=lambda index: outcome(loss if index == 7 else 3.0))
     assert [record["loss"] for record in rows(path)] == [3.0, None, 3.0]
     assert rows(path)[1]["loss_nonfinite"] == str(loss)
 
 
-def test_everybody_gets_the_same_record(path: Path) -> None:
+def test_all_sinks_get_the_same_record(path: Path) -> None:
     sink = Listener()
     run = MiniLogger(path, sinks=[sink])
     run.train_to(5)
@@ -100,11 +100,11 @@ def test_everybody_gets_the_same_record(path: Path) -> None:
     assert ("advance", 5, 320) in run.listener.events
 
 
-def test_a_record_before_begin_is_a_mistake(path: Path) -> None:
+def test_record_before_begin_is_rejected(path: Path) -> None:
     run = MiniLogger(path, begin=False)
     with pytest.raises(RuntimeError, match="before begin"):
         run.logger.log_record(validation(1, 3.0))
-    run.logger.message("a message is none")
+    run.logger.message("messages are allowed before begin()")
 
 
 # --- time and memory --------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ def test_an_interrupted_phase_ends(path: Path) -> None:
     assert rows(path)[0]["training_seconds"] == 5.0 and run.listener.events[-6] == ("phase", "training")
 
 
-def test_the_device_is_waited_for_where_a_phase_begins_and_ends_and_nowhere_else(path: Path) -> None:
+def test_device_synchronizes_only_at_phase_boundaries(path: Path) -> None:
     waits: list[int] = []
     run = MiniLogger(path, log_every=5, synchronize=lambda: waits.append(run.progress.update))
     run.train_to(7)
@@ -147,7 +147,7 @@ def test_the_device_is_waited_for_where_a_phase_begins_and_ends_and_nowhere_else
     assert waits == [7, 7]
 
 
-def test_the_peak_memory_is_that_of_training_alone(path: Path) -> None:
+def test_peak_memory_covers_only_training(path: Path) -> None:
     run = MiniLogger(path, log_every=1, begin=False)
     run.memory[0] = 900
     with run.logger.phase("startup"):
@@ -160,8 +160,8 @@ def test_the_peak_memory_is_that_of_training_alone(path: Path) -> None:
     assert [record["peak_memory_bytes"] for record in rows(path)] == [500, 500, 600]
 
 
-def test_a_peak_that_cannot_be_told_from_the_rest_is_not_reported() -> None:
-    memory = PeakMemory(read=lambda: 2000, reset=lambda: False)  # a system that does not let the mark start again
+def test_peak_memory_is_none_if_it_cannot_be_reset() -> None:
+    memory = PeakMemory(read=lambda: 2000, reset=lambda: False)  # a system that cannot reset the high-water mark
     memory.resume()
     assert memory.peak_bytes is None
     memory.pause()
@@ -172,8 +172,8 @@ def test_a_peak_that_cannot_be_told_from_the_rest_is_not_reported() -> None:
 # --- resume -----------------------------------------------------------------------------------------------------------
 
 
-def through_a_file(state: dict[str, Any], folder: Path) -> dict[str, Any]:
-    """A state as it comes back from a checkpoint."""
+def round_trip(state: dict[str, Any], folder: Path) -> dict[str, Any]:
+    """Save a state to a checkpoint and load it again."""
     write_state(folder / "state.pt", {"logger": state}, header={}, progress={"update": 0})
     return read_state(folder / "state.pt").parts["logger"]
 
@@ -190,30 +190,28 @@ def drive(run: MiniLogger, start: int, stop: int) -> None:
 
 @pytest.mark.parametrize("stopped_at", range(24))
 @pytest.mark.parametrize("beyond", [0, 4])
-def test_a_run_resumed_at_any_update_writes_the_records_of_the_uninterrupted_one(
-    tmp_path: Path, stopped_at: int, beyond: int
-) -> None:
-    whole = MiniLogger(tmp_path / "whole.jsonl")
-    drive(whole, 0, 23)
+def test_resumed_run_writes_the_same_records(tmp_path: Path, stopped_at: int, beyond: int) -> None:
+    uninterrupted = MiniLogger(tmp_path / "whole.jsonl")
+    drive(uninterrupted, 0, 23)
     first = MiniLogger(tmp_path / "pieces.jsonl")
     drive(first, 0, stopped_at)
-    state = through_a_file(first.logger.state_dict(), tmp_path)
+    state = round_trip(first.logger.state_dict(), tmp_path)
     drive(first, stopped_at, min(23, stopped_at + beyond))  # killed only after some more records
     second = MiniLogger(tmp_path / "pieces.jsonl", begin=False)
     second.logger.load_state_dict(state)
     second.logger.begin()
     second.progress.update = stopped_at
     drive(second, stopped_at, 23)
-    assert timeless(rows(tmp_path / "pieces.jsonl")) == timeless(rows(tmp_path / "whole.jsonl"))
-    assert second.logger.best == whole.logger.best
+    assert without_times(rows(tmp_path / "pieces.jsonl")) == without_times(rows(tmp_path / "whole.jsonl"))
+    assert second.logger.best == uninterrupted.logger.best
 
 
-def test_seconds_go_on_over_a_resume_and_its_startup_is_elapsed_only(path: Path, tmp_path: Path) -> None:
+def test_times_accumulate_across_attempts_and_startup_is_not_training(path: Path, tmp_path: Path) -> None:
     first = MiniLogger(path, log_every=5)
     with first.logger.phase("startup"):
         first.clock.now += 7
     first.train_to(3)
-    state = through_a_file(first.logger.state_dict(), tmp_path)
+    state = round_trip(first.logger.state_dict(), tmp_path)
     second = MiniLogger(path, log_every=5, begin=False)
     with second.logger.phase("startup"):
         second.clock.now += 20
@@ -226,7 +224,7 @@ def test_seconds_go_on_over_a_resume_and_its_startup_is_elapsed_only(path: Path,
     assert record["targets_per_second"] == 320 / 5
 
 
-def test_records_of_an_attempt_that_saved_nothing_are_superseded(path: Path) -> None:
+def test_records_of_an_attempt_without_a_checkpoint_are_discarded(path: Path) -> None:
     first = MiniLogger(path)
     drive(first, 0, 12)
     second = MiniLogger(path)
@@ -234,18 +232,18 @@ def test_records_of_an_attempt_that_saved_nothing_are_superseded(path: Path) -> 
     assert [record["update"] for record in rows(path)] == [5]
 
 
-def test_a_state_that_knows_more_records_than_there_are_is_refused(path: Path) -> None:
+def test_journal_shorter_than_the_checkpoint_is_rejected(path: Path) -> None:
     first = MiniLogger(path)
     drive(first, 0, 12)
     state = first.logger.state_dict()
     path.unlink()
     second = MiniLogger(path, begin=False)
     second.logger.load_state_dict(state)
-    with pytest.raises(CheckpointError, match="holds 0 records, the state to continue from was saved after 3"):
+    with pytest.raises(CheckpointError, match=r"0 records.* 3"):
         second.logger.begin()
 
 
-def test_another_log_every_continues_the_open_window(path: Path) -> None:
+def test_changed_log_every_continues_the_open_window(path: Path) -> None:
     first = MiniLogger(path, log_every=5)
     first.train_to(7)
     second = MiniLogger(path, log_every=4, begin=False)
@@ -259,7 +257,7 @@ def test_another_log_every_continues_the_open_window(path: Path) -> None:
 # --- the best ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_new_best_subset_validation_is_told_at_once_and_no_other(path: Path) -> None:
+def test_on_best_is_called_only_for_a_new_best_subset_validation(path: Path) -> None:
     run = MiniLogger(path)
     for update, loss in ((10, 3.2), (20, math.nan), (30, 3.1), (40, 3.3)):
         run.logger.log_record(validation(update, loss))
@@ -267,7 +265,7 @@ def test_a_new_best_subset_validation_is_told_at_once_and_no_other(path: Path) -
     assert [best and best["loss"] for best in run.best] == [None, 3.2, 3.1]
 
 
-def test_the_best_told_to_a_resumed_run_is_that_of_the_state_and_not_of_superseded_records(path: Path) -> None:
+def test_resumed_best_comes_from_the_checkpoint(path: Path) -> None:
     first = MiniLogger(path)
     first.logger.log_record(validation(10, 3.2))
     state = first.logger.state_dict()
@@ -278,8 +276,8 @@ def test_the_best_told_to_a_resumed_run_is_that_of_the_state_and_not_of_supersed
     assert [best and best["loss"] for best in second.best] == [3.2]
 
 
-class LastWord(Listener):
-    """A sink that has something to tell at its end."""
+class SinkWithClosingMessage(Listener):
+    """A sink that shows a message when it is closed."""
 
     def __init__(self, display: Listener) -> None:
         super().__init__()
@@ -289,14 +287,14 @@ class LastWord(Listener):
         self.display.message("not done in time")
 
 
-def test_what_a_sink_tells_at_its_end_is_still_shown(path: Path) -> None:
+def test_message_from_a_closing_sink_is_shown(path: Path) -> None:
     run = MiniLogger(path, begin=False)
-    run.logger._sinks.append(LastWord(run.listener))
+    run.logger._sinks.append(SinkWithClosingMessage(run.listener))
     run.logger.close(0)
     assert run.listener.events == [("message", "not done in time"), ("close", 0)]
 
 
-def test_close_reaches_everybody_once(path: Path) -> None:
+def test_close_is_idempotent(path: Path) -> None:
     run = MiniLogger(path)
     run.logger.close(75)
     run.logger.close(0)

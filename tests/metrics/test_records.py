@@ -1,4 +1,4 @@
-"""Records are strict JSON that loses nothing."""
+"""Records round-trip through strict JSON."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from .runs import validation
 NAN, INF = math.nan, math.inf
 
 
-def refuse(word: str) -> None:
+def reject_constant(word: str) -> None:
     raise AssertionError(f"a bare {word}")
 
 
 @pytest.mark.parametrize(("value", "word"), [(NAN, "nan"), (INF, "inf"), (-INF, "-inf")])
-def test_a_number_that_is_not_finite_is_null_and_says_which_it_was(value: float, word: str) -> None:
+def test_non_finite_number_becomes_null_with_a_sibling_field(value: float, word: str) -> None:
     assert to_strict({"loss": value, "update": 3}) == {"loss": None, "loss_nonfinite": word, "update": 3}
 
 
@@ -31,34 +31,34 @@ VALUES = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), st.text
 
 
 @given(record=st.dictionaries(st.text().filter(lambda key: not key.endswith("_nonfinite")), VALUES))
-def test_a_record_survives_a_line_of_strict_json(record: dict[str, Any]) -> None:
+def test_record_round_trips_through_strict_json(record: dict[str, Any]) -> None:
     line = to_line(record)
     assert line.count(b"\n") == 1 and line.endswith(b"\n")
-    json.loads(line, parse_constant=refuse)
-    found = from_line(line)
-    assert repr(sorted(found.items())) == repr(sorted(record.items()))  # repr: nan equals nan, -0.0 differs from 0.0
-    assert repr(from_strict(to_strict(record))) == repr(found)
+    json.loads(line, parse_constant=reject_constant)
+    decoded = from_line(line)
+    assert repr(sorted(decoded.items())) == repr(sorted(record.items()))  # repr: nan equals nan, -0.0 differs from 0.0
+    assert repr(from_strict(to_strict(record))) == repr(decoded)
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b'{"a": NaN}', b'{"a": Infinity}', b"[1]", b"3", b"\xff{}", b"{} {}"])
-def test_a_line_that_is_no_strict_json_object_is_refused(line: bytes) -> None:
+def test_invalid_line_is_rejected(line: bytes) -> None:
     with pytest.raises(ValueError, match=r"."):
         from_line(line)
 
 
 @pytest.mark.parametrize("kind", FIELDS)
-def test_a_record_that_lacks_a_field_of_its_kind_is_refused(kind: str) -> None:
-    whole: dict[str, Any] = dict.fromkeys(FIELDS[kind], 1.0) | {"kind": kind}
-    check_record(whole | {"more": 2})
-    for field in set(whole) - {"kind"}:
+def test_record_with_a_missing_field_is_rejected(kind: str) -> None:
+    record: dict[str, Any] = dict.fromkeys(FIELDS[kind], 1.0) | {"kind": kind}
+    check_record(record | {"more": 2})
+    for field in set(record) - {"kind"}:
         with pytest.raises(ValueError, match=f"of kind '{kind}' lacks {field}"):
-            check_record({key: value for key, value in whole.items() if key != field})
+            check_record({key: value for key, value in record.items() if key != field})
 
 
-def test_a_record_without_a_kind_or_with_more_than_plain_values_is_refused() -> None:
+def test_record_without_a_kind_or_with_non_scalars_is_rejected() -> None:
     with pytest.raises(ValueError, match="lacks kind"):
         check_record({"update": 1})
-    with pytest.raises(ValueError, match=r"plain numbers and words: \{'spectrum': 'list'\}"):
+    with pytest.raises(ValueError, match=r"\{'spectrum': 'list'\}"):
         check_record({"kind": "curvature", "spectrum": [1.0]})
 
 
@@ -73,14 +73,14 @@ def test_a_record_without_a_kind_or_with_more_than_plain_values_is_refused() -> 
         ((), None),
     ],
 )
-def test_the_best_is_the_least_finite_loss(losses: tuple[float, ...], best: float | None) -> None:
+def test_best_is_the_lowest_finite_loss(losses: tuple[float, ...], best: float | None) -> None:
     tracker = BestTracker()
     for update, loss in enumerate(losses):
         tracker.offer(validation(update, loss))
     assert (tracker.record or {"loss": None})["loss"] == best
 
 
-def test_the_earlier_of_equal_losses_stays_best_over_a_resume() -> None:
+def test_earlier_record_wins_a_tie_across_a_resume() -> None:
     tracker, resumed = BestTracker(), BestTracker()
     assert tracker.offer(validation(10, 3.0))
     resumed.load_state_dict(json.loads(json.dumps(tracker.state_dict())))

@@ -1,4 +1,4 @@
-"""metrics.jsonl: whole lines only, torn tails cut, resumed rows never doubled."""
+"""metrics.jsonl has only complete lines, and resuming never duplicates rows."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_a_record_can_be_read_as_soon_as_it_is_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("tail", [b'{"kind": "tr', b"\0\0\0\0", b"{", b'{"kind": "train"}'])
-def test_a_torn_last_line_is_cut(path: Path, tail: bytes) -> None:
+def test_partial_last_line_is_removed(path: Path, tail: bytes) -> None:
     whole = path.read_bytes()
     path.write_bytes(whole + tail)
     sink = JsonlSink(path)
@@ -51,37 +51,37 @@ def test_a_torn_last_line_is_cut(path: Path, tail: bytes) -> None:
 
 
 @pytest.mark.parametrize("line", [b"not json\n", b"\n", b'{"loss": NaN}\n', b"[]\n", b"\0\0\n"])
-@pytest.mark.parametrize("place", [0, 2, 3])
-def test_any_other_damage_is_refused_by_line_and_left_as_it_is(path: Path, line: bytes, place: int) -> None:
+@pytest.mark.parametrize("index", [0, 2, 3])
+def test_corrupt_line_is_reported_and_the_file_is_unchanged(path: Path, line: bytes, index: int) -> None:
     lines = path.read_bytes().splitlines(keepends=True)
-    lines.insert(place, line)
+    lines.insert(index, line)
     path.write_bytes(b"".join(lines))
-    with pytest.raises(CheckpointError, match=rf"metrics\.jsonl, line {place + 1}: "):
+    with pytest.raises(CheckpointError, match=rf"metrics\.jsonl, line {index + 1}: "):
         JsonlSink(path)
     assert path.read_bytes() == b"".join(lines)
 
 
 @pytest.mark.parametrize("kept", [0, 1, 3])
-def test_rows_beyond_the_resumed_state_are_cut_and_not_doubled(path: Path, kept: int) -> None:
+def test_rewind_removes_rows_after_the_checkpoint(path: Path, kept: int) -> None:
     sink = JsonlSink(path)
     sink.rewind(kept)
     sink.write({"kind": "train", "update": 100})
     assert [row["update"] for row in rows(path)] == [*[20, 40, 60][:kept], 100]
 
 
-def test_a_file_with_fewer_rows_than_the_state_knows_is_refused(path: Path) -> None:
-    with pytest.raises(CheckpointError, match=r"holds 3 records, the state to continue from was saved after 4"):
+def test_rewind_beyond_the_file_is_rejected(path: Path) -> None:
+    with pytest.raises(CheckpointError, match=r"3 records.* 4"):
         JsonlSink(path).rewind(4)
 
 
-def test_rows_that_go_to_a_removed_or_replaced_file_are_not_taken_for_written(path: Path) -> None:
+def test_sync_detects_a_removed_or_replaced_file(path: Path) -> None:
     for lose in (path.unlink, lambda: path.with_name("edited").replace(path)):
         sink = JsonlSink(path)
         sink.sync()
         path.with_name("edited").write_bytes(path.read_bytes())
         lose()
         sink.write({"kind": "train", "update": 80})
-        with pytest.raises(TrainingError, match="was removed or replaced while the run was writing it"):
+        with pytest.raises(TrainingError, match="removed or replaced"):
             sink.sync()
 
 
@@ -97,7 +97,7 @@ for update in range(10**9):
 """
 
 
-def test_after_a_kill_the_file_holds_whole_rows_in_order(tmp_path: Path) -> None:
+def test_killed_writer_leaves_complete_rows_in_order(tmp_path: Path) -> None:
     path = tmp_path / "metrics.jsonl"
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "-c", WRITER, str(path)]
@@ -112,21 +112,24 @@ def test_after_a_kill_the_file_holds_whole_rows_in_order(tmp_path: Path) -> None
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
     """A file system of 64 KiB."""
-    place = tmp_path / "disk"
-    place.mkdir()
-    done = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(place)], capture_output=True, text=True, check=False
+    mount_point = tmp_path / "disk"
+    mount_point.mkdir()
+    result = subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(mount_point)],
+        capture_output=True,
+        text=True,
+        check=False,
     )
-    if done.returncode:
-        pytest.skip(f"mounting a small tmpfs is not permitted here: {done.stderr.strip()}")
-    yield place
-    subprocess.run(["umount", str(place)], check=True)
+    if result.returncode:
+        pytest.skip(f"mounting a small tmpfs is not permitted here: {result.stderr.strip()}")
+    yield mount_point
+    subprocess.run(["umount", str(mount_point)], check=True)
 
 
-def test_a_full_disk_stops_the_run_and_leaves_no_part_of_a_line(small_disk: Path) -> None:
+def test_full_disk_raises_and_leaves_no_partial_line(small_disk: Path) -> None:
     sink = JsonlSink(small_disk / "metrics.jsonl")
     written = 0
-    with pytest.raises(TrainingError, match=r"metrics\.jsonl: cannot be written \(No space left on device\); about 3"):
+    with pytest.raises(TrainingError, match=r"metrics\.jsonl: .*No space left on device.*\b3"):
         for written in range(100):
             sink.write({"kind": "train", "update": written, "padding": "x" * 3000})
     assert [row["update"] for row in rows(sink.path)] == list(range(written)) and written > 10

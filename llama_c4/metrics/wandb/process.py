@@ -1,11 +1,11 @@
-"""The process that speaks to Weights & Biases; `wandb_sink` starts it and feeds it. The only importer of wandb.
+"""The subprocess that logs to Weights & Biases, started and fed by `sink.py`. The only importer of wandb.
 
-A process of its own, because wandb in the run's process would patch standard output, raise from `log` once its service
-is gone, block for minutes on a network that does not answer, and hold the interpreter at its exit.
+In the training process, wandb would patch stdout, raise from `log` once its service dies, block for minutes on an
+unresponsive network, and delay interpreter exit.
 
-Standard input: JSON lines; first the arguments of the run, then records {"step": …, "values": {…}}, then
-{"exit_code": …}. When the input ends without one, the run was killed. Standard output: one JSON line,
-{"done": true} or {"failed": "why"}. Needs nothing of llama_c4, so it starts fast.
+Stdin receives JSON lines: the run's arguments, then records {"step": …, "values": {…}}, then {"exit_code": …}. If stdin
+closes without an exit code, the run was killed. Stdout receives one JSON line, {"done": true} or {"failed": "reason"}.
+This module does not import llama_c4, so it starts quickly.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 INIT_SECONDS = 20
-"""How long wandb may take to answer."""
+"""Timeout of `wandb.init`."""
 FAREWELL_SECONDS = 60
-"""How long this process may outlive the run."""
-EXIT_CODE_OF_THE_KILLED = 1
+"""Maximum time by which this process outlives the run."""
+KILLED_EXIT_CODE = 1
 PRIVATE_SETTINGS = {
-    # The default of 15 seconds loses as many when everything is killed at once.
+    # With the default, killing the entire job loses up to 15 seconds of records.
     "x_transaction_log_flush_interval": 1,
     "x_disable_meta": True,
     "x_disable_stats": True,
 }
-"""Each is used where this version of wandb has it: they come and go, and an unknown one is an error."""
+"""Applied only if the installed wandb supports them: they change between releases, and unknown settings raise."""
 OF_PARTS = re.compile(r"consensus/.+/|dynamics/.+/.+/")
-"""Begins the names of what is measured of every tensor or layer: W&B shall not make a chart of each by itself."""
+"""Matches per-tensor and per-layer metrics, for which W&B should not create charts automatically."""
 
 
 def start_run(arguments: Mapping[str, Any]) -> Any:
-    """Begin or continue a run of W&B, with these arguments of `wandb.init` and an optional `sweep_id`."""
+    """Start or resume a W&B run, given the arguments of `wandb.init` and an optional `sweep_id`."""
     import wandb
 
-    known = wandb.Settings.model_fields
+    supported = wandb.Settings.model_fields
     run = wandb.init(
         **{name: value for name, value in arguments.items() if name != "sweep_id"},
         resume="allow",
@@ -53,7 +53,7 @@ def start_run(arguments: Mapping[str, Any]) -> Any:
             silent=True,
             init_timeout=INIT_SECONDS,
             disable_git=True,
-            **{name: value for name, value in PRIVATE_SETTINGS.items() if name in known},
+            **{name: value for name, value in PRIVATE_SETTINGS.items() if name in supported},
         ),
     )
     run.define_metric("global_step", hidden=True)
@@ -64,7 +64,7 @@ def serve(lines: queue.Queue[str | None]) -> None:
     """Log every line to one run until the input ends."""
     run = start_run(json.loads(lines.get() or ""))
     defined = {"global_step"}
-    exit_code = EXIT_CODE_OF_THE_KILLED
+    exit_code = KILLED_EXIT_CODE
     while (line := lines.get()) is not None:
         item = json.loads(line)
         if "exit_code" in item:
@@ -84,7 +84,7 @@ def clean_up_and_exit(temporary: str, code: int) -> NoReturn:
 
 
 def drain(lines: queue.Queue[str | None], temporary: str) -> None:
-    """Empty the pipe at once, so that the run never waits for W&B; when it ends, set an end to this process too."""
+    """Queue stdin continuously, so that the run never blocks on W&B. At its end, start the shutdown timer."""
     for line in sys.stdin:
         lines.put(line)
     watchdog = threading.Timer(FAREWELL_SECONDS, clean_up_and_exit, args=(temporary, 1))
@@ -94,9 +94,9 @@ def drain(lines: queue.Queue[str | None], temporary: str) -> None:
 
 
 def main() -> None:
-    answer = os.fdopen(os.dup(1), "w")
+    result_pipe = os.fdopen(os.dup(1), "w")
     null = os.open(os.devnull, os.O_WRONLY)
-    for descriptor in (1, 2):  # what wandb prints is for nobody
+    for descriptor in (1, 2):  # discard wandb's output
         os.dup2(null, descriptor)
     # wandb removes its temporary folders only in exit hooks. The name is short because it is part of a socket path.
     temporary = tempfile.tempdir = os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="wb")
@@ -107,11 +107,11 @@ def main() -> None:
         serve(lines)
     except ImportError:
         outcome = {"failed": "wandb is not installed (pip install 'llama-c4[wandb]')"}
-    # Whatever it is, it is W&B's and not the run's: wandb raises its own errors, those of sockets, of json, ….
+    # wandb raises many unrelated exception types (its own, socket, JSON), and none may affect the run.
     except Exception as error:
         outcome = {"failed": f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"}
     try:
-        print(json.dumps(outcome), file=answer, flush=True)
+        print(json.dumps(outcome), file=result_pipe, flush=True)
     finally:  # the pipe is broken if the run was killed
         clean_up_and_exit(temporary, 0)
 

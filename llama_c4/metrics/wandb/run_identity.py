@@ -1,7 +1,7 @@
 """Choose the W&B run that a run folder logs to, and store the choice in wandb.json.
 
-Explicit settings take precedence over WANDB_* variables, and those over stored values and defaults. The exception is
-the address (entity, project, id): variables do not move a resumed run, and a sweep's agent always decides.
+Explicit settings take precedence over WANDB_* variables, which take precedence over stored values and defaults.
+The exception is the address (entity, project, id): variables do not move a resumed run, and a sweep agent always wins.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ def read_run(run_dir: Path) -> WandbRun | None:
 
 
 def load_run(run_dir: Path, *, run_id: str) -> WandbRun | None:
-    """Return the W&B run of earlier attempts, including those of releases that wrote no wandb.json."""
+    """Return the W&B run of earlier attempts, even if an older release wrote no wandb.json."""
     if (stored := read_run(run_dir)) or not any(run_dir.glob(f"wandb/*run-*-{run_id}")):
         return stored
     saved = load_config(run_dir).logging.wandb
@@ -152,7 +152,7 @@ def save_run(run_dir: Path, run: WandbRun) -> None:
 
 
 def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]) -> dict[str, Any]:
-    """Build the arguments of `wandb_process.start_run`.
+    """Build the arguments of `process.start_run`.
 
     The sweep's parameters keep their names in the logged config, because W&B's search reads them from there. A group
     choice such as model=20m would replace the group's settings, so those move to `model_config`.

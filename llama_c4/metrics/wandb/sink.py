@@ -1,12 +1,12 @@
-"""Weights & Biases as a view of the records, through a process of its own (`wandb_process`).
+"""Log records to Weights & Biases through a subprocess (`process.py`).
 
-W&B can be away, slow, unreachable or killed; a run must not notice. The run writes to a pipe without ever waiting, and
-the first fault ends the view with one message that says what happened and how to fill the gap: `metrics.jsonl` has
-every record, and `rebuild_wandb` makes one whole W&B run of it.
+A missing, slow, unreachable or killed W&B must not affect training. The run writes to a non-blocking pipe, and the
+first error disables the sink with one warning. `metrics.jsonl` has every record, and `rebuild_wandb` uploads it as a
+complete W&B run.
 
-A run has one id over all its starts, and W&B leaves out what comes at a step that the run has passed. So every record
-has a step of its own, above that of the record before, over all starts; one that is computed again after a kill has its
-old step. Every offline start makes a piece of its own (an `offline-run-*` folder), and `wandb sync` joins them.
+All attempts of a run share one W&B id, and W&B drops records at steps that it has already passed. Each record therefore
+has a unique, increasing step, and a record that is recomputed after a kill gets its original step. Each offline attempt
+writes a separate `offline-run-*` folder, and `wandb sync` merges them.
 """
 
 from __future__ import annotations
@@ -24,21 +24,27 @@ from typing import Any, Literal, cast
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.metrics.wandb import process as wandb_process
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.scalars import read_history, select_scalars
+from llama_c4.metrics.wandb import process as wandb_process
 from llama_c4.metrics.wandb.environment import build_process_environment, read_variable
-from llama_c4.metrics.wandb.run_identity import DEFAULT_PROJECT, WandbRun, apply_settings, build_init_arguments, read_run
+from llama_c4.metrics.wandb.run_identity import (
+    DEFAULT_PROJECT,
+    WandbRun,
+    apply_settings,
+    build_init_arguments,
+    read_run,
+)
 
 CLOSE_SECONDS = 8.0
-"""How long the end of a run waits for W&B to write what is left."""
+"""Time that a finishing run waits for W&B to flush."""
 REBUILD_SECONDS = 600.0
-_PENDING_BYTES = 64 << 20
+_MAX_PENDING_BYTES = 64 << 20
 _READ_BYTES = 65_536
 
 
 class WandbSink:
-    """Passes records to W&B; never raises and never waits, but at the end for a few seconds.
+    """Sends records to W&B. Never raises, and blocks only for a few seconds in `close`.
 
     Keys are "<kind>/<field>"; `global_step` is the update.
     """
@@ -54,12 +60,12 @@ class WandbSink:
         is_new: bool = False,
         close_seconds: float = CLOSE_SECONDS,
     ) -> None:
-        """Start the process; it asks W&B for a run while training begins.
+        """Start the subprocess, which initializes the W&B run while training starts.
 
         Args:
             run_dir: The run folder; W&B's files go to its `wandb/` unless WANDB_DIR is set.
-            written: Counts the records of the run, over all starts, with the one that is being passed on.
-            message: Told once what went wrong.
+            written: Returns the run's record count over all attempts, including the record being sent.
+            message: Called once with a warning if W&B fails.
             is_new: Whether no earlier attempt has logged to this W&B run.
         """
         self._run_dir = run_dir
@@ -81,13 +87,13 @@ class WandbSink:
                 self._feed.put(log_item(record, number))
 
     def write(self, record: Record) -> None:
-        """Pass a record on; it is dropped once W&B has failed."""
+        """Send a record, or drop it if W&B has failed."""
         if self._feed is not None:
             self._feed.put(log_item(record, self._written()))
             self._look()
 
     def close(self, exit_code: int) -> None:
-        """Pass the end on and wait a few seconds at most; a second time does nothing."""
+        """Send the exit code and wait briefly for W&B to finish. Idempotent."""
         if self._feed is None:
             return
         self._feed.put({"exit_code": exit_code})
@@ -96,38 +102,38 @@ class WandbSink:
         self._feed.finish(self._close_seconds)
         self._look()
         if self._feed is not None and self._feed.answer is None:
-            self._give_up(f"it was not done {self._close_seconds:g} seconds after the run")
+            self._give_up(f"it did not finish within {self._close_seconds:g} seconds after the run")
         self._feed = None
 
     def _look(self) -> None:
         assert self._feed is not None
-        fault = self._feed.fault()
-        if fault is not None:
-            self._give_up(fault)
+        error = self._feed.fault()
+        if error is not None:
+            self._give_up(error)
 
     def _give_up(self, reason: str) -> None:
         if self._feed is not None:
             self._feed.abandon()
             self._feed = None
         self._message(
-            f"W&B is left out from here on: {reason}; the run itself is not touched, metrics.jsonl has every record, "
-            f"and `llama-c4 wandb-sync` makes a whole W&B run of it"
+            f"warning: W&B logging is disabled: {reason}. Training is not affected, metrics.jsonl has every record, "
+            "and `llama-c4 wandb-sync` uploads it as a complete W&B run."
         )
 
 
 class Feed:
-    """The pipe to a W&B process. Nothing here blocks but `finish`, and that not longer than it is told.
+    """The pipe to a W&B subprocess. Only `finish` blocks, and only up to its timeout.
 
     Attributes:
-        answer: What the process has said at its end; None while it goes on.
+        answer: The subprocess's final report; None while it is running.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
-        """Start the process. Raises OSError when that is impossible."""
+        """Start the subprocess. Raises OSError on failure."""
         self.answer: dict[str, Any] | None = None
-        # -P: the folder of the script holds our modules, which are no libraries of wandb's.
+        # -P: keeps the script's folder off sys.path, where our modules could shadow wandb's imports.
         command = [sys.executable, "-P", wandb_process.__file__]
-        # A session of its own: Ctrl-C and signals to the job's processes are for the run, which then closes this.
+        # A separate session, so that Ctrl-C and job signals reach only the run, which then closes this pipe.
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.PIPE,
@@ -146,11 +152,11 @@ class Feed:
         self.put(arguments)
 
     def put(self, item: Mapping[str, Any]) -> None:
-        """Queue an item and write what the pipe takes."""
-        self._pending += json.dumps(item).encode() + b"\n"  # NaN as wandb writes it itself
+        """Queue an item and write as much as the pipe accepts."""
+        self._pending += json.dumps(item).encode() + b"\n"  # allows bare NaN, as wandb does
         self._push()
-        if len(self._pending) > _PENDING_BYTES:
-            self._broken = "it does not take records any more"
+        if len(self._pending) > _MAX_PENDING_BYTES:
+            self._broken = "it stopped accepting records"
 
     def _push(self) -> None:
         try:
@@ -159,17 +165,17 @@ class Feed:
         except BlockingIOError:
             pass
         except OSError as error:
-            self._broken = f"its process is gone ({error.strerror})"
+            self._broken = f"its process has exited ({error.strerror})"
             self._pending.clear()
 
     def fault(self) -> str | None:
-        """Why W&B can take no more, or None."""
-        code = self._process.poll()  # before listening: what it said at its end is then there to be read
+        """Return the reason why W&B cannot accept more records, or None."""
+        code = self._process.poll()  # poll first: if it has exited, its report is already in the pipe
         if self.answer is None:
             self._listen()
         if self.answer is not None:
             return self.answer.get("failed")
-        return self._broken if code is None else f"its process ended with code {code}"
+        return self._broken if code is None else f"its process exited with code {code}"
 
     def _listen(self) -> None:
         try:
@@ -180,7 +186,7 @@ class Feed:
             self.answer = json.loads(self._said)
 
     def finish(self, seconds: float) -> None:
-        """Write what is pending, end the input and wait for the answer, so many seconds at most."""
+        """Flush pending items, close stdin, and wait up to `seconds` for the final report."""
         deadline = time.monotonic() + seconds
         while self._pending and self.fault() is None and time.monotonic() < deadline:
             select.select([], [self._input], [], 0.1)
@@ -193,7 +199,7 @@ class Feed:
             self._output.close()
 
     def abandon(self) -> None:
-        """Let go of the process: its input ends, and it ends itself within a minute."""
+        """Close the pipes without waiting. The subprocess exits within a minute."""
         self._input.close()
         self._output.close()
         self._process.poll()
@@ -206,18 +212,19 @@ def rebuild_wandb(
     seconds: float = REBUILD_SECONDS,
     study: Record | None = None,
 ) -> str:
-    """Make one whole W&B run of a run folder's records, whatever became of the pieces that were logged on the way.
+    """Upload a run folder's records as one complete W&B run, regardless of what was logged during training.
 
-    Its id is that of the run with "-rebuilt": W&B does not take steps again that a run already has. It belongs to no
-    sweep. Settings that the run's config leaves unset come from the environment, then from wandb.json.
+    The id gets the suffix "-rebuilt", because W&B rejects steps that a run already has. The new run belongs to no
+    sweep.
+    Settings that the run's config leaves unset come from the environment, then from wandb.json.
 
     Args:
-        mode: online, or offline for a piece to be uploaded with `wandb sync`.
-        study: What the runs that are rebuilt together say of the run's recipe; the last record.
+        mode: online, or offline to write a folder for `wandb sync`.
+        study: Statistics of the run's recipe across all runs being rebuilt, logged as the last record.
     Returns:
         The id of the W&B run.
     Raises:
-        CheckpointError: There are no records, or a line of them is damaged.
+        CheckpointError: The records are missing or corrupt.
         ConfigError: config.yaml is missing or cannot be read.
         TrainingError: W&B is not installed, or failed.
     """
@@ -225,7 +232,7 @@ def rebuild_wandb(
     settings = load_config(run_dir / "config.yaml").logging.wandb
     if (settings.mode, settings.project) == ("off", DEFAULT_PROJECT):  # defaults, as earlier releases stored them
         settings = dataclasses.replace(cast("Any", settings), project=None)
-    run = apply_settings(read_run(run_dir) or WandbRun(id=_run_id_of(run_dir), mode=mode), settings)
+    run = apply_settings(read_run(run_dir) or WandbRun(id=_read_run_id(run_dir), mode=mode), settings)
     run = dataclasses.replace(run, id=f"{run.id}-rebuilt", mode=mode, sweep_id=None, parameters={})
     upload_records(run_dir, run, records if study is None else [*records, study], seconds=seconds)
     return run.id
@@ -241,35 +248,35 @@ def upload_records(
     """
     # W&B would silently leave its files in /tmp.
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
-        raise TrainingError(f"{run_dir}: may not be written, and W&B's files belong there; set WANDB_DIR, or go online")
-    feed = Feed(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
+        raise TrainingError(f"{run_dir}: is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
+    pipe = Feed(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
     for number, record in enumerate(records, start=1):
-        feed.put(log_item(record, number))
-    feed.put({"exit_code": 0})
-    feed.finish(seconds)
-    fault = feed.fault() or (None if feed.answer else f"it was not done after {seconds:g} seconds")
-    if fault is not None:
-        feed.abandon()
-        raise TrainingError(f"{run_dir}: no whole W&B run was made of it: {fault}")
+        pipe.put(log_item(record, number))
+    pipe.put({"exit_code": 0})
+    pipe.finish(seconds)
+    error = pipe.fault() or (None if pipe.answer else f"it did not finish within {seconds:g} seconds")
+    if error is not None:
+        pipe.abandon()
+        raise TrainingError(f"{run_dir}: the W&B upload failed: {error}")
 
 
-def log_item(record: Record, number: int) -> dict[str, Any]:
-    """A record as a line for the process: its numbers, under the kind's name.
+def log_item(record: Record, record_number: int) -> dict[str, Any]:
+    """Build the subprocess's input for a record: its step and its scalars, named KIND/FIELD.
 
     Args:
-        number: Of the record among those of the run, from 1. With the update, which never falls, it makes a step that
-            rises with every record, and above all steps of starts by versions that took the update alone. A record
-            without an update gets the next step from W&B.
+        record_number: 1-based index of the record in the run. The step is update + record_number, which increases with
+            every record and exceeds the steps of older versions, which used only the update. A record without an update
+            gets the next step from W&B.
     """
     update = record.get("update")
     values = select_scalars(record)
     if update is None:
         return {"step": None, "values": values}
-    return {"step": update + number, "values": values | {"global_step": update}}
+    return {"step": update + record_number, "values": values | {"global_step": update}}
 
 
-def _run_id_of(run_dir: Path) -> str:
+def _read_run_id(run_dir: Path) -> str:
     try:
         return str(json.loads((run_dir / "status.json").read_bytes())["run_id"])
     except (OSError, ValueError, KeyError) as error:
-        raise CheckpointError(f"{run_dir / 'status.json'}: has no run_id ({error}); name a run folder") from error
+        raise CheckpointError(f"{run_dir / 'status.json'}: has no run_id ({error}). Expected a run folder.") from error

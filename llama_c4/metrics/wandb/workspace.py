@@ -1,7 +1,6 @@
-"""A workspace of Weights & Biases with the charts of our records, saved into a project. The only importer of
-wandb_workspaces.
+"""Save a Weights & Biases workspace with charts of the logged metrics. The only importer of wandb_workspaces.
 
-The charts follow from the names that `wandb_sink` gives: a record's field is KIND/FIELD, a setting is its dotted key.
+Charts use the names that the W&B sink logs: KIND/FIELD for a record's field, and the dotted key for a setting.
 """
 
 from __future__ import annotations
@@ -14,19 +13,20 @@ from llama_c4.config.errors import ConfigError, TrainingError
 
 NAME = "llama_c4"
 FINAL_LOSS = "final_validation/loss"
-RATE = "optim.lr"
-SETTINGS = (RATE, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
-"""What runs are compared by, beside their final loss, where nobody says which runs."""
+LEARNING_RATE_KEY = "optim.lr"
+SETTINGS = (LEARNING_RATE_KEY, "optim.weight_decay", "optim.beta1", "optim.beta2", "runtime.seed")
+"""The settings shown next to the final loss if the caller specifies none."""
 NATS = "nats per target"
 
 
 @dataclass(frozen=True)
 class Chart:
-    """Lines over the targets that were consumed.
+    """A line chart over the number of targets consumed.
 
     Attributes:
-        unit: Of the vertical axis.
-        metrics: Of one kind of records; one that ends in a slash stands alone, for all that begin so.
+        unit: Label of the y-axis.
+        metrics: Metrics from one kind of record, or a single prefix ending in a slash, which selects all matching
+            metrics.
     """
 
     title: str
@@ -38,39 +38,37 @@ class Chart:
 CURVES = {
     "Losses": (
         Chart("Training loss", NATS, ("train/loss",)),
-        Chart("Validation loss of the subset", NATS, ("validation/loss",)),
-        Chart("Loss on a fixed sample of the training texts", NATS, ("training_sample/loss",)),
+        Chart("Validation loss (subset)", NATS, ("validation/loss",)),
+        Chart("Loss on a fixed training sample", NATS, ("training_sample/loss",)),
     ),
     "Optimization": (
         Chart("Learning rate", "learning rate", ("train/lr",)),
         Chart("Gradient norm before clipping", "norm", ("train/grad_norm",)),
-        Chart("Clipped updates of a window", "updates", ("train/clipped_updates",)),
+        Chart("Clipped updates per logging window", "updates", ("train/clipped_updates",)),
     ),
     "Dynamics": (
+        Chart("Update norm / weight norm", "ratio", ("dynamics/ratio/update_over_weight",), log=True),
+        Chart("Gradient norm per layer", "norm", ("dynamics/norm/grad/",), log=True),
         Chart(
-            "Length of the update over that of the weights", "ratio", ("dynamics/ratio/update_over_weight",), log=True
-        ),
-        Chart("Gradient norm of each layer", "norm", ("dynamics/norm/grad/",), log=True),
-        Chart(
-            "Turns of gradient and update",
-            "cosine with the one before",
+            "Cosine similarity of consecutive gradients and updates",
+            "cosine similarity",
             ("dynamics/cos/grad_prevgrad", "dynamics/cos/update_prevupdate"),
         ),
         Chart("Gradient noise scale, moving average", "targets", ("dynamics/gns/b_simple_average",), log=True),
         Chart(
-            "Stability ratio of the update; 1 is the edge",
+            "Stability ratio of the update (1 = edge of stability)",
             "ratio",
             ("dynamics/line/stability_ratio", "dynamics/secant/stability_ratio"),
         ),
-        Chart("Sharpness over the optimizer's threshold", "ratio", ("dynamics/sharpness/relative",)),
+        Chart("Sharpness / optimizer's stability threshold", "ratio", ("dynamics/sharpness/relative",)),
     ),
     "Packed workers": (
-        Chart("Distance of the workers from their mean", "distance", ("train/consensus_distance",)),
-        Chart("Part of the mixing matrix that is applied", "share", ("train/mixing_gamma",)),
+        Chart("Consensus distance", "distance", ("train/consensus_distance",)),
+        Chart("Gossip mixing strength (gamma)", "fraction", ("train/mixing_gamma",)),
     ),
     "Machine": (
-        Chart("Speed", "targets per second", ("train/targets_per_second", "train/elapsed_targets_per_second")),
-        Chart("Peak memory of training", "bytes", ("train/peak_memory_bytes",)),
+        Chart("Throughput", "targets per second", ("train/targets_per_second", "train/elapsed_targets_per_second")),
+        Chart("Peak training memory", "bytes", ("train/peak_memory_bytes",)),
     ),
 }
 """Section → its charts."""
@@ -82,27 +80,27 @@ def save_workspace(
     """Save the workspace as a new view of a project.
 
     Args:
-        name: Of the view.
-        runs: Names of the runs that it shows; none for all of the project.
-        settings: Dotted keys to compare them by; none for those that are swept most.
+        name: Name of the view.
+        runs: Names of the runs to show; empty shows all runs in the project.
+        settings: Dotted keys to compare the runs by; empty uses commonly swept hyperparameters.
     Returns:
-        Its address.
+        The URL of the view.
     Raises:
-        TrainingError: W&B refused, or cannot be reached.
+        TrainingError: W&B rejected the workspace or cannot be reached.
     """
     try:
         import wandb_workspaces.workspaces as library
         from wandb_workspaces import expr
     except ImportError as error:
-        raise ConfigError(f"wandb-workspaces cannot be used ({error}); pip install 'llama-c4[wandb]'") from error
+        raise ConfigError(f"wandb-workspaces cannot be used ({error}). Run: pip install 'llama-c4[wandb]'") from error
     settings = settings or SETTINGS
-    # W&B wants the word behind the first part of a setting.
+    # W&B column names have ".value" after the first component of a config key.
     columns = [f"summary:{FINAL_LOSS}", *(f"config:{key.replace('.', '.value.', 1)}" for key in settings)]
     workspace = library.Workspace(
         entity=entity,
         project=project,
         name=name,
-        sections=[_comparison(settings), *(_section(title, charts) for title, charts in CURVES.items())],
+        sections=[_build_sweep_section(settings), *(_build_section(title, charts) for title, charts in CURVES.items())],
         settings=library.WorkspaceSettings(x_axis="global_step", max_runs=50),
         runset_settings=library.RunsetSettings(
             filters=expr.And(expr.Metric("Name").isin(list(runs))) if runs else "", pinned_columns=columns
@@ -110,19 +108,21 @@ def save_workspace(
     )
     try:
         return str(workspace.save().url)
-    # Whatever it is, it is W&B's: its own errors, those of the network, of json, ….
+    # wandb raises many unrelated exception types (its own, network, JSON).
     except Exception as error:
         reason = " ".join(str(error).split())[:300]
-        raise TrainingError(f"{entity}/{project}: W&B saved no workspace: {type(error).__name__}: {reason}") from error
+        raise TrainingError(
+            f"{entity}/{project}: cannot save the workspace: {type(error).__name__}: {reason}"
+        ) from error
 
 
-def _section(name: str, charts: Sequence[Chart]) -> Any:
+def _build_section(name: str, charts: Sequence[Chart]) -> Any:
     import wandb_workspaces.workspaces as library
 
-    return library.Section(name, panels=[_plot(chart) for chart in charts], is_open=name == "Losses")
+    return library.Section(name, panels=[_build_plot(chart) for chart in charts], is_open=name == "Losses")
 
 
-def _plot(chart: Chart) -> Any:
+def _build_plot(chart: Chart) -> Any:
     import wandb_workspaces.reports.v2 as panels
 
     first = chart.metrics[0]
@@ -137,15 +137,17 @@ def _plot(chart: Chart) -> Any:
     )
 
 
-def _comparison(settings: Sequence[str]) -> Any:
-    """Final losses over the settings of a sweep."""
+def _build_sweep_section(settings: Sequence[str]) -> Any:
+    """Build the section that plots the final loss against the swept settings."""
     import wandb_workspaces.reports.v2 as panels
     import wandb_workspaces.workspaces as library
 
-    loss, key = panels.SummaryMetric(FINAL_LOSS), RATE if RATE in settings else settings[0]
+    loss, key = panels.SummaryMetric(FINAL_LOSS), LEARNING_RATE_KEY if LEARNING_RATE_KEY in settings else settings[0]
     columns = [panels.ParallelCoordinatesPlotColumn(metric=panels.Config(key)) for key in settings]
     plots: list[Any] = [
-        panels.ScatterPlot(title=f"Final loss over {key}", x=panels.Config(key), y=loss, log_x=key == RATE),
+        panels.ScatterPlot(
+            title=f"Final loss over {key}", x=panels.Config(key), y=loss, log_x=key == LEARNING_RATE_KEY
+        ),
         panels.ParallelCoordinatesPlot(
             title="Settings and final loss", columns=[*columns, panels.ParallelCoordinatesPlotColumn(metric=loss)]
         ),

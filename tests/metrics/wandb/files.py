@@ -1,4 +1,4 @@
-"""What W&B wrote offline, read without a server: its files are logs of LevelDB's format with a protobuf a record."""
+"""Read W&B's offline files without a server. They are LevelDB-format logs with one protobuf per record."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ FULL, FIRST, MIDDLE, LAST = 1, 2, 3, 4
 
 
 def pieces(run_dir: Path) -> list[dict[str, Any]]:
-    """Every offline piece of a run folder, oldest first: run, exit code (None without an end), rows by step."""
+    """Read each offline attempt of a run, oldest first: run, exit code (None if unfinished), rows by step."""
     return [_piece(file) for file in sorted((run_dir / "wandb").glob("offline-run-*/run-*.wandb"))]
 
 
 def whole_piece(run_dir: Path) -> dict[str, Any]:
-    """The only piece of a run, as soon as W&B's service, which outlives the run, has written its end."""
+    """Read a run's only offline attempt, waiting for W&B's service, which outlives the run, to finish it."""
     while True:
         (piece,) = pieces(run_dir)
         if piece["exit"] is not None:
@@ -31,21 +31,21 @@ def whole_piece(run_dir: Path) -> dict[str, Any]:
 def _piece(file: Path) -> dict[str, Any]:
     from wandb.proto import wandb_internal_pb2
 
-    found: dict[str, Any] = {"run": {}, "exit": None, "rows": {}}
+    attempt: dict[str, Any] = {"run": {}, "exit": None, "rows": {}}
     for data in _records(file.read_bytes()):
         record = wandb_internal_pb2.Record.FromString(data)
         kind = record.WhichOneof("record_type")
         if kind == "run":
             run, names = record.run, ("run_id", "project", "run_group", "display_name")
-            found["run"] = {name: getattr(run, name) for name in names}
-            found["run"] |= {"tags": list(run.tags), "config": _values(run.config.update)}
+            attempt["run"] = {name: getattr(run, name) for name in names}
+            attempt["run"] |= {"tags": list(run.tags), "config": _values(run.config.update)}
         elif kind == "history":
             row = _values(record.history.item)
-            assert row["_step"] not in found["rows"], f"{file}: step {row['_step']} is there twice"
-            found["rows"][row["_step"]] = row
+            assert row["_step"] not in attempt["rows"], f"{file}: step {row['_step']} occurs twice"
+            attempt["rows"][row["_step"]] = row
         elif kind == "exit":
-            found["exit"] = record.exit.exit_code
-    return found
+            attempt["exit"] = record.exit.exit_code
+    return attempt
 
 
 def _values(items: Any) -> dict[str, Any]:
@@ -53,19 +53,19 @@ def _values(items: Any) -> dict[str, Any]:
 
 
 def _records(data: bytes) -> Iterator[bytes]:
-    """The whole records of a log; one that is still being written is left out."""
-    place, record = HEADER_BYTES, b""
-    while place + HEADER_BYTES <= len(data):
-        left = BLOCK_BYTES - place % BLOCK_BYTES
-        checksum, length, kind = struct.unpack_from("<IHB", data, place)
-        if left < HEADER_BYTES or kind == 0:  # the rest of a block is padding
-            place += left
+    """Yield the complete records of a log, skipping a record that is still being written."""
+    offset, record = HEADER_BYTES, b""
+    while offset + HEADER_BYTES <= len(data):
+        block_remainder = BLOCK_BYTES - offset % BLOCK_BYTES
+        checksum, length, kind = struct.unpack_from("<IHB", data, offset)
+        if block_remainder < HEADER_BYTES or kind == 0:  # the rest of a block is padding
+            offset += block_remainder
             continue
-        part = data[place + HEADER_BYTES : place + HEADER_BYTES + length]
+        part = data[offset + HEADER_BYTES : offset + HEADER_BYTES + length]
         if len(part) < length:
             return
-        assert zlib.crc32(bytes([kind]) + part) == checksum, f"damaged at byte {place}"
-        place += HEADER_BYTES + length
+        assert zlib.crc32(bytes([kind]) + part) == checksum, f"corrupt at byte {offset}"
+        offset += HEADER_BYTES + length
         record = part if kind in (FULL, FIRST) else record + part
         if kind in (FULL, LAST):
             yield record

@@ -13,8 +13,12 @@ import yaml
 
 
 class WandbServer(ThreadingHTTPServer):
-    """Attributes: rows of every run id, as they were uploaded; summary of each; saved views; settings and exit
-    code of each run; the YAML of the sweep, and the points that no agent has taken yet."""
+    """A mock server that records what clients upload.
+
+    It keeps the rows, summary, settings and exit code of each run, the saved views, the sweep's YAML, and the sweep
+    points
+    that no agent has taken yet.
+    """
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -27,13 +31,13 @@ class WandbServer(ThreadingHTTPServer):
         self.points: list[dict[str, Any]] = []
         self.url = f"http://127.0.0.1:{self.server_port}"
 
-    def answer(self, operation: str, told: dict[str, Any]) -> dict[str, Any]:
-        """To a question of GraphQL; {} to those whose answer nobody needs."""
-        run = told.get("name")
+    def answer(self, operation: str, variables: dict[str, Any]) -> dict[str, Any]:
+        """Answer a GraphQL operation. Operations without special handling get the viewer record."""
+        run = variables.get("name")
         project = {"id": "1", "name": "tests", "entity": {"id": "1", "name": "lab"}}
         head = {"id": "1", "name": run, "displayName": run, "historyLineCount": len(self.rows.get(str(run), []))}
         if operation == "RunResumeStatus":
-            known = {
+            history = {
                 "summaryMetrics": self.summaries.get(str(run), "{}"),
                 "historyTail": json.dumps([json.dumps(row) for row in self.rows.get(str(run), [])[-1:]]),
                 "eventsTail": "[]",
@@ -43,29 +47,32 @@ class WandbServer(ThreadingHTTPServer):
                 "tags": [],
                 "wandbConfig": '{"t": 1}',
             }
-            return {"model": project | {"bucket": head | known if run in self.rows else None}}
+            return {"model": project | {"bucket": head | history if run in self.rows else None}}
         if operation == "UpsertSweep":
-            self.create_sweep(told["config"])
-            project["name"] = told["projectName"]
+            self.create_sweep(variables["config"])
+            project["name"] = variables["projectName"]
             return {"upsertSweep": {"sweep": {"name": "sweep1", "project": project}, "configValidationWarnings": []}}
         if operation == "SweepWithRuns":
             return {"project": {"sweep": {"id": "1", "name": "sweep1", "config": self.sweep, "runs": {"edges": []}}}}
         if operation == "CreateAgent":
             return {"createAgent": {"agent": {"id": "agent1"}}}
         if operation == "Heartbeat":
-            is_busy = json.loads(told["runState"])
+            is_busy = json.loads(variables["runState"])
             commands = [] if is_busy else [self.points.pop(0) if self.points else {"type": "exit"}]
             return {"agentHeartbeat": {"agent": {"id": "agent1"}, "commands": json.dumps(commands)}}
         if operation == "UpsertBucket":
-            self.runs[str(run)] |= {key: value for key, value in told.items() if value is not None}
-            project |= {"name": told.get("project"), "entity": {"id": "1", "name": told.get("entity") or "lab"}}
-            head |= {"displayName": told.get("displayName"), "sweepName": told.get("sweep")}
+            self.runs[str(run)] |= {key: value for key, value in variables.items() if value is not None}
+            project |= {
+                "name": variables.get("project"),
+                "entity": {"id": "1", "name": variables.get("entity") or "lab"},
+            }
+            head |= {"displayName": variables.get("displayName"), "sweepName": variables.get("sweep")}
             return {"upsertBucket": {"bucket": head | {"project": project}, "inserted": run not in self.rows}}
         if operation == "CreateRunFiles":
-            files = [{"name": name, "uploadUrl": f"{self.url}/file"} for name in told["files"]]
+            files = [{"name": name, "uploadUrl": f"{self.url}/file"} for name in variables["files"]]
             return {"createRunFiles": {"runID": "1", "uploadHeaders": [], "files": files}}
         if "upsertView" in operation:
-            self.views.append(told)
+            self.views.append(variables)
             return {"upsertView": {"view": {"id": "view", "name": "abc"}, "inserted": True}}
         return {"viewer": {"id": "1", "entity": "lab", "username": "me", "flags": "{}", "teams": {"edges": []}}}
 
@@ -81,7 +88,7 @@ class WandbServer(ThreadingHTTPServer):
         return {key: entry["value"] for key, entry in json.loads(self.runs[run]["config"]).items()}
 
     def take(self, run: str, files: dict[str, Any]) -> None:
-        """Lines of a run's files, each chunk from its offset on."""
+        """Append the uploaded chunks of a run's history and summary files."""
         if history := files.get("wandb-history.jsonl"):
             assert history["offset"] == len(self.rows[run])
             self.rows[run] += map(json.loads, history["content"])
@@ -102,10 +109,10 @@ class _Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         content, answer = self._content(), dict[str, Any]()
         if self.path == "/graphql":
-            asked = json.loads(content)
-            operation = re.match(r"\s*(?:query|mutation)\s+(\w+)", asked["query"])
-            name = operation[1] if operation and "upsertView" not in asked["query"] else asked["query"]
-            answer = {"data": self.server.answer(name, asked.get("variables") or {})}
+            request = json.loads(content)
+            operation = re.match(r"\s*(?:query|mutation)\s+(\w+)", request["query"])
+            name = operation[1] if operation and "upsertView" not in request["query"] else request["query"]
+            answer = {"data": self.server.answer(name, request.get("variables") or {})}
         elif stream := re.fullmatch(r"/files/[^/]+/[^/]+/([^/]+)/file_stream", self.path):
             self.server.take(stream[1], json.loads(content).get("files") or {})
             if (code := json.loads(content).get("exitcode")) is not None:
@@ -127,5 +134,5 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
-    def log_message(self, *words: object) -> None:
-        """Say nothing."""
+    def log_message(self, *args: object) -> None:
+        """Suppress request logging."""

@@ -87,7 +87,7 @@ def test_commands_for_runs_of_earlier_releases_omit_their_wandb_defaults():
     assert overrides_of(saved) == overrides_of(compose_config([]))
 
 
-def test_python_call_leaves_the_run_id_to_a_multirun_or_to_the_callers_run(monkeypatch):
+def test_python_call_is_not_standalone_inside_a_multirun_or_wandb_run(monkeypatch):
     assert is_standalone_call()
     with current_config(compose_hydra(["hydra.mode=MULTIRUN"])):
         assert not is_standalone_call()

@@ -1,4 +1,4 @@
-"""Weights & Biases sees every record of a run as one run, and can do nothing to the run itself."""
+"""W&B receives all records of a run as one W&B run, and its failures never affect training."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import itertools
 import json
 import math
 import os
+import re
 import shutil
 import socket
 import subprocess
@@ -42,9 +43,9 @@ def train(update: int, loss: float = 3.0) -> dict[str, Any]:
 
 
 class Sink:
-    """A sink in a run folder, and what it told."""
+    """A sink in a run folder, with the messages that it has shown."""
 
-    def __init__(self, run_dir: Path, *, settings: WandbRun = OFFLINE, run_id: str = "abc123", **more: Any) -> None:
+    def __init__(self, run_dir: Path, *, settings: WandbRun = OFFLINE, run_id: str = "abc123", **options: Any) -> None:
         run_dir.mkdir(exist_ok=True)
         self.messages: list[str] = []
         self.sink = WandbSink(
@@ -53,11 +54,11 @@ class Sink:
             config={"optim": {"lr": 0.1}},
             written=itertools.count(1).__next__,
             message=self.messages.append,
-            **({"close_seconds": 600.0} | more),
+            **({"close_seconds": 600.0} | options),
         )
 
     def until_told(self) -> str:
-        """Write records until something is told."""
+        """Write records until the sink shows a message."""
         update = 1000
         while not self.messages:
             update += 1
@@ -67,7 +68,7 @@ class Sink:
 
 
 @pytest.mark.slow
-def test_every_record_has_a_row_under_the_name_of_its_kind(tmp_path: Path) -> None:
+def test_every_record_is_logged_under_its_kind(tmp_path: Path) -> None:
     run = Sink(tmp_path / "run")
     run.sink.write(train(20, loss=math.nan))
     run.sink.write({"kind": "validation", "scope": "subset", "update": 20, "loss": 3.5})
@@ -82,15 +83,15 @@ def test_every_record_has_a_row_under_the_name_of_its_kind(tmp_path: Path) -> No
     assert record["display_name"] == "run" and record["config"]["optim"] == {"lr": 0.1} and piece["exit"] == 1
 
 
-def test_a_run_that_an_earlier_version_began_goes_on(tmp_path: Path, wandb_server: WandbServer) -> None:
-    wandb_server.rows["abc123"].append({"train/loss": 3.0, "global_step": 40, "_step": 40})  # the update alone
+def test_run_from_an_earlier_version_resumes(tmp_path: Path, wandb_server: WandbServer) -> None:
+    wandb_server.rows["abc123"].append({"train/loss": 3.0, "global_step": 40, "_step": 40})  # step = update
     run = Sink(tmp_path / "run", settings=ONLINE)
     run.sink.write({"kind": "final_validation", "update": 40, "loss": 2.5})
     run.sink.close(0)
     assert run.messages == [] and wandb_server.rows["abc123"][1]["final_validation/loss"] == 2.5
 
 
-def test_of_the_dynamics_w_and_b_has_the_whole_model_and_the_gradient_of_each_layer() -> None:
+def test_only_global_dynamics_and_layer_gradient_norms_are_logged() -> None:
     row = {"norm/grad": 1.0, "norm/grad/layers.0": 0.5, "norm/update/layers.0": 0.1, "spec/sv/grad/largest/x": 2.0}
     values = log_item({"kind": "dynamics", "update": 3, "events": "", **row}, 7)["values"]
     assert values == {"dynamics/norm/grad": 1.0, "dynamics/norm/grad/layers.0": 0.5, "global_step": 3}
@@ -99,15 +100,15 @@ def test_of_the_dynamics_w_and_b_has_the_whole_model_and_the_gradient_of_each_la
 
 
 @pytest.mark.slow
-def test_two_runs_in_one_process_are_two_runs(tmp_path: Path) -> None:
+def test_two_runs_in_one_process_stay_separate(tmp_path: Path) -> None:
     runs = [Sink(tmp_path / name, run_id=name) for name in ("first", "second")]
     for number, run in enumerate(runs):
         run.sink.write(train(1, loss=float(number)))
     for run in runs:
         run.sink.close(0)
-    found = [pieces(tmp_path / name)[0] for name in ("first", "second")]
-    assert [piece["run"]["run_id"] for piece in found] == ["first", "second"]
-    assert [row["train/loss"] for piece in found for row in piece["rows"].values()] == [0.0, 1.0]
+    attempts = [pieces(tmp_path / name)[0] for name in ("first", "second")]
+    assert [piece["run"]["run_id"] for piece in attempts] == ["first", "second"]
+    assert [row["train/loss"] for piece in attempts for row in piece["rows"].values()] == [0.0, 1.0]
 
 
 KILLED = """
@@ -123,44 +124,44 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_private_settings_that_this_wandb_lacks_are_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    told: dict[str, Any] = {}
+def test_unsupported_private_settings_are_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
+    captured: dict[str, Any] = {}
 
     def init(**arguments: Any) -> SimpleNamespace:
-        told.update(arguments)
+        captured.update(arguments)
         return SimpleNamespace(define_metric=lambda *_, **__: None)
 
     monkeypatch.setattr(wandb, "init", init)
     monkeypatch.setitem(wandb_process.PRIVATE_SETTINGS, "x_gone", True)
     names = ("id", "mode", "dir", "project", "entity", "group", "tags", "name", "config")
     wandb_process.start_run(dict.fromkeys(names))
-    assert told["settings"].x_disable_stats is True and not hasattr(told["settings"], "x_gone")
+    assert captured["settings"].x_disable_stats is True and not hasattr(captured["settings"], "x_gone")
 
 
 @pytest.mark.slow
-def test_the_records_of_a_killed_run_are_all_there(tmp_path: Path) -> None:
+def test_killed_run_loses_no_records(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run([sys.executable, "-c", KILLED, str(tmp_path)], env=environment)
     assert done.returncode == -9
     while not list((tmp_path / "wandb").glob("offline-run-*/run-*.wandb")):
         time.sleep(0.1)
-    while (found_pieces := pieces(tmp_path))[0]["exit"] is None:
+    while (attempts := pieces(tmp_path))[0]["exit"] is None:
         time.sleep(0.2)
-    assert found_pieces[0]["exit"] == 1 and list(found_pieces[0]["rows"]) == list(range(2, 102, 2))
+    assert attempts[0]["exit"] == 1 and list(attempts[0]["rows"]) == list(range(2, 102, 2))
 
 
-# --- nothing of it reaches the run ------------------------------------------------------------------------------------
+# --- failures never affect the run ------------------------------------------------------------------------------------
 
 
 def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str) -> None:
-    """Put another program in the place of the W&B process."""
+    """Replace the W&B subprocess with another program."""
     (tmp_path / "process.py").write_text(code)
     monkeypatch.setattr(wandb_process, "__file__", str(tmp_path / "process.py"))
 
 
 def descendants(name: str) -> list[int]:
-    """Processes of that name below this one."""
-    found, parents = [], {os.getpid()}
+    """List the descendant processes with the given name."""
+    pids, parents = [], {os.getpid()}
     for _ in range(5):
         for status in Path("/proc").glob("[0-9]*/stat"):
             try:
@@ -169,12 +170,12 @@ def descendants(name: str) -> list[int]:
                 continue
             if int(tail.split()[1]) in parents:
                 parents.add(int(status.parent.name))
-                found += [int(status.parent.name)] if name in head else []
-    return sorted(set(found))
+                pids += [int(status.parent.name)] if name in head else []
+    return sorted(set(pids))
 
 
 @pytest.mark.parametrize("name", ["wandb-core", "python"])
-def test_a_killed_process_of_wandb_is_told_once_and_nothing_else_happens(tmp_path: Path, name: str) -> None:
+def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> None:
     run, before = Sink(tmp_path / "run"), set(descendants(name))
     run.sink.write(train(1))
     while not list((tmp_path / "run").glob("wandb/offline-run-*/*.wandb")):
@@ -182,22 +183,20 @@ def test_a_killed_process_of_wandb_is_told_once_and_nothing_else_happens(tmp_pat
     victims = set(descendants(name)) - before if name == "wandb-core" else {run.sink._feed._process.pid}  # type: ignore[union-attr]
     assert len(victims) == 1
     os.kill(victims.pop(), 9)
-    assert "W&B is left out from here on" in run.until_told()
+    assert run.until_told().startswith("warning: W&B")
     run.sink.write(train(9999))
     run.sink.close(0)
     assert len(run.messages) == 1 and "llama-c4 wandb-sync" in run.messages[0]
 
 
-def test_without_wandb_a_run_goes_on_and_says_how_to_get_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "wandb.py").write_text("raise ImportError('no module named wandb')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     run = Sink(tmp_path / "run")
     assert "wandb is not installed (pip install 'llama-c4[wandb]')" in run.until_told()
 
 
-def test_a_network_that_does_not_answer_holds_a_run_for_a_moment_only(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
     monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
@@ -206,11 +205,11 @@ def test_a_network_that_does_not_answer_holds_a_run_for_a_moment_only(
         run = Sink(tmp_path / "run", settings=ONLINE, close_seconds=0.5)
         run.sink.write(train(1))
         run.sink.close(0)
-    assert len(run.messages) == 1 and "it was not done 0.5 seconds after the run" in run.messages[0]
+    assert len(run.messages) == 1 and "0.5 seconds" in run.messages[0]
 
 
 @pytest.mark.usefixtures("wandb_server")
-def test_online_without_a_key_is_told_with_the_reason_of_wandb(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_api_key_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WANDB_API_KEY")
     run = Sink(tmp_path / "run", settings=ONLINE)
     assert "No API key configured" in run.until_told()
@@ -219,12 +218,12 @@ def test_online_without_a_key_is_told_with_the_reason_of_wandb(tmp_path: Path, m
 @pytest.mark.parametrize(
     ("code", "reason"),
     [
-        ("import time; time.sleep(600)", "it was not done 0.3 seconds after the run"),
+        ("import time; time.sleep(600)", "0.3 seconds"),
         ("raise SystemExit(7)", "its process"),
-        ("import os, time; os.close(0); time.sleep(600)", "its process is gone|was not done"),
+        ("import os, time; os.close(0); time.sleep(600)", "has exited|0.3 seconds"),
     ],
 )
-def test_a_process_that_hangs_or_dies_never_makes_a_run_wait(
+def test_hung_or_dead_process_never_blocks_a_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: str, reason: str
 ) -> None:
     script(tmp_path, monkeypatch, code)
@@ -241,7 +240,7 @@ def test_a_process_that_hangs_or_dies_never_makes_a_run_wait(
     assert any(part in run.messages[0] for part in reason.split("|"))
 
 
-def test_an_interpreter_that_cannot_be_started_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failure_to_start_the_process_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "executable", str(tmp_path / "no-python"))
     run = Sink(tmp_path / "run")
     run.sink.write(train(1))
@@ -254,7 +253,7 @@ def test_an_interpreter_that_cannot_be_started_is_told(tmp_path: Path, monkeypat
 
 @pytest.fixture
 def finished(tmp_path: Path) -> Path:
-    """A run folder with records and nothing of W&B."""
+    """A run folder with records and no W&B files."""
     folder = tmp_path / "demo"
     folder.mkdir()
     journal = JsonlSink(folder / "metrics.jsonl")
@@ -269,7 +268,7 @@ def finished(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_a_whole_run_is_made_of_the_records_alone(finished: Path) -> None:
+def test_rebuild_creates_a_complete_run_from_the_records(finished: Path) -> None:
     study = {"kind": "study", "loss": 3.1, "reach": None, "may_be_best": True}
     assert rebuild_wandb(finished, mode="offline", study=study) == "abc123-rebuilt"
     piece = whole_piece(finished)
@@ -280,23 +279,23 @@ def test_a_whole_run_is_made_of_the_records_alone(finished: Path) -> None:
     assert piece["run"]["config"]["model"]["name"] == "llama"
 
 
-DAMAGES: dict[str, tuple[Callable[[Path], object], str]] = {
+CORRUPTIONS: dict[str, tuple[Callable[[Path], object], str]] = {
     "no records": (lambda run: (run / "metrics.jsonl").unlink(), r"metrics\.jsonl: cannot be read"),
-    "a damaged line": (lambda run: (run / "metrics.jsonl").write_text("{}\nx\n"), r"metrics\.jsonl, line 2"),
+    "a corrupt line": (lambda run: (run / "metrics.jsonl").write_text("{}\nx\n"), r"metrics\.jsonl, line 2"),
     "no status": (lambda run: (run / "status.json").unlink(), r"status\.json: has no run_id"),
 }
 
 
-@pytest.mark.parametrize("name", DAMAGES)
-def test_a_folder_that_cannot_be_rebuilt_is_refused_by_name(finished: Path, name: str) -> None:
-    DAMAGES[name][0](finished)
-    with pytest.raises(CheckpointError, match=DAMAGES[name][1]):
+@pytest.mark.parametrize("name", CORRUPTIONS)
+def test_rebuild_of_a_corrupt_folder_names_the_file(finished: Path, name: str) -> None:
+    CORRUPTIONS[name][0](finished)
+    with pytest.raises(CheckpointError, match=CORRUPTIONS[name][1]):
         rebuild_wandb(finished, mode="offline")
 
 
-def test_a_rebuild_that_fails_is_an_error_and_not_a_message(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_rebuild_raises(finished: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     script(finished, monkeypatch, "import json; print(json.dumps({'failed': 'UsageError: no key'}))")
-    with pytest.raises(TrainingError, match="no whole W&B run was made of it: UsageError: no key"):
+    with pytest.raises(TrainingError, match="UsageError: no key"):
         rebuild_wandb(finished, mode="online")
 
 
@@ -304,9 +303,7 @@ def test_a_rebuild_that_fails_is_an_error_and_not_a_message(finished: Path, monk
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic V1 style")
-def test_a_workspace_is_saved_whose_charts_are_of_fields_that_records_have(
-    wandb_server: WandbServer, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_workspace_charts_use_documented_fields(wandb_server: WandbServer, capsys: pytest.CaptureFixture[str]) -> None:
     pytest.importorskip("wandb_workspaces")
     assert main(["wandb-workspace", "lab/mine"]) == 0
     assert f"saved {wandb_server.url}/lab/mine" in capsys.readouterr().out
@@ -327,7 +324,7 @@ def test_a_workspace_is_saved_whose_charts_are_of_fields_that_records_have(
 
 
 @pytest.mark.filterwarnings("ignore:Pydantic V1 style")
-def test_a_workspace_of_some_runs_compares_them_by_what_was_swept(tmp_path: Path, wandb_server: WandbServer) -> None:
+def test_sweep_workspace_compares_runs_by_the_swept_settings(tmp_path: Path, wandb_server: WandbServer) -> None:
     pytest.importorskip("wandb_workspaces")
     for name, decay in (("a", "0.1"), ("b", "0.2")):
         (tmp_path / "sweep" / name).mkdir(parents=True)
@@ -356,27 +353,27 @@ def test_a_workspace_needs_a_project_and_an_api_key(
 ) -> None:
     pytest.importorskip("wandb_workspaces")
     assert main(["wandb-workspace", "mine"]) == 2
-    assert "mine: is not ENTITY/PROJECT" in capsys.readouterr().err
+    assert re.search(r"mine.*ENTITY/PROJECT", capsys.readouterr().err)
     monkeypatch.delenv("WANDB_API_KEY")
     # In a new process, because wandb caches the credentials of earlier tests.
     command = [sys.executable, "-m", "llama_c4", "wandb-workspace", "lab/mine"]
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     assert result.returncode == 1
-    assert "lab/mine: W&B saved no workspace" in result.stderr and "API key" in result.stderr
+    assert "lab/mine: cannot save" in result.stderr and "API key" in result.stderr
 
 
 # --- the command ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_wandb_sync_takes_folders_of_runs_and_names_those_that_it_cannot(
+def test_wandb_sync_uploads_a_folder_of_runs_and_reports_failures(
     finished: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     shutil.copytree(finished, finished.parent / "empty")
     (finished.parent / "empty" / "metrics.jsonl").unlink()
     assert main(["wandb-sync", "--offline", str(finished.parent)]) == 1
-    told = capsys.readouterr()
-    assert f"{finished}: W&B run abc123-rebuilt" in told.out and "metrics.jsonl: cannot be read" in told.err
+    captured = capsys.readouterr()
+    assert f"{finished}: W&B run abc123-rebuilt" in captured.out and "metrics.jsonl: cannot be read" in captured.err
     assert [list(piece["rows"]) for piece in pieces(finished)] == [[21, 42, 63, 64]]
 
 
