@@ -1,5 +1,6 @@
-"""Mathematics of training dynamics: curvature, noise, norms and probes of a loss at given weights.
+"""Training dynamics: Hessian-vector products (HVPs), curvature, gradient noise, norms and line probes.
 
-Every file is one subject and pure: weights, gradients and operators in, numbers out. Vectors are flat, [D], in the
-order of `layout.FlatLayout`; sums are taken in float64 whatever the precision of the model.
+The estimators are pure functions of weights, gradients and linear operators; `recording` applies them during training.
+Vectors are flat, [D], in the order of `flat_params.FlatLayout`. Sums are accumulated in float64 regardless of the
+model's precision.
 """

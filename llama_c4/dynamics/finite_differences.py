@@ -1,14 +1,14 @@
-"""Hessian-vector products as central differences of gradients, for models without second derivatives.
+"""Hessian-vector products (HVPs) by central differences of gradients, for models without second derivatives.
 
-Δ(ε) = [∇L(θ + εv) - ∇L(θ - εv)] / (2ε) = H v + O(ε²), two gradients a product. The step is relative to the weights:
-ε = r / max_p (|v_p| / |θ_p|) over the tensors p, so no tensor moves by more than the fraction r of its norm.
-Richardson's combination (4 Δ(ε) - Δ(2ε)) / 3 has an error of O(ε⁴) for twice the gradients.
+Δ(ε) = [∇L(θ + εv) - ∇L(θ - εv)] / (2ε) = H v + O(ε²) costs two gradients per HVP. The step is relative to the weights:
+ε = r / max_p (|v_p| / |θ_p|) over the tensors p, so no tensor moves by more than a fraction r of its norm. Richardson
+extrapolation, (4 Δ(ε) - Δ(2ε)) / 3, has an error of O(ε⁴) at twice the cost.
 
-The error has two parts: truncation, which grows as ε², and rounding of the gradients, which grows as |∇L| / ε. So it is
-relative to the gradient and not to H v, and products along directions of small curvature are poor: Rayleigh quotients
-and extreme eigenvalues tolerate it, vectors do not. Measure it with `matvec.operator_noise`.
+Truncation error grows as ε², and rounding error as |∇L| / ε. The error thus scales with the gradient, not with H v, and
+HVPs along low-curvature directions are inaccurate. Rayleigh quotients and extreme eigenvalues tolerate this; vectors do
+not. Measure the error with `linear_operators.operator_noise`.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -28,23 +28,23 @@ RELATIVE_STEP = {
     2: {torch.float64: 1e-4, torch.float32: 3e-4, torch.bfloat16: 3e-3},
     4: {torch.float64: 1e-4, torch.float32: 1e-3, torch.bfloat16: 1e-2},
 }
-"""r by order and precision of the products, for the top of the spectrum; bfloat16 is autocast over float32 weights."""
+"""Default r by order and compute dtype, tuned for the top eigenvalues. bfloat16 is autocast over float32 weights."""
 MIN_STEP = {torch.float64: 1e-12, torch.float32: 1e-5, torch.bfloat16: 1e-3}
 """Smallest r without a warning. On a small trained Llama in float32, H v for a random v is off by 0.6% at r = 1e-5 and
 by 7% at 1e-6."""
 MAX_STEP = 1e-2
-"""Largest r without a warning. There, H v for the top eigenvector is off by 5% at r = 1e-2 and by 30% at 3e-2."""
+"""Largest r without a warning. On that model, H v for the top eigenvector is off by 5% at 1e-2 and 30% at 3e-2."""
 
 
 class FiniteDifferences:
-    """H v by differences of gradients, [D] → [D]; the weights are moved and put back bit for bit.
+    """Finite-difference HVP operator, [D] → [D]. The weights are perturbed in place and restored bit-exactly.
 
     Args:
-        objective: Whose Hessian; its weights are the float32 (or float64) masters, never a copy in half precision.
+        objective: Loss to differentiate. It must use the float32 or float64 master weights, not a half-precision copy.
         relative_step: r; defaults to RELATIVE_STEP. A value outside [MIN_STEP, MAX_STEP] issues a RuntimeWarning.
-        order: 2 is Δ(ε), 4 is Richardson's combination.
-        floor_rms: Root mean square that a tensor has at least when ε is chosen. A tensor that is still zero would make
-            ε zero; a twentieth of the usual initial deviation of 0.02 leaves all others alone.
+        order: 2 for Δ(ε), 4 for Richardson extrapolation.
+        floor_rms: Lower bound on a tensor's RMS when choosing ε, since an all-zero tensor would make ε zero. The
+            default is 1/20 of the usual initial standard deviation of 0.02, so it does not affect other tensors.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class FiniteDifferences:
         self.size, self.dtype, self.device = objective.size, objective.dtype, objective.device
 
     def __call__(self, vector: Tensor) -> Tensor:
-        """H v; zero for v = 0."""
+        """Compute H v, which is zero for v = 0."""
         step = self.step(vector)
         if step == math.inf:
             return torch.zeros_like(vector)
@@ -73,11 +73,11 @@ class FiniteDifferences:
         return near.to(self.dtype)
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:
-        """v'Hv of each direction; a product for each."""
+        """Compute v'Hv for each direction, with one HVP each."""
         return [dot(vector, self(vector)) for vector in vectors]
 
     def step(self, vector: Tensor) -> float:
-        """ε for a direction [D]; infinite for v = 0."""
+        """Compute the step size ε for a direction [D]; infinite for v = 0."""
         objective = self._objective
         largest = 0.0
         for weight, part in zip(objective.parameters, objective.layout.views(vector), strict=True):
@@ -103,7 +103,7 @@ class FiniteDifferences:
         return step
 
     def _difference(self, vector: Tensor, step: float) -> Tensor:
-        """Δ(ε), [D] float64."""
+        """Compute Δ(ε), [D] float64."""
         with self._objective.moving() as move:
             move(vector, step)
             difference = self._objective.wide_gradient()

@@ -1,9 +1,9 @@
-"""Flat vectors over the parameters of one model, blocks of parameters, and float64 sums over them.
+"""Flat parameter vectors, partitions of the parameters into blocks, and float64 inner products.
 
-A vector [D] holds the tensors of a model one after another, in the order of `named_parameters` and without padding; the
-tied embedding stands there once. A partition names blocks, each a group of tensors.
+A flat vector [D] concatenates a model's tensors in `named_parameters` order without padding. A tied embedding appears
+once. A partition groups the tensors into named blocks.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from torch import Tensor, nn
 from llama_c4.model.arena import ParameterSlice
 
 Partition = Mapping[str, tuple[str, ...]]
-"""Block → names of its tensors; no tensor belongs to two blocks."""
+"""Block name → names of its tensors. Blocks are disjoint."""
 
 _CHUNK = 1 << 20
-"""Elements that are widened to float64 at once, so that a sum costs no second vector."""
+"""Number of elements cast to float64 at a time, so that an inner product does not allocate a full-size copy."""
 
 
 @dataclass(frozen=True)
 class FlatLayout:
-    """Where every tensor lies in a flat vector.
+    """Offset and shape of each tensor in a flat vector.
 
     Attributes:
-        places: Name → offset and shape, in order.
+        slices: Offset and shape by tensor name, in order.
         size: D.
     """
 
@@ -39,12 +39,12 @@ class FlatLayout:
     @classmethod
     def of(cls, shapes: Mapping[str, Sequence[int]]) -> FlatLayout:
         """Lay out tensors in the given order."""
-        places: dict[str, ParameterSlice] = {}
+        slices: dict[str, ParameterSlice] = {}
         end = 0
         for name, shape in shapes.items():
-            places[name] = ParameterSlice(end, tuple(shape))
-            end += places[name].size
-        return cls(places, end)
+            slices[name] = ParameterSlice(end, tuple(shape))
+            end += slices[name].size
+        return cls(slices, end)
 
     @classmethod
     def of_model(cls, model: nn.Module) -> FlatLayout:
@@ -52,78 +52,78 @@ class FlatLayout:
         return cls.of({name: p.shape for name, p in model.named_parameters()})
 
     def view(self, vector: Tensor, name: str) -> Tensor:
-        """One tensor of a vector [D], no copy."""
-        place = self.places[name]
-        return vector[place.offset : place.offset + place.size].view(place.shape)
+        """Return a view of one tensor in a flat vector [D]."""
+        tensor_slice = self.places[name]
+        return vector[tensor_slice.offset : tensor_slice.offset + tensor_slice.size].view(tensor_slice.shape)
 
     def views(self, vector: Tensor) -> list[Tensor]:
-        """All tensors of a vector [D], in order, no copies."""
+        """Return views of all tensors in a flat vector [D], in order."""
         return [self.view(vector, name) for name in self.places]
 
     def named_views(self, vector: Tensor) -> Iterator[tuple[str, Tensor]]:
-        """(name, tensor) pairs of a vector [D], no copies."""
+        """Yield a (name, view) pair for each tensor in a flat vector [D]."""
         return ((name, self.view(vector, name)) for name in self.places)
 
     def flatten(self, tensors: Sequence[Tensor] | Mapping[str, Tensor]) -> Tensor:
-        """A new vector [D] of tensors in order, or by name.
+        """Concatenate tensors, given in order or by name, into a new flat vector [D].
 
         Raises:
-            ValueError: other names or shapes than those of the layout.
+            ValueError: The names or shapes do not match the layout.
         """
         if isinstance(tensors, Mapping):
             if tensors.keys() != self.places.keys():
-                raise ValueError(f"tensors {sorted(tensors)} are not those of the layout, {sorted(self.places)}")
+                raise ValueError(f"tensor names {sorted(tensors)} do not match the layout: {sorted(self.places)}")
             tensors = [tensors[name] for name in self.places]
         shapes = [tuple(t.shape) for t in tensors]
-        if shapes != [place.shape for place in self.places.values()]:
-            raise ValueError(f"tensors of shapes {shapes} are not those of the layout")
+        if shapes != [tensor_slice.shape for tensor_slice in self.places.values()]:
+            raise ValueError(f"tensor shapes {shapes} do not match the layout")
         return torch.cat([t.detach().reshape(-1) for t in tensors])
 
     def masked(self, vector: Tensor, names: Sequence[str]) -> Tensor:
-        """A copy of a vector [D] that is zero outside the named tensors."""
-        kept = torch.zeros_like(vector)
+        """Return a copy of a flat vector [D] that is zero outside the named tensors."""
+        result = torch.zeros_like(vector)
         for name in names:
-            self.view(kept, name).copy_(self.view(vector, name))
-        return kept
+            self.view(result, name).copy_(self.view(vector, name))
+        return result
 
 
 def by_tensor(layout: FlatLayout) -> Partition:
-    """Every tensor a block."""
+    """Partition the parameters into one block per tensor."""
     return {name: (name,) for name in layout.places}
 
 
 def by_layer(layout: FlatLayout) -> Partition:
-    """The tensors of a layer a block (`layers.3`); what belongs to no layer is named by its first word."""
-    return _grouped(layout, lambda words: ".".join(words[: 2 if words[0] == "layers" else 1]))
+    """Partition the parameters by layer (`layers.3`). Other tensors are grouped by their first name component."""
+    return _group_tensors(layout, lambda parts: ".".join(parts[: 2 if parts[0] == "layers" else 1]))
 
 
 def by_kind(layout: FlatLayout) -> Partition:
-    """Tensors of the same role in all layers a block (`attention.wq.weight`)."""
-    return _grouped(layout, lambda words: ".".join(words[2 if words[0] == "layers" else 0 :]))
+    """Partition the parameters by their role across layers (`attention.wq.weight`)."""
+    return _group_tensors(layout, lambda parts: ".".join(parts[2 if parts[0] == "layers" else 0 :]))
 
 
-def _grouped(layout: FlatLayout, block_of: Callable[[list[str]], str]) -> Partition:
+def _group_tensors(layout: FlatLayout, get_block_name: Callable[[list[str]], str]) -> Partition:
     blocks: dict[str, tuple[str, ...]] = {}
     for name in layout.places:
-        block = block_of(name.split("."))
+        block = get_block_name(name.split("."))
         blocks[block] = (*blocks.get(block, ()), name)
     return blocks
 
 
 def dot(a: Tensor, b: Tensor) -> float:
-    """<a, b> of two tensors of one shape, products and sum in float64."""
+    """Compute the inner product of two tensors of the same shape in float64."""
     left, right = a.reshape(-1), b.reshape(-1)
     chunks = zip(left.split(_CHUNK), right.split(_CHUNK), strict=True)
     return math.fsum(float(x.double() @ y.double()) for x, y in chunks)
 
 
 def norm(a: Tensor) -> float:
-    """Euclidean norm of a tensor, sum in float64."""
+    """Compute the Euclidean norm of a tensor in float64."""
     return math.sqrt(dot(a, a))
 
 
 def block_dots(layout: FlatLayout, partition: Partition, a: Tensor, b: Tensor) -> dict[str, float]:
-    """Block → <a, b> over its tensors, for vectors [D]; they add up to <a, b> where the partition is complete."""
+    """Compute <a, b> of flat vectors [D] for each block. The values sum to <a, b> if the blocks cover all tensors."""
     return {
         block: math.fsum(dot(layout.view(a, name), layout.view(b, name)) for name in names)
         for block, names in partition.items()

@@ -1,10 +1,10 @@
-"""Exact Hessian-vector products of an objective: H v = ∇ <∇L, v>, with H the Hessian of the mean loss.
+"""Exact Hessian-vector products (HVPs) by double backward: H v = ∇ <∇L, v>, with H the Hessian of the mean loss.
 
-The gradient is differentiated in reverse mode (double backward). Its graph is made once for a batch and serves any
-number of directions; its value is never computed whole (see `double_backward_products`). The model needs second
-derivatives: lend it forms that have them with `twice_differentiable`. Ragged batches count by their targets.
+The gradient's autograd graph is built once per batch and reused for any number of directions. The full gradient value
+is never computed (see `model.double_backward.linear`). The model must support second derivatives: wrap the call in
+`twice_differentiable`. Batches are weighted by their number of targets.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -23,13 +23,14 @@ from llama_c4.model.double_backward.linear import graph_alone
 
 
 class DoubleBackward:
-    """H v by two reverse passes, [D] → [D].
+    """Exact HVP operator using two backward passes, [D] → [D].
 
-    A product makes the graph of a batch, walks it and frees it; `quadratic_forms` walks it once for each direction.
-    Inside `graphs_kept` the graphs of all batches live on, for products that follow one another as in Lanczos.
+    Each call builds the gradient graph of a batch, backpropagates through it and frees it. `quadratic_forms` reuses the
+    graph for all directions. Inside `graphs_kept`, the graphs of all batches are cached for repeated HVPs, as in
+    Lanczos.
 
     Args:
-        objective: Whose Hessian, at the weights it has at each call.
+        objective: Loss to differentiate, at the model's weights at the time of each call.
     """
 
     def __init__(self, objective: Objective) -> None:
@@ -38,9 +39,9 @@ class DoubleBackward:
 
     @contextmanager
     def graphs_kept(self) -> Iterator[None]:
-        """Keep the graphs of all batches; the weights must not change meanwhile (torch raises when they did).
+        """Cache the gradient graphs of all batches. The weights must not change meanwhile, or torch raises an error.
 
-        Memory: that of one gradient's graph times the batches of the probe set.
+        Memory: one gradient graph per batch of the probe set.
         """
         self._kept = [self._graph(batch) for batch in self._objective.probe_set.batches]
         try:
@@ -49,24 +50,24 @@ class DoubleBackward:
             self._kept = []
 
     def __call__(self, vector: Tensor) -> Tensor:
-        """H v."""
+        """Compute H v."""
         objective = self._objective
-        # One batch adds nothing up, and would pay for float64 with twice the memory.
+        # A single batch needs no accumulation, so float64 would only double the memory.
         total = objective.zeros(self.dtype if len(objective.probe_set.batches) == 1 else torch.float64)
         for gradients in self._kept or map(self._graph, objective.probe_set.batches):
-            products = self._walk(gradients, vector, keep=bool(self._kept))
+            products = self._walk(gradients, vector, retain_graph=bool(self._kept))
             objective.add(total, products, over=objective.probe_set.num_targets)
         return total.to(self.dtype)
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:
-        """v'Hv of each direction, sums in float64; holds one product at a time, however many directions there are."""
+        """Compute v'Hv for each direction, accumulating in float64. Only one HVP is in memory at a time."""
         objective = self._objective
         parts = [objective.layout.views(vector) for vector in vectors]
         forms = [0.0] * len(vectors)
         for gradients in self._kept or map(self._graph, objective.probe_set.batches):
             for index, vector in enumerate(vectors):
-                keep = bool(self._kept) or index + 1 < len(vectors)
-                products = self._walk(gradients, vector, keep)
+                retain_graph = bool(self._kept) or index + 1 < len(vectors)
+                products = self._walk(gradients, vector, retain_graph)
                 forms[index] += math.fsum(map(dot, products, parts[index]))
         return [form / objective.probe_set.num_targets for form in forms]
 
@@ -74,13 +75,15 @@ class DoubleBackward:
         with graph_alone():
             return self._objective.gradients_of_sum(batch, create_graph=True)
 
-    def _walk(self, gradients: tuple[Tensor, ...], vector: Tensor, keep: bool) -> tuple[Tensor, ...]:
+    def _walk(self, gradients: tuple[Tensor, ...], vector: Tensor, retain_graph: bool) -> tuple[Tensor, ...]:
         # A gradient without a graph is constant: its part of the Hessian is zero.
         parts = self._objective.layout.views(vector)
-        varying = [(gradient, part) for gradient, part in zip(gradients, parts, strict=True) if gradient.requires_grad]
-        if not varying:
+        differentiable = [
+            (gradient, part) for gradient, part in zip(gradients, parts, strict=True) if gradient.requires_grad
+        ]
+        if not differentiable:
             return tuple(torch.zeros_like(p) for p in self._objective.parameters)
-        outputs, directions = zip(*varying, strict=True)
+        outputs, directions = zip(*differentiable, strict=True)
         return torch.autograd.grad(
-            outputs, self._objective.parameters, directions, retain_graph=keep, materialize_grads=True
+            outputs, self._objective.parameters, directions, retain_graph=retain_graph, materialize_grads=True
         )

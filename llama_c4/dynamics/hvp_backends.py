@@ -1,8 +1,8 @@
-"""The two ways to Hessian products, by `dynamics.hessian`: exact ones, or differences of gradients.
+"""Backends for Hessian-vector products (HVPs), selected by `dynamics.hessian`: exact or finite differences.
 
-Exact products are as good as the precision of the weights, and hold the graph of a gradient. Differences take the model
-with the fused and recomputed parts with which it trains, in the memory of a gradient; `finite_differences` tells their
-error.
+Exact HVPs are accurate to the precision of the weights but keep the gradient's autograd graph in memory. Finite
+differences use the fused kernels and activation checkpointing of training, and need only the memory of a gradient. See
+`finite_differences` for their error.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ HESSIANS: Mapping[HessianForm, type[Hessian]] = {"exact": DoubleBackward, "finit
 
 
 @contextmanager
-def measured_by(form: HessianForm, model: LanguageModel) -> Iterator[None]:
-    """Lend a model what such products take; either way it computes without autocast and TF32."""
-    with twice_differentiable(model) if form == "exact" else full_precision(next(model.parameters()).device):
+def measured_by(backend: HessianForm, model: LanguageModel) -> Iterator[None]:
+    """Temporarily configure a model for an HVP backend. Both backends disable autocast and TF32."""
+    with twice_differentiable(model) if backend == "exact" else full_precision(next(model.parameters()).device):
         yield

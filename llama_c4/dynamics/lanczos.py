@@ -1,15 +1,16 @@
-"""Extreme eigenvalues of a symmetric operator by Lanczos' recurrence with full re-orthogonalisation.
+"""Extreme eigenvalues of a symmetric operator by the Lanczos algorithm with full reorthogonalization.
 
     A v_j = β_(j-1) v_(j-1) + α_j v_j + β_j v_(j+1),   V'V = I,   V'A V = T (tridiagonal)
 
-Eigenvalues θ of T approximate both ends of the spectrum first. With A symmetric, (θ, V s) has the residual
-|A V s - θ V s| = β_k |s_k|, and some eigenvalue of A lies that near to θ. Rounding would bring converged eigenvalues
-back as ghosts: three copies of the largest one after 120 steps of a small Llama. So every new vector is made orthogonal
-to all others twice, which keeps V'V = I to rounding. No eigenvalue appears more often than the operator has it.
+The eigenvalues θ of T (Ritz values) converge first at both ends of the spectrum. For symmetric A, the Ritz pair (θ, V
+s) has the residual |A V s - θ V s| = β_k |s_k|, and some eigenvalue of A is within that distance of θ. Without
+reorthogonalization, rounding produces spurious copies of converged eigenvalues: three copies of the largest after 120
+steps on a small Llama. Each new vector is therefore orthogonalized twice against the basis. This keeps V'V = I up to
+rounding, so no eigenvalue appears more often than its multiplicity.
 
-Memory: the basis, (k + 1) · D elements of the operator's dtype: 3.3 GB for k = 40 and 20M parameters in float32.
+Memory: the basis has (k + 1) · D elements of the operator's dtype, or 3.3 GB for k = 40 and 20M parameters in float32.
 
-Letters: D parameters, k products done.
+Notation: D = number of parameters, k = number of matrix-vector products so far.
 """
 
 from __future__ import annotations
@@ -25,19 +26,19 @@ from torch import Tensor
 from llama_c4.dynamics.flat_params import dot, norm
 from llama_c4.dynamics.linear_operators import MatVec, random_direction
 
-EXHAUSTED = 100
-"""So many units in the last place of the largest |A v| are rounding: no direction is left."""
+BREAKDOWN_ULPS = 100
+"""A β within this many ULPs of the largest |A v| is rounding error: the Krylov subspace is invariant."""
 
 
 @dataclass(frozen=True)
 class Ritz:
-    """An approximate eigenvalue.
+    """A Ritz value (approximate eigenvalue) and its accuracy.
 
     Attributes:
         value: θ.
-        residual: |A x - θ x| for its unit vector x; an eigenvalue lies no further from θ than this.
-        error: Estimate of |θ - λ|: residual² / gap, with the distance to the nearest other θ, once the residual is
-            below half of it; the residual before.
+        residual: |A x - θ x| for the unit Ritz vector x. Some eigenvalue is within this distance of θ.
+        error: Estimate of |θ - λ|: residual² / gap, where gap is the distance to the nearest other Ritz value. Equals
+            the residual until that falls below gap / 2.
     """
 
     value: float
@@ -47,15 +48,15 @@ class Ritz:
 
 @dataclass(frozen=True)
 class Extremes:
-    """Both ends of a spectrum, by algebraic value: a large negative eigenvalue is at the bottom, never at the top.
+    """Largest and smallest eigenvalues, ordered by signed value rather than by magnitude.
 
     Attributes:
-        top: Largest first.
-        bottom: Smallest first.
-        products: k.
-        asymmetry: Largest part of a product A v_j that no symmetric operator has, relative to the largest |θ|.
-            Rounding and noise of the operator show here; an eigenvalue is no better than this.
-        is_converged: Whether all residuals are within the tolerance.
+        top: Largest Ritz values, in descending order.
+        bottom: Smallest Ritz values, in ascending order.
+        products: Number of matrix-vector products, k.
+        asymmetry: Largest component of any A v_j that would vanish for a symmetric operator, relative to max |θ|. It
+            measures the operator's rounding error and noise, and limits the accuracy of the eigenvalues.
+        is_converged: True if all residuals are within the tolerance.
     """
 
     top: tuple[Ritz, ...]
@@ -66,11 +67,11 @@ class Extremes:
 
 
 class Lanczos:
-    """The recurrence, one product at a time; between two products it can be saved and restored.
+    """Lanczos iteration that advances one matrix-vector product at a time and can be checkpointed between steps.
 
     Args:
-        start: Not zero, [D]; see `start_vector`.
-        capacity: Most products that can be done.
+        start: Nonzero initial vector, [D]; see `start_vector`.
+        capacity: Maximum number of steps.
     """
 
     def __init__(self, operator: MatVec, start: Tensor, *, capacity: int) -> None:
@@ -82,105 +83,108 @@ class Lanczos:
 
     @property
     def products(self) -> int:
-        """k."""
+        """Number of matrix-vector products so far, k."""
         return len(self._diagonal)
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether there is no further direction: capacity is used up, or the space is invariant under A."""
+        """True if the basis is full or the Krylov subspace is invariant under A."""
         return self.products + 1 == len(self._basis) or 0.0 in self._beside
 
     def advance(self) -> None:
-        """Do one product.
+        """Run one Lanczos step.
 
         Raises:
-            ValueError: the recurrence is exhausted.
-            FloatingPointError: the product is not finite.
+            ValueError: The iteration is exhausted.
+            FloatingPointError: The matrix-vector product is not finite.
         """
         if self.is_exhausted:
-            raise ValueError(f"no direction is left after {self.products} products")
-        known = self._basis[: self.products + 1]
-        product = self._operator(known[-1])
-        size = norm(product)
-        if not math.isfinite(size):
-            raise FloatingPointError(f"product {self.products + 1} of the operator is not finite")
-        self._diagonal.append(dot(known[-1], product))
-        overlaps = known @ product
+            raise ValueError(f"the Lanczos iteration is exhausted after {self.products} matrix-vector products")
+        basis = self._basis[: self.products + 1]
+        product = self._operator(basis[-1])
+        product_norm = norm(product)
+        if not math.isfinite(product_norm):
+            raise FloatingPointError(f"matrix-vector product {self.products + 1} is not finite")
+        self._diagonal.append(dot(basis[-1], product))
+        overlaps = basis @ product
         self._asymmetry = max(self._asymmetry, norm(overlaps[:-2]))
-        product -= known.mT @ overlaps
-        product -= known.mT @ (known @ product)  # twice is enough (Parlett)
-        rest = norm(product)
-        self._largest = max(self._largest, size)
-        if rest <= EXHAUSTED * torch.finfo(product.dtype).eps * self._largest:
-            rest = 0.0
+        product -= basis.mT @ overlaps
+        product -= basis.mT @ (basis @ product)  # twice is enough (Parlett)
+        beta = norm(product)
+        self._largest = max(self._largest, product_norm)
+        if beta <= BREAKDOWN_ULPS * torch.finfo(product.dtype).eps * self._largest:
+            beta = 0.0
         else:
-            torch.div(product, rest, out=self._basis[self.products])
-        self._beside.append(rest)
+            torch.div(product, beta, out=self._basis[self.products])
+        self._beside.append(beta)
 
     def extremes(self, *, top: int, bottom: int, tolerance: float) -> Extremes:
-        """Both ends as they stand.
+        """Return the current estimates of the extreme eigenvalues.
 
         Args:
-            top, bottom: How many at each end; fewer where there are fewer products.
-            tolerance: Of every residual, relative to the largest |θ|.
+            top: Number of largest eigenvalues. At most k are returned.
+            bottom: Number of smallest eigenvalues. At most k are returned.
+            tolerance: Convergence threshold for each residual, relative to max |θ|.
         """
-        values, rows = self._eigen()
-        found = values.tolist()
-        residuals = (rows[-1].abs() * self._beside[-1]).tolist()
-        scale = max(abs(found[0]), abs(found[-1]))
+        values, eigenvectors = self._eigen()
+        eigenvalues = values.tolist()
+        residuals = (eigenvectors[-1].abs() * self._beside[-1]).tolist()
+        scale = max(abs(eigenvalues[0]), abs(eigenvalues[-1]))
 
         def ritz(index: int) -> Ritz:
-            others = [abs(found[index] - other) for at, other in enumerate(found) if at != index]
-            gap, residual = min(others, default=0.0), residuals[index]
-            return Ritz(found[index], residual, residual**2 / gap if 2 * residual < gap else residual)
+            distances = [
+                abs(eigenvalues[index] - other) for other_index, other in enumerate(eigenvalues) if other_index != index
+            ]
+            gap, residual = min(distances, default=0.0), residuals[index]
+            return Ritz(eigenvalues[index], residual, residual**2 / gap if 2 * residual < gap else residual)
 
-        upper = tuple(map(ritz, range(len(found) - 1, max(len(found) - 1 - top, -1), -1)))
-        lower = tuple(map(ritz, range(min(bottom, len(found)))))
-        # Fewer values than were asked for are all there are only where the space is invariant.
+        upper = tuple(map(ritz, range(len(eigenvalues) - 1, max(len(eigenvalues) - 1 - top, -1), -1)))
+        lower = tuple(map(ritz, range(min(bottom, len(eigenvalues)))))
+        # Having fewer values than requested counts as complete only if the Krylov subspace is invariant.
         is_complete = self._beside[-1] == 0.0 or self.products >= top + bottom
         is_converged = is_complete and all(r.residual <= tolerance * scale for r in (*upper, *lower))
         return Extremes(upper, lower, self.products, self._asymmetry / scale if scale else math.nan, is_converged)
 
     def vectors(self, *, top: int, bottom: int) -> list[Tensor]:
-        """The unit vectors [D] of the extremes, top first, in their order."""
-        _, rows = self._eigen()
+        """Return the unit Ritz vectors [D] in the order of `extremes`: top, then bottom."""
+        _, eigenvectors = self._eigen()
         count = self.products
-        picked = [*range(count - 1, max(count - 1 - top, -1), -1), *range(min(bottom, count))]
-        return [self._basis[:count].mT @ rows[:, index].to(self._basis) for index in picked]
+        indices = [*range(count - 1, max(count - 1 - top, -1), -1), *range(min(bottom, count))]
+        return [self._basis[:count].mT @ eigenvectors[:, index].to(self._basis) for index in indices]
 
     def quadrature(self) -> tuple[Tensor, Tensor]:
-        """Nodes θ and weights s_1² of Gauss' quadrature, [k] float64 each: Σ weight · f(node) ≈ v_1' f(A) v_1.
+        """Return the Gauss quadrature nodes θ and weights s_1², each [k] float64.
 
-        Exact for polynomials f up to degree 2k - 1.
+        Σ weight · f(node) ≈ v_1' f(A) v_1, which is exact for polynomials f up to degree 2k - 1.
         """
-        values, rows = self._eigen()
-        return values, rows[0].square()
+        values, eigenvectors = self._eigen()
+        return values, eigenvectors[0].square()
 
     def _eigen(self) -> tuple[Tensor, Tensor]:
-        """Eigenvalues of T, ascending, and its eigenvectors as columns, float64 on the CPU."""
+        """Compute the eigenvalues of T in ascending order and its eigenvectors as columns, in float64 on the CPU."""
         if not self.products:
-            raise ValueError("no product has been done")
-        beside = torch.tensor(self._beside[:-1], dtype=torch.float64)
+            raise ValueError("no matrix-vector product has been computed yet; call advance() first")
+        off_diagonal = torch.tensor(self._beside[:-1], dtype=torch.float64)
         matrix = torch.diag(torch.tensor(self._diagonal, dtype=torch.float64))
-        matrix += torch.diag(beside, 1) + torch.diag(beside, -1)
-        values, rows = torch.linalg.eigh(matrix)
-        return values, rows
+        matrix += torch.diag(off_diagonal, 1) + torch.diag(off_diagonal, -1)
+        values, eigenvectors = torch.linalg.eigh(matrix)
+        return values, eigenvectors
 
     def state_dict(self) -> dict[str, Any]:
-        """All that was computed; the basis is a view, not a copy."""
+        """Return the iteration state. The basis is a view, not a copy."""
         return {
             "basis": self._basis[: self.products + 1],
             "diagonal": list(self._diagonal),
-            "beside": list(self._beside),
+            "beside": list(self._beside),  # the off-diagonal, β
             "asymmetry": self._asymmetry,
             "largest": self._largest,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a saved state, bit for bit.
+        """Restore a saved state, so that the iteration resumes bit-exactly.
 
         Raises:
-            ValueError: a state of another operator's shape, or of more products than there is capacity for.
+            ValueError: The saved basis has a different vector size or dtype, or exceeds the capacity.
         """
         basis = state["basis"]
         if (
@@ -189,8 +193,8 @@ class Lanczos:
             or basis.dtype != self._basis.dtype
         ):
             raise ValueError(
-                f"a basis {tuple(basis.shape)} of {basis.dtype} does not fit into {tuple(self._basis.shape)} of "
-                f"{self._basis.dtype}"
+                f"the saved Lanczos basis (shape {tuple(basis.shape)}, {basis.dtype}) does not fit the allocated basis "
+                f"(shape {tuple(self._basis.shape)}, {self._basis.dtype})"
             )
         self._basis[: len(basis)].copy_(basis)
         self._diagonal, self._beside = list(state["diagonal"]), list(state["beside"])
@@ -198,10 +202,10 @@ class Lanczos:
 
 
 def start_vector(operator: MatVec, *, seed: int, known: Sequence[Tensor] = ()) -> Tensor:
-    """A unit vector to begin from, [D]: random, or the sum of known eigenvectors and a random one.
+    """Build a unit initial vector [D] from a random vector plus any warm-start vectors.
 
-    Eigenvectors of the last checkpoint save products. The random part keeps a new eigenvector from being missed, to
-    which all old ones may be orthogonal.
+    Warm-starting with the previous checkpoint's eigenvectors saves iterations. The random component ensures that a new
+    eigenvector is found even if it is orthogonal to all previous ones.
     """
     start = random_direction(operator, seed)
     start /= norm(start)
@@ -221,17 +225,20 @@ def extreme_eigenvalues(
     known: Sequence[Tensor] = (),
     standing: dict[str, Any] | None = None,
 ) -> tuple[Extremes, list[Tensor]]:
-    """Run the recurrence until both ends have converged, or the products are used up.
+    """Run Lanczos until the extreme eigenvalues converge or `max_products` is reached.
 
     Args:
-        top, bottom: How many eigenvalues at each end.
-        tolerance: Of every residual, relative to the largest |θ|. The error of a separate eigenvalue is its square.
-        max_products: Sets the memory too, see the module's text.
-        seed, known: As for `start_vector`.
-        standing: State of the recurrence, updated after every product; a call that is given what an interrupted one
-            left continues it.
+        top: Number of largest eigenvalues.
+        bottom: Number of smallest eigenvalues.
+        tolerance: Convergence threshold for each residual, relative to max |θ|. The relative error of a well-separated
+            eigenvalue is about its square.
+        max_products: Maximum number of matrix-vector products. Each one stores a basis vector [D].
+        seed: Seed of the random initial vector.
+        known: Approximate eigenvectors for a warm start; see `start_vector`.
+        standing: Lanczos state, updated in place after every product. Pass the dict of an interrupted call to resume.
+
     Returns:
-        The extremes, and their unit vectors, top first.
+        The extreme eigenvalues and their unit eigenvectors (top, then bottom).
     """
     lanczos = Lanczos(operator, start_vector(operator, seed=seed, known=known), capacity=max_products)
     if standing:

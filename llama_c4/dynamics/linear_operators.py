@@ -1,9 +1,9 @@
-"""Symmetric operators on flat vectors, and what is made of one by taking a block and by scaling.
+"""Symmetric linear operators on flat vectors, with wrappers for diagonal blocks and diagonal scaling.
 
-A `MatVec` is v ↦ A v on [D]. Hessians (`hvp`, `finite_differences`, `gauss_newton`) are such operators, and so are a
-block of one and a scaled one; Lanczos, traces and densities take any of them.
+A `MatVec` is a matrix-free operator v ↦ A v on [D]. The curvature operators (`hvp`, `finite_differences`,
+`gauss_newton`) and the wrappers here all implement it. Lanczos and the trace and density estimators accept any of them.
 
-Letters: D parameters, D_B those of a block.
+Notation: D = number of parameters, D_B = number of parameters in a block.
 """
 
 from __future__ import annotations
@@ -20,39 +20,39 @@ from llama_c4.dynamics.flat_params import FlatLayout, dot, norm
 from llama_c4.runtime.seeding import generator
 
 
-class Space(Protocol):
-    """Vectors [D] of one dtype and device: those of an operator, or the weights of an `Objective`."""
+class VectorSpace(Protocol):
+    """Size, dtype and device of flat vectors [D]. Implemented by operators and by `Objective`."""
 
     @property
     def size(self) -> int:
-        """D."""
+        """Vector length D."""
 
     @property
     def dtype(self) -> torch.dtype:
-        """Of the vectors."""
+        """Data type of the vectors."""
 
     @property
     def device(self) -> torch.device:
-        """Of the vectors."""
+        """Device of the vectors."""
 
 
-class MatVec(Space, Protocol):
-    """A symmetric linear operator on the vectors of a space."""
+class MatVec(VectorSpace, Protocol):
+    """A symmetric linear operator, given by its matrix-vector product."""
 
     def __call__(self, vector: Tensor) -> Tensor:
-        """A v, [D] → [D]; a new tensor."""
+        """Compute A v as a new tensor, [D] → [D]."""
 
 
 class DiagonalBlock:
-    """The diagonal block of an operator that belongs to some tensors: v ↦ E' A E v, where E fills up with zeros.
+    """Diagonal block of an operator for a subset of the tensors: v ↦ E' A E v, where E pads with zeros.
 
-    Its vectors hold these tensors alone, [D_B] in the order of the layout, so no zeros of the others enter its
-    spectrum. For a Hessian, λ_max of a block is at most that of the whole (interlacing). A block-diagonal Hessian can
-    err at order one (Granziol and Juarev 2026, arXiv 2602.00816): quote a block with the cross-block share of
-    `directional`.
+    Vectors contain only these tensors, [D_B] in layout order, so the other tensors add no zero eigenvalues. By
+    eigenvalue interlacing, λ_max of a Hessian block is at most λ_max of the full Hessian. A block-diagonal
+    approximation can have O(1) error (Granziol and Juarev 2026, arXiv 2602.00816), so report block results together
+    with the cross-block share from `estimators.directional_curvature`.
 
     Args:
-        names: Tensors of the block.
+        names: Names of the tensors in the block.
     """
 
     def __init__(self, operator: MatVec, layout: FlatLayout, names: Sequence[str]) -> None:
@@ -62,26 +62,26 @@ class DiagonalBlock:
         self.dtype, self.device = operator.dtype, operator.device
 
     def __call__(self, vector: Tensor) -> Tensor:
-        """E' A E v."""
+        """Compute E' A E v."""
         return self._cut(self._operator(self.embedded(vector)))
 
     def embedded(self, vector: Tensor) -> Tensor:
-        """E v: [D_B] → [D]."""
-        whole = vector.new_zeros(self._layout.size)
+        """Compute E v, [D_B] → [D]."""
+        full_vector = vector.new_zeros(self._layout.size)
         parts = vector.split([self._layout.places[name].size for name in self._names])
         for name, part in zip(self._names, parts, strict=True):
-            self._layout.view(whole, name).copy_(part.view(self._layout.places[name].shape))
-        return whole
+            self._layout.view(full_vector, name).copy_(part.view(self._layout.places[name].shape))
+        return full_vector
 
     def _cut(self, vector: Tensor) -> Tensor:
         return torch.cat([self._layout.view(vector, name).reshape(-1) for name in self._names])
 
 
 class Scaled:
-    """S A S for a diagonal S: the symmetric form of S² A, which has the same eigenvalues.
+    """S A S for a diagonal matrix S. This is the symmetrized form of S² A and has the same eigenvalues.
 
     Args:
-        scale: Diagonal of S, [D]; 0 takes an element out.
+        scale: Diagonal of S, [D]. A zero excludes that element.
     """
 
     def __init__(self, operator: MatVec, scale: Tensor) -> None:
@@ -89,30 +89,30 @@ class Scaled:
         self.size, self.dtype, self.device = operator.size, operator.dtype, operator.device
 
     def __call__(self, vector: Tensor) -> Tensor:
-        """S A S v."""
+        """Compute S A S v."""
         return self._operator(vector * self._scale).mul_(self._scale)
 
 
 class Watched:
-    """An operator with a call before every product: there a long search can be told of, and cut short."""
+    """Wrapper that calls a hook before every product, to report progress or interrupt a long iteration."""
 
-    def __init__(self, operator: MatVec, before: Callable[[], None]) -> None:
-        self._operator, self._before = operator, before
+    def __init__(self, operator: MatVec, pre_hook: Callable[[], None]) -> None:
+        self._operator, self._before = operator, pre_hook
         self.size, self.dtype, self.device = operator.size, operator.dtype, operator.device
 
     def __call__(self, vector: Tensor) -> Tensor:
-        """A v."""
+        """Call the hook, then compute A v."""
         self._before()
         return self._operator(vector)
 
 
 @dataclass(frozen=True)
 class OperatorNoise:
-    """How far an operator is from being a fixed symmetric matrix.
+    """Deviation of an operator from a deterministic symmetric matrix. Both values are NaN if A v = 0.
 
     Attributes:
-        repeat: |A v - (A v again)| / |A v|; 0 where the same product is the same bit for bit.
-        asymmetry: |u'Av - v'Au| / (|u| |A v|), for independent random u and v; both NaN where A v = 0.
+        repeat: Relative difference between two evaluations of A v; 0 if they are bit-identical.
+        asymmetry: |u'Av - v'Au| / (|u| |A v|) for independent random u and v.
     """
 
     repeat: float
@@ -120,26 +120,26 @@ class OperatorNoise:
 
 
 def operator_noise(operator: MatVec, *, seed: int = 0) -> OperatorNoise:
-    """Measure the noise floor of an operator by three products; an eigenvalue is no better than this."""
+    """Measure an operator's noise floor, which limits the accuracy of its eigenvalues. Takes three products."""
     u, v = (random_direction(operator, seed, index) for index in range(2))
-    left, right, again = operator(u), operator(v), operator(v)
-    size = norm(right) or math.nan
+    product_u, product_v, repeated_v = operator(u), operator(v), operator(v)
+    product_norm = norm(product_v) or math.nan
     return OperatorNoise(
-        repeat=norm(again - right) / size,
-        asymmetry=abs(dot(u, right) - dot(v, left)) / (norm(u) * size),
+        repeat=norm(repeated_v - product_v) / product_norm,
+        asymmetry=abs(dot(u, product_v) - dot(v, product_u)) / (norm(u) * product_norm),
     )
 
 
-def random_direction(space: Space, seed: int, index: int = 0) -> Tensor:
-    """Independent standard normal elements, [D], drawn on the CPU: the same on every device and for every precision."""
-    return _to(torch.randn(space.size, generator=generator(seed, "direction", index)), space)
+def random_direction(space: VectorSpace, seed: int, index: int = 0) -> Tensor:
+    """Sample a standard normal vector [D] on the CPU, so that it is the same for every device and precision."""
+    return _cast_to_space(torch.randn(space.size, generator=generator(seed, "direction", index)), space)
 
 
-def random_signs(space: Space, seed: int, index: int = 0) -> Tensor:
-    """Independent elements ±1 (Rademacher), [D], drawn on the CPU."""
-    random = generator(seed, "signs", index)
-    return _to(torch.randint(0, 2, (space.size,), generator=random).mul_(2).sub_(1), space)
+def random_signs(space: VectorSpace, seed: int, index: int = 0) -> Tensor:
+    """Sample a Rademacher vector [D] (independent elements ±1) on the CPU."""
+    rng = generator(seed, "signs", index)
+    return _cast_to_space(torch.randint(0, 2, (space.size,), generator=rng).mul_(2).sub_(1), space)
 
 
-def _to(vector: Tensor, space: Space) -> Tensor:
+def _cast_to_space(vector: Tensor, space: VectorSpace) -> Tensor:
     return vector.to(device=space.device, dtype=space.dtype)

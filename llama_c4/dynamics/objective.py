@@ -1,10 +1,10 @@
-"""The loss that is probed: the mean over all targets of a named, fixed set of batches, as a function of the weights.
+"""The objective under study: the mean loss over a named, fixed set of batches, as a function of the weights.
 
-L(θ) = (1/w) Σ_i Σ_(targets of batch i) loss, with w the targets of all batches: batches may be ragged, and a mean of
-means never enters. Everything of this package that needs a loss, a gradient or a Hessian takes it from here, so numbers
-of different updates belong to the same tokens. w is `num_targets`; losses in nats per target.
+L(θ) = (1/w) Σ_i Σ_(targets of batch i) loss, in nats per target, where w is `num_targets` over all batches. Batches may
+differ in size; the result is never a mean of batch means. All losses, gradients and Hessians in this package come from
+here, so measurements at different updates use the same tokens.
 
-Letters: B sequences, T tokens, D parameters, w targets.
+Notation: B = sequences, T = tokens, D = number of parameters, w = number of targets.
 """
 
 from __future__ import annotations
@@ -25,24 +25,25 @@ from llama_c4.dynamics.flat_params import FlatLayout
 
 
 class LossModel(Protocol):
-    """What is probed: an ordinary model, without a worker axis."""
+    """A single model, without a worker axis, that exposes a summed loss."""
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        """Sum of the losses of all targets that count."""
+        """Compute the summed loss over all non-ignored targets."""
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
-        """Every parameter once."""
+        """Yield each parameter once, with its name."""
 
 
 @dataclass(frozen=True, eq=False)
 class ProbeSet:
-    """Batches under a name; the same at every update that is compared.
+    """A named, fixed set of batches, reused at every update so that measurements are comparable.
 
     Attributes:
-        name: Stands in records.
-        batches: Never empty; each has a target that counts.
+        name: Identifies the set in records.
+        batches: At least one batch, each with at least one non-ignored target.
+
     Raises:
-        ValueError: no batch, or one whose `num_targets` is not the number of its targets.
+        ValueError: There are no batches, or a batch's `num_targets` is zero or does not match its targets.
     """
 
     name: str
@@ -50,23 +51,23 @@ class ProbeSet:
 
     def __post_init__(self) -> None:
         if not self.batches:
-            raise ValueError(f"the probe set {self.name} has no batch")
+            raise ValueError(f"probe set {self.name} has no batches")
         for index, batch in enumerate(self.batches):
-            counted = int((batch.targets != IGNORED).sum())
-            if counted != batch.num_targets or not counted:
+            num_valid = int((batch.targets != IGNORED).sum())
+            if num_valid != batch.num_targets or not num_valid:
                 raise ValueError(
-                    f"batch {index} of the probe set {self.name} has {counted} targets that count and says "
-                    f"{batch.num_targets}"
+                    f"probe set {self.name}: batch {index} has {num_valid} non-ignored targets and "
+                    f"num_targets={batch.num_targets}; expected equal, positive counts"
                 )
 
     @property
     def num_targets(self) -> int:
-        """w."""
+        """Total number of non-ignored targets, w."""
         return sum(batch.num_targets for batch in self.batches)
 
     @cached_property
     def digest(self) -> str:
-        """SHA-256 over length, tokens and targets of every sequence, in order; however they are cut into batches."""
+        """SHA-256 of each sequence's length, tokens and targets, in order. Independent of the batching."""
         digest = hashlib.sha256()
         for batch in self.batches:
             for sequence in torch.stack((batch.tokens, batch.targets), dim=1).cpu().numpy():
@@ -74,13 +75,13 @@ class ProbeSet:
         return digest.hexdigest()
 
     def halves(self) -> tuple[ProbeSet, ProbeSet]:
-        """Batches of even and of odd position, so that a drift along the set falls into both.
+        """Split the set into even and odd batches, so that a trend along the set affects both halves equally.
 
         Raises:
-            ValueError: there is only one batch.
+            ValueError: There is only one batch.
         """
         if len(self.batches) < 2:
-            raise ValueError(f"the probe set {self.name} has one batch and no halves")
+            raise ValueError(f"probe set {self.name} has only one batch and cannot be split into halves")
         return (
             ProbeSet(f"{self.name}/even", self.batches[::2]),
             ProbeSet(f"{self.name}/odd", self.batches[1::2]),
@@ -89,11 +90,12 @@ class ProbeSet:
 
 @dataclass(frozen=True)
 class SplitHalf:
-    """A probed number with its sampling error.
+    """A statistic with a split-half estimate of its sampling error.
 
     Attributes:
-        value: On the whole set.
-        even, odd: On its halves.
+        value: Value on the whole probe set.
+        even: Value on the even half.
+        odd: Value on the odd half.
     """
 
     value: float
@@ -102,39 +104,43 @@ class SplitHalf:
 
     @property
     def error(self) -> float:
-        """|even - odd| / 2: an estimate of the standard error of `value` with one degree of freedom.
+        """|even - odd| / 2, an estimate of the standard error of `value` with one degree of freedom.
 
-        Each half has twice the variance of the whole, so half of their difference has that of the whole. A number that
-        is no mean (a largest eigenvalue) has a bias on smaller sets besides, which this does not show.
+        Each half has twice the variance of `value`, so half their difference has the same variance as `value`. A
+        statistic that is not a mean, such as the largest eigenvalue, is also biased on small sets; this estimate does
+        not capture that bias.
         """
         return abs(self.even - self.odd) / 2
 
 
 def split_half(measure: Callable[[ProbeSet], float], probe_set: ProbeSet) -> SplitHalf:
-    """Measure a number on a probe set and on both its halves."""
+    """Evaluate a statistic on a probe set and on both of its halves."""
     even, odd = probe_set.halves()
     return SplitHalf(measure(probe_set), measure(even), measure(odd))
 
 
 class Objective:
-    """The mean loss of a model over a probe set, at the weights that the model has.
+    """Mean loss of a model over a probe set, at the model's current weights.
 
-    It computes in the surrounding precision (see `twice_differentiable`), touches no `.grad` and no generator.
+    Computation uses the caller's autocast and TF32 settings (see `twice_differentiable`). It does not modify `.grad` or
+    any random number generator.
 
     Args:
-        model: With or without second derivatives; hand-written ones have a first only.
-        probe_set: On the model's device.
+        model: Need not support second derivatives. Hand-written backward passes support only the first.
+        probe_set: Must be on the model's device.
+
     Attributes:
-        layout: Of the model's parameters.
-        parameters: The live parameters, in order.
+        layout: Flat layout of the model's parameters.
+        parameters: The model's parameters (not copies), in layout order.
+
     Raises:
-        ValueError: parameters of several dtypes, or none.
+        ValueError: The model has no parameters, or they have mixed dtypes.
     """
 
     def __init__(self, model: LossModel, probe_set: ProbeSet) -> None:
         named = dict(model.named_parameters())
         if len({p.dtype for p in named.values()}) != 1:
-            raise ValueError("a probed model has parameters, all of one dtype")
+            raise ValueError("expected a model with at least one parameter and a single parameter dtype")
         self.model, self.probe_set = model, probe_set
         self.layout = FlatLayout.of({name: p.shape for name, p in named.items()})
         self.parameters: list[nn.Parameter] = list(named.values())
@@ -142,65 +148,65 @@ class Objective:
         self.device = self.parameters[0].device
 
     def weights(self) -> Tensor:
-        """A copy of the weights, [D]."""
+        """Return a flat copy of the weights, [D]."""
         return self.layout.flatten(self.parameters)
 
     @torch.no_grad()
     def loss(self) -> float:
-        """L, nats per target; sums over batches in float64."""
+        """Compute L in nats per target, accumulating over batches in float64."""
         sums = (float(self.model.loss_sum(b.tokens, b.targets)) for b in self.probe_set.batches)
         return math.fsum(sums) / self.probe_set.num_targets
 
     def gradient(self) -> Tensor:
-        """∇L, [D] in the dtype of the parameters."""
+        """Compute ∇L, [D], in the dtype of the parameters."""
         return self.wide_gradient().to(self.dtype)
 
     def wide_gradient(self) -> Tensor:
-        """∇L as the float64 sum over batches that it is, [D]."""
+        """Compute ∇L, [D], accumulated over batches and returned in float64."""
         total = self.zeros()
         for batch in self.probe_set.batches:
             self.add(total, self.gradients_of_sum(batch), over=self.probe_set.num_targets)
         return total
 
     def batch_gradients(self) -> Iterator[tuple[Tensor, Batch]]:
-        """The gradient of every batch's own mean loss, [D], with its batch."""
+        """Yield (gradient of the batch's mean loss [D], batch) for each batch."""
         for batch in self.probe_set.batches:
             total = self.zeros()
             self.add(total, self.gradients_of_sum(batch), over=batch.num_targets)
             yield total.to(self.dtype), batch
 
     def gradients_of_sum(self, batch: Batch, *, create_graph: bool = False) -> tuple[Tensor, ...]:
-        """Gradients of the *summed* loss of one batch, one for each parameter."""
+        """Compute the gradient of one batch's *summed* loss for each parameter."""
         with torch.enable_grad():
             loss = self.model.loss_sum(batch.tokens, batch.targets)
             return torch.autograd.grad(loss, self.parameters, create_graph=create_graph, materialize_grads=True)
 
     def zeros(self, dtype: torch.dtype = torch.float64) -> Tensor:
-        """An empty sum, [D]."""
+        """Allocate a zero accumulator, [D]."""
         return torch.zeros(self.size, dtype=dtype, device=self.device)
 
     def add(self, total: Tensor, tensors: Sequence[Tensor], *, over: int) -> None:
-        """total += tensors / over, in the precision of `total`, [D]."""
-        for own, tensor in zip(self.layout.views(total), tensors, strict=True):
-            own.add_(tensor.detach(), alpha=1.0 / over)
+        """Add tensors / divisor to the flat accumulator `total` [D], in the precision of `total`."""
+        for total_view, tensor in zip(self.layout.views(total), tensors, strict=True):
+            total_view.add_(tensor.detach(), alpha=1.0 / over)
 
     @contextmanager
     def moving(self) -> Iterator[Callable[[Tensor, float], None]]:
-        """Lend a function (direction [D], step) that puts the weights at θ + step · direction, θ being those before.
+        """Yield a function (direction [D], step) that sets the weights to θ + step · direction.
 
-        The sum is rounded once, to the dtype of the parameters. At the end, and after an error too, the weights are
-        copied back: bit for bit, where subtracting the step would round.
+        θ is the weights on entry. The sum is rounded once, to the dtype of the parameters. On exit, including after an
+        error, the weights are restored bit-exactly from a copy; subtracting the step would introduce rounding error.
         """
-        before = [p.detach().clone() for p in self.parameters]
+        originals = [p.detach().clone() for p in self.parameters]
 
         @torch.no_grad()
         def move(direction: Tensor, step: float) -> None:
-            for p, origin, part in zip(self.parameters, before, self.layout.views(direction), strict=True):
-                p.copy_(origin).add_(part, alpha=step)
+            for p, original, part in zip(self.parameters, originals, self.layout.views(direction), strict=True):
+                p.copy_(original).add_(part, alpha=step)
 
         try:
             yield move
         finally:
             with torch.no_grad():
-                for p, origin in zip(self.parameters, before, strict=True):
-                    p.copy_(origin)
+                for p, original in zip(self.parameters, originals, strict=True):
+                    p.copy_(original)

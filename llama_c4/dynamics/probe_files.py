@@ -1,8 +1,8 @@
-"""Probe sets as files, so that numbers of different runs and days belong to the same tokens.
+"""Save and load probe sets, so that different runs can be measured on the same tokens.
 
-A file is in the safetensors format: `tokens.0`, `targets.0`, `tokens.1`, … of every batch in int32, -100 for a target
-that does not count, and in its metadata the name and the digest of the set, as JSON. The digest is that of
-`ProbeSet.digest`, and stands in the records of what was probed.
+A safetensors file stores each batch as int32 tensors `tokens.0`, `targets.0`, `tokens.1`, …, with -100 for ignored
+targets. Its metadata holds the name of the set and `ProbeSet.digest` as JSON. Measurement records carry the same
+digest.
 """
 
 from __future__ import annotations
@@ -23,42 +23,42 @@ KEY, FORMAT = "probe_set", "llama-c4 probe set 2"
 
 
 def save_probe_set(file: BinaryIO, probe_set: ProbeSet) -> None:
-    """Write a set into an open file."""
+    """Write a probe set to an open file."""
     tensors = {}
     for index, batch in enumerate(probe_set.batches):
         tensors[f"tokens.{index}"] = batch.tokens.to("cpu", torch.int32).contiguous()
         tensors[f"targets.{index}"] = batch.targets.to("cpu", torch.int32).contiguous()
-    # One key, since the library writes several in any order: the same set is the same file, byte for byte.
-    head = json.dumps({"format": FORMAT, "name": probe_set.name, "digest": probe_set.digest})
-    file.write(safetensors.torch.save(tensors, metadata={KEY: head}))
+    # Use a single metadata key: safetensors writes keys in arbitrary order, and equal sets must give identical files.
+    header = json.dumps({"format": FORMAT, "name": probe_set.name, "digest": probe_set.digest})
+    file.write(safetensors.torch.save(tensors, metadata={KEY: header}))
 
 
 def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSet:
-    """Read a set and check its digest.
+    """Load a probe set and verify its digest.
 
     Raises:
-        DataError: there is no such file, it is no probe set, or it was altered.
+        DataError: The file is missing, is not a probe set, or is corrupt.
     """
     try:
         with safe_open(path, framework="pt") as file:
             metadata = json.loads((file.metadata() or {}).get(KEY, "{}"))
             if metadata.get("format") != FORMAT:
-                raise DataError(f"{path}: is no probe set of this version ({FORMAT})")
+                raise DataError(f"{path}: not a probe set in the expected format ({FORMAT}).")
             pairs = [
                 [file.get_tensor(f"{kind}.{index}").long() for kind in ("tokens", "targets")]
                 for index in range(len(file.keys()) // 2)
             ]
     except FileNotFoundError as error:
-        raise DataError(f"{path}: there is no such probe set") from error
+        raise DataError(f"{path}: probe set not found.") from error
     except (SafetensorError, OSError, json.JSONDecodeError) as error:
-        raise DataError(f"{path}: cannot be read as a probe set ({error})") from error
+        raise DataError(f"{path}: cannot be read as a probe set ({error}).") from error
     batches = tuple(
         Batch(tokens.to(device), targets.to(device), int((targets != IGNORED).sum())) for tokens, targets in pairs
     )
     try:
         probe_set = ProbeSet(metadata["name"], batches)
     except (KeyError, ValueError) as error:
-        raise DataError(f"{path}: is damaged ({error})") from error
+        raise DataError(f"{path}: probe set is corrupt ({error}).") from error
     if probe_set.digest != metadata.get("digest"):
-        raise DataError(f"{path}: its tokens are not those it was saved with; make the set anew")
+        raise DataError(f"{path}: probe set is corrupt (its tokens do not match the saved digest). Recreate it.")
     return probe_set

@@ -1,7 +1,4 @@
-"""Probe sets made of the data that a run trains on.
-
-Letters: T targets of a block.
-"""
+"""Build probe sets from a run's training data."""
 
 from __future__ import annotations
 
@@ -21,18 +18,18 @@ def spread_set(
     context_length: int,
     device: torch.device,
 ) -> ProbeSet:
-    """Blocks spread evenly over the first ones of a split; the same for the same data, whatever the run.
+    """Build a probe set from evenly spaced blocks of a split. It depends only on the data, not on the run.
 
     Args:
-        num_blocks: Over how many of its blocks.
-        wanted: Blocks of the set; all of them where there are fewer.
-        batch_size: Blocks of a batch; the last one may be smaller.
-        context_length: T.
+        num_blocks: Select from the first `num_blocks` blocks of the split.
+        wanted: Number of blocks to select, capped at `num_blocks`.
+        batch_size: Blocks per batch. The last batch may be smaller.
+        context_length: Targets per block.
     """
-    places = even_blocks(num_blocks, wanted=wanted)
-    count = len(places)
+    indices = even_blocks(num_blocks, wanted=wanted)
+    count = len(indices)
     batches = (
-        read_blocks(split, places[first : first + batch_size], context_length=context_length, device=device)
+        read_blocks(split, indices[first : first + batch_size], context_length=context_length, device=device)
         for first in range(0, count, batch_size)
     )
     return ProbeSet(f"{split.name}-{count}-of-{num_blocks}x{context_length}", tuple(batches))

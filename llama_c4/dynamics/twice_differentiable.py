@@ -1,8 +1,8 @@
-"""Lend a model its twice-differentiable forms.
+"""Temporarily switch a model to implementations that support second derivatives.
 
-Fused attention, the chunked cross-entropy and the hand-written gradients of norm and gate have a first derivative only.
-The reference attention, the plain loss and the plain norm and gate compute the same function of the same weights (see
-docs/numerics.md) in operations that can be differentiated again.
+Fused attention, the chunked cross-entropy and the hand-written backward passes of the norm and the gate support only
+first derivatives. The reference implementations compute the same function of the same weights (see docs/numerics.md)
+with operations that support double backward.
 """
 
 from __future__ import annotations
@@ -22,79 +22,81 @@ from llama_c4.runtime.seeding import generator
 from llama_c4.runtime.torch_modes import full_precision
 
 CHECKED_TOKENS = 4
-"""Positions of the sequence on which the forms are checked."""
+"""Sequence length of the self-check."""
 
 TOLERANCE = {torch.float32: 1e-3, torch.float64: 1e-9}
-"""Of the check, relative: far above the rounding of both forms, far below a term that is missing."""
+"""Relative tolerance of the self-check: well above rounding error, well below the effect of a missing term."""
 
 
 @contextmanager
 def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
-    """Switch a model to forms with second derivatives, in place; at the end it has its own forms again.
+    """Switch a model in place to twice-differentiable implementations, and restore the originals on exit.
 
-    Weights, gradients and generators stay as they are. Autocast is off inside, and so is TF32: the curvature of a
-    rounded loss is not a rounded curvature. The check at entry compares the loss of both forms on a few tokens, and
-    u'Hv with v'Hu for two directions, which a term left out of a second derivative breaks.
+    Weights, gradients and random number generators are unchanged. Autocast and TF32 are disabled, because the curvature
+    of a rounded loss does not approximate the true curvature. On entry, a self-check compares the loss of both
+    implementations on a few tokens. It also checks u'Hv = v'Hu for two random directions, which fails if a second
+    derivative is missing a term.
 
     Raises:
-        ValueError: a model with a worker axis.
-        RuntimeError: a check failed; the model has its own forms.
+        ValueError: The model has a worker axis.
+        RuntimeError: The self-check failed. The original implementations are restored.
     """
     if model.num_workers is not None:
-        raise ValueError("curvature is that of one model: take a worker or the mean of the workers out of the arena")
+        raise ValueError("curvature needs a single model: extract one worker or the workers' mean from the arena")
     device, dtype = model.output_head.device, model.output_head.dtype
-    forms = build_forms("reference", device=device, dtype=dtype, head_size=0)  # asked of forced kernels alone
-    forms = forms._replace(
+    backends = build_forms("reference", device=device, dtype=dtype, head_size=0)  # only forced kernels use head_size
+    backends = backends._replace(
         attend=double_backward_attention, gate=lambda joint: double_backward_gate(*joint.chunk(2, dim=-1))
     )
-    before = [(module, _own_form(module)) for module in model.modules() if _own_form(module)]
-    loss_form = model.loss_form
+    originals = [(module, _get_backends(module)) for module in model.modules() if _get_backends(module)]
+    original_loss_backend = model.loss_form
     with full_precision(device):
-        own_loss = _loss(model)
+        original_loss = _compute_check_loss(model)
         try:
             model.loss_form = "double_backward"
-            for module, own in before:
-                for name in own:
-                    setattr(module, name, getattr(forms, name))
-            _check(model, own_loss)
+            for module, module_backends in originals:
+                for name in module_backends:
+                    setattr(module, name, getattr(backends, name))
+            _check_second_derivatives(model, original_loss)
             yield model
         finally:
-            model.loss_form = loss_form
-            for module, own in before:
-                for name, form in own.items():
-                    setattr(module, name, form)
+            model.loss_form = original_loss_backend
+            for module, module_backends in originals:
+                for name, backend in module_backends.items():
+                    setattr(module, name, backend)
 
 
-def _own_form(module: torch.nn.Module) -> dict[str, object]:
-    """The attributes of a module that hold a form; they have the names of fields of `Forms`."""
+def _get_backends(module: torch.nn.Module) -> dict[str, object]:
+    """Return a module's backend attributes, which are named after the fields of `Forms`."""
     return {name: getattr(module, name) for name in Forms._fields if hasattr(module, name)}
 
 
-def _tokens(model: LanguageModel) -> tuple[Tensor, Tensor]:
+def _sample_check_batch(model: LanguageModel) -> tuple[Tensor, Tensor]:
     length = min(CHECKED_TOKENS, model.config.context_length)
-    random = generator(0, "check of second derivatives")
-    ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=random)
+    rng = generator(0, "check of second derivatives")
+    ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=rng)
     ids = ids.to(model.output_head.device)
     return ids[:, :-1], ids[:, 1:]
 
 
 @torch.no_grad()
-def _loss(model: LanguageModel) -> float:
-    return float(model.loss_sum(*_tokens(model)))
+def _compute_check_loss(model: LanguageModel) -> float:
+    return float(model.loss_sum(*_sample_check_batch(model)))
 
 
-def _check(model: LanguageModel, own_loss: float) -> None:
+def _check_second_derivatives(model: LanguageModel, original_loss: float) -> None:
     parameters, layout = list(model.parameters()), FlatLayout.of_model(model)
     tolerance = TOLERANCE[parameters[0].dtype]
     with torch.enable_grad():
-        loss = model.loss_sum(*_tokens(model))
-        if not abs(loss.item() - own_loss) <= tolerance * abs(own_loss):
+        loss = model.loss_sum(*_sample_check_batch(model))
+        if not abs(loss.item() - original_loss) <= tolerance * abs(original_loss):
             raise RuntimeError(
-                f"the twice-differentiable forms give the loss {loss.item()} where the model's own give {own_loss}"
+                f"the twice-differentiable implementation gives the loss {loss.item()}, "
+                f"but the original gives {original_loss}"
             )
         gradients = torch.autograd.grad(loss, parameters, create_graph=True)
-        random = generator(0, "directions that check second derivatives")
-        u, v = (torch.randn(layout.size, generator=random).to(parameters[0]) for _ in range(2))
+        rng = generator(0, "directions that check second derivatives")
+        u, v = (torch.randn(layout.size, generator=rng).to(parameters[0]) for _ in range(2))
         products = [
             layout.flatten(torch.autograd.grad(gradients, parameters, layout.views(w), retain_graph=True))
             for w in (u, v)
@@ -102,6 +104,6 @@ def _check(model: LanguageModel, own_loss: float) -> None:
     difference = abs(dot(v, products[0]) - dot(u, products[1]))
     if not difference <= tolerance * norm(u) * norm(products[1]):
         raise RuntimeError(
-            f"the Hessian is not symmetric: v'Hu and u'Hv differ by {difference}; an operation of the model leaves a "
-            "term out of its second derivative"
+            f"the Hessian is not symmetric: v'Hu and u'Hv differ by {difference}. The second derivative of an "
+            "operation in the model is missing a term."
         )

@@ -20,20 +20,20 @@ VOCABULARY, LENGTH = 17, 4
 
 
 def random_batch(rows: int, index: int, *, ignored: int = 0) -> Batch:
-    """Random ids; the first `ignored` targets do not count."""
-    random = generator(0, "batch", index)
-    tokens, targets = (torch.randint(0, VOCABULARY, (rows, LENGTH), generator=random) for _ in range(2))
+    """Sample random token IDs. The first `ignored` targets are ignored."""
+    rng = generator(0, "batch", index)
+    tokens, targets = (torch.randint(0, VOCABULARY, (rows, LENGTH), generator=rng) for _ in range(2))
     targets.view(-1)[:ignored] = IGNORED
     return Batch(tokens, targets, rows * LENGTH - ignored)
 
 
 def ragged_set(name: str = "ragged") -> ProbeSet:
-    """15 + 1 rows and a few ignored targets: a mean of means is far off."""
+    """Build batches of different sizes with some ignored targets, for which a mean of means is clearly wrong."""
     return ProbeSet(name, (random_batch(5, 0), random_batch(1, 1, ignored=1), random_batch(3, 2, ignored=2)))
 
 
 def trained_llama(dtype: torch.dtype = torch.float64) -> Llama:
-    """A new model with weights a few steps of descent away from the initial ones."""
+    """Build a fresh model whose weights have been trained for a few gradient descent steps."""
     model = tiny_llama(dtype=dtype)
     model.load_state_dict(_trained_weights())
     return model
@@ -52,25 +52,25 @@ def _trained_weights() -> dict[str, Tensor]:
 
 @cache
 def dense_hessian() -> Tensor:
-    """[D, D] of `trained_llama` on `ragged_set`: the loss of the joined rows, differentiated by torch.func."""
+    """Compute the dense Hessian [D, D] of `trained_llama` on `ragged_set` with torch.func."""
     model, probe_set = trained_llama(), ragged_set()
     tokens, targets = (torch.cat([getattr(b, name) for b in probe_set.batches]) for name in ("tokens", "targets"))
-    places = {name: p.shape for name, p in model.named_parameters()}
+    shapes = {name: p.shape for name, p in model.named_parameters()}
 
     def loss(flat: Tensor) -> Tensor:
-        parts = flat.split([shape.numel() for shape in places.values()])
-        weights = {name: part.view(shape) for (name, shape), part in zip(places.items(), parts, strict=True)}
+        parts = flat.split([shape.numel() for shape in shapes.values()])
+        weights = {name: part.view(shape) for (name, shape), part in zip(shapes.items(), parts, strict=True)}
         logits = functional_call(model, weights, (tokens,)).flatten(0, 1)
-        kept = targets.flatten() != IGNORED
+        is_valid = targets.flatten() != IGNORED
         losses = logits.logsumexp(-1) - logits.gather(1, targets.flatten().clamp_min(0)[:, None])[:, 0]
-        return (losses * kept).sum() / kept.sum()
+        return (losses * is_valid).sum() / is_valid.sum()
 
     return jacrev(jacrev(loss))(torch.cat([p.detach().flatten() for p in model.parameters()])).detach()
 
 
 @final
 class Quadratic(nn.Module):
-    """L(x) = x'Ax / 2 + b'x for each target, whatever the tokens: gradient A x + b, Hessian A."""
+    """L(x) = x'Ax / 2 + b'x per target, independent of the tokens: the gradient is A x + b and the Hessian is A."""
 
     def __init__(self, matrix: Tensor, slope: Tensor | None = None) -> None:
         super().__init__()
@@ -84,12 +84,12 @@ class Quadratic(nn.Module):
 
 @final
 class Bigram(nn.Module):
-    """Logits W[token], linear in the weights: Hessian and Gauss-Newton matrix are one."""
+    """Logits W[token]. They are linear in the weights, so the Hessian equals the Gauss-Newton matrix."""
 
     def __init__(self, dtype: torch.dtype = torch.float64) -> None:
         super().__init__()
-        random = generator(0, "bigram")
-        self.weight = nn.Parameter(torch.randn(VOCABULARY, VOCABULARY, generator=random).to(dtype))
+        rng = generator(0, "bigram")
+        self.weight = nn.Parameter(torch.randn(VOCABULARY, VOCABULARY, generator=rng).to(dtype))
 
     def forward(self, tokens: Tensor) -> Tensor:
         return self.weight[tokens]
@@ -113,10 +113,10 @@ class Dense:
 
 
 def relative(actual: Tensor, expected: Tensor) -> float:
-    """|actual - expected| / |expected|, in float64."""
+    """Compute |actual - expected| / |expected| in float64."""
     return float((actual.double() - expected).norm() / expected.norm())
 
 
 def dense_of(operator: Callable[[Tensor], Tensor], size: int, dtype: torch.dtype = torch.float64) -> Tensor:
-    """The matrix of an operator, column by column."""
+    """Build the dense matrix of an operator, column by column."""
     return torch.stack([operator(column) for column in torch.eye(size, dtype=dtype)], dim=1)

@@ -1,4 +1,4 @@
-"""Differences of gradients against the dense Hessian: step, order, floor of zero tensors, noise."""
+"""Finite-difference HVPs against the dense Hessian: step size, order, zero tensors and noise."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.dynamics.cases import dense_hessian, ragged_set, relative, trained_ll
 
 
 def error(dtype: torch.dtype, **options) -> float:  # type: ignore[no-untyped-def]
-    """Relative error of the product with the top eigenvector."""
+    """Compute the relative error of the HVP with the top eigenvector."""
     top = torch.linalg.eigh(dense_hessian()).eigenvectors[:, -1]
     operator = FiniteDifferences(Objective(trained_llama(dtype), ragged_set()), **options)
     return relative(operator(top.to(dtype)), dense_hessian() @ top)
 
 
-def test_the_error_falls_with_the_square_of_the_step_or_its_fourth_power() -> None:
+def test_error_converges_at_the_stated_order() -> None:
     for order in (2, 4):
         steps = (4e-3, 2e-3)
         coarse, fine = (error(torch.float64, relative_step=r, order=order) for r in steps)
@@ -32,11 +32,11 @@ def test_the_error_falls_with_the_square_of_the_step_or_its_fourth_power() -> No
     ("dtype", "order", "bound"),
     [(torch.float64, 2, 2e-5), (torch.float64, 4, 1e-9), (torch.float32, 2, 3e-4), (torch.float32, 4, 1e-4)],
 )
-def test_the_default_step_has_the_error_that_is_documented(dtype: torch.dtype, order: int, bound: float) -> None:
+def test_default_step_has_documented_error(dtype: torch.dtype, order: int, bound: float) -> None:
     assert error(dtype, order=order) < bound
 
 
-def test_autocast_takes_the_step_of_its_precision() -> None:
+def test_autocast_uses_step_for_its_dtype() -> None:
     operator = FiniteDifferences(Objective(trained_llama(torch.float32), ragged_set()))
     vector = random_direction(operator, 0)
     plain = operator.step(vector)
@@ -55,7 +55,7 @@ def test_no_tensor_moves_by_more_than_the_relative_step() -> None:
 
 
 def test_a_zero_tensor_leaves_the_step_usable() -> None:
-    """By the plain rule ε would be zero; the projection that is still zero gets the norm of the floor."""
+    """Without `floor_rms`, an all-zero projection would make ε zero."""
     model = trained_llama()
     with torch.no_grad():
         model.layers[0].ffn.w_down.weight.zero_()
@@ -64,23 +64,23 @@ def test_a_zero_tensor_leaves_the_step_usable() -> None:
     assert relative(FiniteDifferences(objective)(vector), DoubleBackward(objective)(vector)) < 1e-6
 
 
-def test_the_zero_direction_gives_zero_and_moves_nothing() -> None:
+def test_zero_direction_gives_zero() -> None:
     objective = Objective(trained_llama(), ragged_set())
     assert not FiniteDifferences(objective)(torch.zeros(objective.size, dtype=torch.float64)).any()
 
 
 @pytest.mark.parametrize("order", [2, 4])
-def test_weights_gradients_and_generators_are_what_they_were(order: int) -> None:
+def test_weights_gradients_and_rng_are_unchanged(order: int) -> None:
     objective = Objective(trained_llama(torch.float32), ragged_set())
-    before, random = objective.weights(), torch.get_rng_state()
+    before, rng_state = objective.weights(), torch.get_rng_state()
     FiniteDifferences(objective, order=order)(random_direction(objective, 0))
-    assert torch.equal(objective.weights(), before) and torch.equal(torch.get_rng_state(), random)
+    assert torch.equal(objective.weights(), before) and torch.equal(torch.get_rng_state(), rng_state)
     assert all(p.grad is None for p in objective.parameters)
 
 
 @pytest.mark.filterwarnings("ignore:relative_step")
-def test_noise_shows_the_rounding_of_differences() -> None:
-    """A step far too small for float32: symmetry is lost, and the measure says so."""
+def test_operator_noise_reveals_rounding_error() -> None:
+    """A step that is far too small for float32 breaks symmetry, which `operator_noise` detects."""
     objective = Objective(trained_llama(torch.float32), ragged_set())
     exact, coarse, fine = (
         operator_noise(operator)

@@ -13,7 +13,7 @@ from tests.dynamics.cases import trained_llama
 from tests.tiny_llama import llama_config
 
 
-def test_a_vector_holds_the_tensors_in_order_and_gives_them_back() -> None:
+def test_flatten_round_trips() -> None:
     model = trained_llama()
     layout = FlatLayout.of_model(model)
     vector = layout.flatten(list(model.parameters()))
@@ -24,16 +24,16 @@ def test_a_vector_holds_the_tensors_in_order_and_gives_them_back() -> None:
     assert torch.equal(vector, layout.flatten(dict(reversed(list(model.named_parameters())))))
 
 
-def test_other_tensors_than_those_of_the_layout_are_refused() -> None:
+def test_mismatched_tensors_are_rejected() -> None:
     layout = FlatLayout.of({"a": (2,), "b": (3,)})
-    with pytest.raises(ValueError, match="not those of the layout"):
+    with pytest.raises(ValueError, match=r"\['a', 'c'\].*\['a', 'b'\]"):
         layout.flatten({"a": torch.zeros(2), "c": torch.zeros(3)})
     with pytest.raises(ValueError, match="shapes"):
         layout.flatten([torch.zeros(3), torch.zeros(2)])
 
 
 @pytest.mark.parametrize("partition", [by_tensor, by_layer, by_kind])
-def test_blocks_cover_every_tensor_once_and_their_products_add_up(partition) -> None:  # type: ignore[no-untyped-def]
+def test_partitions_cover_all_tensors_and_dots_add_up(partition) -> None:  # type: ignore[no-untyped-def]
     model = build_model(
         llama_config(num_layers=2), seed=1, device="cpu", dtype=torch.float64, attention="reference", loss="plain"
     )
@@ -44,7 +44,7 @@ def test_blocks_cover_every_tensor_once_and_their_products_add_up(partition) -> 
     assert math.fsum(block_dots(layout, blocks, a, b).values()) == pytest.approx(float(a @ b), rel=1e-12)
 
 
-def test_layers_and_kinds_are_named_by_their_words() -> None:
+def test_blocks_are_named_after_name_components() -> None:
     names = ("embedding.weight", "layers.0.attention.wq.weight", "layers.1.attention.wq.weight", "norm.weight")
     layout = FlatLayout.of(dict.fromkeys(names, (1,)))
     assert by_layer(layout) == {
@@ -53,8 +53,8 @@ def test_layers_and_kinds_are_named_by_their_words() -> None:
     assert by_kind(layout)["attention.wq.weight"] == names[1:3]
 
 
-def test_sums_do_not_lose_small_terms_of_a_float32_vector() -> None:
-    """2^22 + 1 ones beside 4096: a float32 sum of squares would stop at 2^24."""
+def test_dot_accumulates_in_float64() -> None:
+    """4096 followed by millions of ones: a float32 sum of squares would stall at 2^24."""
     vector = torch.ones(3 * (1 << 20) + 1)
     vector[0] = 4096.0
     assert dot(vector, vector) == 4096.0**2 + 3 * (1 << 20)

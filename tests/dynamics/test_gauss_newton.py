@@ -34,7 +34,7 @@ def dense_gauss_newton(model: nn.Module) -> Tensor:
 
 
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 2e-6)])
-def test_products_are_those_of_the_dense_matrix(dtype: torch.dtype, tolerance: float) -> None:
+def test_products_match_dense_matrix(dtype: torch.dtype, tolerance: float) -> None:
     expected = dense_gauss_newton(trained_llama())
     operator = GaussNewton(Objective(trained_llama(dtype), ragged_set()))
     vectors = [random_direction(operator, 0, index) for index in range(2)]
@@ -43,17 +43,17 @@ def test_products_are_those_of_the_dense_matrix(dtype: torch.dtype, tolerance: f
     assert float(torch.linalg.eigvalsh(expected)[0]) > -1e-12
 
 
-def test_it_is_the_hessian_where_logits_are_linear_in_the_weights() -> None:
+def test_equals_hessian_for_linear_logits() -> None:
     objective = Objective(Bigram(), ragged_set())
     matrices = [dense_of(form(objective), objective.size) for form in (GaussNewton, DoubleBackward)]
     assert relative(matrices[0], matrices[1]) < 1e-14
 
 
-def test_a_model_without_logits_is_refused() -> None:
+def test_model_without_logits_is_rejected() -> None:
     class Bare:
         def __init__(self) -> None:
             self.model = Quadratic(torch.eye(2))
             self.loss_sum, self.named_parameters = self.model.loss_sum, self.model.named_parameters
 
-    with pytest.raises(ValueError, match="forward gives logits"):
+    with pytest.raises(ValueError, match="logits"):
         GaussNewton(Objective(Bare(), ragged_set()))

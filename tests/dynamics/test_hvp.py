@@ -1,4 +1,4 @@
-"""Exact products against the dense Hessian of a tiny Llama, and against closed forms."""
+"""Exact HVPs, compared with the dense Hessian of a tiny Llama and with closed forms."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ EXACT = [DoubleBackward]
 
 @pytest.mark.parametrize("form", EXACT)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 2e-6)])
-def test_products_are_those_of_the_dense_hessian(form: type, dtype: torch.dtype, tolerance: float) -> None:
+def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance: float) -> None:
     operator = form(Objective(trained_llama(dtype), ragged_set()))
     vectors = [random_direction(operator, 0, index) for index in range(2)]
     for product, vector in zip(map(operator, vectors), vectors, strict=True):
@@ -24,7 +24,7 @@ def test_products_are_those_of_the_dense_hessian(form: type, dtype: torch.dtype,
         assert relative(product, dense_hessian() @ vector.double()) < tolerance
 
 
-def test_kept_graphs_give_the_same_products_bit_for_bit() -> None:
+def test_cached_graphs_give_bit_identical_products() -> None:
     operator = DoubleBackward(Objective(trained_llama(), ragged_set()))
     vectors = [random_direction(operator, 0, index) for index in range(3)]
     expected = [operator(vector) for vector in vectors]
@@ -33,7 +33,7 @@ def test_kept_graphs_give_the_same_products_bit_for_bit() -> None:
     assert all(map(torch.equal, kept, expected))
 
 
-def test_kept_graphs_refuse_weights_that_moved() -> None:
+def test_cached_graphs_reject_modified_weights() -> None:
     objective = Objective(trained_llama(), ragged_set())
     operator = DoubleBackward(objective)
     with operator.graphs_kept(), pytest.raises(RuntimeError, match="modified by an inplace operation"):
@@ -75,8 +75,8 @@ def test_a_loss_without_curvature_has_a_zero_hessian(form: type) -> None:
 
 
 @pytest.mark.parametrize("form", EXACT)
-def test_the_hessian_of_a_linear_network_is_its_closed_form(form: type) -> None:
-    """[[b², 2ab - 1], [2ab - 1, a²]], and nothing for a weight in which the loss is linear."""
+def test_linear_network_hessian_matches_closed_form(form: type) -> None:
+    """The Hessian is [[b², 2ab - 1], [2ab - 1, a²]], with zeros for a weight in which the loss is linear."""
     a, b = 0.75, -0.5
     expected = torch.tensor([[b * b, 2 * a * b - 1, 0], [2 * a * b - 1, a * a, 0], [0, 0, 0]], dtype=torch.float64)
     operator = form(Objective(_LinearNetwork(a, b), ragged_set()))
@@ -84,7 +84,7 @@ def test_the_hessian_of_a_linear_network_is_its_closed_form(form: type) -> None:
 
 
 @pytest.mark.parametrize("form", EXACT)
-def test_products_touch_neither_gradients_nor_generators(form: type) -> None:
+def test_products_leave_gradients_and_rng_unchanged(form: type) -> None:
     objective = Objective(trained_llama(), ragged_set())
     objective.parameters[0].grad = torch.ones_like(objective.parameters[0])
     before, weights = torch.get_rng_state(), objective.weights()

@@ -1,4 +1,4 @@
-"""Lanczos against dense eigenvalues: both ends, ghosts, residuals, resumption, warm starts."""
+"""Lanczos against dense eigenvalues: extremes, spurious copies, residuals, resuming and warm starts."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
 def with_spectrum(values: Tensor, *, seed: int = 0) -> Dense:
-    """A dense symmetric matrix with these eigenvalues."""
-    random = torch.Generator().manual_seed(seed)
-    basis = torch.linalg.qr(torch.randn(len(values), len(values), generator=random, dtype=torch.float64)).Q
+    """Build a dense symmetric operator with these eigenvalues."""
+    rng = torch.Generator().manual_seed(seed)
+    basis = torch.linalg.qr(torch.randn(len(values), len(values), generator=rng, dtype=torch.float64)).Q
     return Dense(basis @ torch.diag(values.double()) @ basis.T)
 
 
@@ -32,7 +32,7 @@ class Diagonal(Dense):
         return self.matrix * vector
 
 
-def test_both_ends_of_a_llama_are_those_of_its_dense_hessian() -> None:
+def test_extremes_match_dense_hessian() -> None:
     operator = DoubleBackward(Objective(trained_llama(), ragged_set()))
     with operator.graphs_kept():
         extremes, vectors = extreme_eigenvalues(operator, top=2, bottom=2, tolerance=1e-6)
@@ -51,7 +51,7 @@ def test_float32_products_give_the_top_to_six_digits() -> None:
     assert extremes.top[0].value == pytest.approx(float(torch.linalg.eigvalsh(dense_hessian())[-1]), rel=2e-6)
 
 
-def test_a_block_has_the_extremes_of_its_dense_block() -> None:
+def test_block_extremes_match_dense_block() -> None:
     objective = Objective(trained_llama(), ragged_set())
     layout = objective.layout
     names = by_layer(layout)["layers.0"]
@@ -63,37 +63,37 @@ def test_a_block_has_the_extremes_of_its_dense_block() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
-def test_there_are_no_ghosts_where_few_values_make_the_spectrum(dtype: torch.dtype) -> None:
-    """{100, 99.9, 1 × 5000, -3}: after four different values no direction is left but those of the 1."""
+def test_degenerate_spectrum_has_no_spurious_eigenvalues(dtype: torch.dtype) -> None:
+    """For {100, 99.9, 1 × 5000, -3}, only the eigenspace of 1 remains after four steps."""
     operator = Diagonal(torch.tensor([100, 99.9, -3, *[1.0] * 5000], dtype=dtype))
     extremes, _ = extreme_eigenvalues(operator, top=100, bottom=1, tolerance=0, max_products=100)
     first, second, *ones, last = [r.value for r in extremes.top]
-    # Rounding moves every eigenvalue by units of the largest one's last digit, how many depends on torch's sums.
+    # Rounding shifts every eigenvalue by a few ULPs of the largest, depending on torch's summation order.
     error = 100 * (1e-11 if dtype == torch.float64 else 1e-5)
     assert [first, second, last] == pytest.approx([100, 99.9, -3], rel=0, abs=error)
     assert ones == pytest.approx([1.0] * len(ones), rel=0, abs=error) and len(ones) <= 3
 
 
-def test_there_are_no_ghosts_after_many_products() -> None:
-    """Long after the top has converged, each of its values is still there once, and the basis orthonormal."""
+def test_long_iteration_has_no_spurious_eigenvalues() -> None:
+    """Long after convergence, each top eigenvalue still appears once and the basis is orthonormal."""
     values = torch.tensor([100, 99.9, -3, *torch.linspace(0, 1, 1000).tolist()], dtype=torch.float64)
     operator = Diagonal(values)
     lanczos = Lanczos(operator, start_vector(operator, seed=0), capacity=150)
     while not lanczos.is_exhausted:
         lanczos.advance()
-    found = lanczos.extremes(top=3, bottom=1, tolerance=1e-9)
-    assert [r.value for r in found.top[:2]] == pytest.approx([100, 99.9], rel=1e-12)
-    assert found.top[2].value < 1 + 1e-9 and found.bottom[0].value == pytest.approx(-3, rel=1e-12)
+    extremes = lanczos.extremes(top=3, bottom=1, tolerance=1e-9)
+    assert [r.value for r in extremes.top[:2]] == pytest.approx([100, 99.9], rel=1e-12)
+    assert extremes.top[2].value < 1 + 1e-9 and extremes.bottom[0].value == pytest.approx(-3, rel=1e-12)
     basis = lanczos.state_dict()["basis"]
     assert float((basis @ basis.T - torch.eye(len(basis))).abs().max()) < 1e-13
 
 
-def test_a_large_negative_eigenvalue_stands_at_the_bottom() -> None:
+def test_extremes_are_ordered_by_signed_value() -> None:
     extremes, _ = extreme_eigenvalues(with_spectrum(torch.tensor([-50.0, -1, 0, 1, 2, 3])), top=1, bottom=1)
     assert (extremes.top[0].value, extremes.bottom[0].value) == pytest.approx((3, -50), rel=1e-6)
 
 
-def test_an_eigenvalue_lies_within_the_residual_and_near_the_estimated_error() -> None:
+def test_residual_and_error_estimate_bound_the_true_error() -> None:
     values = torch.cat([torch.linspace(0, 1, 200), torch.tensor([1.5, 2.0])]).double()
     operator = with_spectrum(values)
     lanczos = Lanczos(operator, start_vector(operator, seed=1), capacity=40)
@@ -106,12 +106,12 @@ def test_an_eigenvalue_lies_within_the_residual_and_near_the_estimated_error() -
     assert top.error < 1e-10
 
 
-def test_a_saved_recurrence_continues_bit_for_bit() -> None:
+def test_saved_iteration_resumes_bit_exactly() -> None:
     operator = with_spectrum(torch.linspace(-1, 3, 60))
     start = start_vector(operator, seed=0)
-    whole, first, second = (Lanczos(operator, start, capacity=20) for _ in range(3))
+    uninterrupted, first, second = (Lanczos(operator, start, capacity=20) for _ in range(3))
     for _ in range(15):
-        whole.advance()
+        uninterrupted.advance()
     for _ in range(7):
         first.advance()
     torch.save(first.state_dict(), file := io.BytesIO())
@@ -119,42 +119,42 @@ def test_a_saved_recurrence_continues_bit_for_bit() -> None:
     second.load_state_dict(torch.load(file, weights_only=True))
     for _ in range(8):
         second.advance()
-    wanted = {"top": 3, "bottom": 3}
-    assert second.extremes(**wanted, tolerance=1e-3) == whole.extremes(**wanted, tolerance=1e-3)
-    assert all(map(torch.equal, second.vectors(**wanted), whole.vectors(**wanted)))
+    counts = {"top": 3, "bottom": 3}
+    assert second.extremes(**counts, tolerance=1e-3) == uninterrupted.extremes(**counts, tolerance=1e-3)
+    assert all(map(torch.equal, second.vectors(**counts), uninterrupted.vectors(**counts)))
     with pytest.raises(ValueError, match="does not fit"):
         Lanczos(operator, start, capacity=5).load_state_dict(first.state_dict())
 
 
-def test_known_vectors_save_products_and_hide_no_new_eigenvalue() -> None:
-    random = torch.Generator().manual_seed(3)
-    values = torch.cat([torch.rand(300, generator=random), torch.tensor([1.2, 1.3])]).double()
+def test_warm_start_saves_products_and_finds_new_eigenvalues() -> None:
+    rng = torch.Generator().manual_seed(3)
+    values = torch.cat([torch.rand(300, generator=rng), torch.tensor([1.2, 1.3])]).double()
     before = with_spectrum(values)
-    _, known = extreme_eigenvalues(before, top=2, bottom=0, tolerance=1e-6)
-    change = torch.randn(302, 302, generator=random, dtype=torch.float64) * 1e-4
+    _, warm_start = extreme_eigenvalues(before, top=2, bottom=0, tolerance=1e-6)
+    change = torch.randn(302, 302, generator=rng, dtype=torch.float64) * 1e-4
     after = Dense(before.matrix + change + change.T)
     cold, _ = extreme_eigenvalues(after, top=2, bottom=0, tolerance=1e-4)
-    warm, _ = extreme_eigenvalues(after, top=2, bottom=0, tolerance=1e-4, known=known)
+    warm, _ = extreme_eigenvalues(after, top=2, bottom=0, tolerance=1e-4, known=warm_start)
     assert warm.products < cold.products
     basis = torch.linalg.eigh(before.matrix).eigenvectors
-    risen = Dense(before.matrix + 2 * torch.outer(basis[:, 7], basis[:, 7]))
-    found, _ = extreme_eigenvalues(risen, known=known)
-    assert found.top[0].value == pytest.approx(float(torch.linalg.eigvalsh(risen.matrix)[-1]), rel=1e-6)
+    with_new_top = Dense(before.matrix + 2 * torch.outer(basis[:, 7], basis[:, 7]))
+    extremes, _ = extreme_eigenvalues(with_new_top, known=warm_start)
+    assert extremes.top[0].value == pytest.approx(float(torch.linalg.eigvalsh(with_new_top.matrix)[-1]), rel=1e-6)
 
 
-def test_asymmetry_shows_the_noise_of_the_operator() -> None:
+def test_asymmetry_measures_operator_noise() -> None:
     symmetric = with_spectrum(torch.linspace(0, 1, 100))
     noise = 1e-3 * torch.randn(100, 100, generator=torch.Generator().manual_seed(0), dtype=torch.float64) / 10
     assert extreme_eigenvalues(symmetric)[0].asymmetry < 1e-14
     assert 1e-5 < extreme_eigenvalues(Dense(symmetric.matrix + noise))[0].asymmetry < 1e-2
 
 
-def test_what_cannot_go_on_says_so() -> None:
+def test_non_finite_product_and_exhausted_iteration_raise() -> None:
     operator = Dense(torch.eye(3, dtype=torch.float64) * math.nan)
     with pytest.raises(FloatingPointError, match="product 1"):
         extreme_eigenvalues(operator)
-    one = Lanczos(Dense(torch.eye(3)), torch.ones(3), capacity=5)
-    one.advance()
-    assert one.is_exhausted
-    with pytest.raises(ValueError, match="no direction is left"):
-        one.advance()
+    lanczos = Lanczos(Dense(torch.eye(3)), torch.ones(3), capacity=5)
+    lanczos.advance()
+    assert lanczos.is_exhausted
+    with pytest.raises(ValueError, match="exhausted"):
+        lanczos.advance()

@@ -1,4 +1,4 @@
-"""Blocks, scalings and noise of operators."""
+"""Diagonal blocks, scaling and noise of linear operators."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, relative, trained_llama
 
 
-def test_a_block_is_that_of_the_dense_hessian() -> None:
+def test_block_matches_dense_hessian() -> None:
     objective = Objective(trained_llama(), ragged_set())
     names = by_layer(objective.layout)["layers.0"]
     inside = objective.layout.masked(torch.ones(objective.size, dtype=torch.float64), names).bool()
@@ -27,7 +27,7 @@ def test_a_block_is_that_of_the_dense_hessian() -> None:
     assert not operator.embedded(vector)[~inside].any()
 
 
-def test_the_top_eigenvalue_of_a_block_is_at_most_that_of_the_whole() -> None:
+def test_block_eigenvalues_interlace() -> None:
     layout, matrix = FlatLayout.of_model(trained_llama()), dense_hessian()
     for names in by_layer(layout).values():
         inside = layout.masked(torch.ones(layout.size, dtype=torch.float64), names).bool()
@@ -36,7 +36,7 @@ def test_the_top_eigenvalue_of_a_block_is_at_most_that_of_the_whole() -> None:
         assert whole[0] - 1e-12 <= block[0] <= block[-1] <= whole[-1] + 1e-12
 
 
-def test_a_scaled_product_is_that_of_the_scaled_matrix() -> None:
+def test_scaled_operator_matches_scaled_matrix() -> None:
     objective = Objective(trained_llama(), ragged_set())
     vector = random_direction(objective, 0)
     scale = random_direction(objective, 1).abs()
@@ -46,7 +46,7 @@ def test_a_scaled_product_is_that_of_the_scaled_matrix() -> None:
     assert relative(operator(vector), expected) < 1e-10
 
 
-def test_operators_leave_their_argument_alone() -> None:
+def test_operators_do_not_modify_their_input() -> None:
     layout = FlatLayout.of({"a": (2,), "b": (1,)})
     for operator in (
         DiagonalBlock(Dense(torch.eye(3)), layout, ["a", "b"]),
@@ -57,7 +57,7 @@ def test_operators_leave_their_argument_alone() -> None:
         assert torch.equal(vector, torch.ones(3))
 
 
-def test_noise_is_the_asymmetry_of_the_matrix() -> None:
+def test_operator_noise_measures_asymmetry() -> None:
     matrix = torch.randn(20, 20, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     assert operator_noise(Dense(matrix + matrix.T)).asymmetry < 1e-15
     operator = Dense(matrix)
@@ -67,7 +67,7 @@ def test_noise_is_the_asymmetry_of_the_matrix() -> None:
     assert math.isnan(operator_noise(Dense(torch.zeros(3, 3))).asymmetry)
 
 
-def test_random_vectors_depend_on_seed_and_index_alone() -> None:
+def test_random_vectors_depend_only_on_seed_and_index() -> None:
     wide, narrow = Dense(torch.eye(1000, dtype=torch.float64)), Dense(torch.eye(1000))
     for draw in (random_direction, random_signs):
         assert torch.equal(draw(wide, 1, 2).float(), draw(narrow, 1, 2))

@@ -1,4 +1,4 @@
-"""Memory of Hessian-vector products, by torch's own count of bytes."""
+"""Memory use of Hessian-vector products, measured with the torch profiler."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.tiny_llama import llama_config
 
 
 def held_bytes(work: Callable[[], object]) -> list[int]:
-    """Bytes held beyond those at the start, after every allocation and release; no help by the garbage collector."""
+    """Return the net allocated bytes after each allocation and free, with garbage collection disabled."""
     gc.collect()
     gc.disable()
     try:
@@ -34,20 +34,20 @@ def held_bytes(work: Callable[[], object]) -> list[int]:
     return list(accumulate(changes))
 
 
-def test_memory_is_flat_over_sixty_products_and_nothing_else_changes() -> None:
+def test_memory_is_flat_over_sixty_products() -> None:
     objective = Objective(trained_llama(), ProbeSet("small", (random_batch(1, 0),)))
     operator, vector = DoubleBackward(objective), random_direction(objective, 0)
-    weights, random = objective.weights(), torch.get_rng_state()
+    weights, rng_state = objective.weights(), torch.get_rng_state()
     operator(vector)
     one = held_bytes(lambda: operator(vector))
     sixty = held_bytes(lambda: [None for _ in range(60) if operator(vector) is None])
     assert one[-1] == sixty[-1] == 0
     assert max(sixty) == max(one)
-    assert torch.equal(objective.weights(), weights) and torch.equal(torch.get_rng_state(), random)
+    assert torch.equal(objective.weights(), weights) and torch.equal(torch.get_rng_state(), rng_state)
     assert all(p.grad is None for p in objective.parameters)
 
 
-def test_every_random_start_of_a_density_has_the_memory_of_the_one_before() -> None:
+def test_density_memory_is_independent_of_sample_count() -> None:
     objective = Objective(trained_llama(), ProbeSet("small", (random_batch(1, 0),)))
     operator = DoubleBackward(objective)
     operator(random_direction(objective, 0))
@@ -58,7 +58,7 @@ def test_every_random_start_of_a_density_has_the_memory_of_the_one_before() -> N
     assert one == pytest.approx(three, abs=2), "in vectors of the model's size"
 
 
-def test_a_product_holds_less_than_plain_double_backward() -> None:
+def test_hvp_uses_less_memory_than_plain_double_backward() -> None:
     config = llama_config(vocab_size=2000, context_length=64, hidden_size=16)
     model = build_model(config, seed=0, device="cpu", dtype=torch.float32, attention="reference", loss="plain")
     ids = torch.randint(0, 2000, (4, 65), generator=torch.Generator().manual_seed(0))
@@ -74,5 +74,5 @@ def test_a_product_holds_less_than_plain_double_backward() -> None:
         )
 
     with twice_differentiable(model):
-        own = max(held_bytes(lambda: DoubleBackward(objective)(vector)))
-    assert own < 0.6 * max(held_bytes(plain))
+        peak = max(held_bytes(lambda: DoubleBackward(objective)(vector)))
+    assert peak < 0.6 * max(held_bytes(plain))

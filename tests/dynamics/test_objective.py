@@ -1,4 +1,4 @@
-"""The mean loss over a probe set: weighting, gradients, moved weights, sampling errors."""
+"""The mean loss over a probe set: weighting, gradients, weight perturbation and sampling errors."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def joined(probe_set: ProbeSet) -> ProbeSet:
     return ProbeSet("joined", (Batch(tokens, targets, probe_set.num_targets),))
 
 
-def test_ragged_batches_count_by_their_targets() -> None:
+def test_ragged_batches_are_weighted_by_targets() -> None:
     model = trained_llama()
     ragged, whole = Objective(model, ragged_set()), Objective(model, joined(ragged_set()))
     assert ragged.loss() == pytest.approx(whole.loss(), rel=1e-13)
@@ -27,13 +27,13 @@ def test_ragged_batches_count_by_their_targets() -> None:
     assert abs(statistics.mean(means) - whole.loss()) > 1e-2, "these batches would hide a mean of means"
 
 
-def test_gradients_of_the_batches_average_to_that_of_the_set() -> None:
+def test_batch_gradients_average_to_full_gradient() -> None:
     objective = Objective(trained_llama(), ragged_set())
     total = sum(gradient * batch.num_targets for gradient, batch in objective.batch_gradients())
     assert relative(total / objective.probe_set.num_targets, objective.gradient()) < 1e-13
 
 
-def test_weights_move_from_one_origin_and_come_back_bit_for_bit() -> None:
+def test_perturbations_share_an_origin_and_are_undone_bit_exactly() -> None:
     objective = Objective(trained_llama(torch.float32), ragged_set())
     before, direction = objective.weights(), torch.ones(objective.size)
     with objective.moving() as move:
@@ -43,7 +43,7 @@ def test_weights_move_from_one_origin_and_come_back_bit_for_bit() -> None:
     assert torch.equal(objective.weights(), before)
 
 
-def test_weights_come_back_after_an_error() -> None:
+def test_weights_are_restored_after_an_error() -> None:
     objective = Objective(trained_llama(torch.float32), ragged_set())
     before = objective.weights()
     with pytest.raises(KeyboardInterrupt), objective.moving() as move:
@@ -52,24 +52,24 @@ def test_weights_come_back_after_an_error() -> None:
     assert torch.equal(objective.weights(), before)
 
 
-def test_a_probe_set_says_truly_what_it_holds() -> None:
+def test_probe_set_validates_target_counts() -> None:
     batch = random_batch(2, 0)
-    with pytest.raises(ValueError, match="8 targets that count and says 9"):
+    with pytest.raises(ValueError, match=r"\b8\b.*num_targets=9"):
         ProbeSet("wrong", (Batch(batch.tokens, batch.targets, 9),))
     with pytest.raises(ValueError, match="no batch"):
         ProbeSet("empty", ())
     nothing = Batch(batch.tokens, torch.full_like(batch.targets, IGNORED), 0)
-    with pytest.raises(ValueError, match="0 targets"):
+    with pytest.raises(ValueError, match="num_targets=0"):
         ProbeSet("nothing", (nothing,))
 
 
-def test_mixed_dtypes_are_refused() -> None:
+def test_mixed_dtypes_are_rejected() -> None:
     model = nn.ParameterList([torch.zeros(2), torch.zeros(2, dtype=torch.float64)])
-    with pytest.raises(ValueError, match="one dtype"):
+    with pytest.raises(ValueError, match="dtype"):
         Objective(model, ragged_set())  # type: ignore[arg-type]
 
 
-def test_split_half_has_the_spread_of_the_value() -> None:
+def test_split_half_error_estimates_the_standard_error() -> None:
     """Over many sets of independent batches: mean error² = variance of the value."""
     draws = torch.randn(4000, 8, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     halves = [SplitHalf(float(d.mean()), float(d[::2].mean()), float(d[1::2].mean())) for d in draws]
@@ -81,17 +81,17 @@ def test_split_half_has_the_spread_of_the_value() -> None:
 def test_split_half_measures_the_set_and_its_halves() -> None:
     probe_set = ProbeSet("four", tuple(random_batch(rows, rows) for rows in (1, 2, 3, 4)))
     assert split_half(lambda s: s.num_targets, probe_set) == SplitHalf(40, 16, 24)
-    with pytest.raises(ValueError, match="no halves"):
+    with pytest.raises(ValueError, match="halves"):
         ProbeSet("one", (random_batch(1, 0),)).halves()
 
 
-def test_the_gradient_of_a_quadratic_is_its_closed_form() -> None:
+def test_quadratic_gradient_matches_closed_form() -> None:
     matrix = torch.tensor([[2.0, 1.0], [1.0, -3.0]], dtype=torch.float64)
     model = Quadratic(matrix, slope=torch.tensor([0.5, 0.25], dtype=torch.float64))
     gradient = Objective(model, ragged_set()).gradient()
     torch.testing.assert_close(gradient, matrix @ model.x.detach() + model.slope, rtol=1e-14, atol=0)
 
 
-def test_a_digest_is_that_of_the_sequences_however_they_are_cut_into_batches() -> None:
+def test_digest_is_independent_of_batching() -> None:
     backwards = ProbeSet("ragged", ragged_set().batches[::-1])
     assert joined(ragged_set()).digest == ragged_set().digest != backwards.digest

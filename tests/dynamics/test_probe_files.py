@@ -1,4 +1,4 @@
-"""Probe sets come back from their files as they were, or are refused."""
+"""Probe set files round-trip, and invalid files are rejected."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.dynamics.probe_files import FORMAT, KEY, load_probe_set, save_prob
 from tests.dynamics.cases import ragged_set
 
 
-def test_a_saved_set_comes_back_with_its_name_and_digest(tmp_path: Path) -> None:
+def test_probe_set_round_trips(tmp_path: Path) -> None:
     with (tmp_path / "a.safetensors").open("wb") as file:
         save_probe_set(file, ragged_set("held out"))
     loaded = load_probe_set(tmp_path / "a.safetensors")
@@ -23,24 +23,24 @@ def test_a_saved_set_comes_back_with_its_name_and_digest(tmp_path: Path) -> None
         ragged_set().digest,
         ragged_set().num_targets,
     )
-    for own, other in zip(loaded.batches, ragged_set().batches, strict=True):
-        assert torch.equal(own.tokens, other.tokens) and torch.equal(own.targets, other.targets)
+    for actual, expected in zip(loaded.batches, ragged_set().batches, strict=True):
+        assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
 
 
-def test_missing_altered_and_foreign_files_are_refused(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match="no such probe set"):
+def test_missing_corrupt_and_foreign_files_are_rejected(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match="not found"):
         load_probe_set(tmp_path / "none")
     path = tmp_path / "a.safetensors"
     with path.open("wb") as file:
         save_probe_set(file, ragged_set())
     tensors = load_file(path)
     tensors["tokens.0"][0, 0] += 1
-    head = {"format": FORMAT, "name": "x", "digest": ragged_set().digest}
-    save_file(tensors, path, metadata={KEY: json.dumps(head)})
-    with pytest.raises(DataError, match="not those it was saved with"):
+    header = {"format": FORMAT, "name": "x", "digest": ragged_set().digest}
+    save_file(tensors, path, metadata={KEY: json.dumps(header)})
+    with pytest.raises(DataError, match="digest"):
         load_probe_set(path)
     save_file(tensors, path)
-    with pytest.raises(DataError, match="no probe set of this version"):
+    with pytest.raises(DataError, match=FORMAT):
         load_probe_set(path)
     path.write_bytes(b"text")
     with pytest.raises(DataError, match="cannot be read"):

@@ -1,4 +1,4 @@
-"""A trained model lends its twice-differentiable forms and has its own again."""
+"""Switching a model to twice-differentiable backends, and restoring the originals."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tests.tiny_llama import llama_config, tiny_llama
 
 
 def fast_llama(dtype: torch.dtype = torch.float64) -> Llama:
-    """`trained_llama` in the forms of training."""
+    """Build `trained_llama` with the fast training backends."""
     model = tiny_llama(attention="auto", loss="chunked", dtype=dtype)
     model.load_state_dict(trained_llama().state_dict())
     return model
 
 
-def own_forms(model: Llama) -> list[Any]:
+def get_backends(model: Llama) -> list[Any]:
     layer = model.layers[0]
     return [
         model.loss_form,
@@ -39,27 +39,27 @@ def own_forms(model: Llama) -> list[Any]:
 
 
 @pytest.mark.parametrize("form", [DoubleBackward])
-def test_a_model_in_fast_forms_has_exact_products_inside(form: type) -> None:
+def test_fast_model_has_exact_hvps_inside_the_context(form: type) -> None:
     model = fast_llama()
-    before, state, random = own_forms(model), model.state_dict(), torch.get_rng_state()
-    with twice_differentiable(model) as lent:
-        operator = form(Objective(lent, ragged_set()))
+    before, state, rng_state = get_backends(model), model.state_dict(), torch.get_rng_state()
+    with twice_differentiable(model) as switched:
+        operator = form(Objective(switched, ragged_set()))
         vector = random_direction(operator, 0)
         assert relative(operator(vector), dense_hessian() @ vector) < 1e-10
-    assert own_forms(model) == before
+    assert get_backends(model) == before
     assert all(torch.equal(a, b) for a, b in zip(state.values(), model.state_dict().values(), strict=True))
-    assert all(p.grad is None for p in model.parameters()) and torch.equal(torch.get_rng_state(), random)
+    assert all(p.grad is None for p in model.parameters()) and torch.equal(torch.get_rng_state(), rng_state)
 
 
-def test_fast_forms_refuse_a_second_derivative_outside() -> None:
+def test_fast_backends_reject_second_derivatives() -> None:
     operator = DoubleBackward(Objective(fast_llama(), ragged_set()))
-    with pytest.raises(RuntimeError, match="first derivative only"):
+    with pytest.raises(RuntimeError, match="attention=reference"):
         operator(random_direction(operator, 0))
 
 
-def test_forms_and_precision_come_back_after_an_error() -> None:
+def test_backends_and_precision_are_restored_after_an_error() -> None:
     model = fast_llama()
-    before, precision = own_forms(model), torch.get_float32_matmul_precision()
+    before, precision = get_backends(model), torch.get_float32_matmul_precision()
     torch.set_float32_matmul_precision("high")
     try:
         with pytest.raises(KeyboardInterrupt), twice_differentiable(model):
@@ -68,19 +68,19 @@ def test_forms_and_precision_come_back_after_an_error() -> None:
         assert torch.get_float32_matmul_precision() == "high"
     finally:
         torch.set_float32_matmul_precision(precision)
-    assert own_forms(model) == before
+    assert get_backends(model) == before
 
 
 def test_autocast_is_off_inside() -> None:
     model = fast_llama(torch.float32)
-    with torch.autocast("cpu", dtype=torch.bfloat16), twice_differentiable(model) as lent:
-        operator = DoubleBackward(Objective(lent, ragged_set()))
+    with torch.autocast("cpu", dtype=torch.bfloat16), twice_differentiable(model) as switched:
+        operator = DoubleBackward(Objective(switched, ragged_set()))
         vector = random_direction(operator, 0)
         assert relative(operator(vector), dense_hessian() @ vector.double()) < 2e-6
 
 
-class _WithoutATerm(torch.autograd.Function):
-    """silu(gate) · up whose derivative holds the gate for a constant."""
+class _MissingTerm(torch.autograd.Function):
+    """silu(gate) · up with a backward pass that wrongly treats the gate as a constant."""
 
     @staticmethod
     def forward(ctx: Any, gate: Tensor, up: Tensor) -> Tensor:
@@ -95,25 +95,25 @@ class _WithoutATerm(torch.autograd.Function):
         return grad * up * slope, grad * F.silu(fixed)
 
 
-def test_a_second_derivative_that_lacks_a_term_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_second_derivative_term_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     model = fast_llama()
-    before = own_forms(model)
-    monkeypatch.setattr(forms, "double_backward_gate", _WithoutATerm.apply)
+    before = get_backends(model)
+    monkeypatch.setattr(forms, "double_backward_gate", _MissingTerm.apply)
     with pytest.raises(RuntimeError, match="not symmetric"), twice_differentiable(model):
         pass
-    assert own_forms(model) == before
+    assert get_backends(model) == before
 
 
-def test_forms_of_another_function_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backend_with_different_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     other: Callable[..., Tensor] = lambda gate, up: F.gelu(gate) * up  # noqa: E731
     monkeypatch.setattr(forms, "double_backward_gate", other)
-    with pytest.raises(RuntimeError, match="where the model's own give"), twice_differentiable(fast_llama()):
+    with pytest.raises(RuntimeError, match="gives the loss"), twice_differentiable(fast_llama()):
         pass
 
 
-def test_a_model_with_workers_is_refused() -> None:
+def test_packed_model_is_rejected() -> None:
     workers = build_model(
         llama_config(), seed=1, device="cpu", dtype=torch.float64, attention="auto", loss="plain", num_workers=2
     )
-    with pytest.raises(ValueError, match="curvature is that of one model"), twice_differentiable(workers):
+    with pytest.raises(ValueError, match="single model"), twice_differentiable(workers):
         pass

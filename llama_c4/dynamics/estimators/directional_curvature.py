@@ -1,13 +1,13 @@
-"""Curvature of the loss along a given direction, such as an update or a gradient, and where in the model it lies.
+"""Curvature of the loss along a direction, such as an update or a gradient, and its breakdown by block.
 
-To second order a step u changes the loss by g'u + u'Hu / 2. Gradient descent with learning rate lr is at the edge of
-stability along g where lr · g'Hg / |g|² = 2. With u cut into the parts u_B of blocks,
+To second order, a step u changes the loss by g'u + u'Hu / 2. Gradient descent with learning rate lr is at the edge of
+stability along g when lr · g'Hg / |g|² = 2. Splitting u into its block components u_B gives
 
-    u'Hu = Σ_B u_B'H u_B + cross terms,
+    u'Hu = Σ_B u_B'H u_B + cross terms.
 
-and the cross-block share 1 - Σ_B u_B'H u_B / u'Hu says what a block-diagonal Hessian leaves out.
+The cross-block share, 1 - Σ_B u_B'H u_B / u'Hu, is the fraction that a block-diagonal approximation of H misses.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -25,10 +25,12 @@ from llama_c4.dynamics.linear_operators import MatVec
 
 @dataclass(frozen=True)
 class Curvature:
-    """Attributes:
-    quadratic: u'Hu, in nats.
-    norm: |u|.
-    product_norm: |Hu|.
+    """Curvature along a direction u.
+
+    Attributes:
+        quadratic: u'Hu, in nats.
+        norm: |u|.
+        product_norm: |Hu|.
     """
 
     quadratic: float
@@ -37,20 +39,22 @@ class Curvature:
 
     @property
     def normalised(self) -> float:
-        """u'Hu / |u|², between the smallest and the largest eigenvalue; NaN for u = 0."""
+        """Rayleigh quotient u'Hu / |u|², between the smallest and the largest eigenvalue; NaN if u = 0."""
         return self.quadratic / self.norm**2 if self.norm else math.nan
 
     @property
     def cosine(self) -> float:
-        """cos(Hu, u): ±1 exactly where u is an eigenvector; NaN where Hu = 0."""
+        """cos(Hu, u), which is ±1 if and only if u is an eigenvector; NaN if Hu = 0."""
         return self.quadratic / (self.norm * self.product_norm) if self.product_norm else math.nan
 
 
 @dataclass(frozen=True)
 class BlockCurvature:
-    """Attributes:
-    whole: Along the whole direction.
-    within: Block → u_B'H u_B.
+    """Curvature along a direction and along its block components.
+
+    Attributes:
+        whole: Curvature along the full direction.
+        within: u_B'H u_B for each block B.
     """
 
     whole: Curvature
@@ -58,35 +62,36 @@ class BlockCurvature:
 
     @property
     def cross_share(self) -> float:
-        """1 - Σ_B u_B'H u_B / u'Hu; above 1 or below 0 where the parts have different signs, NaN where u'Hu = 0."""
+        """1 - Σ_B u_B'H u_B / u'Hu. May be outside [0, 1] if the terms differ in sign; NaN if u'Hu = 0."""
         total = self.whole.quadratic
         return 1 - math.fsum(self.within.values()) / total if total else math.nan
 
 
 def curvature_along(hessian: MatVec, direction: Tensor) -> Curvature:
-    """Curvature along a direction [D]; one product."""
-    return _curvature(direction, hessian(direction))
+    """Compute the curvature along a direction [D] with one Hessian-vector product (HVP)."""
+    return _build_curvature(direction, hessian(direction))
 
 
 def curvature_by_block(hessian: MatVec, layout: FlatLayout, partition: Partition, direction: Tensor) -> BlockCurvature:
-    """Curvature along a direction [D] and along its part in every block; one product a block.
+    """Compute the curvature along a direction [D] and along each block component, with one HVP per block.
 
     Args:
-        hessian: H; keep its graphs (`DoubleBackward.graphs_kept`) to save the gradient of every product.
-        partition: Covers all tensors, as those of `layout` do: the products of the parts add up to H u.
+        hessian: H. Use `DoubleBackward.graphs_kept` to avoid recomputing the gradient for every HVP.
+        partition: Must cover all tensors, like the partitions in `flat_params`, so that the block HVPs sum to H u.
+
     Raises:
-        ValueError: the blocks are not all tensors once.
+        ValueError: The blocks do not contain every tensor exactly once.
     """
     if sorted(name for names in partition.values() for name in names) != sorted(layout.places):
-        raise ValueError("the blocks must hold every tensor once")
+        raise ValueError("the partition must contain every tensor exactly once")
     total, within = torch.zeros_like(direction), dict[str, float]()
     for block, names in partition.items():
         part = layout.masked(direction, names)
         product = hessian(part)
         within[block] = dot(part, product)
         total += product
-    return BlockCurvature(_curvature(direction, total), within)
+    return BlockCurvature(_build_curvature(direction, total), within)
 
 
-def _curvature(direction: Tensor, product: Tensor) -> Curvature:
+def _build_curvature(direction: Tensor, product: Tensor) -> Curvature:
     return Curvature(dot(direction, product), norm(direction), norm(product))

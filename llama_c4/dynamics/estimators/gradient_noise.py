@@ -1,22 +1,23 @@
-"""Gradient noise scale from the gradients of micro-batches, and how many of these point against an earlier gradient.
+"""Gradient noise scale, and the fraction of micro-batch gradients that are anti-aligned with an earlier gradient.
 
 Let g_i be the gradient of the mean loss over the w_i targets of micro-batch i, G = Σ w_i g_i / w the mean over all w
 targets, and Σ the covariance of a single target's gradient, so that Cov(g_i) = Σ / w_i. Then
 
-    trace = 1/(n-1) Σ_i w_i |g_i - G|²       has the mean tr Σ,
-    |G|² - trace/w                           has the mean |E g|², and
+    trace = 1/(n-1) Σ_i w_i |g_i - G|²       is an unbiased estimate of tr Σ,
+    |G|² - trace/w                           is an unbiased estimate of |E g|², and
     B_simple = trace / (|G|² - trace/w)      is the simple noise scale, in targets
 
 (McCandlish et al. 2018, arXiv 1812.06162).
 
-Micro-batches may be ragged. Two ways to go wrong are left out: the plain |G|² in place of the unbiased one, which gives
-B·B_simple / (B + B_simple) and can never exceed the batch B that is measured; and the mean of ratios, which
-`NoiseAverage` replaces by the ratio of means. Both add up over tensors, so a block has a noise scale of its own.
+Micro-batches may differ in size. The estimator avoids two common biases. Using the plain |G|² as the denominator would
+give B·B_simple / (B + B_simple), which never exceeds the measured batch size B. A mean of ratios is also biased, so
+`NoiseAverage` takes the ratio of means. Numerator and denominator are additive over tensors, so a noise scale can be
+computed per block.
 
-The targets of one sequence are correlated, so the trace depends on what a micro-batch is made of: measure with the
-micro-batches of the training that the number is for.
+Targets within a sequence are correlated, so the trace depends on how micro-batches are composed. Measure it with the
+same micro-batches as the training run of interest.
 
-Letters: n micro-batches, w targets of all of them.
+Notation: n = number of micro-batches, w = total number of targets.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ import numpy as np
 
 @dataclass(frozen=True)
 class NoiseScale:
-    """Numerator and denominator of a noise scale; the two are averaged apart.
+    """Numerator and denominator of the gradient noise scale, kept separate so that each can be averaged.
 
     Attributes:
-        trace: An unbiased estimate of tr Σ.
-        squared_gradient: |G|² - trace/w, an unbiased estimate of the true gradient's squared norm; may be negative.
-        trace_error: Standard error of `trace`, on the safe side: it is that of terms whose variance is larger by a part
-            which cancels in their sum.
+        trace: Unbiased estimate of tr Σ.
+        squared_gradient: |G|² - trace/w, an unbiased estimate of the true gradient's squared norm. May be negative.
+        trace_error: Conservative standard error of `trace`: the variance of its terms includes a component that cancels
+            in their sum.
     """
 
     trace: float
@@ -45,17 +46,17 @@ class NoiseScale:
 
     @property
     def b_simple(self) -> float:
-        """B_simple in targets; NaN where the noise hides the gradient."""
+        """B_simple in targets; NaN if noise dominates and the squared-gradient estimate is not positive."""
         return self.trace / self.squared_gradient if self.squared_gradient > 0 else math.nan
 
     @property
     def b_simple_error(self) -> float:
-        """The part of its standard error that comes from `trace`, which is all where G is over a whole fixed set."""
+        """Standard error of `b_simple` due to `trace`. This is the only error if G is a full-batch gradient."""
         return self.trace_error / self.squared_gradient if self.squared_gradient > 0 else math.nan
 
 
 def noise_scale(squared_norms: np.ndarray, num_targets: np.ndarray, squared_mean: float) -> NoiseScale:
-    """The noise scale of one update.
+    """Estimate the gradient noise scale of one update.
 
     Σ w_i |g_i - G|² = Σ w_i (|g_i|² - |G|²), so one pass over the micro-batches is enough.
 
@@ -63,12 +64,13 @@ def noise_scale(squared_norms: np.ndarray, num_targets: np.ndarray, squared_mean
         squared_norms: |g_i|², [n] float64.
         num_targets: w_i, [n].
         squared_mean: |G|².
+
     Raises:
-        ValueError: fewer than two micro-batches, which have no variance.
+        ValueError: There are fewer than two micro-batches, so the variance is undefined.
     """
     count, weights = len(squared_norms), num_targets.astype(np.float64)
     if count < 2:
-        raise ValueError(f"a noise scale needs two micro-batches or more, found {count}")
+        raise ValueError(f"the gradient noise scale needs at least two micro-batches, got {count}")
     terms = weights * (squared_norms - squared_mean)
     trace = float(terms.sum()) / (count - 1)
     return NoiseScale(
@@ -79,10 +81,10 @@ def noise_scale(squared_norms: np.ndarray, num_targets: np.ndarray, squared_mean
 
 
 class NoiseAverage:
-    """Moving averages of numerator and denominator, divided afterwards; a checkpoint part.
+    """Exponential moving averages (EMAs) of the noise scale's numerator and denominator. Saved in checkpoints.
 
     Args:
-        decay: Part of the averages that a measurement keeps.
+        decay: EMA decay per measurement.
     """
 
     def __init__(self, decay: float) -> None:
@@ -90,9 +92,9 @@ class NoiseAverage:
         self._means = dict.fromkeys(("s", "g", "ss", "sg", "gg", "negative"), 0.0)
         self._weight = self._squared_weight = 0.0  # sums of the weights and of their squares
 
-    def add(self, found: NoiseScale) -> None:
-        """Take the noise scale of an update."""
-        s, g, keep, new = found.trace, found.squared_gradient, self._decay, 1 - self._decay
+    def add(self, scale: NoiseScale) -> None:
+        """Update the averages with the noise scale of one update."""
+        s, g, keep, new = scale.trace, scale.squared_gradient, self._decay, 1 - self._decay
         values = {"s": s, "g": g, "ss": s * s, "sg": s * g, "gg": g * g, "negative": float(g <= 0)}
         self._means = {name: keep * mean + new * values[name] for name, mean in self._means.items()}
         self._weight = keep * self._weight + new
@@ -100,45 +102,45 @@ class NoiseAverage:
 
     @property
     def b_simple(self) -> float:
-        """Mean trace / mean squared gradient, in targets; NaN where the latter is not positive, or there is none."""
+        """Mean trace / mean squared gradient, in targets; NaN without data or if the denominator is not positive."""
         return self._means["s"] / self._means["g"] if self._means["g"] > 0 else math.nan
 
     @property
     def error(self) -> float:
-        """Standard error of `b_simple` from the scatter of the updates; NaN before there are two.
+        """Standard error of `b_simple`, estimated from the variation across updates; NaN with fewer than two updates.
 
-        Its variance is Σ weight² · mean (trace - b_simple · squared_gradient)² / (mean squared_gradient)², without bias
-        for few updates.
+        The variance is Σ weight² · mean (trace - b_simple · squared_gradient)² / (mean squared_gradient)², with a
+        small-sample bias correction.
         """
-        share = self._squared_weight / self._weight**2 if self._weight else 1.0
-        if share >= 1.0 or math.isnan(b := self.b_simple):
+        inverse_sample_size = self._squared_weight / self._weight**2 if self._weight else 1.0
+        if inverse_sample_size >= 1.0 or math.isnan(b := self.b_simple):
             return math.nan
-        m = {name: mean / self._weight for name, mean in self._means.items()}
-        scatter = max(0.0, m["ss"] - 2 * b * m["sg"] + b * b * m["gg"]) / (1 - share)
-        return math.sqrt(scatter * share) / m["g"]
+        means = {name: mean / self._weight for name, mean in self._means.items()}
+        variance = max(0.0, means["ss"] - 2 * b * means["sg"] + b * b * means["gg"]) / (1 - inverse_sample_size)
+        return math.sqrt(variance * inverse_sample_size) / means["g"]
 
     @property
     def negative_share(self) -> float:
-        """Share of the updates whose unbiased squared gradient is not positive; NaN before the first."""
+        """Fraction of updates whose squared-gradient estimate is not positive; NaN before the first update."""
         return self._means["negative"] / self._weight if self._weight else math.nan
 
     def state_dict(self) -> dict[str, Any]:
         return {"means": dict(self._means), "weight": self._weight, "squared_weight": self._squared_weight}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over what `state_dict` gave."""
+        """Restore the averages from `state_dict`."""
         self._means = dict(state["means"])
         self._weight, self._squared_weight = state["weight"], state["squared_weight"]
 
 
 @dataclass(frozen=True)
-class AntiAligned:
-    """Micro-batches whose gradient points against an earlier one.
+class AntiAlignment:
+    """Statistics of the micro-batch gradients' alignment with an earlier gradient.
 
     Attributes:
-        share: Part of them with <g_i, earlier> < 0.
-        zeros: Part of them with <g_i, earlier> = 0, not counted in `share`.
-        expected: What normally distributed <g_i, earlier> would give, Φ(-<G, earlier> / deviation).
+        share: Fraction of micro-batches with <g_i, earlier> < 0.
+        zeros: Fraction with <g_i, earlier> = 0, which `share` excludes.
+        expected: Expected `share` if <g_i, earlier> is normally distributed, Φ(-<G, earlier> / deviation).
         deviation: Standard deviation of <g_i, earlier> over the micro-batches.
     """
 
@@ -148,8 +150,8 @@ class AntiAligned:
     deviation: float
 
 
-def anti_aligned(alignments: np.ndarray, mean_alignment: float) -> AntiAligned:
-    """Count the micro-batches that point against an earlier gradient.
+def anti_aligned(alignments: np.ndarray, mean_alignment: float) -> AntiAlignment:
+    """Compute the fraction of micro-batch gradients that point against an earlier gradient.
 
     Args:
         alignments: <g_i, earlier>, [n] with n ≥ 2.
@@ -159,7 +161,7 @@ def anti_aligned(alignments: np.ndarray, mean_alignment: float) -> AntiAligned:
     expected = math.nan
     if deviation > 0:
         expected = math.erfc(mean_alignment / deviation / math.sqrt(2)) / 2
-    return AntiAligned(
+    return AntiAlignment(
         share=float((alignments < 0).mean()),
         zeros=float((alignments == 0).mean()),
         expected=expected,

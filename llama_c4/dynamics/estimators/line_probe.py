@@ -1,13 +1,13 @@
-"""The loss along an update: φ(a) = L(θ + a u) - L(θ) on a probe set, at a few fractions a of the step.
+"""Line probe: the loss along an update, φ(a) = L(θ + a u) - L(θ), on a probe set at a few multiples a of the step.
 
-Differences are paired: the same sequences at both ends, every target's loss summed in float64, so what all points have
-in common leaves no error. Sequences are the independent units, hence the standard errors, and the halves on which every
-fitted number is computed again.
+Differences are paired: every point uses the same sequences, and per-target losses are summed in float64, so the loss
+common to all points cancels exactly. Sequences are the independent samples, both for standard errors and for the
+split-half errors of fitted quantities.
 
-φ is no parabola: a quadratic fit puts the minimum of a cubic in the wrong place. `fit` takes degree 3 or 4 and tells
-the residual. The minimum is looked for between 0 and the furthest point alone.
+φ is not a parabola, and a quadratic fit misplaces the minimum of a cubic. `fit` is therefore used with degree 3 or 4
+and reports its residual. The minimum is searched for only between 0 and the last point.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from llama_c4.dynamics.flat_params import Partition
 from llama_c4.dynamics.objective import Objective, SplitHalf
 
 POINTS = (0.25, 0.5, 0.75, 1.0, 1.5, 2.0)
-"""With 0, the seven points of a line probe."""
+"""Step multiples a at which the loss is evaluated, in addition to 0."""
 
 TokenLosses = Callable[[Tensor, Tensor], Tensor]
-"""(tokens, targets) → loss of every target, all of one shape; anything where the target does not count."""
+"""(tokens, targets) → per-target losses, all of the same shape. Values at ignored targets are arbitrary."""
 
 
 @dataclass(frozen=True)
 class LineFit:
-    """A polynomial through φ, with φ(0) = 0.
+    """Polynomial fit to φ, constrained to φ(0) = 0.
 
     Attributes:
-        coefficients: Of a, a², …
-        residual: Root mean square distance to the points, nats per target.
-        end: The furthest point.
+        coefficients: Coefficients of a, a², …
+        residual: RMS residual at the measured points, in nats per target.
+        end: Largest measured a.
     """
 
     coefficients: tuple[float, ...]
@@ -57,37 +57,37 @@ class LineFit:
 
     @property
     def is_ascent(self) -> bool:
-        """Whether φ rises at 0: the stability ratio has no meaning then."""
+        """True if φ does not decrease at 0, in which case the stability ratio is undefined."""
         return self.slope >= 0
 
     @property
     def is_beyond_grid(self) -> bool:
-        """Whether φ is lowest at the furthest point, so that its minimum lies further out."""
+        """True if φ is lowest at the last point, so that its minimum is outside the measured range."""
         return self.a_star == self.end
 
     @property
     def stability_ratio(self) -> float:
-        """u'Hu / (-2 g'u) at θ; NaN for an ascent. Better from gradient and Hessian product where there is one."""
+        """u'Hu / (-2 g'u) at θ; NaN for an ascent. Prefer the value from a gradient and an HVP if available."""
         return math.nan if self.is_ascent else self.curvature / (-2 * self.slope)
 
     @property
     def a_star(self) -> float:
-        """Where φ is lowest in [0, end]."""
+        """Minimizer of φ in [0, end]."""
         polynomial = np.polynomial.Polynomial((0.0, *self.coefficients))
-        turns = polynomial.deriv().roots()
-        inside = turns[np.abs(turns.imag) < 1e-9].real
-        places = [0.0, *(float(a) for a in inside if 0 < a < self.end), self.end]
-        return min(places, key=polynomial)
+        roots = polynomial.deriv().roots()
+        real_roots = roots[np.abs(roots.imag) < 1e-9].real
+        candidates = [0.0, *(float(a) for a in real_roots if 0 < a < self.end), self.end]
+        return min(candidates, key=polynomial)
 
 
 @dataclass(frozen=True, eq=False)
 class Line:
-    """A measured line.
+    """Loss differences measured along a line.
 
     Attributes:
-        points: a, without 0, [points].
-        differences: Sum over the targets of a sequence of loss at a - loss at 0, [points, sequences] float64.
-        num_targets: Of each sequence, [sequences].
+        points: Step multiples a, excluding 0, [points].
+        differences: Loss at a minus loss at 0, summed over each sequence's targets, [points, sequences] float64.
+        num_targets: Number of targets in each sequence, [sequences].
     """
 
     points: np.ndarray
@@ -101,24 +101,24 @@ class Line:
 
     @property
     def errors(self) -> np.ndarray:
-        """Standard errors of `changes` over sequences, [points]; NaN for a single one."""
+        """Standard errors of `changes` across sequences, [points]; NaN for a single sequence."""
         return paired_errors(self.differences, self.num_targets)
 
     def fit(self, degree: int) -> LineFit:
-        """The polynomial of this degree through 0 with the least squares."""
+        """Fit a polynomial through the origin by least squares."""
         powers = self.points[:, None] ** np.arange(1, degree + 1)
         coefficients = np.linalg.lstsq(powers, self.changes, rcond=None)[0]
         residual = math.sqrt(float(np.mean((powers @ coefficients - self.changes) ** 2)))
         return LineFit(tuple(map(float, coefficients)), residual, float(self.points[-1]))
 
-    def split_half(self, number: Callable[[Line], float]) -> SplitHalf:
-        """A number of the line with its error from sequences of even and odd position."""
+    def split_half(self, statistic: Callable[[Line], float]) -> SplitHalf:
+        """Evaluate a statistic on all sequences and on the even and odd halves, which give its error."""
         halves = (Line(self.points, self.differences[:, k::2], self.num_targets[k::2]) for k in range(2))
-        return SplitHalf(number(self), *map(number, halves))
+        return SplitHalf(statistic(self), *map(statistic, halves))
 
 
 def paired_errors(differences: np.ndarray, num_targets: np.ndarray) -> np.ndarray:
-    """Standard error of Σ d / Σ n over sequences, that of a ratio estimator.
+    """Compute the standard error of the ratio estimator Σ d / Σ n over sequences.
 
     Args:
         differences: d, [..., sequences].
@@ -128,50 +128,50 @@ def paired_errors(differences: np.ndarray, num_targets: np.ndarray) -> np.ndarra
     if count < 2:
         return np.full(differences.shape[:-1], math.nan)
     mean = differences.sum(axis=-1, keepdims=True) / total
-    spread = ((differences - mean * num_targets) ** 2).sum(axis=-1)
-    return np.sqrt(spread * count / (count - 1)) / total
+    squared_residuals = ((differences - mean * num_targets) ** 2).sum(axis=-1)
+    return np.sqrt(squared_residuals * count / (count - 1)) / total
 
 
 def probe_line(
     objective: Objective, direction: Tensor, losses: TokenLosses, *, points: Sequence[float] = POINTS
 ) -> Line:
-    """Measure φ along a direction; the weights are moved and put back bit for bit.
+    """Measure φ along a direction. The weights are perturbed in place and restored bit-exactly.
 
     Args:
-        objective: Has the weights θ and the probe set.
-        direction: u, [D]: the update of the weights that are trained, not of a copy in half precision.
+        objective: Provides the weights θ and the probe set.
+        direction: u, [D]: the update of the master weights, not of a half-precision copy.
         losses: `token_losses` of the objective's model.
-        points: a, rising and above 0.
+        points: Step multiples a, positive and increasing.
     """
     with objective.moving() as move:
-        sums = [_sequence_sums(objective, losses)]
+        sums = [_sum_sequence_losses(objective, losses)]
         for a in points:
             move(direction, a)
-            sums.append(_sequence_sums(objective, losses))
+            sums.append(_sum_sequence_losses(objective, losses))
     counts = [(batch.targets != IGNORED).sum(dim=-1).flatten() for batch in objective.probe_set.batches]
-    start, *others = sums
-    return Line(np.asarray(points, dtype=np.float64), np.stack(others) - start, torch.cat(counts).cpu().numpy())
+    baseline, *shifted = sums
+    return Line(np.asarray(points, dtype=np.float64), np.stack(shifted) - baseline, torch.cat(counts).cpu().numpy())
 
 
 @torch.no_grad()
-def _sequence_sums(objective: Objective, losses: TokenLosses) -> np.ndarray:
-    """Sum of the losses of every sequence at the present weights, [sequences] float64."""
+def _sum_sequence_losses(objective: Objective, losses: TokenLosses) -> np.ndarray:
+    """Compute the summed loss of each sequence at the current weights, [sequences] float64."""
     sums = []
     for batch in objective.probe_set.batches:
-        wide = losses(batch.tokens, batch.targets).double()
-        sums.append(wide.masked_fill(batch.targets == IGNORED, 0).sum(dim=-1).flatten())
+        token_losses = losses(batch.tokens, batch.targets).double()
+        sums.append(token_losses.masked_fill(batch.targets == IGNORED, 0).sum(dim=-1).flatten())
     return torch.cat(sums).cpu().numpy()
 
 
 @dataclass(frozen=True)
 class BlockChanges:
-    """What the parts of an update do alone and together, φ(1) in nats per target.
+    """Loss changes φ(1), in nats per target, from updating blocks separately and jointly.
 
     Attributes:
-        blocks: Block → change of the loss when it alone makes its step.
-        joint: Change when all blocks do.
-        interaction: Sum of the single changes - joint change; 0 where the blocks do not feel one another.
-        errors: Standard errors: of each block, and of `joint` and `interaction` by these names.
+        blocks: Loss change for each block when only that block is updated.
+        joint: Loss change when all blocks are updated.
+        interaction: Sum of the per-block changes minus the joint change; 0 if the blocks do not interact.
+        errors: Standard errors, keyed by block name, "joint" and "interaction".
     """
 
     blocks: dict[str, float]
@@ -181,24 +181,20 @@ class BlockChanges:
 
 
 def probe_blocks(objective: Objective, direction: Tensor, losses: TokenLosses, partition: Partition) -> BlockChanges:
-    """Move one block at a time along its part of the update.
-
-    Args:
-        objective, direction, losses: As `probe_line`.
-    """
+    """Measure the loss change from updating one block at a time. See `probe_line` for the arguments."""
     lines: Mapping[str, Line] = {
         block: probe_line(objective, objective.layout.masked(direction, names), losses, points=(1.0,))
         for block, names in partition.items()
     }
     joint = probe_line(objective, direction, losses, points=(1.0,))
-    together = np.concatenate([line.differences for line in lines.values()]).sum(axis=0) - joint.differences[0]
+    interaction = np.concatenate([line.differences for line in lines.values()]).sum(axis=0) - joint.differences[0]
     return BlockChanges(
         blocks={block: float(line.changes[0]) for block, line in lines.items()},
         joint=float(joint.changes[0]),
-        interaction=float(together.sum() / joint.num_targets.sum()),
+        interaction=float(interaction.sum() / joint.num_targets.sum()),
         errors={
             **{block: float(line.errors[0]) for block, line in lines.items()},
             "joint": float(joint.errors[0]),
-            "interaction": float(paired_errors(together, joint.num_targets)),
+            "interaction": float(paired_errors(interaction, joint.num_targets)),
         },
     )

@@ -1,20 +1,21 @@
-"""Sharpness under the norm of an optimizer that has no preconditioner: descent by signs, Muon and its kin.
+"""Generalized sharpness for steepest descent under a non-Euclidean norm, such as sign descent and Muon.
 
-Their updates, without momentum, are lr times the point of a ball that lies furthest along the gradient g: the signs
-of g for the cube |x_i| ≤ 1, the orthogonal factors of all matrices for the product of spectral balls. Along it the loss
-changes by -lr |g|_* + lr² d'Hd / 2, with the dual norm |g|_* = max over the ball of d'g. So with the generalised
-sharpness
+These optimizers have no preconditioner. Without momentum, their update is lr times the point of the norm's unit ball
+that maximizes the inner product with the gradient g (a linear maximization oracle). That point is sign(g) for the cube
+|x_i| ≤ 1, and the orthogonal polar factor of each matrix for a product of spectral-norm balls. Such a step d changes
+the loss by -lr |g|_* + lr² d'Hd / 2, where the dual norm |g|_* is the maximum of d'g over the ball. Define the
+generalized sharpness as
 
-    max over d in the ball of d'H d,
+    max over d in the ball of d'H d.
 
-every update of the length lr lowers the loss, to second order, while lr · sharpness / (2 |g|_*) < 1. Updates of the
-length lr · |g|_* settle around a sharpness of 2/lr (Islamov et al. 2026, arXiv 2603.05002).
+To second order, every update of length lr then lowers the loss as long as lr · sharpness / (2 |g|_*) < 1. With updates
+of length lr · |g|_*, the sharpness settles around 2/lr (Islamov et al. 2026, arXiv 2603.05002).
 
-The maximum is sought by ascent, d ← the furthest point along H d + shift · d. All furthest points have one
-Euclidean norm, so the shift changes nothing but the path: it grows until no step loses. An ascent ends in a local
-maximum, so what is reported is a lower bound.
+The maximum is found by the iteration d ← oracle(H d + shift · d). All oracle outputs have the same Euclidean norm, so
+the shift changes only the path, not the maximizers. It is increased whenever a step would lower the objective. The
+iteration ends in a local maximum, so the result is a lower bound.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -32,45 +33,48 @@ from llama_c4.dynamics.linear_operators import MatVec, random_direction
 
 
 class Ball(Protocol):
-    """The unit ball of a norm, whose furthest points all have the same Euclidean norm."""
+    """Unit ball of a norm. Its extreme points must all have the same Euclidean norm."""
 
-    def furthest(self, along: Tensor) -> Tensor:
-        """The point d of the ball with the largest d'along, [D] → [D]."""
+    def furthest(self, direction: Tensor) -> Tensor:
+        """Return the point d of the ball that maximizes <d, direction>, [D] → [D]."""
 
 
 class Cube:
-    """|x_i| ≤ 1: descent by signs."""
+    """Unit ball of the max norm, |x_i| ≤ 1, for sign descent."""
 
-    def furthest(self, along: Tensor) -> Tensor:
-        """The signs; +1 for 0, so that it is a corner."""
-        return torch.where(along < 0, -1.0, 1.0).to(along)
+    def furthest(self, direction: Tensor) -> Tensor:
+        """Return the signs, mapping 0 to +1 so that the result is a corner of the cube."""
+        return torch.where(direction < 0, -1.0, 1.0).to(direction)
 
 
 class SpectralBalls:
-    """σ_1 of every named matrix at most its radius, all other tensors held fixed at 0: Muon.
+    """Product of spectral-norm balls, for Muon: σ_1 ≤ radius for each named matrix, and all other tensors are 0.
 
     Args:
-        radii: Matrix → radius: the length of its update for lr = 1; of a bank one for each matrix, [..., 1, 1].
+        radii: Radius of each matrix, which is the spectral norm of its update at lr = 1. A bank (stack of matrices) has
+            one radius per matrix, [..., 1, 1].
     """
 
     def __init__(self, layout: FlatLayout, radii: Mapping[str, float | Tensor]) -> None:
         self._layout, self._radii = layout, radii
 
-    def furthest(self, along: Tensor) -> Tensor:
-        """radius · U V' of every matrix U Σ V'."""
-        point = torch.zeros_like(along)
+    def furthest(self, direction: Tensor) -> Tensor:
+        """Return radius · U V' for each matrix with the SVD U Σ V'."""
+        point = torch.zeros_like(direction)
         for name, radius in self._radii.items():
-            left, _, right = torch.linalg.svd(self._layout.view(along, name), full_matrices=False)
+            left, _, right = torch.linalg.svd(self._layout.view(direction, name), full_matrices=False)
             self._layout.view(point, name).copy_(radius * (left @ right))
         return point
 
 
 @dataclass(frozen=True)
 class NormSharpness:
-    """Attributes:
-    value: The largest d'H d that was found; the sharpness is at least this.
-    starts: What each start came to; where several agree, the sharpness is likely found.
-    products: Hessian products used.
+    """Result of the search for the generalized sharpness.
+
+    Attributes:
+        value: Largest d'H d found, a lower bound on the sharpness.
+        starts: Final value from each starting point. Agreement between them suggests a global maximum.
+        products: Number of Hessian-vector products (HVPs) used.
     """
 
     value: float
@@ -89,52 +93,58 @@ def norm_sharpness(
     seed: int = 0,
     state: dict[str, Any] | None = None,
 ) -> NormSharpness:
-    """Seek the largest d'H d over a ball.
+    """Maximize d'H d over a ball, from several starting points.
 
     Args:
-        ball: Of the norm that the optimizer's updates have.
-        starts: Directions [D] to begin with, such as the gradient or the point of an earlier checkpoint.
-        tolerance: An ascent ends when a step gains less than this fraction.
-        max_products: Of each start.
-        state: Updated after every product; a call that is given what an interrupted one left continues it.
+        ball: Unit ball of the optimizer's update norm.
+        starts: Initial directions [D], such as the gradient or the maximizer at an earlier checkpoint.
+        tolerance: An ascent stops when the relative improvement of a step falls below this value.
+        max_products: Maximum number of HVPs per starting point.
+        state: Updated in place after every HVP. Pass the dict of an interrupted call to resume it.
     """
-    at = {} if state is None else state
-    found: list[list[float]] = at.setdefault("found", [])  # value and products of each finished ascent
-    drawn = (random_direction(hessian, seed, index) for index in range(random_starts))
-    for start in islice(chain(starts, drawn), len(found), None):
-        _ascend(hessian, ball, start, tolerance, max_products, at)
-        del at["point"]  # before the ascent counts as found: an interrupt may fall between the two
-        found.append([at["value"], at["products"]])
-    values = tuple(value for value, _ in found)
-    return NormSharpness(max(values), values, sum(int(products) for _, products in found))
+    search = {} if state is None else state
+    finished: list[list[float]] = search.setdefault("found", [])  # value and HVP count of each finished ascent
+    random_directions = (random_direction(hessian, seed, index) for index in range(random_starts))
+    for start in islice(chain(starts, random_directions), len(finished), None):
+        _ascend(hessian, ball, start, tolerance, max_products, search)
+        del search["point"]  # delete before recording the result, in case of an interrupt between the two lines
+        finished.append([search["value"], search["products"]])
+    values = tuple(value for value, _ in finished)
+    return NormSharpness(max(values), values, sum(int(products) for _, products in finished))
 
 
 def dual_norm(ball: Ball, gradient: Tensor) -> float:
-    """|g|_*, the largest d'g over the ball."""
+    """Compute the dual norm |g|_*, the maximum of d'g over the ball."""
     return dot(ball.furthest(gradient), gradient)
 
 
 def _ascend(
-    hessian: MatVec, ball: Ball, start: Tensor, tolerance: float, max_products: int, at: dict[str, Any]
+    hessian: MatVec, ball: Ball, start: Tensor, tolerance: float, max_products: int, search: dict[str, Any]
 ) -> None:
-    """Go on to a local maximum; `at` has the point, H times it, its value and so on, as of the last product."""
-    if "point" not in at:
+    """Ascend to a local maximum, storing the current point, its HVP and its value in `search` after every HVP."""
+    if "point" not in search:
         point = ball.furthest(start)
         product = hessian(point)
         sizes = {"value": dot(point, product), "squared": dot(point, point)}
-        at |= {"point": point, "product": product, "shift": 0.0, "products": 1, **sizes}
-    point, product = at["point"].to(start), at["product"].to(start)
-    while at["products"] < max_products:
-        value, shift = at["value"], at["shift"]
-        step = ball.furthest(torch.add(product, point, alpha=shift))
-        if torch.equal(step, point):
+        search |= {"point": point, "product": product, "shift": 0.0, "products": 1, **sizes}
+    point, product = search["point"].to(start), search["product"].to(start)
+    while search["products"] < max_products:
+        value, shift = search["value"], search["shift"]
+        candidate = ball.furthest(torch.add(product, point, alpha=shift))
+        if torch.equal(candidate, point):
             return
-        ahead = hessian(step)
-        reached, products = dot(step, ahead), at["products"] + 1
-        if reached < value:
-            at |= {"shift": max(2 * shift, (value - reached) / at["squared"]), "products": products}
+        candidate_product = hessian(candidate)
+        candidate_value, products = dot(candidate, candidate_product), search["products"] + 1
+        if candidate_value < value:
+            search |= {"shift": max(2 * shift, (value - candidate_value) / search["squared"]), "products": products}
             continue
-        point, product = step, ahead
-        at |= {"point": point, "product": product, "value": reached, "shift": shift / 4, "products": products}
-        if reached - value <= tolerance * abs(reached):
+        point, product = candidate, candidate_product
+        search |= {
+            "point": point,
+            "product": product,
+            "value": candidate_value,
+            "shift": shift / 4,
+            "products": products,
+        }
+        if candidate_value - value <= tolerance * abs(candidate_value):
             return

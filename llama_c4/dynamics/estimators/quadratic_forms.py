@@ -1,10 +1,10 @@
-"""How much curvature the loss has along given directions, compared over kinds of directions.
+"""Summary statistics of the Hessian quadratic form over a family of directions.
 
-For n directions v with the Hessian H: Σ v'Hv / n is the mean curvature energy, Σ v'Hv / Σ |v|² the curvature of a unit
-step, weighted by length. Random signs have the trace per parameter as the expectation of the latter, so the ratio of
-two kinds tells how far the first is aligned with the curved directions.
+For n directions v and the Hessian H, Σ v'Hv / n is the mean quadratic form, and Σ v'Hv / Σ |v|² is the mean Rayleigh
+quotient, weighted by squared norm. For Rademacher directions the latter has the expectation tr H / D. Its ratio between
+two families therefore measures how strongly the first family aligns with high-curvature directions.
 
-Letters: n directions, H Hessian.
+Notation: n = number of directions, D = number of parameters.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from statistics import fmean, stdev
 
 @dataclass(frozen=True, kw_only=True)
 class QuadraticForms:
-    """Attributes:
-    num_directions: n.
-    form: Σ v'Hv / n; with its sign.
-    form_error: Standard error over the directions; nan for one.
-    curvature: Σ v'Hv / Σ |v|²; None where all directions are zero.
-    curvature_error: Standard error of that ratio of sums, to first order.
-    norm: Σ |v| / n.
+    """Summary of v'Hv over a family of directions. The field names are keys in analysis files.
+
+    Attributes:
+        num_directions: n.
+        form: Σ v'Hv / n, signed.
+        form_error: Standard error of `form` across directions; NaN for a single direction.
+        curvature: Σ v'Hv / Σ |v|²; None if all directions are zero.
+        curvature_error: First-order (delta method) standard error of `curvature`.
+        norm: Σ |v| / n.
     """
 
     num_directions: int
@@ -35,17 +37,17 @@ class QuadraticForms:
 
 
 def summarize(forms: Sequence[float], squared_norms: Sequence[float]) -> QuadraticForms:
-    """Summarize directions.
+    """Summarize the quadratic forms of a family of directions.
 
     Args:
-        forms: v'Hv of each.
-        squared_norms: |v|² of each.
+        forms: v'Hv for each direction.
+        squared_norms: |v|² for each direction.
     """
     curvature = curvature_error = None
     if mean_square := fmean(squared_norms):
         curvature = fmean(forms) / mean_square
-        rests = [form - curvature * square for form, square in zip(forms, squared_norms, strict=True)]
-        curvature_error = _standard_error(rests) / mean_square
+        residuals = [form - curvature * square for form, square in zip(forms, squared_norms, strict=True)]
+        curvature_error = _standard_error(residuals) / mean_square
     return QuadraticForms(
         num_directions=len(forms),
         form=fmean(forms),

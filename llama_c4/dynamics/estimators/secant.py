@@ -1,15 +1,15 @@
-"""What two consecutive full gradients tell for nothing about the loss along the update between them.
+"""Secant estimates of the curvature along an update, from two consecutive full-batch gradients at no extra cost.
 
-With φ(a) = L(θ + a u), u the update, both ends have a value and a slope of φ: L_0 and L_1, s_0 = <G_0, u> and
-s_1 = <G_1, u>. They must be of one loss, that over a whole fixed set; between two mini-batches the difference is mostly
-noise.
+Let φ(a) = L(θ + a u) for the update u. The value and slope of φ are known at both ends: L_0 and L_1, s_0 = <G_0, u> and
+s_1 = <G_1, u>. Both ends must use the same loss, over the whole fixed set: the difference between two mini-batch
+gradients is mostly noise.
 
-    s_1 - s_0 = ∫ u'H(θ + a u) u da            curvature along the update, the exact mean over it,
-    ρ = (s_1 - s_0) / (-2 s_0)                 stability ratio: 1/2 where the step ends in the minimum of a parabola, 1
-                                               where it ends as high as it began. For gradient descent it is
-                                               lr / 2 · the curvature along the gradient.
+    s_1 - s_0 = ∫ u'H(θ + a u) u da            exact mean curvature along the update
+    ρ = (s_1 - s_0) / (-2 s_0)                 stability ratio
 
-The cubic through all four numbers (Hermite) has its minimum at a_star and the third derivative φ'''.
+On a parabola, ρ is 1/2 if the step ends at the minimum and 1 if it ends at the initial loss. For gradient descent, ρ is
+lr / 2 times the curvature along the gradient. The cubic Hermite interpolant of the four values gives the minimizer
+a_star and the third derivative φ'''.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Secant:
-    """One update between two full gradients.
+    """Losses and slopes at both ends of a full-batch update.
 
     Attributes:
         losses: L_0 and L_1.
@@ -36,7 +36,7 @@ class Secant:
 
     @property
     def is_ascent(self) -> bool:
-        """Whether the update began uphill, as momentum and decay may have it: then ρ has no meaning."""
+        """True if the update starts uphill, which momentum or weight decay can cause. ρ is then undefined."""
         return self.slopes[0] >= 0
 
     @property
@@ -66,13 +66,16 @@ class Secant:
 
     @property
     def a_star(self) -> float:
-        """Minimum of the cubic in multiples of u, beyond 1 an extrapolation; NaN for an ascent or without one."""
+        """Minimizer of the cubic, in multiples of u; an extrapolation if above 1.
+
+        NaN for an ascent or if the cubic has no local minimum.
+        """
         slope = self.slopes[0]
         second = 3 * (self.losses[1] - self.losses[0]) - 2 * slope - self.slopes[1]  # coefficient of a²
         third = self.third_derivative / 6  # coefficient of a³
-        under_root = second**2 - 3 * third * slope
-        if self.is_ascent or under_root < 0:
+        discriminant = second**2 - 3 * third * slope
+        if self.is_ascent or discriminant < 0:
             return math.nan
-        # The root with φ'' > 0, in the form that does not cancel and holds for a parabola too.
-        rise = second + math.sqrt(under_root)
-        return -slope / rise if rise > 0 else math.nan
+        # The root with φ'' > 0, in a form that avoids cancellation and also holds for a parabola.
+        denominator = second + math.sqrt(discriminant)
+        return -slope / denominator if denominator > 0 else math.nan

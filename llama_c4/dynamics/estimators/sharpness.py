@@ -1,7 +1,8 @@
-"""Sharpness in units of the optimizer's threshold: 1 is the edge of stability.
+"""Sharpness relative to the optimizer's stability threshold, so that 1 is the edge of stability.
 
-With S from `optim.stability.stability_scale`, λ_max(S H S) is the largest eigenvalue of the preconditioned Hessian over
-the one at which the optimizer stops to settle, each element with its own learning rate, momentum and preconditioner.
+With S from `optim.stability_threshold.stability_scale`, λ_max(S H S) is the largest eigenvalue of the preconditioned
+Hessian divided by the threshold above which the optimizer is unstable on a quadratic. S accounts for the learning rate,
+momentum and preconditioner of each element.
 """
 
 from __future__ import annotations
@@ -26,13 +27,15 @@ def relative_sharpness(
     known: Sequence[Tensor] = (),
     state: dict[str, Any] | None = None,
 ) -> tuple[Extremes, list[Tensor]]:
-    """λ_max(S H S) as the one value at the top, and its vector.
+    """Compute λ_max(S H S) and its eigenvector with the Lanczos algorithm.
 
     Args:
-        hessian: H, at the weights at which the optimizer's state was taken.
-        scale: S, [D]. NaN anywhere, which is AdamW before its first update, gives NaN for no product.
-        tolerance, max_products, seed, known: As for `extreme_eigenvalues`.
-        state: Its `standing`.
+        hessian: H, at the weights that correspond to the optimizer state.
+        scale: Diagonal of S, [D]. If it contains NaN, as for AdamW before its first update, the result is NaN and no
+            Hessian-vector product is computed.
+        tolerance: See `extreme_eigenvalues`, also for `max_products` and `seed`.
+        known: Approximate eigenvectors to start from, such as those of the previous measurement.
+        state: Lanczos state, updated in place. Pass the dict of an interrupted call to resume it.
     """
     if scale.isnan().any():
         return Extremes((Ritz(math.nan, math.nan, math.nan),), (), 0, math.nan, False), []

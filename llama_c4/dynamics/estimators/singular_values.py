@@ -1,10 +1,11 @@
-"""Singular values of a matrix in a few numbers.
+"""Summary statistics of a matrix's singular values.
 
-Computed in float64: half precision has a noise floor of 2^-9 |A| / sqrt(min(m, n)), below which its singular values say
-nothing, and the eigenvalues of A'A lose what lies below the root of the precision. An update of Muon's family is nearly
-orthogonal by construction, so its effective rank is a test of the optimizer and no finding.
+They are computed by SVD in float64. Half precision has a noise floor of 2^-9 |A| / sqrt(min(m, n)), below which
+singular values are meaningless, and the eigenvalues of A'A would lose singular values below the square root of the
+machine epsilon. Muon-style updates are nearly orthogonal by construction, so their effective rank only tests the
+optimizer and is not a finding about training.
 
-Letters: m, n rows and columns.
+Notation: m = rows, n = columns.
 """
 
 from __future__ import annotations
@@ -20,16 +21,17 @@ QUANTILES = (0.01, 0.05, 0.25, 0.5, 0.75, 0.95, 0.99)
 
 @dataclass(frozen=True)
 class SingularValueSummary:
-    """With σ the singular values and p = σ / Σ σ; the ranks of a zero matrix are NaN.
+    """Summary of the singular values σ, with p = σ / Σ σ. The ranks of a zero matrix are NaN.
 
     Attributes:
-        largest, smallest: σ_1 and σ_K.
+        largest: max σ.
+        smallest: min σ.
         frobenius: sqrt(Σ σ²).
         nuclear: Σ σ.
         stable_rank: Σ σ² / σ_1².
         effective_rank: exp(-Σ p log p) (Roy and Vetterli 2007).
         participation_ratio: (Σ σ²)² / Σ σ⁴.
-        quantiles: Of σ at `QUANTILES`, between neighbours by linear interpolation.
+        quantiles: Quantiles of σ at `QUANTILES`, linearly interpolated.
     """
 
     largest: float
@@ -42,23 +44,23 @@ class SingularValueSummary:
     quantiles: tuple[float, ...]
 
     def numbers(self) -> dict[str, float]:
-        """Name → value; quantiles as `quantile_05`."""
-        plain = {name: value for name, value in asdict(self).items() if name != "quantiles"}
+        """Return the statistics by name, with quantiles named like `quantile_05`."""
+        scalars = {name: value for name, value in asdict(self).items() if name != "quantiles"}
         names = [f"quantile_{round(100 * q):02d}" for q in QUANTILES]
-        return plain | dict(zip(names, self.quantiles, strict=True))
+        return scalars | dict(zip(names, self.quantiles, strict=True))
 
 
 def singular_values(matrix: Tensor) -> Tensor:
-    """σ of a matrix [..., m, n], falling, [..., min(m, n)] float64."""
+    """Compute the singular values of a matrix [..., m, n] in descending order, [..., min(m, n)] float64."""
     return torch.linalg.svdvals(matrix.detach().double())
 
 
 def summarize(values: Tensor) -> SingularValueSummary:
-    """Summarize singular values [min(m, n)], falling."""
+    """Summarize singular values [min(m, n)], given in descending order."""
     values = values.double()
     total, squares = float(values.sum()), float(values.square().sum())
     largest = float(values[0])
-    relative = values / largest if largest else values  # powers of small values must not vanish
+    relative = values / largest if largest else values  # normalize so that the powers do not underflow
     fourth = float(relative.pow(4).sum())
     # 0 log 0 = 0
     entropy = -float(torch.special.xlogy(values / total, values / total).sum()) if total else math.nan

@@ -1,9 +1,9 @@
-"""The loss of every target of a set of blocks at given weights, as an array that is addressed like the set.
+"""Per-target losses on a set of blocks, as an array indexed like the blocks.
 
-Row k belongs to block k, however the blocks were batched, so files of different updates can be compared target by
-target and joined with the text.
+Row k is block k regardless of batching, so files from different updates can be compared target by target and joined
+with the text.
 
-Letters: M blocks, T targets of a block.
+Notation: M = number of blocks, T = targets per block.
 """
 
 from __future__ import annotations
@@ -30,15 +30,19 @@ def token_losses(
     stop_requested: Callable[[], bool] = lambda: False,
     state: dict[str, Any] | None = None,
 ) -> np.ndarray:
-    """Measure all blocks, in the precision of the run; weights, gradients, modes and generators stay as they are.
+    """Compute the loss of every target, in the run's precision.
+
+    Weights, gradients, train/eval modes and random number generators are left unchanged.
 
     Args:
-        blocks: M of them.
-        batch_size: Blocks of one forward pass.
-        stop_requested: Asked before every batch.
-        state: Takes the finished rows when stopped, and gives them to the next call.
+        blocks: The M blocks to evaluate.
+        batch_size: Blocks per forward pass.
+        stop_requested: Polled before every batch.
+        state: Receives the finished rows on a stop. Pass it again to resume.
+
     Returns:
-        Nats, float16 [M, T] (relative error 2^-11); NaN where a padded block has no target.
+        Losses in nats, [M, T] float16 (relative error 2^-11); NaN at padding.
+
     Raises:
         Stopped: A stop was requested.
     """

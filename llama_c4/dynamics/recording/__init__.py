@@ -1,1 +1,1 @@
-"""Record training dynamics while a run trains."""
+"""Record training dynamics during a run."""

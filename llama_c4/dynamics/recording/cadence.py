@@ -1,4 +1,4 @@
-"""When a statistic is measured: by the number of the update alone, so a resumed run measures when it would have."""
+"""Measurement schedules. They depend only on the update number, so resuming a run does not shift them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from llama_c4.config.schema import Cadence
 
 
 def is_due(cadence: Cadence, number: int) -> bool:
-    """Whether to measure the update with this one-based number. The first is at the initial weights."""
+    """Check whether to measure the update with this one-based number. Update 1 is measured at the initial weights."""
     if cadence is None:
         return False
     if cadence == "log":

@@ -1,9 +1,9 @@
-"""What a statistic is given and what it gives: an update with everything that was seen of it, and named numbers.
+"""Input and output types of the statistics that are recorded during training.
 
-Keys are `group/name`, with `/block` behind them for a part of the model; a number that was probed has its error beside
-it as `key_error`. docs/dynamics.md tells what each is.
+Keys have the form `group/name`, or `group/name/block` for a block of the model. The standard error of a value measured
+on the probe set is stored as `KEY_error`. docs/dynamics.md defines every key.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -27,50 +27,53 @@ from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.model.language_model import LanguageModel
 
 WHOLE = ""
-"""Name of the block that is the whole model."""
+"""Name of the block that contains all parameters."""
 
 
 @dataclass(frozen=True)
 class Found:
-    """What a statistic has to tell.
+    """Output of one statistic.
 
     Attributes:
-        numbers: Key → value, for a row of scalars.jsonl.
-        arrays: Key → array, for the update's .npz.
+        scalars: Values for the update's row in scalars.jsonl.
+        arrays: Arrays for the update's .npz file.
     """
 
     numbers: dict[str, float] = field(default_factory=dict)
     arrays: dict[str, np.ndarray] = field(default_factory=dict)
 
     def state_dict(self) -> dict[str, Any]:
-        """As a state can hold it."""
+        """Convert the result for a checkpoint, with arrays as tensors."""
         return {"numbers": self.numbers, "arrays": {key: torch.from_numpy(a) for key, a in self.arrays.items()}}
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> Found:
-        """What `state_dict` gave."""
+        """Rebuild a result from `state_dict`."""
         return cls(state["numbers"], {key: tensor.cpu().numpy() for key, tensor in state["arrays"].items()})
 
 
 @dataclass(frozen=True, eq=False)
 class Moment:
-    """An update that is measured; the model has the weights from before the step, and its forms with two derivatives.
+    """Everything that a statistic needs to measure one update.
+
+    The model has the weights from before the optimizer step and is configured for second derivatives if needed.
 
     Attributes:
-        earlier: The update before it; None where that was not seen.
-        micro_batches: Of an engine that holds their gradients apart; else None.
-        is_exact: Whether every update takes the gradient of one and the same loss.
-        objective: Its loss on the probe set.
-        optimizer: Its state is that with which the step was made.
-        noise: Average of the noise scale over the updates, to be added to.
-        context_length: Targets of a sequence.
-        before_product: To be called before every Hessian product of a search: raises Stopped when a stop was requested,
-            and lets people know how far it is.
-        hessian: How products with the Hessian of an objective are made.
-        unfinished: What such a statistic had found when it was stopped.
+        snapshot: The update being measured.
+        previous: The preceding update; None if it was not captured.
+        micro_batches: Per-micro-batch gradient statistics; None if the engine does not expose separate gradients.
+        is_full_batch: True if every update differentiates the same loss.
+        objective: The model's loss on the probe set.
+        optimizer: Holds the optimizer state that produced the step.
+        noise: Moving average of the gradient noise scale, which the noise statistic updates.
+        context_length: Targets per sequence.
+        before_product: Hook to call before every Hessian-vector product (HVP) of an iterative estimator. It reports
+            progress and raises `Stopped` if a stop was requested.
+        hessian: HVP operator class.
+        partial_result: Saved progress of an interrupted iterative estimator.
     """
 
-    seen: Snapshot
+    snapshot: Snapshot
     earlier: Snapshot | None
     micro_batches: ProbeMicroBatches | None
     is_exact: bool
@@ -81,7 +84,7 @@ class Moment:
     context_length: int
     before_product: Callable[[], None]
     hessian: type[Hessian] = DoubleBackward
-    unfinished: PartialResult = field(default_factory=PartialResult)
+    partial_result: PartialResult = field(default_factory=PartialResult)
 
     @property
     def layout(self) -> FlatLayout:
@@ -90,21 +93,21 @@ class Moment:
     @property
     def weights(self) -> Tensor:
         """θ before the step, [D]."""
-        assert self.seen.weights is not None
-        return self.seen.weights
+        assert self.snapshot.weights is not None
+        return self.snapshot.weights
 
     @property
     def change(self) -> Tensor:
-        """u, [D]."""
-        assert self.seen.change is not None
-        return self.seen.change
+        """Weight update u = θ_after - θ_before, [D]."""
+        assert self.snapshot.change is not None
+        return self.snapshot.change
 
 
 Statistic = Callable[[Moment], Found]
 
 
 def blocks_of(layout: FlatLayout) -> Partition:
-    """The whole model and each of its layers."""
+    """Build the blocks that statistics are reported for: the whole model and each layer."""
     return {WHOLE: tuple(layout.places), **by_layer(layout)}
 
 

@@ -1,14 +1,14 @@
-"""What the dynamics of a run leave in its folder. docs/dynamics.md tells what the numbers are.
+"""Dynamics files in a run folder. docs/dynamics.md defines their contents.
 
-    dynamics/scalars.jsonl                  a row for each measured update
-    dynamics/units.json                     the units of its numbers
-    dynamics/probe_set_DIGEST.safetensors   the tokens it was measured on
-    dynamics/arrays/update_00000123.npz     its arrays
+    dynamics/scalars.jsonl                  one row per measured update
+    dynamics/units.json                     units of the scalars
+    dynamics/probe_set_DIGEST.safetensors   tokens of the probe set
+    dynamics/arrays/update_00000123.npz     arrays of one update
     gradients/, updates/update_….safetensors
     token_losses/update_….npy
 
-Files of an update are whole or not there, and written before its row. A run that goes on from a state cuts what lies
-behind that state: it is measured again, so every row is there once.
+An update's files are written atomically and before its row. A resumed run deletes everything recorded after its
+checkpoint and measures those updates again, so each row appears exactly once.
 """
 
 from __future__ import annotations
@@ -41,14 +41,16 @@ from llama_c4.runtime.atomic_io import make_folder, remove_side_files, replace_f
 
 FOLDERS = (ARRAYS_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 
-_NAME = re.compile(r"update_(\d+)\.\w+")
+_UPDATE_FILE_PATTERN = re.compile(r"update_(\d+)\.\w+")
 
 
 class DynamicsFiles:
-    """The files of one run, open for writing; a folder that holds none stays without them until the first is written.
+    """Writer for the dynamics files of one run. Nothing is created until the first write.
+
+    All writing methods raise `TrainingError` on file system errors.
 
     Attributes:
-        scalars: The file with the rows.
+        scalars: Path of scalars.jsonl.
     """
 
     def __init__(self, run_dir: Path) -> None:
@@ -56,28 +58,26 @@ class DynamicsFiles:
         self.scalars = run_dir / SCALARS_FILE
         self._scalars: JsonlSink | None = None
 
-    def cut(self, last: int) -> int:
-        """Remove rows and files of updates behind the one with this number, and what a killed writer has left.
+    def cut(self, last_update: int) -> int:
+        """Delete the rows and files of updates after `last_update`, and temporary files left by a killed writer.
 
         Returns:
-            Rows that stand.
-        Raises:
-            TrainingError: The file system refused.
+            The number of remaining rows.
         """
         for folder in (self._dir / name for name in (SCALARS_FILE.parent, *FOLDERS)):
             remove_side_files(folder)
             for path in folder.glob("update_*"):
-                if (name := _NAME.fullmatch(path.name)) and int(name[1]) > last:
+                if (name := _UPDATE_FILE_PATTERN.fullmatch(path.name)) and int(name[1]) > last_update:
                     path.unlink()
         if not self.scalars.exists():
             return 0
         self._scalars = JsonlSink(self.scalars)
-        numbers = [from_line(line)["update"] for line in self.scalars.read_bytes().splitlines(keepends=True)]
-        self._scalars.rewind(sum(number <= last for number in numbers))
+        updates = [from_line(line)["update"] for line in self.scalars.read_bytes().splitlines(keepends=True)]
+        self._scalars.rewind(sum(number <= last_update for number in updates))
         return self._scalars.rows
 
     def add_row(self, record: Record) -> None:
-        """Append a row. Raises TrainingError where the file system refused; no part of it is left then."""
+        """Append a row. A failed write leaves no partial row."""
         if self._scalars is None:
             text = json.dumps(UNITS, indent=1) + "\n"
             self._write(UNITS_FILE.parent, UNITS_FILE.name, lambda file: file.write(text.encode()))
@@ -85,23 +85,23 @@ class DynamicsFiles:
         self._scalars.write(record)
 
     def write_probe_set(self, probe_set: ProbeSet) -> None:
-        """Keep a set under its digest, once. Raises TrainingError where the file system refused."""
+        """Save a probe set under its digest, unless that file exists."""
         name = f"probe_set_{probe_set.digest[:16]}.safetensors"
         if not (self._dir / SCALARS_FILE.parent / name).exists():
             self._write(SCALARS_FILE.parent, name, lambda file: save_probe_set(file, probe_set))
 
-    def write_arrays(self, number: int, arrays: Mapping[str, np.ndarray]) -> None:
-        """Write the arrays of an update, by their keys. Raises TrainingError where the file system refused."""
-        self._write(ARRAYS_FOLDER, f"update_{number:08d}.npz", lambda file: np.savez(file, **arrays))  # type: ignore[arg-type]
+    def write_arrays(self, update: int, arrays: Mapping[str, np.ndarray]) -> None:
+        """Write the named arrays of an update."""
+        self._write(ARRAYS_FOLDER, f"update_{update:08d}.npz", lambda file: np.savez(file, **arrays))  # type: ignore[arg-type]
 
-    def write_tensors(self, folder: Path, number: int, tensors: Mapping[str, Tensor]) -> None:
-        """Write the tensors of an update by their names. Raises TrainingError where the file system refused."""
+    def write_tensors(self, folder: Path, update: int, tensors: Mapping[str, Tensor]) -> None:
+        """Write the named tensors of an update."""
         data = save({name: tensor.contiguous() for name, tensor in tensors.items()})
-        self._write(folder, f"update_{number:08d}.safetensors", lambda file: file.write(data))
+        self._write(folder, f"update_{update:08d}.safetensors", lambda file: file.write(data))
 
-    def write_token_losses(self, number: int, losses: np.ndarray) -> None:
-        """Write [M, T] losses, row k for block k. Raises TrainingError where the file system refused."""
-        self._write(TOKEN_LOSSES_FOLDER, f"update_{number:08d}.npy", lambda file: np.save(file, losses))
+    def write_token_losses(self, update: int, losses: np.ndarray) -> None:
+        """Write the per-target losses [blocks, targets] of an update."""
+        self._write(TOKEN_LOSSES_FOLDER, f"update_{update:08d}.npy", lambda file: np.save(file, losses))
 
     def _write(self, folder: Path, name: str, write: Callable[[BinaryIO], object]) -> None:
         path = self._dir / folder / name
@@ -112,21 +112,21 @@ class DynamicsFiles:
                 write(file)
         except OSError as error:
             raise TrainingError(
-                f"{write_failure(path, error, needed_bytes=0)}; free some space and give the same command again, "
-                f"which goes on from the last state, or measure less (dynamics=off)"
+                f"{write_failure(path, error, needed_bytes=0)}. Free some space and run the same command to resume "
+                "from the last checkpoint, or record less (dynamics=off)."
             ) from error
 
     def sync(self) -> None:
-        """Rows are on the disk before a state that knows them."""
+        """Flush the rows to disk. Call this before saving a checkpoint that counts them."""
         if self._scalars is not None:
             self._scalars.sync()
 
     def close(self) -> None:
-        """No more rows come."""
+        """Close the scalars file."""
         if self._scalars is not None:
             self._scalars.close(0)
 
 
 def has_measured(run_dir: Path) -> bool:
-    """Whether a start of the run has left dynamics in its folder."""
+    """Check whether any attempt of the run has written dynamics files."""
     return any((run_dir / name).exists() for name in (SCALARS_FILE.parent, *FOLDERS))

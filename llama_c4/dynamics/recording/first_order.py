@@ -1,6 +1,6 @@
-"""The statistics of an update that need no second derivative: from what was seen of it, to named numbers and arrays.
+"""Per-update statistics based on gradients and losses: norms, gradient noise, line probes and singular values.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -27,70 +27,80 @@ from llama_c4.optim.weight_decay import decay_rates
 # --- norms, cosines, ratios -------------------------------------------------------------------------------------------
 
 
-def norms(moment: Moment) -> Found:
-    """Of gradient, update and weights; with the update before, cosines to it and, in full-batch runs, the secant."""
-    layout, seen, earlier = moment.layout, moment.seen, moment.earlier
-    vectors = {"grad": seen.gradient, "update": moment.change, "weight": moment.weights}
+def norms(context: Moment) -> Found:
+    """Measure the norms of the gradient, the update and the weights.
+
+    If the previous update is available, also measure cosine similarities to it and, in full-batch runs, the secant.
+    """
+    layout, snapshot, previous = context.layout, context.snapshot, context.earlier
+    vectors = {"grad": snapshot.gradient, "update": context.change, "weight": context.weights}
     squares = {name: tensor_dots(layout, v, v) for name, v in vectors.items()}
-    descent = tensor_dots(layout, seen.gradient, moment.change)
-    numbers: dict[str, float] = {}
+    descent = tensor_dots(layout, snapshot.gradient, context.change)
+    scalars: dict[str, float] = {}
     for name, dots in squares.items():
         for block, total in summed(dots, blocks_of(layout)).items():
-            numbers[key_of(f"norm/{name}", block)] = math.sqrt(total)
+            scalars[key_of(f"norm/{name}", block)] = math.sqrt(total)
     for block, names in blocks_of(layout).items():
         gg, uu, ww, gu = (math.fsum(d[n] for n in names) for d in (*squares.values(), descent))
-        numbers[key_of("ratio/update_over_weight", block)] = ratio(uu, ww)
-        numbers[key_of("cos/update_descent", block)] = cosine(-gu, gg, uu)
-    numbers |= _without_decay(moment)
-    if earlier is not None:
-        numbers |= _compared(moment, earlier, squares)
+        scalars[key_of("ratio/update_over_weight", block)] = ratio(uu, ww)
+        scalars[key_of("cos/update_descent", block)] = cosine(-gu, gg, uu)
+    scalars |= _measure_without_decay(context)
+    if previous is not None:
+        scalars |= _compare_with_previous(context, previous, squares)
     arrays = {f"norm/{name}": np.sqrt(list(dots.values())) for name, dots in squares.items()}
-    return Found(numbers, arrays)
+    return Found(scalars, arrays)
 
 
-def _without_decay(moment: Moment) -> dict[str, float]:
-    """Of the part of the update that the loss has made."""
-    rates = decay_rates(moment.optimizer, moment.objective.parameters)
+def _measure_without_decay(context: Moment) -> dict[str, float]:
+    """Measure the update's norm and its cosine with the descent direction, excluding weight decay."""
+    rates = decay_rates(context.optimizer, context.objective.parameters)
     if rates is None:
         return {}
-    driven = moment.change.clone()
-    views = zip(moment.layout.views(driven), moment.layout.views(moment.weights), rates, strict=True)
+    loss_step = context.change.clone()
+    views = zip(context.layout.views(loss_step), context.layout.views(context.weights), rates, strict=True)
     for part, weight, rate in views:
         part.add_(weight, alpha=rate)
-    size, slope = dot(driven, driven), dot(driven, moment.seen.gradient)
-    descent = cosine(-slope, size, dot(moment.seen.gradient, moment.seen.gradient))
-    return {"norm/update_without_decay": math.sqrt(size), "cos/update_descent_without_decay": descent}
+    squared_norm, slope = dot(loss_step, loss_step), dot(loss_step, context.snapshot.gradient)
+    descent = cosine(-slope, squared_norm, dot(context.snapshot.gradient, context.snapshot.gradient))
+    return {"norm/update_without_decay": math.sqrt(squared_norm), "cos/update_descent_without_decay": descent}
 
 
-def _compared(moment: Moment, earlier: Snapshot, squares: dict[str, dict[str, float]]) -> dict[str, float]:
-    """Cosines with the update before, and the secant along it."""
-    assert earlier.change is not None
-    layout, numbers = moment.layout, dict[str, float]()
+def _compare_with_previous(
+    context: Moment, previous: Snapshot, squares: dict[str, dict[str, float]]
+) -> dict[str, float]:
+    """Measure cosine similarities to the previous update and, in full-batch runs, the secant along it."""
+    assert previous.change is not None
+    layout, scalars = context.layout, dict[str, float]()
     pairs = {
-        "cos/grad_prevgrad": (moment.seen.gradient, earlier.gradient, squares["grad"]),
-        "cos/update_prevupdate": (moment.change, earlier.change, squares["update"]),
+        "cos/grad_prevgrad": (context.snapshot.gradient, previous.gradient, squares["grad"]),
+        "cos/update_prevupdate": (context.change, previous.change, squares["update"]),
     }
-    for key, (now, before, own) in pairs.items():
-        between, others = tensor_dots(layout, now, before), tensor_dots(layout, before, before)
+    for key, (vector, previous_vector, current_squares) in pairs.items():
+        cross_dots, previous_squares = (
+            tensor_dots(layout, vector, previous_vector),
+            tensor_dots(layout, previous_vector, previous_vector),
+        )
         for block, names in blocks_of(layout).items():
-            numbers[key_of(key, block)] = cosine(*(math.fsum(d[n] for n in names) for d in (between, own, others)))
-    if moment.is_exact:
-        numbers |= _secant_numbers(secant_of(moment.seen, earlier))
-    return numbers
+            scalars[key_of(key, block)] = cosine(
+                *(math.fsum(d[n] for n in names) for d in (cross_dots, current_squares, previous_squares))
+            )
+    if context.is_exact:
+        scalars |= _secant_scalars(secant_of(context.snapshot, previous))
+    return scalars
 
 
-def secant_of(seen: Snapshot, earlier: Snapshot) -> Secant:
-    """The secant along the update before, between two gradients of one loss."""
-    assert earlier.change is not None
+def secant_of(snapshot: Snapshot, previous: Snapshot) -> Secant:
+    """Build the secant along the previous update from two gradients of the same loss."""
+    assert previous.change is not None
     return Secant(
-        losses=(earlier.loss, seen.loss),
-        slopes=(dot(earlier.gradient, earlier.change), dot(seen.gradient, earlier.change)),
-        update_norm=norm(earlier.change),
-        gradient_change=norm(seen.gradient - earlier.gradient),
+        losses=(previous.loss, snapshot.loss),
+        slopes=(dot(previous.gradient, previous.change), dot(snapshot.gradient, previous.change)),
+        update_norm=norm(previous.change),
+        gradient_change=norm(snapshot.gradient - previous.gradient),
     )
 
 
-def _secant_numbers(secant: Secant) -> dict[str, float]:
+def _secant_scalars(secant: Secant) -> dict[str, float]:
     return {
         "secant/stability_ratio": secant.stability_ratio,
         "secant/a_star": secant.a_star,
@@ -106,52 +116,55 @@ def _secant_numbers(secant: Secant) -> dict[str, float]:
 # --- gradient noise ---------------------------------------------------------------------------------------------------
 
 
-def noise(moment: Moment) -> Found:
-    """Noise scale and anti-aligned share, from the micro-batches of the update or else those of the probe set."""
-    found, gradient = moment.micro_batches, moment.seen.gradient
-    if found is None:
-        found, gradient = _probed_micro_batches(moment)
-    if len(found) < 2:
+def noise(context: Moment) -> Found:
+    """Measure the gradient noise scale and the anti-aligned fraction.
+
+    Uses the update's micro-batches if the engine exposes them, and the batches of the probe set otherwise.
+    """
+    micro_batches, gradient = context.micro_batches, context.snapshot.gradient
+    if micro_batches is None:
+        micro_batches, gradient = _probe_micro_batches(context)
+    if len(micro_batches) < 2:
         return Found()
-    layout, numbers = moment.layout, dict[str, float]()
-    places = {name: place for place, name in enumerate(layout.places)}
-    means = tensor_dots(layout, gradient, gradient)
+    layout, scalars = context.layout, dict[str, float]()
+    columns = {name: column for column, name in enumerate(layout.places)}
+    mean_squares = tensor_dots(layout, gradient, gradient)
     for block, names in blocks_of(layout).items():
-        own = found.squared_norms[:, [places[name] for name in names]].sum(axis=1)
-        squared_mean = math.fsum(means[name] for name in names)
-        scale = noise_scale(own, found.num_targets, squared_mean)
+        squared_norms = micro_batches.squared_norms[:, [columns[name] for name in names]].sum(axis=1)
+        squared_mean = math.fsum(mean_squares[name] for name in names)
+        scale = noise_scale(squared_norms, micro_batches.num_targets, squared_mean)
         if block == WHOLE:
-            moment.noise.add(scale)
-        numbers |= _scale_numbers(scale, block)
-        if found is moment.micro_batches:  # G is the gradient that is sought, and no estimate of another
+            context.noise.add(scale)
+        scalars |= _noise_scale_scalars(scale, block)
+        if micro_batches is context.micro_batches:  # G is the true gradient of the set: no bias correction
             key, square = key_of("gns/b_simple_of_set", block), squared_mean or math.nan
-            numbers |= {key: scale.trace / square, f"{key}_error": scale.trace_error / square}
-    numbers |= {
-        "gns/b_simple_sequences": numbers["gns/b_simple"] / moment.context_length,
-        "gns/b_simple_average": moment.noise.b_simple,
-        "gns/b_simple_average_error": moment.noise.error,
-        "gns/negative_share": moment.noise.negative_share,
-        "gns/micro_batches": float(len(found)),
-        "gns/micro_batch_targets": float(found.num_targets.mean()),
+            scalars |= {key: scale.trace / square, f"{key}_error": scale.trace_error / square}
+    scalars |= {
+        "gns/b_simple_sequences": scalars["gns/b_simple"] / context.context_length,
+        "gns/b_simple_average": context.noise.b_simple,
+        "gns/b_simple_average_error": context.noise.error,
+        "gns/negative_share": context.noise.negative_share,
+        "gns/micro_batches": float(len(micro_batches)),
+        "gns/micro_batch_targets": float(micro_batches.num_targets.mean()),
     }
-    if moment.earlier is not None:
-        against = anti_aligned(found.alignments.sum(axis=1), dot(gradient, moment.earlier.gradient))
-        numbers |= {
-            "gns/anti_aligned": against.share,
-            "gns/anti_aligned_expected": against.expected,
-            "gns/anti_aligned_zeros": against.zeros,
-            "gns/alignment_deviation": against.deviation,
+    if context.earlier is not None:
+        anti_alignment = anti_aligned(micro_batches.alignments.sum(axis=1), dot(gradient, context.earlier.gradient))
+        scalars |= {
+            "gns/anti_aligned": anti_alignment.share,
+            "gns/anti_aligned_expected": anti_alignment.expected,
+            "gns/anti_aligned_zeros": anti_alignment.zeros,
+            "gns/alignment_deviation": anti_alignment.deviation,
         }
     arrays = {
-        "micro/targets": found.num_targets,
-        "micro/loss": found.losses,
-        "micro/squared_norm": found.squared_norms,
-        "micro/alignment": found.alignments.sum(axis=1),
+        "micro/targets": micro_batches.num_targets,
+        "micro/loss": micro_batches.losses,
+        "micro/squared_norm": micro_batches.squared_norms,
+        "micro/alignment": micro_batches.alignments.sum(axis=1),
     }
-    return Found(numbers, arrays)
+    return Found(scalars, arrays)
 
 
-def _scale_numbers(scale: NoiseScale, block: str) -> dict[str, float]:
+def _noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float]:
     b_simple, trace = key_of("gns/b_simple", block), key_of("gns/trace", block)
     return {
         b_simple: scale.b_simple,
@@ -162,100 +175,106 @@ def _scale_numbers(scale: NoiseScale, block: str) -> dict[str, float]:
     }
 
 
-def _probed_micro_batches(moment: Moment) -> tuple[ProbeMicroBatches, Tensor]:
-    """The batches of the probe set as micro-batches, and their mean gradient [D]."""
-    objective, rows, total = moment.objective, MicroBatchRows(), moment.objective.zeros()
-    earlier = None if moment.earlier is None else moment.layout.views(moment.earlier.gradient)
+def _probe_micro_batches(context: Moment) -> tuple[ProbeMicroBatches, Tensor]:
+    """Treat the probe set's batches as micro-batches, and return their statistics and mean gradient [D]."""
+    objective, rows, total = context.objective, MicroBatchRows(), context.objective.zeros()
+    previous = None if context.earlier is None else context.layout.views(context.earlier.gradient)
     for index, batch in enumerate(objective.probe_set.batches):
         with torch.enable_grad():
-            loss = moment.model.loss_sum(batch.tokens, batch.targets)
+            loss = context.model.loss_sum(batch.tokens, batch.targets)
             gradients = torch.autograd.grad(loss, objective.parameters)
-        rows.add(index, gradients, loss, batch.num_targets, earlier)
+        rows.add(index, gradients, loss, batch.num_targets, previous)
         objective.add(total, gradients, over=objective.probe_set.num_targets)
-    found = rows.table()
-    assert found is not None
-    return found, total
+    micro_batches = rows.table()
+    assert micro_batches is not None
+    return micro_batches, total
 
 
 # --- line probes ------------------------------------------------------------------------------------------------------
 
 
-def line(moment: Moment) -> Found:
-    """The loss along the update at seven points, with a cubic and a quartic through them."""
-    return along(probe_line(moment.objective, moment.change, moment.model.token_losses))
+def line(context: Moment) -> Found:
+    """Measure the loss at seven points along the update, and fit a cubic and a quartic."""
+    return along(probe_line(context.objective, context.change, context.model.token_losses))
 
 
-def along(measured: Line, block: str = WHOLE) -> Found:
-    """What a line probe tells of the step of a block."""
-    cubic = measured.fit(3)
-    full_step = list(measured.points).index(1.0)
-    numbers = {
-        **_with_error(measured, "line/a_star", lambda fit: fit.a_star),
-        **_with_error(measured, "line/slope", lambda fit: fit.slope),
-        **_with_error(measured, "line/curvature", lambda fit: fit.curvature),
-        **_with_error(measured, "line/stability_ratio", lambda fit: fit.stability_ratio),
-        **_with_error(measured, "line/a_star_quartic", lambda fit: fit.a_star, degree=4),
+def along(probe: Line, block: str = WHOLE) -> Found:
+    """Convert a line probe along one block's update to scalars and arrays."""
+    cubic = probe.fit(3)
+    full_step = list(probe.points).index(1.0)
+    scalars = {
+        **_fit_with_error(probe, "line/a_star", lambda fit: fit.a_star),
+        **_fit_with_error(probe, "line/slope", lambda fit: fit.slope),
+        **_fit_with_error(probe, "line/curvature", lambda fit: fit.curvature),
+        **_fit_with_error(probe, "line/stability_ratio", lambda fit: fit.stability_ratio),
+        **_fit_with_error(probe, "line/a_star_quartic", lambda fit: fit.a_star, degree=4),
         "line/residual": cubic.residual,
         "line/ascent": float(cubic.is_ascent),
         "line/beyond_grid": float(cubic.is_beyond_grid),
-        "line/change": float(measured.changes[full_step]),
-        "line/change_error": float(measured.errors[full_step]),
+        "line/change": float(probe.changes[full_step]),
+        "line/change_error": float(probe.errors[full_step]),
     }
-    arrays = {"line/points": measured.points, "line/changes": measured.changes, "line/errors": measured.errors}
+    arrays = {"line/points": probe.points, "line/changes": probe.changes, "line/errors": probe.errors}
     return Found(
-        {_of_block(key, block): value for key, value in numbers.items()},
+        {_add_block_to_key(key, block): value for key, value in scalars.items()},
         {key_of(key, block): values for key, values in arrays.items()},
     )
 
 
-def _of_block(key: str, block: str) -> str:
+def _add_block_to_key(key: str, block: str) -> str:
     name = key.removesuffix("_error")
     return f"{key_of(name, block)}{key.removeprefix(name)}"
 
 
-def _with_error(measured: Line, key: str, number: Callable[[LineFit], float], *, degree: int = 3) -> dict[str, float]:
-    if len(measured.num_targets) < 2:
-        return {key: number(measured.fit(degree))}
-    found = measured.split_half(lambda part: number(part.fit(degree)))
-    return {key: found.value, f"{key}_error": found.error}
+def _fit_with_error(
+    probe: Line, key: str, statistic: Callable[[LineFit], float], *, degree: int = 3
+) -> dict[str, float]:
+    if len(probe.num_targets) < 2:
+        return {key: statistic(probe.fit(degree))}
+    estimate = probe.split_half(lambda half: statistic(half.fit(degree)))
+    return {key: estimate.value, f"{key}_error": estimate.error}
 
 
-def blocks(moment: Moment) -> Found:
-    """What each layer's part of the update does alone, to the loss and in curvature, and how the parts interact."""
-    found = probe_blocks(moment.objective, moment.change, moment.model.token_losses, by_layer(moment.layout))
-    numbers = {"line/interaction": found.interaction, "line/interaction_error": found.errors["interaction"]}
-    for block, change in found.blocks.items():
-        numbers |= {f"line/change/{block}": change, f"line/change/{block}_error": found.errors[block]}
-    return Found(numbers | curvature_of_blocks(moment))
+def blocks(context: Moment) -> Found:
+    """Measure the loss change and curvature from each layer's update separately, and the interaction between layers."""
+    changes = probe_blocks(context.objective, context.change, context.model.token_losses, by_layer(context.layout))
+    scalars = {"line/interaction": changes.interaction, "line/interaction_error": changes.errors["interaction"]}
+    for block, change in changes.blocks.items():
+        scalars |= {f"line/change/{block}": change, f"line/change/{block}_error": changes.errors[block]}
+    return Found(scalars | curvature_of_blocks(context))
 
 
 # --- singular values --------------------------------------------------------------------------------------------------
 
 
-def spectra(moment: Moment) -> Found:
-    """Singular values of the matrices of weights, gradient and update; numbers are means over the layers of a kind, or
-    over the matrices of a bank."""
-    vectors = {"weight": moment.weights, "grad": moment.seen.gradient, "update": moment.change}
-    numbers: dict[str, float] = {}
+def spectra(context: Moment) -> Found:
+    """Measure the singular values of the weight, gradient and update matrices.
+
+    Scalars are averaged over the matrices with the same role across layers, or over the matrices in a bank.
+    """
+    vectors = {"weight": context.weights, "grad": context.snapshot.gradient, "update": context.change}
+    scalars: dict[str, float] = {}
     arrays: dict[str, np.ndarray] = {}
-    for what, vector in vectors.items():
-        for kind, names in by_kind(moment.layout).items():
-            values = {name: singular_values(found) for name in names for found in _matrices(moment, vector, name)}
-            arrays |= {f"spec/sv/{what}/{name}": found.cpu().numpy() for name, found in values.items()}
+    for vector_name, vector in vectors.items():
+        for kind, names in by_kind(context.layout).items():
+            values = {
+                name: singular_values(matrix) for name in names for matrix in _iter_matrices(context, vector, name)
+            }
+            arrays |= {f"spec/sv/{vector_name}/{name}": sigma.cpu().numpy() for name, sigma in values.items()}
             summaries = [
-                summarize(own).numbers() for found in values.values() for own in found.view(-1, found.shape[-1])
+                summarize(row).numbers() for sigma in values.values() for row in sigma.view(-1, sigma.shape[-1])
             ]
             for name in summaries[0] if summaries else ():
-                numbers[f"spec/sv/{what}/{name}/{kind}"] = math.fsum(s[name] for s in summaries) / len(summaries)
-    return Found(numbers, arrays)
+                scalars[f"spec/sv/{vector_name}/{name}/{kind}"] = math.fsum(s[name] for s in summaries) / len(summaries)
+    return Found(scalars, arrays)
 
 
-def _matrices(moment: Moment, vector: Tensor, name: str) -> Iterator[Tensor]:
-    """A tensor of a vector [D] if it is a matrix, or those matrices of a bank that the model reads, [K, m, n].
+def _iter_matrices(context: Moment, vector: Tensor, name: str) -> Iterator[Tensor]:
+    """Yield the named tensor of a flat vector [D] if it is a matrix, or the used matrices [K, m, n] if it is a bank.
 
-    Where there are banks, other tensors of two axes are tables.
+    In a model with banks (stacked matrices), the other 2D tensors are lookup tables and are skipped.
     """
-    banks, tensor = moment.model.banks, moment.layout.view(vector, name)
+    banks, tensor = context.model.banks, context.layout.view(vector, name)
     if name in banks:
         yield tensor.flatten(0, -3)[torch.tensor(banks[name], device=tensor.device) != 0]
     elif not banks and tensor.dim() == 2:

@@ -1,6 +1,6 @@
-"""What is kept of the gradients of an update's micro-batches: a few numbers for each tensor, never a gradient.
+"""Per-tensor summary statistics of an update's micro-batch gradients. The gradients themselves are not stored.
 
-Letters: n micro-batches.
+Notation: n = number of micro-batches.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ from torch import Tensor
 
 @dataclass(frozen=True, eq=False)
 class ProbeMicroBatches:
-    """Rows in the order of the micro-batches; those without a target that counts are left out.
+    """Gradient statistics with one row per micro-batch, in order. Micro-batches without valid targets are omitted.
 
     Attributes:
-        num_targets: w_i, [n].
-        losses: Mean loss of each, [n].
-        squared_norms: |g_i|² of the gradient of the mean loss, tensor by tensor, [n, tensors].
-        alignments: <g_i, earlier> with the gradient of the update before, likewise [n, tensors]; NaN without one.
+        num_targets: Number of targets w_i, [n].
+        losses: Mean loss, [n].
+        squared_norms: Per-tensor |g_i|², where g_i is the gradient of the mean loss, [n, tensors].
+        alignments: Per-tensor inner product of g_i with the previous update's gradient, [n, tensors]; NaN if that
+            gradient is unavailable.
     """
 
     num_targets: np.ndarray
@@ -35,7 +36,7 @@ class ProbeMicroBatches:
 
 
 class MicroBatchRows:
-    """Collects the rows of one update; a checkpoint part, since a state may be saved between two micro-batches."""
+    """Collector for one update's rows. It has a `state_dict` because a checkpoint may be saved mid-update."""
 
     def __init__(self) -> None:
         self._rows: dict[int, tuple[int, Tensor]] = {}
@@ -46,33 +47,35 @@ class MicroBatchRows:
         gradients: Sequence[Tensor],
         loss_sum: Tensor,
         num_targets: int,
-        earlier: Sequence[Tensor] | None,
+        previous_gradient: Sequence[Tensor] | None,
     ) -> None:
-        """Take a micro-batch in; nothing waits for the device.
+        """Record one micro-batch without synchronizing with the device.
 
         Args:
-            index: Its place in the update; a row that is there already is replaced.
-            gradients: Of its summed loss, one for each tensor.
-            loss_sum: That sum, [].
+            index: Position in the update. An existing row with this index is replaced.
+            gradients: Per-tensor gradients of the summed loss.
+            loss_sum: Summed loss, a scalar.
             num_targets: w_i.
-            earlier: The gradient of the update before, in the same shapes.
+            previous_gradient: Per-tensor gradient of the previous update.
         """
-        wide = [g.detach().double().flatten() for g in gradients]
-        squares = torch.stack([g @ g for g in wide])
+        flat_gradients = [g.detach().double().flatten() for g in gradients]
+        squares = torch.stack([g @ g for g in flat_gradients])
         dots = torch.full_like(squares, torch.nan)
-        if earlier is not None:
-            dots = torch.stack([g @ e.double().flatten() for g, e in zip(wide, earlier, strict=True)])
+        if previous_gradient is not None:
+            dots = torch.stack(
+                [g @ e.double().flatten() for g, e in zip(flat_gradients, previous_gradient, strict=True)]
+            )
         row = torch.cat((loss_sum.detach().double().reshape(1), squares, dots))
         self._rows[index] = (num_targets, row)
 
     def clear(self) -> None:
-        """Begin another update."""
+        """Discard the rows before the next update."""
         self._rows = {}
 
     def table(self) -> ProbeMicroBatches | None:
-        """The rows of the whole update; None where the engine shows none.
+        """Return the statistics of the whole update, or None if the engine reported no micro-batches.
 
-        No row at all where some are missing, since the noise was switched on in the middle of the update.
+        The table is empty if rows are missing because noise measurement was enabled mid-update.
         """
         rows = self._rows
         if not rows:
@@ -83,11 +86,11 @@ class MicroBatchRows:
         table = torch.stack([rows[index][1] for index in range(len(rows))]).cpu().numpy()[counts > 0]
         counts = counts[counts > 0]
         squares, dots = np.split(table[:, 1:], 2, axis=1)
-        each = counts[:, None].astype(np.float64)
-        return ProbeMicroBatches(counts, table[:, 0] / counts, squares / each**2, dots / each)
+        divisor = counts[:, None].astype(np.float64)
+        return ProbeMicroBatches(counts, table[:, 0] / counts, squares / divisor**2, dots / divisor)
 
     def state_dict(self) -> dict[str, Any]:
-        """Index and targets of each row, and the rows as one tensor; None where there is none."""
+        """Return each row's index and target count ("places"), and the stacked rows (None if there are none)."""
         rows = [row for _, row in self._rows.values()]
         return {
             "places": [(index, num_targets) for index, (num_targets, _) in self._rows.items()],
@@ -95,6 +98,6 @@ class MicroBatchRows:
         }
 
     def load_state_dict(self, state: dict[str, Any], device: torch.device) -> None:
-        """Take over what `state_dict` gave."""
+        """Restore the rows from `state_dict`."""
         rows = () if state["rows"] is None else state["rows"].to(device).unbind()
         self._rows = {index: (count, row) for (index, count), row in zip(state["places"], rows, strict=True)}

@@ -1,7 +1,8 @@
-"""What a stop leaves of a measurement that takes many Hessian products, so that a resumed run goes on inside of it.
+"""Progress of a measurement with many Hessian-vector products, so that an interrupted run resumes mid-measurement.
 
-A measurement is made of parts. The numbers of finished ones are kept, and of the open one its state: plain values and
-tensors in a dict, which the part itself keeps up to date and begins from.
+A measurement consists of several searches (iterative estimators). We store the results of the finished searches and the
+state of the active search. That state is a dict of plain values and tensors, which the search updates in place and
+resumes from.
 """
 
 from __future__ import annotations
@@ -10,36 +11,36 @@ from collections.abc import Callable
 from typing import Any
 
 SearchState = dict[str, Any]
-"""From which a part continues; empty before its first step."""
+"""Resumable state of a search; empty before its first step."""
 
 
 class PartialResult:
-    """The parts of one measurement, told apart by names that say all they depend on."""
+    """Cache of one measurement's searches. Each name must encode everything that the search's result depends on."""
 
     def __init__(self) -> None:
         self._done = dict[str, dict[str, float]]()
         self._name, self._state = "", SearchState()
 
     def numbers(self, name: str, search: Callable[[SearchState], dict[str, float]]) -> dict[str, float]:
-        """What a part has found; does what is left of it."""
+        """Return the cached result of a search, running or resuming the search if it is unfinished."""
         if name not in self._done:
             self._done[name] = search(self.state_of(name))
             self._state = {}
         return self._done[name]
 
     def state_of(self, name: str) -> SearchState:
-        """That of the part which is open from now on; what another one has left is dropped."""
+        """Make the named search active and return its state. Any other search's state is discarded."""
         if name != self._name:
             self._name, self._state = name, {}
         return self._state
 
     def state_dict(self) -> dict[str, Any]:
-        """Live tensors."""
+        """Return the finished results and the active search's state. Tensors are not copied."""
         return {"done": dict(self._done), "name": self._name, "standing": dict(self._state)}
 
     @classmethod
     def from_state(cls, state: dict[str, Any]) -> PartialResult:
-        """What `state_dict` gave."""
-        found = cls()
-        found._done, found._name, found._state = dict(state["done"]), state["name"], dict(state["standing"])
-        return found
+        """Rebuild a partial result from `state_dict`."""
+        result = cls()
+        result._done, result._name, result._state = dict(state["done"]), state["name"], dict(state["standing"])
+        return result

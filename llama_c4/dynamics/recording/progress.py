@@ -1,4 +1,4 @@
-"""What people are told while they wait for a measurement."""
+"""Progress messages for long measurements."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from collections.abc import Callable
 from llama_c4.config.formatting import duration
 
 FIRST_SECONDS, NEXT_SECONDS = 10.0, 60.0
-"""After which the first line comes, and each further one."""
+"""Delay before the first progress message, and the interval between later messages."""
 
 
 class MeasurementProgress:
-    """Counts the steps of a measurement, and says now and then how many are done. A short one passes in silence."""
+    """Step counter that logs progress periodically. Short measurements log nothing."""
 
-    def __init__(self, tell: Callable[[str], None], *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._tell, self._clock = tell, clock
+    def __init__(self, log: Callable[[str], None], *, clock: Callable[[], float] = time.monotonic) -> None:
+        self._tell, self._clock = log, clock
         self.begin("")
 
-    def begin(self, what: str, *, steps: int | None = None) -> None:
-        """A measurement begins, of so many steps where that is known."""
-        self._what, self._total, self._done = what, steps, 0
+    def begin(self, label: str, *, steps: int | None = None) -> None:
+        """Start a new measurement. `steps` is the total number of steps, if known."""
+        self._what, self._total, self._done = label, steps, 0
         self._begun = self._clock()
         self._next = self._begun + FIRST_SECONDS
 
     def step(self) -> None:
-        """Its next step begins."""
+        """Count the start of a step, and log progress if a message is due."""
         now = self._clock()
         if now >= self._next:
             self._next = now + NEXT_SECONDS

@@ -1,11 +1,11 @@
-"""Measures the dynamics of a run while it trains: sees the inside of every update, and measures after it when due.
+"""Recorder that captures each update during training and measures its dynamics afterwards, when due.
 
-During the step it keeps copies alone: the gradient, the weights before, the change. After the step, when the loop lets
-its probes measure, the weights from before the step are put back for as long as the statistics take. So training meets
-nothing but copies, a request to stop finds the measurement where it can be cut short, and a run that is resumed there
-has all it needs to measure again.
+During the optimizer step, the recorder only copies the gradient, the old weights and the weight update. After the step,
+when the loop runs its probes, it temporarily restores the old weights and computes the statistics. The step itself is
+therefore unaffected, a stop request can interrupt a measurement safely, and a run that resumes from that point has
+everything needed to finish the measurement.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -54,25 +54,26 @@ STATISTICS: dict[str, Statistic] = {
     "spectrum": spectrum,
     "singular_values": spectra,
 }
-"""Setting of `dynamics` → what it measures, in the order of a row."""
+"""Statistic for each `dynamics.*` setting, in the order of the keys in a row."""
 FILES = ("gradients", "updates", "token_losses")
-"""Settings of `dynamics` that write a file and no numbers."""
+"""The `dynamics.*` settings that write a file instead of scalars."""
 AVERAGE_DECAY = 0.9
-"""Of the moving averages: about ten measurements."""
+"""Decay of the exponential moving averages: a window of about ten measurements."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunContext:
-    """What the recorder has to know of the run.
+    """Dependencies that the run provides to the recorder.
 
     Attributes:
-        probe_set: Gives the set on which the loss, its curvature and, without micro-batches held apart, its noise are
-            measured.
-        optimizer: Makes the steps.
-        is_exact: Whether every update takes the gradient of the same loss, that over the whole fixed set.
-        token_losses: Measures every target of the fixed set, [M, T], at a model's weights; continues from the state.
-        stop_requested: Asked between two statistics.
-        not_training: Context whose time does not count as training.
+        probe_set: Returns the probe set for loss and curvature measurements. It is also used for gradient noise if the
+            engine does not expose micro-batch gradients.
+        optimizer: The training optimizer.
+        is_full_batch: True if every update differentiates the same loss, over the whole fixed set.
+        token_losses: Computes a model's per-target losses on the fixed set, [blocks, targets], resuming from the given
+            state.
+        stop_requested: Polled between statistics and before each Hessian-vector product of a search.
+        pause_training_timer: Returns a context manager whose duration is excluded from the training time.
     """
 
     probe_set: Callable[[], ProbeSet]
@@ -84,10 +85,10 @@ class RunContext:
 
 
 class DynamicsRecorder:
-    """Implements the loop's `Recorder`.
+    """Implementation of the training loop's `Recorder` protocol.
 
     Attributes:
-        rows: Written over all starts of the run, up to the restored position.
+        rows: Number of rows written over all attempts of the run, up to the current position.
     """
 
     def __init__(self, config: DynamicsConfig, model: LanguageModel, files: DynamicsFiles, run: RunContext) -> None:
@@ -98,8 +99,8 @@ class DynamicsRecorder:
         self._seen: Snapshot | None = None
         self._earlier: Snapshot | None = None
         self._rows = MicroBatchRows()
-        self._found: dict[str, Found] = {}  # of the update that is being measured; a stop may come between two
-        self._unfinished = PartialResult()  # of the statistic in which a stop came
+        self._found: dict[str, Found] = {}  # finished statistics of the current update, kept across a stop
+        self._unfinished = PartialResult()  # progress of the interrupted statistic
         self._noise = NoiseAverage(AVERAGE_DECAY)
         self._mean_loss: float | None = None
         self._seconds: dict[str, float] = {}
@@ -107,127 +108,136 @@ class DynamicsRecorder:
         self._show: Callable[[Record], None] = lambda row: None
         self._warn: Callable[[str], None] = warnings.warn
 
-    def begin(self, progress: Progress, tell: Callable[[str], None], show: Callable[[Record], None]) -> None:
-        """Cut what lies behind the restored position, and tell what is missing before it; from now on `tell` is told
-        what takes long, and `show` every row."""
-        if (rows := self._files.cut(progress.observed)) < self.rows:
-            tell(
-                f"warning: {self._files.scalars} lacks measurements made up to update {progress.observed} (rows there: "
-                f"{rows} of {self.rows}), which are not made again; if you have them elsewhere, put them back in "
-                "front once the run has ended"
-            )
-        self.rows = max(self.rows, rows)  # a state of an earlier version does not know how many there were
-        self._waiting, self._show, self._warn = MeasurementProgress(tell), show, tell
+    def begin(self, progress: Progress, log: Callable[[str], None], show: Callable[[Record], None]) -> None:
+        """Delete measurements after the restored position, and warn if earlier rows are missing.
 
-    # --- inside of an update ------------------------------------------------------------------------------------------
+        Args:
+            progress: Restored training position.
+            log: Receives warnings and progress messages.
+            show: Receives every new row.
+        """
+        if (rows := self._files.cut(progress.observed)) < self.rows:
+            log(
+                f"warning: {self._files.scalars} is missing measurements up to update {progress.observed} (found "
+                f"{rows} of {self.rows} rows). They will not be measured again. If you have a copy, prepend the "
+                "missing rows after the run has finished."
+            )
+        self.rows = max(self.rows, rows)  # older checkpoints do not store the row count
+        self._waiting, self._show, self._warn = MeasurementProgress(log), show, log
+
+    # --- during an update ---------------------------------------------------------------------------------------------
 
     def wants(self, update: Update) -> bool:
-        """An update that may be measured, or the one before it: cosines and secants take two."""
+        """Check whether to capture an update: it or the next update may be measured (cosines and secants need both)."""
         return bool(self._may_measure(update.number) or self._may_measure(update.number + 1))
 
     def _may_measure(self, number: int) -> list[str]:
-        """Settings whose cadence or events may ask for this update."""
+        """List the settings that are scheduled for this update or that an event could trigger."""
         events = self._config.on_event
         return [name for name in (*STATISTICS, *FILES) if name in events or is_due(getattr(self._config, name), number)]
 
     def micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
-        """Keep its norms and its alignment with the gradient before."""
+        """Record a micro-batch gradient's norms and its alignment with the previous update's gradient."""
         if "noise" not in self._may_measure(update.number):
             return
         with self._aside("noise"):
-            earlier, number = self._seen, update.number
-            is_known = earlier is not None and earlier.number == number - 1
-            before = self._layout.views(earlier.gradient) if earlier is not None and is_known else None
-            self._rows.add(index, gradients, loss_sum, num_targets, before)
+            previous, number = self._seen, update.number
+            has_previous = previous is not None and previous.number == number - 1
+            previous_gradient = self._layout.views(previous.gradient) if previous is not None and has_previous else None
+            self._rows.add(index, gradients, loss_sum, num_targets, previous_gradient)
 
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
-        """Keep gradient and weights."""
+        """Copy the gradient and the weights."""
         with self._aside("copies"):
-            is_next = self._seen is not None and self._seen.number == update.number - 1
-            self._earlier = self._seen if is_next else None
+            is_consecutive = self._seen is not None and self._seen.number == update.number - 1
+            self._earlier = self._seen if is_consecutive else None
             gradient, weights = self._layout.flatten(gradients), self._layout.flatten(self._parameters)
             self._seen = Snapshot(update.number, update.end_targets - update.targets, lr, loss, gradient, weights)
 
     def after_step(self, update: Update) -> None:
-        """Keep what the step did."""
-        seen = self._seen
-        assert seen is not None and seen.weights is not None
+        """Store the weight update."""
+        snapshot = self._seen
+        assert snapshot is not None and snapshot.weights is not None
         with self._aside("copies"):
-            seen.change = self._layout.flatten(self._parameters).sub_(seen.weights)
+            snapshot.change = self._layout.flatten(self._parameters).sub_(snapshot.weights)
         if not self.due(update):
-            self._let_go(seen)
+            self._let_go(snapshot)
 
-    # --- after it -----------------------------------------------------------------------------------------------------
+    # --- after an update ----------------------------------------------------------------------------------------------
 
     def due(self, update: Update) -> bool:
-        """Whether there may be something to measure; of an event one knows only then."""
+        """Check whether the update may need measuring. Events are only detected later, in `measure`."""
         return bool(self._may_measure(update.number))
 
     def measure(self, engine: object, progress: Progress) -> None:
-        """Measure the last update, write its files and then its row.
+        """Measure the last update, then write its files and finally its row.
 
         Raises:
-            Stopped: A stop was requested; the statistics that are missing are measured after a resume.
+            Stopped: A stop was requested. The remaining statistics are measured after the run resumes.
             TrainingError: A file cannot be written.
         """
-        seen = self._seen
-        if seen is None or seen.number != progress.update or seen.weights is None:
-            return  # the run goes on from a state that was saved without this recorder
+        snapshot = self._seen
+        if snapshot is None or snapshot.number != progress.update or snapshot.weights is None:
+            return  # resumed from a checkpoint that was saved without a recorder
         with self._timed("norms"):
-            events = self._events(seen) if self._config.on_event else []
-        cadences = {name: is_due(getattr(self._config, name), seen.number) for name in (*STATISTICS, *FILES)}
+            events = self._events(snapshot) if self._config.on_event else []
+        cadences = {name: is_due(getattr(self._config, name), snapshot.number) for name in (*STATISTICS, *FILES)}
         names = [name for name, due in cadences.items() if due or (events and name in self._config.on_event)]
         if names:
-            self._record(seen, names, events)
-        self._mean_loss = seen.loss if self._mean_loss is None else _averaged(self._mean_loss, seen.loss)
-        self._let_go(seen)
+            self._record(snapshot, names, events)
+        self._mean_loss = snapshot.loss if self._mean_loss is None else _update_ema(self._mean_loss, snapshot.loss)
+        self._let_go(snapshot)
 
-    def _let_go(self, seen: Snapshot) -> None:
-        """What the next update does not need."""
-        seen.weights, self._earlier = None, None
+    def _let_go(self, snapshot: Snapshot) -> None:
+        """Free everything that the next update does not need."""
+        snapshot.weights, self._earlier = None, None
         self._rows.clear()
         self._found, self._unfinished = {}, PartialResult()
 
-    def _events(self, seen: Snapshot) -> list[str]:
-        """What happened in an update that is worth a closer look."""
-        found = []
-        if self._mean_loss is not None and seen.loss > self._mean_loss + self._config.loss_spike:
-            found.append("loss_spike")
+    def _events(self, snapshot: Snapshot) -> list[str]:
+        """Detect the events that trigger the statistics in `dynamics.on_event`."""
+        events = []
+        if self._mean_loss is not None and snapshot.loss > self._mean_loss + self._config.loss_spike:
+            events.append("loss_spike")
         if self._earlier is not None:
-            if dot(seen.gradient, self._earlier.gradient) < 0:
-                found.append("gradient_turned")
-            if self._run.is_exact and secant_of(seen, self._earlier).stability_ratio > 1:
-                found.append("unstable")
-        return found
+            if dot(snapshot.gradient, self._earlier.gradient) < 0:
+                events.append("gradient_turned")
+            if self._run.is_exact and secant_of(snapshot, self._earlier).stability_ratio > 1:
+                events.append("unstable")
+        return events
 
-    def _record(self, seen: Snapshot, names: Collection[str], events: Collection[str]) -> None:
-        assert seen.weights is not None
+    def _record(self, snapshot: Snapshot, names: Collection[str], events: Collection[str]) -> None:
+        assert snapshot.weights is not None
         failed: list[str] = []
-        set_lr(self._run.optimizer, seen.lr)  # as it is, but after a resume
-        with preserve_state(self._model), weights_at(self._parameters, self._layout, seen.weights):
-            if left := [name for name in names if name in STATISTICS and name not in self._found]:
-                moment = self._moment(seen)
-                # To lend the forms takes a check, which would be most of what norms cost.
-                with measured_by(self._config.hessian, self._model) if _is_probing(left, moment) else nullcontext():
-                    for name in left:
+        set_lr(self._run.optimizer, snapshot.lr)  # a no-op except after resuming
+        with preserve_state(self._model), weights_at(self._parameters, self._layout, snapshot.weights):
+            if pending := [name for name in names if name in STATISTICS and name not in self._found]:
+                context = self._moment(snapshot)
+                # Switching backends runs a self-check, which would dominate the cost of cheap statistics like norms.
+                with (
+                    measured_by(self._config.hessian, self._model)
+                    if _needs_forward_pass(pending, context)
+                    else nullcontext()
+                ):
+                    for name in pending:
                         self._raise_if_stopped()
                         steps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
-                        self._waiting.begin(f"{name} of update {seen.number}", steps=steps)
-                        with self._timed(name), self._skip_on_error(name, seen.number, failed):
-                            self._found[name] = STATISTICS[name](moment)
+                        self._waiting.begin(f"{name} of update {snapshot.number}", steps=steps)
+                        with self._timed(name), self._skip_on_error(name, snapshot.number, failed):
+                            self._found[name] = STATISTICS[name](context)
             if "token_losses" in names:
-                with self._timed("token_losses"), self._skip_on_error("token_losses", seen.number, failed):
+                with self._timed("token_losses"), self._skip_on_error("token_losses", snapshot.number, failed):
                     losses = self._run.token_losses(self._model, self._unfinished.state_of("token_losses"))
-                    self._files.write_token_losses(seen.number, losses)
+                    self._files.write_token_losses(snapshot.number, losses)
         with self._timed("files"):
-            numbers, arrays = dict[str, float](), dict[str, np.ndarray]()
+            scalars, arrays = dict[str, float](), dict[str, np.ndarray]()
             for name in filter(self._found.__contains__, STATISTICS):
-                numbers |= self._found[name].numbers
+                scalars |= self._found[name].numbers
                 arrays |= self._found[name].arrays
-            self._write(seen, names, arrays)
-            row = self._head(seen, events) | numbers
+            self._write(snapshot, names, arrays)
+            row = self._head(snapshot, events) | scalars
             if failed:
                 row["failed"] = " ".join(failed)
             self._files.add_row(row)
@@ -253,9 +263,9 @@ class DynamicsRecorder:
         self._raise_if_stopped()
         self._waiting.step()
 
-    def _moment(self, seen: Snapshot) -> Moment:
+    def _moment(self, snapshot: Snapshot) -> Moment:
         return Moment(
-            seen=seen,
+            snapshot=snapshot,
             earlier=self._earlier,
             micro_batches=self._rows.table(),
             is_exact=self._run.is_exact,
@@ -266,31 +276,35 @@ class DynamicsRecorder:
             context_length=self._model.config.context_length,
             before_product=self._before_product,
             hessian=HESSIANS[self._config.hessian],
-            unfinished=self._unfinished,
+            partial_result=self._unfinished,
         )
 
-    def _write(self, seen: Snapshot, names: Collection[str], arrays: dict[str, np.ndarray]) -> None:
+    def _write(self, snapshot: Snapshot, names: Collection[str], arrays: dict[str, np.ndarray]) -> None:
         if arrays:
             tensors = np.array(list(self._layout.places))
-            self._files.write_arrays(seen.number, {"tensors": tensors, **arrays})
+            self._files.write_arrays(snapshot.number, {"tensors": tensors, **arrays})
         dtype = getattr(torch, self._config.stored_dtype)
         for name, folder, vector in (
-            ("gradients", GRADIENTS_FOLDER, seen.gradient),
-            ("updates", UPDATES_FOLDER, seen.change),
+            ("gradients", GRADIENTS_FOLDER, snapshot.gradient),
+            ("updates", UPDATES_FOLDER, snapshot.change),
         ):
             if name in names and vector is not None:
-                whole = self._layout.named_views(vector.to(dtype))
-                kept = {own: tensor for own, tensor in whole if own not in self._config.files_without}
-                self._files.write_tensors(folder, seen.number, kept)
+                named_tensors = self._layout.named_views(vector.to(dtype))
+                selected = {
+                    tensor_name: tensor
+                    for tensor_name, tensor in named_tensors
+                    if tensor_name not in self._config.files_without
+                }
+                self._files.write_tensors(folder, snapshot.number, selected)
 
-    def _head(self, seen: Snapshot, events: Collection[str]) -> dict[str, Any]:
+    def _head(self, snapshot: Snapshot, events: Collection[str]) -> dict[str, Any]:
         probe_set = self._run.probe_set()
         return {
             "kind": "dynamics",
-            "update": seen.number,
-            "targets": seen.targets,
-            "lr": seen.lr,
-            "loss": seen.loss,
+            "update": snapshot.number,
+            "targets": snapshot.targets,
+            "lr": snapshot.lr,
+            "loss": snapshot.loss,
             "events": " ".join(events),
             "probe_set": f"{probe_set.name}:{probe_set.digest[:16]}",
             "probe_targets": probe_set.num_targets,
@@ -310,7 +324,7 @@ class DynamicsRecorder:
 
     @contextmanager
     def _aside(self, name: str) -> Iterator[None]:
-        """Inside of a step: not training, and timed until the device has done it."""
+        """Time work inside a step, including device synchronization, and exclude it from the training time."""
         with self._run.not_training():
             start = time.perf_counter()
             yield
@@ -320,18 +334,18 @@ class DynamicsRecorder:
         self._seconds[name] = self._seconds.get(name, 0.0) + time.perf_counter() - start
 
     def seconds(self) -> dict[str, float]:
-        """Statistic → seconds that it took, over all starts of the run up to their last states."""
+        """Return the seconds spent on each statistic, summed over all attempts up to their last checkpoints."""
         return dict(self._seconds)
 
     def state_dict(self) -> dict[str, Any]:
-        """What the next measurements depend on; the rows that were written are on the disk then."""
+        """Flush the rows to disk and return the state that later measurements depend on."""
         self._files.sync()
         return {
             "rows_written": self.rows,
             "seen": None if self._seen is None else self._seen.state_dict(),
             "earlier": None if self._earlier is None else self._earlier.state_dict(),
             "rows": self._rows.state_dict(),
-            "found": {name: found.state_dict() for name, found in self._found.items()},
+            "found": {name: result.state_dict() for name, result in self._found.items()},
             "unfinished": self._unfinished.state_dict(),
             "noise": self._noise.state_dict(),
             "mean_loss": self._mean_loss,
@@ -339,25 +353,25 @@ class DynamicsRecorder:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from a saved state."""
-        seen, earlier = (
+        """Restore the recorder from a checkpoint."""
+        snapshot, previous = (
             None if state[key] is None else Snapshot.from_state(state[key], self._device) for key in ("seen", "earlier")
         )
-        self._seen, self._earlier = seen, earlier
+        self._seen, self._earlier = snapshot, previous
         self._rows.load_state_dict(state["rows"], self._device)
-        self._found = {name: Found.from_state(found) for name, found in state["found"].items()}
-        # States of earlier versions have neither.
+        self._found = {name: Found.from_state(result) for name, result in state["found"].items()}
+        # Older checkpoints lack "rows_written" and "unfinished".
         self.rows = state.get("rows_written", 0)
         self._unfinished = PartialResult.from_state(state["unfinished"]) if "unfinished" in state else PartialResult()
         self._noise.load_state_dict(state["noise"])
         self._mean_loss, self._seconds = state["mean_loss"], dict(state["seconds"])
 
 
-def _is_probing(names: Collection[str], moment: Moment) -> bool:
-    """Whether a statistic needs the loss of the model, and not only what was seen of the update."""
-    seen = {"norms", "singular_values"} | ({"noise"} if moment.micro_batches is not None else set())
-    return not seen.issuperset(names)
+def _needs_forward_pass(names: Collection[str], context: Moment) -> bool:
+    """Check whether any statistic needs to evaluate the model, rather than only the captured update."""
+    snapshot_only = {"norms", "singular_values"} | ({"noise"} if context.micro_batches is not None else set())
+    return not snapshot_only.issuperset(names)
 
 
-def _averaged(mean: float, value: float) -> float:
+def _update_ema(mean: float, value: float) -> float:
     return AVERAGE_DECAY * mean + (1 - AVERAGE_DECAY) * value

@@ -1,7 +1,7 @@
-"""The statistics of an update that need Hessian products on the probe set.
+"""Per-update statistics that need Hessian-vector products (HVPs) on the probe set.
 
-Curvature is linear in the probe set, so both halves give the whole for no extra product, and their difference its
-error. A largest eigenvalue is no mean: it is measured again on each half.
+Directional curvature is linear in the probe set, so its two halves give both the full value and a split-half error
+without extra HVPs. An extreme eigenvalue is not a mean, so it is computed on the full set and again on each half.
 """
 
 from __future__ import annotations
@@ -26,194 +26,219 @@ from llama_c4.dynamics.recording.partial_result import SearchState
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.stability_threshold import preconditioner, stability_scale
 
-Numbers = dict[str, float]
+Scalars = dict[str, float]
 MAX_PRODUCTS = 40
-"""Of one search for eigenvalues; each keeps a vector of the model's size."""
+"""Maximum HVPs per eigenvalue search. Each one stores a model-sized Lanczos vector."""
 TOLERANCE = 1e-2
-"""Of the residual of an eigenvalue, relative to the largest; its error is about the square."""
-PRODUCTS = "sharpness/hessian_products"
+"""Residual tolerance relative to the largest eigenvalue. An eigenvalue's relative error is about its square."""
+PRODUCTS_KEY = "sharpness/hessian_products"
 DENSITY_SAMPLES, DENSITY_STEPS = 4, 15
-"""Random starts of the spectral density, and the products of each."""
+"""Number of random vectors for the spectral density, and Lanczos steps per vector."""
 GRID_POINTS = 400
-"""Of the density."""
-WIDTH = 0.3
-"""Standard deviation of a node in the density, as a part of the mean distance between the nodes of a start."""
+"""Number of points at which the spectral density is evaluated."""
+KERNEL_WIDTH = 0.3
+"""Standard deviation of the density's Gaussian kernel, as a fraction of the mean spacing of one sample's nodes."""
 
 
-def curvature(moment: Moment) -> Found:
-    """Along update and gradient, and what that says of the step."""
-    step, gradient, lr = moment.change, moment.seen.gradient, moment.seen.lr
-    lengths = {"update": norm(step) ** 2, "grad": norm(gradient) ** 2}
+def curvature(context: Moment) -> Found:
+    """Measure the curvature along the update and the gradient, the stability ratio and the predicted loss change."""
+    step, gradient, lr = context.change, context.snapshot.gradient, context.snapshot.lr
+    squared_norms = {"update": norm(step) ** 2, "grad": norm(gradient) ** 2}
 
-    def forms(objective: Objective) -> Numbers:
-        along_step, along_gradient = moment.hessian(objective).quadratic_forms([step, gradient])
-        return {"slope": dot(objective.gradient(), step), "update": along_step, "grad": along_gradient}
+    def compute_forms(objective: Objective) -> Scalars:
+        step_form, gradient_form = context.hessian(objective).quadratic_forms([step, gradient])
+        return {"slope": dot(objective.gradient(), step), "update": step_form, "grad": gradient_form}
 
-    def numbers(found: Mapping[str, float]) -> Numbers:
-        slope, along = found["slope"], found["update"]
-        normalised = {f"curv/{name}": found[name] / lengths[name] if lengths[name] else math.nan for name in lengths}
-        return normalised | {
+    def derive_scalars(values: Mapping[str, float]) -> Scalars:
+        slope, update_form = values["slope"], values["update"]
+        normalized = {
+            f"curv/{name}": values[name] / squared_norms[name] if squared_norms[name] else math.nan
+            for name in squared_norms
+        }
+        return normalized | {
             "curv/slope": slope,
-            "curv/update_quadratic": along,
-            "curv/stability_ratio": along / (-2 * slope) if slope < 0 else math.nan,
-            "curv/predicted_change": slope + along / 2,
-            "curv/grad_times_lr": lr * normalised["curv/grad"],
+            "curv/update_quadratic": update_form,
+            "curv/stability_ratio": update_form / (-2 * slope) if slope < 0 else math.nan,
+            "curv/predicted_change": slope + update_form / 2,
+            "curv/grad_times_lr": lr * normalized["curv/grad"],
         }
 
-    return Found(_of_halves(moment, forms, numbers) | {"curv/hessian_products": 2.0})
+    return Found(_measure_on_halves(context, compute_forms, derive_scalars) | {"curv/hessian_products": 2.0})
 
 
-def curvature_of_blocks(moment: Moment) -> Numbers:
-    """u_B'H u_B of the update's part in every layer, and the share of u'Hu that lies between layers."""
-    layout = moment.layout
-    parts = {block: layout.masked(moment.change, names) for block, names in by_layer(layout).items()}
+def curvature_of_blocks(context: Moment) -> Scalars:
+    """Measure u_B'H u_B for each layer's update u_B, and the fraction of u'Hu that comes from cross-layer terms."""
+    layout = context.layout
+    parts = {block: layout.masked(context.change, names) for block, names in by_layer(layout).items()}
 
-    def forms(objective: Objective) -> Numbers:
-        found = moment.hessian(objective).quadratic_forms([moment.change, *parts.values()])
-        return dict(zip(("", *parts), found, strict=True))
+    def compute_forms(objective: Objective) -> Scalars:
+        values = context.hessian(objective).quadratic_forms([context.change, *parts.values()])
+        return dict(zip(("", *parts), values, strict=True))
 
-    def numbers(found: Mapping[str, float]) -> Numbers:
-        within = {key_of("curv/within", block): found[block] for block in parts}
-        total = found[""]
+    def derive_scalars(values: Mapping[str, float]) -> Scalars:
+        within = {key_of("curv/within", block): values[block] for block in parts}
+        total = values[""]
         return within | {"curv/cross_share": 1 - math.fsum(within.values()) / total if total else math.nan}
 
-    return _of_halves(moment, forms, numbers) | {"curv/within_hessian_products": 1.0 + len(parts)}
+    return _measure_on_halves(context, compute_forms, derive_scalars) | {
+        "curv/within_hessian_products": 1.0 + len(parts)
+    }
 
 
-def _of_halves(
-    moment: Moment, forms: Callable[[Objective], Numbers], numbers: Callable[[Mapping[str, float]], Numbers]
-) -> Numbers:
-    """Numbers made of forms that are means over the probe set, with their errors where it has two halves."""
-    probe_set = moment.objective.probe_set
+def _measure_on_halves(
+    context: Moment,
+    compute_forms: Callable[[Objective], Scalars],
+    derive_scalars: Callable[[Mapping[str, float]], Scalars],
+) -> Scalars:
+    """Compute scalars from quantities that are means over the probe set, with split-half errors if it can be split."""
+    probe_set = context.objective.probe_set
     if len(probe_set.batches) < 2:
-        return numbers(forms(moment.objective))
+        return derive_scalars(compute_forms(context.objective))
     halves = probe_set.halves()
-    found = [forms(Objective(moment.model, half)) for half in halves]
+    half_forms = [compute_forms(Objective(context.model, half)) for half in halves]
     weights = [half.num_targets / probe_set.num_targets for half in halves]
-    whole = numbers({key: sum(w * f[key] for w, f in zip(weights, found, strict=True)) for key in found[0]})
-    return _with_errors(whole, *map(numbers, found))
+    whole = derive_scalars(
+        {key: sum(w * f[key] for w, f in zip(weights, half_forms, strict=True)) for key in half_forms[0]}
+    )
+    return _add_split_half_errors(whole, *map(derive_scalars, half_forms))
 
 
-def _with_errors(whole: Numbers, even: Numbers, odd: Numbers) -> Numbers:
+def _add_split_half_errors(whole: Scalars, even: Scalars, odd: Scalars) -> Scalars:
     return whole | {f"{key}_error": abs(even[key] - odd[key]) / 2 for key in whole}
 
 
-def sharpness(moment: Moment) -> Found:
-    """Both ends of the spectrum, and how near the optimizer is to its edge of stability."""
-    numbers, told = _sharpness(moment, moment.objective)
-    if len(moment.objective.probe_set.batches) > 1:
-        halves = (_sharpness(moment, Objective(moment.model, half)) for half in moment.objective.probe_set.halves())
-        found = list(halves)
-        numbers = _with_errors(numbers, *(own for own, _ in found))
-        told[PRODUCTS] += sum(own[PRODUCTS] for _, own in found)
-    return Found(numbers | told)
+def sharpness(context: Moment) -> Found:
+    """Measure the extreme Hessian eigenvalues and the optimizer's distance from the edge of stability."""
+    scalars, diagnostics = _run_searches(context, context.objective)
+    if len(context.objective.probe_set.batches) > 1:
+        halves = (
+            _run_searches(context, Objective(context.model, half)) for half in context.objective.probe_set.halves()
+        )
+        half_results = list(halves)
+        scalars = _add_split_half_errors(scalars, *(half_scalars for half_scalars, _ in half_results))
+        diagnostics[PRODUCTS_KEY] += sum(half_diagnostics[PRODUCTS_KEY] for _, half_diagnostics in half_results)
+    return Found(scalars | diagnostics)
 
 
-def _sharpness(moment: Moment, objective: Objective) -> tuple[Numbers, Numbers]:
-    """The numbers that depend on the sample of tokens, and what tells how well they were found."""
-    hessian = Watched(moment.hessian(objective), moment.before_product)
-    numbers, told = Numbers(), {PRODUCTS: 0.0}
+def _run_searches(context: Moment, objective: Objective) -> tuple[Scalars, Scalars]:
+    """Run all sharpness searches, and return their estimates and their convergence diagnostics separately."""
+    hessian = Watched(context.hessian(objective), context.before_product)
+    scalars, diagnostics = Scalars(), {PRODUCTS_KEY: 0.0}
     for search in (_extremes, _relative, _preconditioned, _norm):
-        name = f"{search.__name__} {objective.probe_set.digest} {objective.dtype} {moment.hessian.__name__}"
-        found = dict(moment.unfinished.numbers(name, partial(search, moment, objective, hessian)))
-        told[PRODUCTS] += found.pop(PRODUCTS, 0.0)
-        told |= {key: found.pop(key) for key in tuple(found) if key.endswith(("residual", "asymmetry"))}
-        numbers |= found
-    return numbers, told
+        # The function and class names are checkpoint keys: do not rename them.
+        name = f"{search.__name__} {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
+        result = dict(context.partial_result.numbers(name, partial(search, context, objective, hessian)))
+        diagnostics[PRODUCTS_KEY] += result.pop(PRODUCTS_KEY, 0.0)
+        diagnostics |= {key: result.pop(key) for key in tuple(result) if key.endswith(("residual", "asymmetry"))}
+        scalars |= result
+    return scalars, diagnostics
 
 
-def _extremes(moment: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Numbers:
-    found, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
-    top, bottom = found.top[0], found.bottom[0]
+def _extremes(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+    extremes, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
+    top, bottom = extremes.top[0], extremes.bottom[0]
     return {
         "extremes/top_1": top.value,
         "extremes/top_1_residual": top.residual,
         "extremes/bottom_1": bottom.value,
         "extremes/bottom_1_residual": bottom.residual,
-        "extremes/asymmetry": found.asymmetry,
-        "sharpness/raw": top.value * moment.seen.lr / 2,
-        PRODUCTS: float(found.products),
+        "extremes/asymmetry": extremes.asymmetry,
+        "sharpness/raw": top.value * context.snapshot.lr / 2,
+        PRODUCTS_KEY: float(extremes.products),
     }
 
 
-def _relative(moment: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Numbers:
-    """Nothing where no edge is known."""
+def _relative(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+    """Measure the sharpness relative to the stability threshold. Returns {} if the threshold is unknown."""
     try:
-        scale = stability_scale(moment.optimizer, objective.parameters)
+        scale = stability_scale(context.optimizer, objective.parameters)
     except ValueError:
         return {}
-    found, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
-    shared = preconditioner(moment.optimizer, objective.parameters)
+    extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
+    shared_factor = preconditioner(context.optimizer, objective.parameters)
     return {
-        "sharpness/relative": found.top[0].value,
-        **({"sharpness/preconditioned": found.top[0].value / shared} if isinstance(shared, float) else {}),
-        "sharpness/relative_residual": found.top[0].residual,
-        "sharpness/relative_asymmetry": found.asymmetry,
-        PRODUCTS: float(found.products),
+        "sharpness/relative": extremes.top[0].value,
+        **(
+            {"sharpness/preconditioned": extremes.top[0].value / shared_factor}
+            if isinstance(shared_factor, float)
+            else {}
+        ),
+        "sharpness/relative_residual": extremes.top[0].residual,
+        "sharpness/relative_asymmetry": extremes.asymmetry,
+        PRODUCTS_KEY: float(extremes.products),
     }
 
 
-def _preconditioned(moment: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Numbers:
-    """Where the parameters differ in learning rate or momentum; else it follows from the relative sharpness."""
-    scale = preconditioner(moment.optimizer, objective.parameters)
+def _preconditioned(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+    """Measure the preconditioned sharpness if the parameters differ in learning rate or momentum.
+
+    Otherwise `_relative` derives it from the relative sharpness, and this returns {}.
+    """
+    scale = preconditioner(context.optimizer, objective.parameters)
     if not isinstance(scale, Tensor):
         return {}
-    found, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
+    extremes, _ = relative_sharpness(hessian, scale, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, state=state)
     return {
-        "sharpness/preconditioned": found.top[0].value,
-        "sharpness/preconditioned_residual": found.top[0].residual,
-        PRODUCTS: float(found.products),
+        "sharpness/preconditioned": extremes.top[0].value,
+        "sharpness/preconditioned_residual": extremes.top[0].residual,
+        PRODUCTS_KEY: float(extremes.products),
     }
 
 
-def _norm(moment: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Numbers:
-    """Nothing for an optimizer without a ball. The gradient is that of the probe set, whose Hessian it is."""
-    ball = ball_of(moment.optimizer, moment.layout, objective.parameters)
+def _norm(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+    """Measure the generalized sharpness under the optimizer's norm. Returns {} if the optimizer has no norm ball.
+
+    Uses the gradient on the probe set, to match the Hessian.
+    """
+    ball = ball_of(context.optimizer, context.layout, objective.parameters)
     if ball is None:
         return {}
     gradient = objective.gradient()
-    found = norm_sharpness(hessian, ball, starts=[gradient], random_starts=1, tolerance=TOLERANCE, state=state)
-    number = moment.seen.lr * found.value / (2 * dual_norm(ball, gradient))
-    return {"sharpness/norm": number, PRODUCTS: float(found.products)}
+    result = norm_sharpness(hessian, ball, starts=[gradient], random_starts=1, tolerance=TOLERANCE, state=state)
+    relative = context.snapshot.lr * result.value / (2 * dual_norm(ball, gradient))
+    return {"sharpness/norm": relative, PRODUCTS_KEY: float(result.products)}
 
 
-def spectrum(moment: Moment) -> Found:
-    """Trace and density of the whole spectrum, by random starts."""
-    objective = moment.objective
-    hessian = Watched(moment.hessian(objective), moment.before_product)
-    state = moment.unfinished.state_of(
-        f"spectrum {objective.probe_set.digest} {objective.dtype} {moment.hessian.__name__}"
+def spectrum(context: Moment) -> Found:
+    """Estimate the Hessian's trace and spectral density by stochastic Lanczos quadrature."""
+    objective = context.objective
+    hessian = Watched(context.hessian(objective), context.before_product)
+    state = context.partial_result.state_of(
+        f"spectrum {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
     )
     return described(spectral_density(hessian, samples=DENSITY_SAMPLES, steps=DENSITY_STEPS, state=state))
 
 
 def described(density: SpectralDensity) -> Found:
-    """A density as numbers with the standard errors of the random starts, and as a curve over a grid."""
+    """Convert a spectral density to scalars with standard errors, and to a smoothed curve on a grid."""
     mean, negative = density.mean(lambda nodes: nodes), density.mean(lambda nodes: (nodes < 0).double())
-    nodes = torch.cat([own for own, _ in density.samples])
+    nodes = torch.cat([sample_nodes for sample_nodes, _ in density.samples])
     span = float(nodes.max() - nodes.min()) or 1.0
-    width = WIDTH * span / max(len(own) for own, _ in density.samples)
-    ends = float(nodes.min()) - 3 * width, float(nodes.max()) + 3 * width
-    grid = torch.linspace(*ends, GRID_POINTS, dtype=torch.float64)
+    width = KERNEL_WIDTH * span / max(len(sample_nodes) for sample_nodes, _ in density.samples)
+    bounds = float(nodes.min()) - 3 * width, float(nodes.max()) + 3 * width
+    grid = torch.linspace(*bounds, GRID_POINTS, dtype=torch.float64)
     curve, error = density.smoothed(grid, width=width)
     arrays = {"grid": grid, "density": curve} | ({"density_error": error} if len(density.samples) > 1 else {})
-    numbers = {
+    scalars = {
         "spectrum/trace": mean.value * density.size,
         "spectrum/trace_error": mean.error * density.size,
         "spectrum/negative_share": negative.value,
         "spectrum/negative_share_error": negative.error,
-        "spectrum/hessian_products": float(sum(len(own) for own, _ in density.samples)),
+        "spectrum/hessian_products": float(sum(len(sample_nodes) for sample_nodes, _ in density.samples)),
     }
-    return Found(numbers, {f"spectrum/{name}": np.asarray(values) for name, values in arrays.items()})
+    return Found(scalars, {f"spectrum/{name}": np.asarray(values) for name, values in arrays.items()})
 
 
 def ball_of(optimizer: torch.optim.Optimizer, layout: FlatLayout, parameters: Sequence[nn.Parameter]) -> Ball | None:
-    """The unit ball whose furthest points the updates are, without momentum and for lr = 1; None for other rules."""
+    """Build the unit ball whose extreme points are the optimizer's updates at lr = 1 without momentum.
+
+    Returns None for optimizers other than sign descent and Muon.
+    """
     semantics = {group["semantics"].split("/")[0] for group in optimizer.param_groups if "semantics" in group}
     if semantics == {"sign"}:
         return Cube()
     if isinstance(optimizer, MatrixOptimizer) and semantics == {"muon"}:
-        lengths = optimizer.update_lengths()
+        radii = optimizer.update_lengths()
         names = zip(layout.places, parameters, strict=True)
-        return SpectralBalls(layout, {name: lengths[p] for name, p in names if p in lengths})
+        return SpectralBalls(layout, {name: radii[p] for name, p in names if p in radii})
     return None

@@ -1,11 +1,13 @@
-"""Units of the numbers in dynamics/scalars.jsonl. Weights are plain numbers, so gradients and curvature have the unit
-of the loss."""
+"""Units of the values in dynamics/scalars.jsonl.
+
+Weights are dimensionless, so gradients and curvature have the unit of the loss.
+"""
 
 from __future__ import annotations
 
 NATS = "nats/target"
 PLAIN = "1"
-"""Ratios, cosines, shares, flags, counts, and what is measured in weights."""
+"""Unit of ratios, cosines, fractions, flags, counts and distances in weight space."""
 
 UNITS = {
     "update": PLAIN,
@@ -39,4 +41,4 @@ UNITS = {
     "spec/sv/grad/": NATS,
     **dict.fromkeys((f"spec/sv/grad/{rank}" for rank in ("stable_rank", "effective_rank", "participation")), PLAIN),
 }
-"""Beginning of a key → unit; the longest that fits holds."""
+"""Key prefix → unit. The longest matching prefix applies."""

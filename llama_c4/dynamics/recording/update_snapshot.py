@@ -1,6 +1,6 @@
-"""What is kept of an update: its gradient, what it did to the weights, and the weights before it.
+"""Snapshot of one update: its gradient, the weights before it and the weight change.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from llama_c4.dynamics.flat_params import FlatLayout
 
 @dataclass(eq=False)
 class Snapshot:
-    """One update, as it was seen.
+    """Values captured from one update. The field names are checkpoint keys.
 
     Attributes:
-        number: One-based.
-        targets: Consumed before it.
-        lr: Its learning rate.
-        loss: Mean over the whole update, at the weights before it.
-        gradient: Of that loss, before clipping, [D].
-        weights: Before the step, [D]; None once the update was measured.
-        change: u, weights after - weights before, [D]; None until the step is made.
+        number: One-based update number.
+        targets: Number of targets consumed before the update.
+        lr: Learning rate.
+        loss: Mean loss over the update's batch, before the step.
+        gradient: Gradient of `loss` before clipping, [D].
+        weights: Weights before the step, [D]; None once the update has been measured.
+        change: u = weights after - weights before, [D]; None until the step is taken.
     """
 
     number: int
@@ -40,28 +40,28 @@ class Snapshot:
     change: Tensor | None = None
 
     def state_dict(self) -> dict[str, Any]:
-        """Live tensors and numbers."""
+        """Return the fields as a dict. Tensors are not copied."""
         return {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
 
     @classmethod
     def from_state(cls, state: dict[str, Any], device: torch.device) -> Snapshot:
-        """What `state_dict` gave, on a device."""
+        """Rebuild a snapshot from `state_dict`, moving its tensors to `device`."""
         values: dict[str, Any] = {key: v.to(device) if isinstance(v, Tensor) else v for key, v in state.items()}
         return cls(**values)
 
 
 @contextmanager
 def weights_at(parameters: Sequence[nn.Parameter], layout: FlatLayout, weights: Tensor) -> Iterator[None]:
-    """Let parameters have other values [D] inside; they get their own back bit for bit, after an error too."""
-    own = [p.detach().clone() for p in parameters]
+    """Temporarily load flat weights [D] into the parameters. They are restored bit-exactly, even after an error."""
+    originals = [p.detach().clone() for p in parameters]
     try:
-        _set(parameters, layout.views(weights))
+        _copy_weights(parameters, layout.views(weights))
         yield
     finally:
-        _set(parameters, own)
+        _copy_weights(parameters, originals)
 
 
 @torch.no_grad()
-def _set(parameters: Sequence[nn.Parameter], values: Sequence[Tensor]) -> None:
+def _copy_weights(parameters: Sequence[nn.Parameter], values: Sequence[Tensor]) -> None:
     for p, value in zip(parameters, values, strict=True):
         p.copy_(value)

@@ -1,4 +1,4 @@
-"""Line probes of polynomials whose losses per sequence are known, and of a tiny model."""
+"""Line probes on polynomials with known per-sequence losses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from llama_c4.dynamics.objective import Objective, ProbeSet
 
 
 class Polynomials(nn.Module):
-    """The loss of a target with label k is (k + 1) p(x) + x·y/2, the same polynomial p for all."""
+    """The loss of a target with label k is (k + 1) p(x) + x·y/2, for a shared polynomial p."""
 
     def __init__(self, *coefficients: float) -> None:
         super().__init__()
@@ -33,7 +33,7 @@ class Polynomials(nn.Module):
 
 
 def objective(model: nn.Module) -> Objective:
-    """Labels 0 to 3 in ragged batches; two targets do not count."""
+    """Build ragged batches with labels 0 to 3 and two ignored targets."""
     first, second = torch.tensor([[0, 1], [2, IGNORED], [3, 3]]), torch.tensor([[1, IGNORED]])
     batches = (Batch(torch.zeros_like(first), first, 5), Batch(torch.zeros_like(second), second, 1))
     return Objective(model, ProbeSet("labels", batches))
@@ -48,14 +48,14 @@ def measure(*coefficients: float, direction: tuple[float, float] = (1.0, 0.0)) -
     return probe_line(objective(model), torch.tensor(direction, dtype=torch.float64), model.token_losses), model
 
 
-def test_changes_are_means_over_the_targets_that_count() -> None:
+def test_changes_are_means_over_valid_targets() -> None:
     line, _ = measure(-1.0, 1.2, -0.15)
     expected = [FACTOR * (-a + 1.2 * a**2 - 0.15 * a**3) for a in POINTS]
     np.testing.assert_allclose(line.changes, expected, rtol=1e-12)
 
 
 @pytest.mark.parametrize("degree", [3, 4])
-def test_a_cubic_is_fitted_exactly_and_a_parabola_through_it_is_not(degree: int) -> None:
+def test_cubic_is_fitted_exactly_but_not_by_a_parabola(degree: int) -> None:
     line, _ = measure(-1.0, 1.2, -0.15)
     fit, minimum = line.fit(degree), (1.2 - math.sqrt(1.2**2 - 0.45)) / 0.45
     assert (fit.slope, fit.curvature) == (pytest.approx(-FACTOR), pytest.approx(2.4 * FACTOR))
@@ -69,13 +69,13 @@ def test_a_minimum_beyond_the_grid_is_not_extrapolated() -> None:
     assert fit.is_beyond_grid and fit.a_star == POINTS[-1]
 
 
-def test_an_ascent_is_told() -> None:
+def test_ascent_is_detected() -> None:
     fit = measure(0.5, 1.0)[0].fit(3)
     assert fit.is_ascent and math.isnan(fit.stability_ratio) and fit.a_star == 0
 
 
 def test_errors_are_paired() -> None:
-    """The spread of the sequences' own changes about the common one counts, not that of their losses."""
+    """The error depends on the variation of the per-sequence loss changes, not of the losses."""
     line, _ = measure(-1.0, 1.0)
     half = line.differences[1]  # at a = 1/2, where every target has -(label + 1) / 4
     np.testing.assert_allclose(half, [-3 / 4, -3 / 4, -8 / 4, -2 / 4], rtol=1e-12)
@@ -83,22 +83,22 @@ def test_errors_are_paired() -> None:
     assert line.errors[1] == pytest.approx(math.sqrt((spread**2).sum() * 4 / 3) / 6, rel=1e-12)
 
 
-def test_halves_are_sequences_of_even_and_odd_position() -> None:
-    found = measure(-1.0, 1.0)[0].split_half(lambda line: line.fit(3).slope)
-    assert found.even == pytest.approx(-(1 + 2 + 4 + 4) / 4) and found.odd == pytest.approx(-(3 + 2) / 2)
+def test_halves_are_even_and_odd_sequences() -> None:
+    result = measure(-1.0, 1.0)[0].split_half(lambda line: line.fit(3).slope)
+    assert result.even == pytest.approx(-(1 + 2 + 4 + 4) / 4) and result.odd == pytest.approx(-(3 + 2) / 2)
 
 
-def test_weights_are_back_bit_for_bit() -> None:
+def test_weights_are_restored_bit_exactly() -> None:
     _, model = measure(-1.0, 1.0, direction=(0.1, 0.7))
     assert model.x.item() == 0 and model.y.item() == 0 and model.x.grad is None
 
 
-def test_blocks_that_feel_one_another_interact() -> None:
-    """x·y/2 changes only when both move: the single changes miss it."""
+def test_coupled_blocks_have_an_interaction() -> None:
+    """x·y/2 changes only when both blocks move, so the per-block changes miss it."""
     model = Polynomials(-1.0)
     changes = probe_blocks(
-        (found := objective(model)), torch.tensor([1.0, 3.0], dtype=torch.float64), model.token_losses,
-        by_tensor(found.layout),
+        (probed := objective(model)), torch.tensor([1.0, 3.0], dtype=torch.float64), model.token_losses,
+        by_tensor(probed.layout),
     )  # fmt: skip
     assert changes.blocks == {"x": pytest.approx(-FACTOR), "y": 0.0}
     assert changes.joint == pytest.approx(-FACTOR + 1.5)

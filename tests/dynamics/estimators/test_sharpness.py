@@ -1,4 +1,4 @@
-"""Sharpness over the optimizer's threshold: dense eigenvalues, and whether the optimizer really diverges there."""
+"""Relative sharpness, compared with dense eigenvalues and with where the optimizer actually diverges."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.dynamics.cases import Dense, Quadratic, dense_hessian, ragged_set, tr
 
 
 def trained_adamw(objective: Objective, *, updates: int = 5) -> torch.optim.AdamW:
-    """Two groups with their own rates and momenta."""
+    """Train with two parameter groups that differ in learning rate and momentum."""
     first, rest = objective.parameters[:1], objective.parameters[1:]
     groups = [{"params": rest, "lr": 2e-3}, {"params": first, "lr": 1e-2, "betas": (0.5, 0.95)}]
     optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.98), eps=1e-3)
@@ -28,12 +28,12 @@ def trained_adamw(objective: Objective, *, updates: int = 5) -> torch.optim.Adam
     return optimizer
 
 
-def test_adamw_on_a_llama_has_the_ratio_of_the_dense_matrix() -> None:
+def test_adamw_relative_sharpness_matches_dense_hessian() -> None:
     objective = Objective(trained_llama(), ragged_set())
     optimizer = trained_adamw(objective)
-    with torch.no_grad():  # the state after the steps, the weights whose Hessian is known
-        for p, own in zip(objective.parameters, trained_llama().parameters(), strict=True):
-            p.copy_(own)
+    with torch.no_grad():  # keep the optimizer state, but restore the weights whose Hessian is known
+        for p, original in zip(objective.parameters, trained_llama().parameters(), strict=True):
+            p.copy_(original)
     thresholds = []
     for index, p in enumerate(objective.parameters):
         lr, beta1, beta2 = (1e-2, 0.5, 0.95) if index == 0 else (2e-3, 0.9, 0.98)
@@ -41,19 +41,19 @@ def test_adamw_on_a_llama_has_the_ratio_of_the_dense_matrix() -> None:
         thresholds.append((2 + 2 * beta1) / ((1 - beta1) * lr) * (1 - beta1**5) * adaptive.flatten())
     scale = torch.cat(thresholds).rsqrt()
     expected = torch.linalg.eigvalsh(scale[:, None] * dense_hessian() * scale)[-1]
-    own = stability_scale(optimizer, objective.parameters)
-    found, _ = relative_sharpness(DoubleBackward(objective), own, tolerance=1e-5)
-    assert found.is_converged
-    assert found.top[0].value == pytest.approx(float(expected), rel=1e-8)
+    actual_scale = stability_scale(optimizer, objective.parameters)
+    extremes, _ = relative_sharpness(DoubleBackward(objective), actual_scale, tolerance=1e-5)
+    assert extremes.is_converged
+    assert extremes.top[0].value == pytest.approx(float(expected), rel=1e-8)
 
 
 @pytest.mark.parametrize("updates", [0, 1])
-def test_before_the_second_update_of_adamw_there_is_no_ratio(updates: int) -> None:
+def test_adamw_sharpness_is_nan_before_second_update(updates: int) -> None:
     objective = Objective(trained_llama(), ragged_set())
     operator = Dense(dense_hessian())
     scale = stability_scale(trained_adamw(objective, updates=updates), objective.parameters)
-    found, vectors = relative_sharpness(operator, scale)
-    assert math.isnan(found.top[0].value) and not vectors and not operator.products
+    extremes, vectors = relative_sharpness(operator, scale)
+    assert math.isnan(extremes.top[0].value) and not vectors and not operator.products
 
 
 def test_elements_without_a_second_moment_are_held_fixed() -> None:
@@ -76,7 +76,7 @@ def distance(optimizer: torch.optim.Optimizer, matrix: Tensor, model: Quadratic,
 
 @pytest.mark.parametrize(("factor", "settles"), [(0.97, True), (1.03, False)])
 def test_adamw_with_a_fixed_preconditioner_diverges_just_above_one(factor: float, settles: bool) -> None:
-    """Two coupled elements with their own rates, momenta and second moments, which are too heavy to move."""
+    """Two coupled elements with different learning rates and momenta. β2 ≈ 1 freezes their second moments."""
     matrix = torch.tensor([[3.0, 1.0], [1.0, 2.0]], dtype=torch.float64)
     x = [nn.Parameter(torch.tensor([value], dtype=torch.float64)) for value in (1.0, -1.0)]
     groups = [{"params": x[:1], "betas": (0.9, 1 - 1e-9)}, {"params": x[1:], "betas": (0.6, 1 - 1e-9), "lr": 0.3}]
@@ -90,8 +90,8 @@ def test_adamw_with_a_fixed_preconditioner_diverges_just_above_one(factor: float
     updates = 0
     while 1e-3 < float(x[0].detach().abs() + x[1].detach().abs()) < 1e3:
         gradient = matrix @ torch.cat([p.detach() for p in x])
-        for p, own in zip(x, gradient, strict=True):
-            p.grad = own.view(1)
+        for p, element in zip(x, gradient, strict=True):
+            p.grad = element.view(1)
         optimizer.step()
         updates += 1
     assert updates < 3000
@@ -110,9 +110,9 @@ def test_descent_diverges_just_above_one(form: str) -> None:
         assert (distance(optimizer, matrix, model, updates=1500) < 1e-3) == settles
 
 
-def test_an_optimizer_without_a_known_edge_is_refused() -> None:
+def test_optimizer_without_known_threshold_is_rejected() -> None:
     x = nn.Parameter(torch.ones(2))
     signs = Descent([x], form="sign", lr=1.0, momentum=0.9, weight_decay=0.0, foreach=False)
     for optimizer in (signs, torch.optim.Adagrad([x])):
-        with pytest.raises(ValueError, match="no edge of stability"):
+        with pytest.raises(ValueError, match="stability"):
             stability_scale(optimizer, [x])

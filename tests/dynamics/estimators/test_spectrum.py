@@ -1,4 +1,4 @@
-"""Trace and density against the dense Hessian, within the errors that they state."""
+"""Trace and spectral density, compared with the dense Hessian within their standard errors."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from llama_c4.dynamics.objective import Objective
 from tests.dynamics.cases import Dense, dense_hessian, ragged_set, trained_llama
 
 
-def test_the_trace_of_a_llama_lies_within_its_error() -> None:
-    found = trace(DoubleBackward(Objective(trained_llama(), ragged_set())), samples=20)
-    assert abs(found.value - float(dense_hessian().trace())) < 3 * found.error
+def test_trace_matches_dense_hessian() -> None:
+    estimate = trace(DoubleBackward(Objective(trained_llama(), ragged_set())), samples=20)
+    assert abs(estimate.value - float(dense_hessian().trace())) < 3 * estimate.error
 
 
-def test_the_error_of_the_trace_is_that_of_hutchinsons_estimate() -> None:
-    """Variance 2 Σ_(i≠j) a_ij²; none at all for a diagonal matrix."""
+def test_trace_error_matches_hutchinson_variance() -> None:
+    """The variance is 2 Σ_(i≠j) a_ij², which is zero for a diagonal matrix."""
     matrix = dense_hessian()
     off = matrix - torch.diag(matrix.diagonal())
     samples = 500
@@ -31,7 +31,7 @@ def test_the_error_of_the_trace_is_that_of_hutchinsons_estimate() -> None:
 
 
 def test_quadrature_is_exact_for_polynomials() -> None:
-    """Degree 2k - 1 with k = 5 steps, for each sample z by itself."""
+    """With k = 5 steps, it is exact up to degree 2k - 1 for each sample z."""
     operator = Dense(dense_hessian())
     density = spectral_density(operator, samples=2, steps=5)
     for index, (nodes, weights) in enumerate(density.samples):
@@ -42,12 +42,12 @@ def test_quadrature_is_exact_for_polynomials() -> None:
             power = operator.matrix @ power
 
 
-def test_the_density_of_a_llama_is_that_of_its_eigenvalues() -> None:
+def test_density_matches_dense_eigenvalues() -> None:
     density = spectral_density(Dense(dense_hessian()), samples=6, steps=25)
     values = torch.linalg.eigvalsh(dense_hessian())
     for statistic in (torch.square, lambda x: torch.exp(-x.square())):
-        found = density.mean(statistic)
-        assert abs(found.value - float(statistic(values).mean())) < 3 * found.error
+        estimate = density.mean(statistic)
+        assert abs(estimate.value - float(statistic(values).mean())) < 3 * estimate.error
     above = density.mean(lambda nodes: (nodes > 1.0).double())
     assert abs(above.value - float((values > 1.0).double().mean())) < 3 * above.error
     grid = torch.linspace(-2, 2, 9, dtype=torch.float64)

@@ -1,4 +1,4 @@
-"""Losses of single targets: their definition, their addresses, and that nothing else changes."""
+"""Per-target losses: values, indexing and absence of side effects."""
 
 from __future__ import annotations
 
@@ -25,58 +25,58 @@ def cache(tmp_path: Path) -> TokenCache:
     return write_cache(tmp_path / "cache")
 
 
-def kept(cache: TokenCache) -> KeptBlocks:
+def validation_blocks(cache: TokenCache) -> KeptBlocks:
     """Eight blocks of the validation split; the last has one target and is padded."""
     assert (VALIDATION_TOKENS - 1) % CONTEXT_LENGTH == 1
     return KeptBlocks(cache.validation, np.arange(8), context_length=CONTEXT_LENGTH)
 
 
-def test_every_loss_is_minus_the_log_probability_of_its_target(
-    cache: TokenCache, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(losses.CHUNK_ROWS, "cpu", 5)  # slices that end inside a row
-    model, batch = tiny_llama(), kept(cache).at(np.arange(8), device=torch.device("cpu"))
-    found = model.token_losses(batch.tokens, batch.targets)
+def test_loss_is_negative_log_probability(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(losses.CHUNK_ROWS, "cpu", 5)  # chunks that end inside a row
+    model, batch = tiny_llama(), validation_blocks(cache).at(np.arange(8), device=torch.device("cpu"))
+    actual = model.token_losses(batch.tokens, batch.targets)
     probabilities = model(batch.tokens).softmax(dim=-1)
     for b, t in np.ndindex(8, CONTEXT_LENGTH):
         target = int(batch.targets[b, t])
         if target == -100:
-            assert found[b, t].isnan()
+            assert actual[b, t].isnan()
         else:
-            torch.testing.assert_close(found[b, t], -probabilities[b, t, target].log(), rtol=1e-12, atol=0)
-    torch.testing.assert_close(found.nansum(), model.loss_sum(batch.tokens, batch.targets), rtol=1e-12, atol=0)
+            torch.testing.assert_close(actual[b, t], -probabilities[b, t, target].log(), rtol=1e-12, atol=0)
+    torch.testing.assert_close(actual.nansum(), model.loss_sum(batch.tokens, batch.targets), rtol=1e-12, atol=0)
 
 
 @pytest.mark.parametrize("batch_size", [1, 3, 8, 50])
-def test_row_k_is_block_k_whatever_the_batches(cache: TokenCache, batch_size: int) -> None:
-    model, blocks = tiny_llama(), kept(cache)
-    found = token_losses(model, blocks, batch_size=batch_size, runtime=tiny_runtime())
-    assert found.shape == (8, CONTEXT_LENGTH) and found.dtype == np.float16
+def test_row_k_is_block_k_for_any_batch_size(cache: TokenCache, batch_size: int) -> None:
+    model, blocks = tiny_llama(), validation_blocks(cache)
+    actual = token_losses(model, blocks, batch_size=batch_size, runtime=tiny_runtime())
+    assert actual.shape == (8, CONTEXT_LENGTH) and actual.dtype == np.float16
     for k in range(8):
-        alone = blocks.at(np.array([k]), device=torch.device("cpu"))
-        expected = model.token_losses(alone.tokens, alone.targets)[0].numpy()
-        np.testing.assert_allclose(found[k], expected, rtol=2**-11)
+        single_block = blocks.at(np.array([k]), device=torch.device("cpu"))
+        expected = model.token_losses(single_block.tokens, single_block.targets)[0].numpy()
+        np.testing.assert_allclose(actual[k], expected, rtol=2**-11)
 
 
-def test_measuring_changes_nothing_and_a_stop_is_obeyed(cache: TokenCache) -> None:
+def test_measurement_has_no_side_effects_and_can_be_stopped(cache: TokenCache) -> None:
     model = tiny_llama().train()
     before, weights = rng_state(), [p.clone() for p in model.parameters()]
-    token_losses(model, kept(cache), batch_size=2, runtime=tiny_runtime())
+    token_losses(model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime())
     assert torch.equal(rng_state()["torch"], before["torch"]) and model.training
     assert all(torch.equal(p, w) and p.grad is None for p, w in zip(model.parameters(), weights, strict=True))
     with pytest.raises(Stopped):
-        token_losses(model, kept(cache), batch_size=2, runtime=tiny_runtime(), stop_requested=lambda: True)
+        token_losses(model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime(), stop_requested=lambda: True)
 
 
-def test_stopped_at_every_second_batch_it_comes_to_the_same_end(cache: TokenCache) -> None:
+def test_interrupted_measurement_resumes_to_same_result(cache: TokenCache) -> None:
     model, state = tiny_llama(), dict[str, Any]()
     for rows in (2, 4, 6):
         answers = iter([False, True])
         with pytest.raises(Stopped):
             token_losses(
-                model, kept(cache), batch_size=2, runtime=tiny_runtime(), stop_requested=answers.__next__,
+                model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime(), stop_requested=answers.__next__,
                 state=state,
             )  # fmt: skip
         assert len(state["rows"]) == rows
-    found = token_losses(model, kept(cache), batch_size=2, runtime=tiny_runtime(), state=state)
-    np.testing.assert_array_equal(found, token_losses(model, kept(cache), batch_size=2, runtime=tiny_runtime()))
+    actual = token_losses(model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime(), state=state)
+    np.testing.assert_array_equal(
+        actual, token_losses(model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime())
+    )

@@ -1,4 +1,4 @@
-"""Every number of a measured update against the dense Hessian and gradient of a tiny Llama."""
+"""Recorded statistics, compared with the dense Hessian and gradient of a tiny Llama."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ from tests.tiny_training import adamw
 LR = 0.05
 
 
-def moment(*, length: float = 0.05) -> Moment:
-    """An update of AdamW-like form at known weights: the probe set is the training set, and u = -length · g + decay."""
+def build_context(*, length: float = 0.05) -> Moment:
+    """Build an AdamW-like update at known weights, u = -length · g - decay, with the probe set as the training set."""
     model = trained_llama()
     objective = Objective(model, ragged_set())
     optimizer = build_optimizer(adamw(lr=LR, weight_decay=0.1), model, kernel="plain")
@@ -42,10 +42,10 @@ def moment(*, length: float = 0.05) -> Moment:
     for p, g in zip(model.parameters(), objective.layout.views(gradient), strict=True):
         optimizer.state[p] = {"step": torch.tensor(2.0), "exp_avg": g.clone(), "exp_avg_sq": (1 - 0.98**2) * g.square()}
     decay = torch.cat([0.1 * LR * p.detach().flatten() * (p.dim() > 1) for p in model.parameters()])
-    earlier = Snapshot(4, 0, LR, 3.0, gradient.flip(0), None, torch.ones_like(gradient))
-    seen = Snapshot(5, 16, LR, objective.loss(), gradient, weights, -length * gradient - decay)
+    previous = Snapshot(4, 0, LR, 3.0, gradient.flip(0), None, torch.ones_like(gradient))
+    snapshot = Snapshot(5, 16, LR, objective.loss(), gradient, weights, -length * gradient - decay)
     return Moment(
-        seen=seen, earlier=earlier, micro_batches=None, is_exact=True, model=model, objective=objective,
+        snapshot=snapshot, earlier=previous, micro_batches=None, is_exact=True, model=model, objective=objective,
         optimizer=optimizer, noise=NoiseAverage(0.9), context_length=4, before_product=lambda: None,
     )  # fmt: skip
 
@@ -55,137 +55,137 @@ def cosine(a: Tensor, b: Tensor) -> float:
 
 
 def test_norms_and_cosines_with_and_without_decay() -> None:
-    given = moment()
-    found, g, u = norms(given).numbers, given.seen.gradient, given.change
-    assert found["norm/grad"] == pytest.approx(float(g.norm()), rel=1e-12)
-    assert found["ratio/update_over_weight"] == pytest.approx(float(u.norm() / given.weights.norm()), rel=1e-12)
-    assert found["cos/update_descent"] == pytest.approx(cosine(u, -g), rel=1e-10) and cosine(u, -g) < 0.999
-    assert found["cos/update_descent_without_decay"] == pytest.approx(1, rel=1e-12)
-    assert found["norm/update_without_decay"] == pytest.approx(0.05 * float(g.norm()), rel=1e-12)
-    assert found["cos/grad_prevgrad"] == pytest.approx(cosine(g, g.flip(0)), rel=1e-10)
-    squares = [found[f"norm/update/{block}"] ** 2 for block in by_layer(given.layout)]
-    assert math.fsum(squares) == pytest.approx(found["norm/update"] ** 2, rel=1e-12)
-    assert found["secant/slope"] == pytest.approx(float(g.sum()), rel=1e-9, abs=1e-12)
+    context = build_context()
+    result, g, u = norms(context).numbers, context.snapshot.gradient, context.change
+    assert result["norm/grad"] == pytest.approx(float(g.norm()), rel=1e-12)
+    assert result["ratio/update_over_weight"] == pytest.approx(float(u.norm() / context.weights.norm()), rel=1e-12)
+    assert result["cos/update_descent"] == pytest.approx(cosine(u, -g), rel=1e-10) and cosine(u, -g) < 0.999
+    assert result["cos/update_descent_without_decay"] == pytest.approx(1, rel=1e-12)
+    assert result["norm/update_without_decay"] == pytest.approx(0.05 * float(g.norm()), rel=1e-12)
+    assert result["cos/grad_prevgrad"] == pytest.approx(cosine(g, g.flip(0)), rel=1e-10)
+    squares = [result[f"norm/update/{block}"] ** 2 for block in by_layer(context.layout)]
+    assert math.fsum(squares) == pytest.approx(result["norm/update"] ** 2, rel=1e-12)
+    assert result["secant/slope"] == pytest.approx(float(g.sum()), rel=1e-9, abs=1e-12)
 
 
 @pytest.mark.parametrize(("products", "error"), [(DoubleBackward, 1e-9), (FiniteDifferences, 1e-5)])
-def test_curvature_is_that_of_the_dense_hessian(products: type[Hessian], error: float) -> None:
-    given, hessian = replace(moment(), hessian=products), dense_hessian()
-    found, g, u = curvature(given).numbers, given.seen.gradient, given.change
-    bent = float(u @ hessian @ u)
-    assert found["curv/update_quadratic"] == pytest.approx(bent, rel=error)
-    assert found["curv/grad"] == pytest.approx(float(g @ hessian @ g / (g @ g)), rel=error)
-    assert found["curv/stability_ratio"] == pytest.approx(bent / float(-2 * g @ u), rel=error)
-    assert found["curv/predicted_change"] == pytest.approx(float(g @ u) + bent / 2, rel=error)
-    assert found["curv/update_error"] > 0
+def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) -> None:
+    context, hessian = replace(build_context(), hessian=products), dense_hessian()
+    result, g, u = curvature(context).numbers, context.snapshot.gradient, context.change
+    quadratic_form = float(u @ hessian @ u)
+    assert result["curv/update_quadratic"] == pytest.approx(quadratic_form, rel=error)
+    assert result["curv/grad"] == pytest.approx(float(g @ hessian @ g / (g @ g)), rel=error)
+    assert result["curv/stability_ratio"] == pytest.approx(quadratic_form / float(-2 * g @ u), rel=error)
+    assert result["curv/predicted_change"] == pytest.approx(float(g @ u) + quadratic_form / 2, rel=error)
+    assert result["curv/update_error"] > 0
 
 
-def test_layers_interact_as_in_the_dense_hessian() -> None:
-    given, hessian = moment(), dense_hessian()
-    found, u = blocks(given).numbers, given.change
-    parts = {name: given.layout.masked(u, names) for name, names in by_layer(given.layout).items()}
+def test_layer_interaction_matches_dense_hessian() -> None:
+    context, hessian = build_context(), dense_hessian()
+    result, u = blocks(context).numbers, context.change
+    parts = {name: context.layout.masked(u, names) for name, names in by_layer(context.layout).items()}
     within = {name: float(part @ hessian @ part) for name, part in parts.items()}
     for name, value in within.items():
-        assert found[f"curv/within/{name}"] == pytest.approx(value, rel=1e-8, abs=1e-12)
-    assert found["curv/cross_share"] == pytest.approx(1 - sum(within.values()) / float(u @ hessian @ u), rel=1e-8)
-    single = sum(found[f"line/change/{name}"] for name in parts)
-    assert single - found["line/interaction"] == pytest.approx(line(given).numbers["line/change"], rel=1e-9)
+        assert result[f"curv/within/{name}"] == pytest.approx(value, rel=1e-8, abs=1e-12)
+    assert result["curv/cross_share"] == pytest.approx(1 - sum(within.values()) / float(u @ hessian @ u), rel=1e-8)
+    single = sum(result[f"line/change/{name}"] for name in parts)
+    assert single - result["line/interaction"] == pytest.approx(line(context).numbers["line/change"], rel=1e-9)
 
 
-def test_a_short_line_agrees_with_gradient_and_hessian() -> None:
-    given, hessian = moment(length=1e-3), dense_hessian()
-    found, g, u = line(given).numbers, given.seen.gradient, given.change
-    assert found["line/slope"] == pytest.approx(float(g @ u), rel=1e-5)
-    assert found["line/curvature"] == pytest.approx(float(u @ hessian @ u), rel=1e-2)
+def test_short_line_probe_matches_gradient_and_hessian() -> None:
+    context, hessian = build_context(length=1e-3), dense_hessian()
+    result, g, u = line(context).numbers, context.snapshot.gradient, context.change
+    assert result["line/slope"] == pytest.approx(float(g @ u), rel=1e-5)
+    assert result["line/curvature"] == pytest.approx(float(u @ hessian @ u), rel=1e-2)
 
 
 @pytest.mark.parametrize(("products", "noise"), [(DoubleBackward, 1e-12), (FiniteDifferences, 1e-4)])
-def test_sharpness_is_that_of_the_dense_hessian(products: type[Hessian], noise: float) -> None:
-    given, hessian = replace(moment(), hessian=products), dense_hessian()
-    found, values = sharpness(given).numbers, torch.linalg.eigvalsh(hessian)
+def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) -> None:
+    context, hessian = replace(build_context(), hessian=products), dense_hessian()
+    result, values = sharpness(context).numbers, torch.linalg.eigvalsh(hessian)
     for end, exact in (("top_1", float(values[-1])), ("bottom_1", float(values[0]))):
-        error, residual = abs(found[f"extremes/{end}"] - exact), found[f"extremes/{end}_residual"]
+        error, residual = abs(result[f"extremes/{end}"] - exact), result[f"extremes/{end}_residual"]
         assert error <= residual + noise * abs(exact) and residual < 0.02 * float(values[-1])
-    assert found["sharpness/raw"] == pytest.approx(LR * float(values[-1]) / 2, rel=1e-3)
+    assert result["sharpness/raw"] == pytest.approx(LR * float(values[-1]) / 2, rel=1e-3)
     # AdamW after two updates: P = (1 - β1²) (|g| + eps), and its threshold is 2 (1 + β1) / (1 - β1) / lr.
-    scale = (0.19 * (given.seen.gradient.abs() + 1e-8)).rsqrt() * (given.seen.gradient != 0)
+    scale = (0.19 * (context.snapshot.gradient.abs() + 1e-8)).rsqrt() * (context.snapshot.gradient != 0)
     largest = float(torch.linalg.eigvalsh(scale[:, None] * hessian * scale)[-1])
-    assert found["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
-    assert found["sharpness/relative"] == pytest.approx(largest * LR / 38, rel=1e-2)
-    assert 0 <= found["extremes/asymmetry"] < noise and 0 <= found["sharpness/relative_asymmetry"] < noise
+    assert result["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
+    assert result["sharpness/relative"] == pytest.approx(largest * LR / 38, rel=1e-2)
+    assert 0 <= result["extremes/asymmetry"] < noise and 0 <= result["sharpness/relative_asymmetry"] < noise
 
 
-def test_groups_of_their_own_rates_share_no_threshold_and_still_have_a_sharpness() -> None:
-    given, hessian = moment(), dense_hessian()
-    given.optimizer.param_groups[0]["betas"] = (0.5, 0.98)
-    momenta = {id(p): group["betas"][0] for group in given.optimizer.param_groups for p in group["params"]}
-    decays = torch.cat([torch.full_like(p, 1 - momenta[id(p)] ** 2).flatten() for p in given.model.parameters()])
-    gradient = given.seen.gradient
+def test_preconditioned_sharpness_with_per_group_momentum() -> None:
+    context, hessian = build_context(), dense_hessian()
+    context.optimizer.param_groups[0]["betas"] = (0.5, 0.98)
+    momenta = {id(p): group["betas"][0] for group in context.optimizer.param_groups for p in group["params"]}
+    decays = torch.cat([torch.full_like(p, 1 - momenta[id(p)] ** 2).flatten() for p in context.model.parameters()])
+    gradient = context.snapshot.gradient
     scale = (decays * (gradient.abs() + 1e-8)).rsqrt() * (gradient != 0)
     largest = float(torch.linalg.eigvalsh(scale[:, None] * hessian * scale)[-1])
-    assert sharpness(given).numbers["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
+    assert sharpness(context).numbers["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
 
 
-def after_stops(statistic: Statistic, given: Moment) -> Found:
-    """What it finds where every fourth question whether to stop is answered with yes."""
+def run_with_stops(statistic: Statistic, context: Moment) -> Found:
+    """Run a statistic that is stopped before every fourth Hessian-vector product and resumed from its saved state."""
     polls, stops = iter(range(10_000)), 0
 
     def stop() -> None:
         if next(polls) % 4 == 3:
             raise Stopped
 
-    stopped = replace(given, before_product=stop, unfinished=PartialResult())
+    stopped = replace(context, before_product=stop, partial_result=PartialResult())
     while True:
         try:
-            found = statistic(stopped)
+            result = statistic(stopped)
             break
         except Stopped:
             stops += 1
-            state = copy.deepcopy(stopped.unfinished.state_dict())
-            stopped = replace(stopped, unfinished=PartialResult.from_state(state))
+            state = copy.deepcopy(stopped.partial_result.state_dict())
+            stopped = replace(stopped, partial_result=PartialResult.from_state(state))
     assert stops > 5
-    return found
+    return result
 
 
-def test_sharpness_under_a_norm_takes_the_gradient_of_the_probe_set_and_survives_stops() -> None:
-    """As `analyse` does; that of a mini-batch says nothing about the loss whose Hessian it is."""
-    given = moment()
-    parameters = given.model.parameters()
+def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
+    """As in `analyse`, the gradient must belong to the same loss as the Hessian, not to the mini-batch."""
+    context = build_context()
+    parameters = context.model.parameters()
     signs = Descent(parameters, form="sign", lr=LR, momentum=0.0, weight_decay=0.0, foreach=False)
-    one = Objective(given.model, ProbeSet("one", ragged_set().batches[:1]))
-    whole = sharpness(given := replace(given, optimizer=signs, objective=one)).numbers
-    noisy = replace(given.seen, gradient=2 * given.seen.gradient)
-    found = after_stops(sharpness, replace(given, seen=noisy)).numbers
-    assert found == whole and "sharpness/norm" in found
+    one_batch = Objective(context.model, ProbeSet("one", ragged_set().batches[:1]))
+    uninterrupted = sharpness(context := replace(context, optimizer=signs, objective=one_batch)).numbers
+    noisy = replace(context.snapshot, gradient=2 * context.snapshot.gradient)
+    result = run_with_stops(sharpness, replace(context, snapshot=noisy)).numbers
+    assert result == uninterrupted and "sharpness/norm" in result
 
 
-def test_the_spectrum_is_that_of_the_dense_hessian_and_survives_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(second_order, "DENSITY_STEPS", 10)
-    whole, values = spectrum(given := moment()), torch.linalg.eigvalsh(dense_hessian())
-    error = whole.numbers["spectrum/trace_error"]
-    assert abs(whole.numbers["spectrum/trace"] - float(values.sum())) < 4 * error < abs(float(values.sum()))
-    grid, density = whole.arrays["spectrum/grid"], whole.arrays["spectrum/density"]
+    uninterrupted, values = spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())
+    error = uninterrupted.numbers["spectrum/trace_error"]
+    assert abs(uninterrupted.numbers["spectrum/trace"] - float(values.sum())) < 4 * error < abs(float(values.sum()))
+    grid, density = uninterrupted.arrays["spectrum/grid"], uninterrupted.arrays["spectrum/density"]
     assert np.trapezoid(density, grid) == pytest.approx(1, abs=0.02)
-    found = after_stops(spectrum, given)
-    assert found.numbers == whole.numbers and all(
-        np.array_equal(found.arrays[k], whole.arrays[k]) for k in whole.arrays
+    result = run_with_stops(spectrum, context)
+    assert result.numbers == uninterrupted.numbers and all(
+        np.array_equal(result.arrays[k], uninterrupted.arrays[k]) for k in uninterrupted.arrays
     )
 
 
-def test_noise_of_the_probe_set_against_plain_loops() -> None:
-    given = moment()
-    found, total = noise(given), given.seen.gradient
-    terms = [(batch.num_targets, own) for own, batch in given.objective.batch_gradients()]
-    trace = sum(w * float((own - total).square().sum()) for w, own in terms) / (len(terms) - 1)
-    assert found.numbers["gns/trace"] == pytest.approx(trace, rel=1e-9)
-    against = sum(float(own @ total.flip(0)) < 0 for _, own in terms) / len(terms)
-    assert found.numbers["gns/anti_aligned"] == pytest.approx(against)
-    assert found.arrays["micro/targets"].tolist() == [w for w, _ in terms]
+def test_probe_set_noise_matches_explicit_loops() -> None:
+    context = build_context()
+    result, total = noise(context), context.snapshot.gradient
+    terms = [(batch.num_targets, batch_gradient) for batch_gradient, batch in context.objective.batch_gradients()]
+    trace = sum(w * float((batch_gradient - total).square().sum()) for w, batch_gradient in terms) / (len(terms) - 1)
+    assert result.numbers["gns/trace"] == pytest.approx(trace, rel=1e-9)
+    against = sum(float(batch_gradient @ total.flip(0)) < 0 for _, batch_gradient in terms) / len(terms)
+    assert result.numbers["gns/anti_aligned"] == pytest.approx(against)
+    assert result.arrays["micro/targets"].tolist() == [w for w, _ in terms]
 
 
-def test_an_error_stands_beside_its_number_also_where_that_is_of_a_block() -> None:
-    found = blocks(given := moment()).numbers | noise(given).numbers | line(given).numbers
-    with_error = [key.removesuffix("_error") for key in found if "_error" in key]
+def test_every_error_key_extends_a_value_key() -> None:
+    result = blocks(context := build_context()).numbers | noise(context).numbers | line(context).numbers
+    with_error = [key.removesuffix("_error") for key in result if "_error" in key]
     assert {
         "line/change/layers.0",
         "curv/within/layers.0",
@@ -193,28 +193,28 @@ def test_an_error_stands_beside_its_number_also_where_that_is_of_a_block() -> No
         "gns/trace",
         "line/a_star_quartic",
     } <= {*with_error}
-    assert {*with_error} <= found.keys()
+    assert {*with_error} <= result.keys()
 
 
-def test_singular_values_of_a_kind_are_means_over_its_layers() -> None:
-    given = moment()
-    found = spectra(given)
-    query = given.layout.view(given.weights, "layers.0.attention.wq.weight")
+def test_singular_values_are_averaged_over_layers() -> None:
+    context = build_context()
+    result = spectra(context)
+    query = context.layout.view(context.weights, "layers.0.attention.wq.weight")
     largest = float(torch.linalg.matrix_norm(query, ord=2))
-    assert found.numbers["spec/sv/weight/largest/attention.wq.weight"] == pytest.approx(largest, rel=1e-12)
-    assert found.arrays["spec/sv/weight/layers.0.attention.wq.weight"][0] == pytest.approx(largest, rel=1e-12)
+    assert result.numbers["spec/sv/weight/largest/attention.wq.weight"] == pytest.approx(largest, rel=1e-12)
+    assert result.arrays["spec/sv/weight/layers.0.attention.wq.weight"][0] == pytest.approx(largest, rel=1e-12)
 
 
-def test_a_bank_has_the_singular_values_of_the_matrices_that_are_read() -> None:
-    given, model = moment(), tiny_speedrun()
+def test_bank_singular_values_cover_only_used_matrices() -> None:
+    context, model = build_context(), tiny_speedrun()
     random = torch.randn(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
-    seen = replace(given.seen, weights=random, gradient=random, change=random)
-    found = spectra(replace(given, model=model, objective=Objective(model, ragged_set()), seen=seen))
-    kinds = {key.rpartition("/")[2] for key in found.numbers}
+    snapshot = replace(context.snapshot, weights=random, gradient=random, change=random)
+    result = spectra(replace(context, model=model, objective=Objective(model, ragged_set()), snapshot=snapshot))
+    kinds = {key.rpartition("/")[2] for key in result.numbers}
     assert kinds == {"qk_bank", "vo_bank", "mlp_bank"}
-    whole = found.arrays["spec/sv/weight/mlp_bank"]
+    whole = result.arrays["spec/sv/weight/mlp_bank"]
     matrices = FlatLayout.of_model(model).view(random, "mlp_bank")
-    read = [matrices[place, half] for place in range(12) if place != 7 for half in range(2)]
-    largest = [float(torch.linalg.matrix_norm(matrix, ord=2)) for matrix in read]
+    used = [matrices[layer, half] for layer in range(12) if layer != 7 for half in range(2)]
+    largest = [float(torch.linalg.matrix_norm(matrix, ord=2)) for matrix in used]
     assert whole[:, 0] == pytest.approx(largest, rel=1e-12)
-    assert found.numbers["spec/sv/weight/largest/mlp_bank"] == pytest.approx(sum(largest) / 22, rel=1e-12)
+    assert result.numbers["spec/sv/weight/largest/mlp_bank"] == pytest.approx(sum(largest) / 22, rel=1e-12)

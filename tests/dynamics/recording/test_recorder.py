@@ -1,4 +1,4 @@
-"""The recorder in a training loop by hand: nothing changed, nothing kept."""
+"""The recorder in a manual training loop: it has no side effects and leaks no memory."""
 
 from __future__ import annotations
 
@@ -28,30 +28,30 @@ from tests.tiny_training import TinyStream, adamw, bitwise_equal, tiny_plan, wei
 PLAN = tiny_plan(total_tokens=160, epoch_tokens=160)
 
 
-def measured_engine(config: DynamicsConfig, place: Path) -> tuple[SyncEngine, DynamicsRecorder]:
+def measured_engine(config: DynamicsConfig, run_dir: Path) -> tuple[SyncEngine, DynamicsRecorder]:
     engine = llama_engine(tiny_llama(), adamw())
     run = RunContext(
         probe_set=ragged_set, optimizer=engine.optimizer, is_exact=False,
         token_losses=lambda model, state: np.zeros((1, 1)), stop_requested=lambda: False, not_training=nullcontext,
     )  # fmt: skip
     model: Any = engine.evaluation_model()
-    engine.observer = recorder = DynamicsRecorder(config, model, DynamicsFiles(place), run)
+    engine.observer = recorder = DynamicsRecorder(config, model, DynamicsFiles(run_dir), run)
     return engine, recorder
 
 
 def update(engine: SyncEngine, index: int) -> Progress:
-    """Make one update; where the run stands then."""
-    now = PLAN.update(index)
-    engine.accumulate(TinyStream().batch(now.first_block, now.num_blocks), now)
-    engine.apply(0.01, now)
-    return Progress(update=now.number, sequences=now.end_block, observed=index)
+    """Train one update and return the resulting progress."""
+    planned = PLAN.update(index)
+    engine.accumulate(TinyStream().batch(planned.first_block, planned.num_blocks), planned)
+    engine.apply(0.01, planned)
+    return Progress(update=planned.number, sequences=planned.end_block, observed=index)
 
 
 def live_bytes() -> int:
-    """Of all tensors that something refers to."""
+    """Count the bytes of all live tensors."""
     gc.collect()
-    found = {t.untyped_storage().data_ptr(): t.untyped_storage().nbytes() for t in gc.get_objects() if _is_tensor(t)}
-    return sum(found.values())
+    sizes = {t.untyped_storage().data_ptr(): t.untyped_storage().nbytes() for t in gc.get_objects() if _is_tensor(t)}
+    return sum(sizes.values())
 
 
 def _is_tensor(value: object) -> bool:
@@ -60,7 +60,7 @@ def _is_tensor(value: object) -> bool:
 
 @pytest.fixture(params=["exact", "finite_differences"])
 def everything(request: pytest.FixtureRequest) -> DynamicsConfig:
-    words = [
+    overrides = [
         "dynamics=full",
         "dynamics.blocks=1",
         "dynamics.sharpness=null",
@@ -69,11 +69,13 @@ def everything(request: pytest.FixtureRequest) -> DynamicsConfig:
         "dynamics.line=1",
         f"dynamics.hessian={request.param}",
     ]
-    return compose_config([*words, "dynamics.singular_values=1", "dynamics.gradients=1", "dynamics.updates=1"]).dynamics
+    return compose_config(
+        [*overrides, "dynamics.singular_values=1", "dynamics.gradients=1", "dynamics.updates=1"]
+    ).dynamics
 
 
-def test_a_measurement_changes_nothing_and_keeps_no_memory(everything: DynamicsConfig, tmp_path: Path) -> None:
-    """Over more than 60 Hessian products."""
+def test_measurement_has_no_side_effects_or_leaks(everything: DynamicsConfig, tmp_path: Path) -> None:
+    """Covers more than 60 Hessian-vector products."""
     engine, recorder = measured_engine(everything, tmp_path)
     plain, sizes = llama_engine(tiny_llama(), adamw()), []
     for index in range(6):
@@ -91,9 +93,9 @@ def test_a_measurement_changes_nothing_and_keeps_no_memory(everything: DynamicsC
     assert sizes[0] == sizes[1]
 
 
-def test_an_event_asks_for_a_closer_look(tmp_path: Path) -> None:
-    words = ["dynamics.norms=3", "dynamics.on_event=[line]", "dynamics.loss_spike=1"]
-    engine, recorder = measured_engine(compose_config(words).dynamics, tmp_path)
+def test_event_triggers_extra_statistics(tmp_path: Path) -> None:
+    overrides = ["dynamics.norms=3", "dynamics.on_event=[line]", "dynamics.loss_spike=1"]
+    engine, recorder = measured_engine(compose_config(overrides).dynamics, tmp_path)
     for index in range(4):
         if index == 2:  # the loss jumps
             with torch.no_grad():
@@ -101,21 +103,21 @@ def test_an_event_asks_for_a_closer_look(tmp_path: Path) -> None:
                     p.mul_(8)
         recorder.measure(engine, update(engine, index))
     rows = [from_line(line) for line in (tmp_path / "dynamics" / "scalars.jsonl").read_bytes().splitlines()]
-    told = {row["update"]: (row["events"].split(), "norm/grad" in row, "line/a_star" in row) for row in rows}
-    assert told[1] == ([], True, False) and told[4][1]
-    assert "loss_spike" in told[3][0] and told[3][2]
+    by_update = {row["update"]: (row["events"].split(), "norm/grad" in row, "line/a_star" in row) for row in rows}
+    assert by_update[1] == ([], True, False) and by_update[4][1]
+    assert "loss_spike" in by_update[3][0] and by_update[3][2]
 
 
-def test_a_long_measurement_says_how_far_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_measurement_logs_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measurement_progress, "FIRST_SECONDS", 0.0)
     monkeypatch.setattr(measurement_progress, "NEXT_SECONDS", 0.0)
-    words = ["dynamics.sharpness=1", "dynamics.spectrum=1"]
-    engine, recorder = measured_engine(compose_config(words).dynamics, tmp_path)
-    told: list[str] = []
-    recorder.begin(Progress(), told.append, lambda row: None)
+    overrides = ["dynamics.sharpness=1", "dynamics.spectrum=1"]
+    engine, recorder = measured_engine(compose_config(overrides).dynamics, tmp_path)
+    messages: list[str] = []
+    recorder.begin(Progress(), messages.append, lambda row: None)
     recorder.measure(engine, update(engine, 0))
-    assert told[0].startswith("measuring sharpness of update 1: 0 steps in ")
-    assert told[-1].startswith("measuring spectrum of update 1: 59 of 60 steps in ")
+    assert "sharpness of update 1" in messages[0] and " 0 steps" in messages[0]
+    assert "spectrum of update 1" in messages[-1] and "59 of 60" in messages[-1]
 
 
 def test_cadences() -> None:
