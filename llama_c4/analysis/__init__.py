@@ -1,1 +1,1 @@
-"""The command `analyse`: curvature and noise at the states of any run, afterwards."""
+"""Post-hoc curvature and gradient noise measurements at a run's checkpoints (`llama-c4 analyse`)."""

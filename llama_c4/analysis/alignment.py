@@ -1,16 +1,16 @@
-"""Alignment of gradient noise and of consensus errors with the Hessian, at one state.
+"""Alignment of gradient noise and consensus errors with the Hessian at one checkpoint.
 
-With ḡ and H the gradient and the Hessian of the mean loss over the targets of one virtual epoch:
+Let ḡ and H be the gradient and Hessian of the mean loss over one virtual epoch. There are three kinds of directions:
 
-    noise       v_k = g_k - ḡ, with g_k the gradient of the k-th drawn batch, as large as one of training
-    random      elements ±1, independent
-    consensus   e_i = x_i - x̄ of the packed workers, with H at x̄
+    noise       v_k = g_k - ḡ, where g_k is the gradient of the k-th sampled training-size batch
+    random      Rademacher vectors (independent elements ±1)
+    consensus   e_i = x_i - x̄ for each packed worker, with H evaluated at x̄
 
-Each kind gives the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.quadratic_forms`). A part is one pass over
-the epoch for some directions of a kind. It keeps the number of blocks done and a sum for each direction; gradients of a
-noise part that is taken up again, three hundredths of its work, are made anew.
+For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.estimators.quadratic_forms`). A
+part is one pass over the epoch for a group of directions of one kind. It saves the number of finished blocks and a
+running sum per direction. A resumed noise part recomputes its gradients, which are about 3% of its work.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -38,20 +38,20 @@ from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.seeding import generator
 
-_ROUNDING = 10
-"""Noise below so many units in the last place of its gradient is none: the batches hold the same tokens."""
+_ROUNDING_ULPS = 10
+"""Noise within this many ULPs of the gradient norm is treated as zero: the batches contain the same tokens."""
 
-Facts = list[dict[str, float]]
+DirectionStats = list[dict[str, float]]
 
 
 class AlignmentStudy:
-    """Implements `Study`.
+    """`Study` of the Hessian's quadratic form along noise, random and consensus directions.
 
     Args:
-        model: Has the weights of the state and second derivatives while a part runs.
-        epoch: The tokens of gradient and Hessian.
-        workers: Name → tensor of every packed worker whose distance from the model is measured.
-        batch_size: Blocks of one Hessian product.
+        model: Holds the checkpoint's weights. It must support the HVP backend while a part runs.
+        epoch: Data for the gradient and the Hessian.
+        workers: Weights of each packed worker whose consensus error is measured.
+        batch_size: Blocks per Hessian-vector product (HVP).
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class AlignmentStudy:
         self._seed, self._size, self._hessian = config.seed, batch_size, hessian
         self.name = f"alignment_{epoch.name}"
         order = torch.randperm(epoch.num_batches, generator=generator(config.seed, "batches of an analysis")).tolist()
-        members: dict[str, Sequence[int]] = {
+        indices_by_kind: dict[str, Sequence[int]] = {
             "noise": sorted(order[: config.noise_samples]),
             "random": range(config.random_samples),
             "consensus": range(len(workers)),
@@ -77,89 +77,91 @@ class AlignmentStudy:
         self.settings: Mapping[str, Any] = {
             "seed": config.seed,
             "updates": len(epoch.updates),
-            **{f"{kind}_directions": len(own) for kind, own in members.items()},
+            **{f"{kind}_directions": len(indices) for kind, indices in indices_by_kind.items()},
             "directions_at_once": config.directions_at_once,
         }
         self._members = {
-            f"{kind}_{first:04d}": own[first : first + config.directions_at_once]
-            for kind, own in members.items()
-            for first in range(0, len(own), config.directions_at_once)
+            f"{kind}_{first:04d}": indices[first : first + config.directions_at_once]
+            for kind, indices in indices_by_kind.items()
+            for first in range(0, len(indices), config.directions_at_once)
         }
         self.parts = tuple(self._members)
 
     def run(self, name: str, part: Part) -> None:
-        """Sum v'Hv over the epoch for the directions of a part."""
-        members, num_blocks = self._members[name], self._epoch.num_blocks
-        done = part.read() or {"num_blocks": 0, "sums": [0.0] * len(members)}
-        if done["num_blocks"] == num_blocks:
+        """Accumulate v'Hv over the epoch for the directions of one part."""
+        indices, num_blocks = self._members[name], self._epoch.num_blocks
+        saved = part.read() or {"num_blocks": 0, "sums": [0.0] * len(indices)}
+        if saved["num_blocks"] == num_blocks:
             return
-        directions, done["directions"] = self._directions(name.partition("_")[0], members)
-        self._waiting.begin(f"{self.name}, {name}", steps=-(-(num_blocks - done["num_blocks"]) // self._size))
-        for batch in self._epoch.blocks(self._size, first=done["num_blocks"]):
+        directions, saved["directions"] = self._directions(name.partition("_")[0], indices)
+        self._waiting.begin(f"{self.name}, {name}", steps=-(-(num_blocks - saved["num_blocks"]) // self._size))
+        for batch in self._epoch.blocks(self._size, first=saved["num_blocks"]):
             self._waiting.step()
             forms = self._hessian(self._objective(batch)).quadratic_forms(directions)
-            done["sums"] = [total + form * batch.num_targets for total, form in zip(done["sums"], forms, strict=True)]
-            done["num_blocks"] += len(batch.tokens)
-            part.save(done, is_done=done["num_blocks"] == num_blocks)
+            saved["sums"] = [total + form * batch.num_targets for total, form in zip(saved["sums"], forms, strict=True)]
+            saved["num_blocks"] += len(batch.tokens)
+            part.save(saved, is_done=saved["num_blocks"] == num_blocks)
 
     def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
-        """KIND/form, KIND/curvature and so on, as `dynamics.quadratic_forms` names them."""
-        if any(done.get("num_blocks") != self._epoch.num_blocks for done in progress.values()):
+        """Summarize each kind as KIND/form, KIND/curvature and the other fields of `QuadraticForms`."""
+        if any(saved.get("num_blocks") != self._epoch.num_blocks for saved in progress.values()):
             return None
         num_targets = self._epoch.num_blocks * self._epoch.context_length
         record: dict[str, Any] = {"num_targets": num_targets}
         for kind in dict.fromkeys(name.partition("_")[0] for name in self.parts):
-            own = [done for name, done in progress.items() if name.startswith(f"{kind}_")]
-            forms = [total / num_targets for done in own for total in done["sums"]]
-            facts: Facts = [fact for done in own for fact in done["directions"]]
-            summary = summarize(forms, [fact["squared_norm"] for fact in facts])
+            kind_progress = [saved for name, saved in progress.items() if name.startswith(f"{kind}_")]
+            forms = [total / num_targets for saved in kind_progress for total in saved["sums"]]
+            stats: DirectionStats = [entry for saved in kind_progress for entry in saved["directions"]]
+            summary = summarize(forms, [entry["squared_norm"] for entry in stats])
             record |= {f"{kind}/{name}": value for name, value in asdict(summary).items()}
             if kind == "noise":
-                record["noise/batch_gradient_norm"] = fmean(fact["gradient_norm"] for fact in facts)
-                record["noise/gradient_norm"] = facts[0]["mean_gradient_norm"]
+                record["noise/batch_gradient_norm"] = fmean(entry["gradient_norm"] for entry in stats)
+                record["noise/gradient_norm"] = stats[0]["mean_gradient_norm"]
         return Findings(record)
 
-    def _directions(self, kind: str, members: Sequence[int]) -> tuple[list[Tensor], Facts]:
-        """Vectors [D], and what is kept about each of them."""
+    def _directions(self, kind: str, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
+        """Build the direction vectors [D] and the statistics that are saved for each."""
         if kind == "noise":
-            return self._noise(members)
+            return self._noise(indices)
         objective = self._objective(next(iter(self._epoch.blocks(1))))
         if kind == "random":
-            vectors = [random_signs(objective, self._seed, index) for index in members]
+            vectors = [random_signs(objective, self._seed, index) for index in indices]
         else:
             center = objective.weights()
-            vectors = [objective.layout.flatten(self._workers[worker]).to(center) - center for worker in members]
+            vectors = [objective.layout.flatten(self._workers[worker]).to(center) - center for worker in indices]
         return vectors, [{"squared_norm": dot(v, v)} for v in vectors]
 
-    def _noise(self, members: Sequence[int]) -> tuple[list[Tensor], Facts]:
-        """g_k - ḡ of the drawn batches, by one pass of gradients over the epoch."""
+    def _noise(self, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
+        """Compute g_k - ḡ for the sampled batches in one gradient pass over the epoch."""
         dtype = self._model.output_head.dtype
-        total, num_targets, drawn = None, 0, dict[int, Tensor]()
+        total, num_targets, sampled = None, 0, dict[int, Tensor]()
         for index in range(self._epoch.num_batches):
-            gradient, own = self._gradient_sum(self._epoch.batch(index, self._size))
-            if index in members:
-                drawn[index] = gradient / own
-            total, num_targets = gradient if total is None else total.add_(gradient), num_targets + own
+            gradient, batch_targets = self._gradient_sum(self._epoch.batch(index, self._size))
+            if index in indices:
+                sampled[index] = gradient / batch_targets
+            total, num_targets = gradient if total is None else total.add_(gradient), num_targets + batch_targets
         assert total is not None
         mean = total.div_(num_targets)
-        vectors, facts = [], []
-        for gradient in (drawn.pop(index) for index in members):
-            size = norm(gradient)
+        vectors, stats = [], []
+        for gradient in (sampled.pop(index) for index in indices):
+            gradient_norm = norm(gradient)
             noise = gradient.sub_(mean).to(dtype)
-            if norm(noise) <= _ROUNDING * torch.finfo(dtype).eps * size:
+            if norm(noise) <= _ROUNDING_ULPS * torch.finfo(dtype).eps * gradient_norm:
                 noise.zero_()
-            facts.append({"squared_norm": dot(noise, noise), "gradient_norm": size, "mean_gradient_norm": norm(mean)})
+            stats.append(
+                {"squared_norm": dot(noise, noise), "gradient_norm": gradient_norm, "mean_gradient_norm": norm(mean)}
+            )
             vectors.append(noise)
-        return vectors, facts
+        return vectors, stats
 
-    def _gradient_sum(self, pieces: Iterable[Batch]) -> tuple[Tensor, int]:
-        """The gradient of the summed loss of one batch, [D] float64, and its targets."""
+    def _gradient_sum(self, chunks: Iterable[Batch]) -> tuple[Tensor, int]:
+        """Compute the gradient of one batch's summed loss, [D] float64, and its number of targets."""
         total, num_targets = None, 0
-        for piece in pieces:
-            objective = self._objective(piece)
+        for chunk in chunks:
+            objective = self._objective(chunk)
             total = objective.zeros() if total is None else total
-            objective.add(total, objective.gradients_of_sum(piece), over=1)
-            num_targets += piece.num_targets
+            objective.add(total, objective.gradients_of_sum(chunk), over=1)
+            num_targets += chunk.num_targets
         assert total is not None
         return total, num_targets
 

@@ -1,4 +1,4 @@
-"""Which states of a run are analysed, and the weights that one of them has."""
+"""Select the checkpoints to analyze and the weights within each."""
 
 from __future__ import annotations
 
@@ -22,54 +22,57 @@ from llama_c4.config.workers import check_is_one_model
 
 
 def states_at(path: Path, at: At) -> tuple[list[Path], list[str]]:
-    """The states to analyse, by their updates; of several with the same weights one that is intact.
+    """Find the checkpoints to analyze, sorted by update. For each update, the first intact checkpoint is used.
 
     Args:
-        path: A run folder, an export of an epoch, or a state file.
-        at: With a run folder alone.
+        path: A run folder, an epoch checkpoint or a checkpoint file.
+        at: Updates to select. Only valid for a run folder.
+
     Returns:
-        Their paths, and what is wrong with states of the folder that are damaged.
+        The checkpoint paths, and an error message for each corrupt checkpoint in the folder.
+
     Raises:
-        CheckpointError: The run kept no intact state at one of these updates; tells at which it did.
-        ConfigError: `at` for a single state.
+        CheckpointError: A requested update has no intact checkpoint. The message lists the available updates.
+        ConfigError: `at` is given for a single checkpoint.
     """
-    if at is None or not path.exists():  # where there is nothing, whoever reads it tells
+    if at is None or not path.exists():  # the loader reports a missing path
         return [path], []
     if path.is_file() or (path / STATE_FILE).is_file():
-        raise ConfigError(f"--at chooses among the states of a run folder, and {path} is one state; leave --at out")
-    found: dict[int, Path] = {}
-    faults: list[str] = []
+        raise ConfigError(f"--at applies only to a run folder, but {path} is a single checkpoint. Remove --at.")
+    by_update: dict[int, Path] = {}
+    errors: list[str] = []
     for file in state_files(path):
-        is_export = file.parent.parent.name == EXPORT_FOLDER
+        is_epoch_checkpoint = file.parent.parent.name == EXPORT_FOLDER
         try:
             update = Position.from_json(read_index(file).progress, file=str(file)).update
-            if update not in found and (at == "all" or update in at):  # of the others the index is enough
-                verify_export(file.parent) if is_export else verify_state(file)
+            if update not in by_update and (at == "all" or update in at):  # verify only the selected checkpoints
+                verify_export(file.parent) if is_epoch_checkpoint else verify_state(file)
         except DamagedState as error:
-            faults.append(str(error))
+            errors.append(str(error))
             continue
-        found.setdefault(update, file.parent if is_export else file)
-    missing = [update for update in at if update not in found] if at != "all" else []
-    if missing or not found:
-        kept = f"kept states at updates {', '.join(map(str, sorted(found)))}" if found else "holds no intact state"
-        damaged = "".join(f"\n  {fault}" for fault in faults)
+        by_update.setdefault(update, file.parent if is_epoch_checkpoint else file)
+    missing = [update for update in at if update not in by_update] if at != "all" else []
+    if missing or not by_update:
+        updates = ", ".join(map(str, sorted(by_update)))
+        available = f"has checkpoints at updates {updates}" if by_update else "has no intact checkpoint"
+        details = "".join(f"\n  {message}" for message in errors)
         raise CheckpointError(
-            f"--at={','.join(map(str, missing)) or at}: {path} {kept}; "
-            f"training.checkpoint_policy=interval with training.checkpoint_every_epochs=1 keeps more{damaged}"
+            f"--at={','.join(map(str, missing)) or at}: {path} {available}. To keep more checkpoints, train with "
+            f"training.checkpoint_policy=interval training.checkpoint_every_epochs=1.{details}"
         )
-    return [found[update] for update in sorted(found) if at == "all" or update in at], faults
+    return [by_update[update] for update in sorted(by_update) if at == "all" or update in at], errors
 
 
 @dataclass(frozen=True, eq=False)
 class Subject:
-    """The weights that are analysed.
+    """The weights under analysis.
 
     Attributes:
-        name: `model`, `mean` or `worker_002`.
-        update: Updates made before.
-        weights: Name → tensor, on the CPU.
-        workers: Those whose distances from `weights` can be measured; empty but for the mean.
-        folder: Where the results about it lie.
+        name: `model`, `mean` or a worker name such as `worker_002`.
+        update: Number of completed updates.
+        weights: Tensors by name, on the CPU.
+        workers: Each worker's weights, for consensus errors. Empty unless `weights` is the workers' mean.
+        folder: Output folder for the results.
     """
 
     name: str
@@ -80,7 +83,7 @@ class Subject:
 
     @property
     def digest(self) -> str:
-        """SHA-256 over all weights, those of the workers among them."""
+        """SHA-256 of all weights, including the workers'."""
         digest = hashlib.sha256()
         for weights in (self.weights, *self.workers):
             for name in sorted(weights):
@@ -90,16 +93,16 @@ class Subject:
 
 
 def subject_of(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> Subject:
-    """The model of a state, the mean of its packed workers, or one of them."""
+    """Select a checkpoint's model, the mean of its packed workers, or one worker."""
     check_is_one_model(topology, worker, place=stored.path)
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"
-    home = run_folder_of(stored.path) or stored.path.parent
-    place = f"update_{stored.position.update:08d}" + ("" if worker is None else f"_{name}")
+    run_dir = run_folder_of(stored.path) or stored.path.parent
+    folder_name = f"update_{stored.position.update:08d}" + ("" if worker is None else f"_{name}")
     return Subject(
         name=name,
         update=stored.position.update,
         weights=stored.of(worker),
         workers=list(stored.workers.values()) if is_mean else [],
-        folder=home / "dynamics" / "analysis" / place,
+        folder=run_dir / "dynamics" / "analysis" / folder_name,
     )

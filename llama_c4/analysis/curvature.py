@@ -1,19 +1,20 @@
-"""Curvature and gradient noise of the loss at one state, on a probe set.
+"""Curvature and gradient noise of the loss at one checkpoint, measured on a probe set.
 
-    extremes    both ends of the spectrum of the Hessian H, and the largest eigenvalue of the block of each layer
-    sharpness   the largest eigenvalue over the one at which the optimizer stops to settle: `raw` is λ · lr / 2, that of
-                gradient descent; `relative` has momentum and preconditioner in it (see `optim.stability`); `norm` is
-                for descent by signs and Muon, a lower bound (see `dynamics.norm_sharpness`). `preconditioned` is the
-                largest eigenvalue itself, of the Hessian in AdamW's preconditioner
-    curv        curvature along the gradient of the probe set, and the share of it between layers
-    spectrum    trace and density, by random starts
+    extremes    largest and smallest eigenvalues of the Hessian H, and the top eigenvalue of each layer's diagonal block
+    sharpness   top eigenvalue relative to the optimizer's stability threshold:
+                  raw             λ · lr / 2, as for gradient descent
+                  relative        includes momentum and preconditioner (see `optim.stability_threshold`)
+                  norm            lower bound for sign descent and Muon (see `dynamics.estimators.norm_sharpness`)
+                  preconditioned  top eigenvalue of the AdamW-preconditioned Hessian, not divided by the threshold
+    curv        curvature along the probe set's gradient, and the fraction due to cross-layer terms
+    spectrum    trace and spectral density, by stochastic Lanczos quadrature
     gns         gradient noise scale, from the batches of the probe set
 
-What a run can measure while it trains has the same name there (see `dynamics.statistics`).
-The error of an eigenvalue or a curvature is that of the sample of tokens, from both halves of the set (see
-`objective.SplitHalf`); how well it solves its own matrix is its residual. Each part is one process's work.
+Quantities that can also be recorded during training have the same keys there (see `dynamics.recording`). The `_error`
+of an eigenvalue or curvature is its sampling error, estimated from the two halves of the probe set (see `SplitHalf`).
+Its `_residual` measures solver convergence. Each part is computed by a single process.
 
-Letters: D parameters.
+Notation: D = number of parameters.
 """
 
 from __future__ import annotations
@@ -47,21 +48,21 @@ from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
 
 NORM_TOLERANCE = 1e-2
-"""An ascent to the sharpness under a norm ends when a step gains less than this part."""
+"""The search for the generalized sharpness stops when a step's relative improvement falls below this value."""
 HALVES = ("even", "odd")
-TOLD = ("_residual", "_converged", "asymmetry")
-"""How well a number was found; these have no error of their own."""
+DIAGNOSTIC_KEYS = ("_residual", "_converged", "asymmetry")
+"""Substrings that mark convergence diagnostics, which get no split-half error."""
 
-JsonNumbers = dict[str, Any]
-"""Plain numbers, and lists of them for arrays."""
+JsonScalars = dict[str, Any]
+"""JSON-serializable results: scalars, and arrays as lists."""
 
 
 class CurvatureStudy:
-    """Implements `Study`.
+    """`Study` of the Hessian spectrum, sharpness and gradient noise.
 
     Args:
-        model: Has the weights of the state, and second derivatives while a part runs.
-        probe_set: Two batches or more.
+        model: Holds the checkpoint's weights. It must support the HVP backend while a part runs.
+        probe_set: Must have at least two batches.
     """
 
     name = "curvature"
@@ -72,11 +73,11 @@ class CurvatureStudy:
         probe_set: ProbeSet,
         threshold: Threshold,
         config: AnalysisConfig,
-        waiting: MeasurementProgress,
+        progress: MeasurementProgress,
         *,
         hessian: type[Hessian] = DoubleBackward,
     ) -> None:
-        self._model, self._threshold, self._config, self._waiting = model, threshold, config, waiting
+        self._model, self._threshold, self._config, self._waiting = model, threshold, config, progress
         self._make = hessian
         self._sets = dict(zip(("whole", *HALVES), (probe_set, *probe_set.halves()), strict=True))
         self._layout = Objective(model, probe_set).layout
@@ -84,28 +85,28 @@ class CurvatureStudy:
         self.settings: Mapping[str, Any] = {
             "seed": config.seed,
             "probe_set": f"{probe_set.name}:{probe_set.digest[:16]}",
-            # Halves and noise are those of batches, and the digest knows the sequences alone.
+            # The halves and the noise scale depend on the batching, which the digest does not cover.
             "probe_batches": [len(batch.tokens) for batch in probe_set.batches],
             **{name: getattr(config, name) for name in names},
         }
-        searches: dict[str, Callable[[SearchState], JsonNumbers]] = {}
-        for half in self._sets:
-            searches[f"extremes_{half}"] = partial(self._extremes, half)
+        searches: dict[str, Callable[[SearchState], JsonScalars]] = {}
+        for subset in self._sets:
+            searches[f"extremes_{subset}"] = partial(self._extremes, subset)
             if threshold.scale is not None:
-                searches[f"relative_{half}"] = partial(self._relative, half)
+                searches[f"relative_{subset}"] = partial(self._relative, subset)
             if isinstance(threshold.preconditioner, Tensor):
-                searches[f"preconditioned_{half}"] = partial(self._preconditioned, half, threshold.preconditioner)
+                searches[f"preconditioned_{subset}"] = partial(self._preconditioned, subset, threshold.preconditioner)
             if threshold.ball is not None:
-                searches[f"norm_{half}"] = partial(self._norm, half)
+                searches[f"norm_{subset}"] = partial(self._norm, subset)
             for block in by_layer(self._layout):
-                searches[f"block_{block}_{half}"] = partial(self._block, block, half)
+                searches[f"block_{block}_{subset}"] = partial(self._block, block, subset)
         self._searches = searches | {"spectrum": self._spectrum}
-        self._others: dict[str, Callable[[], JsonNumbers]] = {"noise": self._noise}
-        self._others |= {f"gradient_{half}": partial(self._gradient, half) for half in self._sets}
+        self._others: dict[str, Callable[[], JsonScalars]] = {"noise": self._noise}
+        self._others |= {f"gradient_{subset}": partial(self._gradient, subset) for subset in self._sets}
         self.parts = (*self._searches, *self._others)
 
     def run(self, name: str, part: Part) -> None:
-        """Measure one thing, unless it was; a search that was interrupted is gone on with."""
+        """Compute one part unless it is already done, resuming an interrupted search."""
         if part.read():
             return
         self._waiting.begin(f"{self.name}, {name}")
@@ -116,63 +117,72 @@ class CurvatureStudy:
             part.save(to_strict(self._searches[name](state)), is_done=True)
 
     def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
-        """All numbers, with errors from the halves."""
+        """Merge the results of all parts and add split-half errors."""
         if not all(progress.values()):
             return None
-        found = {name: from_strict(done) for name, done in progress.items()}
-        numbers: JsonNumbers = {"hessian_products": sum(done.pop("hessian_products", 0) for done in found.values())}
+        results = {name: from_strict(result) for name, result in progress.items()}
+        scalars: JsonScalars = {
+            "hessian_products": sum(result.pop("hessian_products", 0) for result in results.values())
+        }
         arrays = {}
-        for name, done in found.items():
+        for name, result in results.items():
             if name.endswith(HALVES):
                 continue
-            halves = [found[name.replace("whole", half)] if name.endswith("whole") else {} for half in HALVES]
-            for key, value in done.items():
+            halves = [results[name.replace("whole", half)] if name.endswith("whole") else {} for half in HALVES]
+            for key, value in result.items():
                 if isinstance(value, list):
                     arrays[key] = np.array(value)
                     continue
-                numbers[key] = value
-                # A half may have fewer eigenvalues than were asked for.
-                if all(key in half for half in halves) and not any(word in key for word in TOLD):
-                    numbers[f"{key}_error"] = abs(halves[0][key] - halves[1][key]) / 2
-        return Findings(numbers, arrays)
+                scalars[key] = value
+                # A half may have fewer eigenvalues than requested.
+                if all(key in half for half in halves) and not any(marker in key for marker in DIAGNOSTIC_KEYS):
+                    scalars[f"{key}_error"] = abs(halves[0][key] - halves[1][key]) / 2
+        return Findings(scalars, arrays)
 
-    def _hessian(self, half: str = "whole") -> MatVec:
-        return Watched(self._make(Objective(self._model, self._sets[half])), self._waiting.step)
+    def _hessian(self, subset: str = "whole") -> MatVec:
+        return Watched(self._make(Objective(self._model, self._sets[subset])), self._waiting.step)
 
     def _options(self) -> dict[str, Any]:
         return {name: getattr(self._config, name) for name in ("tolerance", "max_products", "seed")}
 
-    def _extremes(self, half: str, state: SearchState) -> JsonNumbers:
+    def _extremes(self, subset: str, state: SearchState) -> JsonScalars:
         count = self._config.eigenvalues
-        found, _ = extreme_eigenvalues(self._hessian(half), top=count, bottom=count, standing=state, **self._options())
-        numbers: JsonNumbers = {"sharpness/raw": found.top[0].value * self._threshold.lr / 2}
-        for end, values in (("top", found.top), ("bottom", found.bottom)):
-            for place, ritz in enumerate(values, start=1):
-                numbers[f"extremes/{end}_{place}"] = ritz.value
-                numbers[f"extremes/{end}_{place}_residual"] = ritz.residual
-        return numbers | {"extremes/asymmetry": found.asymmetry} | _told("extremes", found)
+        extremes, _ = extreme_eigenvalues(
+            self._hessian(subset), top=count, bottom=count, standing=state, **self._options()
+        )
+        scalars: JsonScalars = {"sharpness/raw": extremes.top[0].value * self._threshold.lr / 2}
+        for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
+            for rank, ritz in enumerate(values, start=1):
+                scalars[f"extremes/{end}_{rank}"] = ritz.value
+                scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
+        return scalars | {"extremes/asymmetry": extremes.asymmetry} | _convergence_info("extremes", extremes)
 
-    def _relative(self, half: str, state: SearchState) -> JsonNumbers:
+    def _relative(self, subset: str, state: SearchState) -> JsonScalars:
         assert self._threshold.scale is not None
-        found, _ = relative_sharpness(self._hessian(half), self._threshold.scale, state=state, **self._options())
-        top = found.top[0]
-        numbers = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
-        if isinstance(shared := self._threshold.preconditioner, float):
-            numbers["sharpness/preconditioned"] = top.value / shared
-        return {**numbers, "sharpness/relative_asymmetry": found.asymmetry} | _told("sharpness", found)
+        extremes, _ = relative_sharpness(self._hessian(subset), self._threshold.scale, state=state, **self._options())
+        top = extremes.top[0]
+        scalars = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
+        if isinstance(shared_factor := self._threshold.preconditioner, float):
+            scalars["sharpness/preconditioned"] = top.value / shared_factor
+        return {**scalars, "sharpness/relative_asymmetry": extremes.asymmetry} | _convergence_info(
+            "sharpness", extremes
+        )
 
-    def _preconditioned(self, half: str, scale: Tensor, state: SearchState) -> JsonNumbers:
-        """Where the parameters differ in learning rate or momentum; else it follows from the relative sharpness."""
-        found, _ = relative_sharpness(self._hessian(half), scale, state=state, **self._options())
-        top = found.top[0]
-        numbers = {"sharpness/preconditioned": top.value, "sharpness/preconditioned_residual": top.residual}
-        return {**numbers, "hessian_products": found.products}
+    def _preconditioned(self, subset: str, scale: Tensor, state: SearchState) -> JsonScalars:
+        """Measure the preconditioned sharpness when the parameters differ in learning rate or momentum.
 
-    def _norm(self, half: str, state: SearchState) -> JsonNumbers:
+        Otherwise it is derived from the relative sharpness.
+        """
+        extremes, _ = relative_sharpness(self._hessian(subset), scale, state=state, **self._options())
+        top = extremes.top[0]
+        scalars = {"sharpness/preconditioned": top.value, "sharpness/preconditioned_residual": top.residual}
+        return {**scalars, "hessian_products": extremes.products}
+
+    def _norm(self, subset: str, state: SearchState) -> JsonScalars:
         assert self._threshold.ball is not None
-        ball, gradient = self._threshold.ball, Objective(self._model, self._sets[half]).gradient()
-        found = norm_sharpness(
-            self._hessian(half),
+        ball, gradient = self._threshold.ball, Objective(self._model, self._sets[subset]).gradient()
+        result = norm_sharpness(
+            self._hessian(subset),
             ball,
             starts=[gradient],
             random_starts=1,
@@ -180,49 +190,49 @@ class CurvatureStudy:
             seed=self._config.seed,
             state=state,
         )
-        number = self._threshold.lr * found.value / (2 * dual_norm(ball, gradient))
-        return {"sharpness/norm": number, "hessian_products": found.products}
+        relative = self._threshold.lr * result.value / (2 * dual_norm(ball, gradient))
+        return {"sharpness/norm": relative, "hessian_products": result.products}
 
-    def _block(self, block: str, half: str, state: SearchState) -> JsonNumbers:
-        operator = DiagonalBlock(self._hessian(half), self._layout, by_layer(self._layout)[block])
-        found, _ = extreme_eigenvalues(operator, top=1, bottom=0, standing=state, **self._options())
-        top = found.top[0]
-        numbers = {f"extremes/top_1/{block}": top.value, f"extremes/top_1/{block}_residual": top.residual}
-        return {**numbers, f"extremes/asymmetry/{block}": found.asymmetry, "hessian_products": found.products}
+    def _block(self, block: str, subset: str, state: SearchState) -> JsonScalars:
+        operator = DiagonalBlock(self._hessian(subset), self._layout, by_layer(self._layout)[block])
+        extremes, _ = extreme_eigenvalues(operator, top=1, bottom=0, standing=state, **self._options())
+        top = extremes.top[0]
+        scalars = {f"extremes/top_1/{block}": top.value, f"extremes/top_1/{block}_residual": top.residual}
+        return {**scalars, f"extremes/asymmetry/{block}": extremes.asymmetry, "hessian_products": extremes.products}
 
-    def _gradient(self, half: str) -> JsonNumbers:
-        gradient, blocks = Objective(self._model, self._sets[half]).gradient(), by_layer(self._layout)
-        found = curvature_by_block(self._hessian(half), self._layout, blocks, gradient)
+    def _gradient(self, subset: str) -> JsonScalars:
+        gradient, blocks = Objective(self._model, self._sets[subset]).gradient(), by_layer(self._layout)
+        curvature = curvature_by_block(self._hessian(subset), self._layout, blocks, gradient)
         return {
-            "curv/probe_grad": found.whole.normalised,
-            "curv/probe_grad_cosine": found.whole.cosine,
-            "curv/probe_grad_cross_share": found.cross_share,
+            "curv/probe_grad": curvature.whole.normalised,
+            "curv/probe_grad_cosine": curvature.whole.cosine,
+            "curv/probe_grad_cross_share": curvature.cross_share,
             "hessian_products": len(blocks),
         }
 
-    def _noise(self) -> JsonNumbers:
+    def _noise(self) -> JsonScalars:
         objective = Objective(self._model, self._sets["whole"])
         squares, counts, total = [], [], objective.zeros()
         for gradient, batch in objective.batch_gradients():
             squares.append(dot(gradient, gradient))
             counts.append(batch.num_targets)
             total.add_(gradient, alpha=batch.num_targets / self._sets["whole"].num_targets)
-        found = noise_scale(np.array(squares), np.array(counts), dot(total, total))
+        scale = noise_scale(np.array(squares), np.array(counts), dot(total, total))
         return {
-            "gns/b_simple": found.b_simple,
-            "gns/b_simple_error": found.b_simple_error,
-            "gns/trace": found.trace,
-            "gns/trace_error": found.trace_error,
+            "gns/b_simple": scale.b_simple,
+            "gns/b_simple_error": scale.b_simple_error,
+            "gns/trace": scale.trace,
+            "gns/trace_error": scale.trace_error,
         }
 
-    def _spectrum(self, state: SearchState) -> JsonNumbers:
+    def _spectrum(self, state: SearchState) -> JsonScalars:
         samples, steps, seed = self._config.density_samples, self._config.density_steps, self._config.seed
-        found = spectral_density(self._hessian(), samples=samples, steps=steps, seed=seed, state=state)
-        told = described(found)
-        products = int(told.numbers.pop("spectrum/hessian_products"))
-        arrays = {name: values.tolist() for name, values in told.arrays.items()}
-        return {**told.numbers, **arrays, "hessian_products": products}
+        density = spectral_density(self._hessian(), samples=samples, steps=steps, seed=seed, state=state)
+        summary = described(density)
+        products = int(summary.numbers.pop("spectrum/hessian_products"))
+        arrays = {name: values.tolist() for name, values in summary.arrays.items()}
+        return {**summary.numbers, **arrays, "hessian_products": products}
 
 
-def _told(group: str, found: Extremes) -> JsonNumbers:
-    return {f"{group}/is_converged": found.is_converged, "hessian_products": found.products}
+def _convergence_info(group: str, extremes: Extremes) -> JsonScalars:
+    return {f"{group}/is_converged": extremes.is_converged, "hessian_products": extremes.products}

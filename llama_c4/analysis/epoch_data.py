@@ -1,9 +1,9 @@
-"""One virtual epoch as the tokens of an analysis: the first one again, or as many tokens that no update has seen.
+"""One virtual epoch of data for an analysis: either the first training epoch, or equally many unseen tokens.
 
-The blocks and batches are those of training. Packed workers that share one stream take every N-th row of an update, so
-an update gives N batches.
+Blocks and batches are formed as in training. Packed workers that share one stream each take every N-th row of an
+update, so one update yields N batches.
 
-Letters: N workers among which updates are dealt out, T targets of a block.
+Notation: N = number of workers that split each update, T = targets per block.
 """
 
 from __future__ import annotations
@@ -28,12 +28,14 @@ from llama_c4.training_plan import TrainingPlan
 
 @dataclass(frozen=True, eq=False)
 class Epoch:
-    """Attributes:
-    name: `seen` or `unseen`.
-    stream: Its blocks, and others.
-    updates: Positions of the blocks of each update, one behind the other.
-    num_workers: N.
-    context_length: T.
+    """A contiguous range of a block stream, divided into updates.
+
+    Attributes:
+        name: `seen` or `unseen`.
+        stream: Block stream that contains the epoch.
+        updates: Consecutive block ranges, one per update.
+        num_workers: N.
+        context_length: T.
     """
 
     name: str
@@ -48,23 +50,23 @@ class Epoch:
 
     @property
     def num_batches(self) -> int:
-        """Batches that one model took in these updates: N an update."""
+        """Number of per-worker batches in the epoch, N per update."""
         return len(self.updates) * self.num_workers
 
     def blocks(self, size: int, *, first: int = 0) -> Iterator[Batch]:
-        """All blocks from the first-th on, `size` at a time; the last piece may be smaller."""
+        """Iterate over the blocks from offset `first` in chunks of `size`. The last chunk may be smaller."""
         return self._pieces(range(self.updates[0].start + first, self.updates[-1].stop), size, 0, 1)
 
     def batch(self, index: int, size: int) -> Iterator[Batch]:
-        """The blocks of the index-th batch, `size` at a time: those of one worker in one update."""
+        """Iterate over one batch (one worker's blocks in one update) in chunks of `size`."""
         update, worker = divmod(index, self.num_workers)
         return self._pieces(self.updates[update], size, worker, self.num_workers)
 
-    def _pieces(self, places: range, size: int, start: int, stride: int) -> Iterator[Batch]:
-        for first in range(places.start, places.stop, size * stride):
-            piece = self.stream.batch(first, min(size * stride, places.stop - first))
-            tokens, targets = piece.tokens[start::stride], piece.targets[start::stride]
-            yield Batch(tokens, targets, targets.numel())  # full blocks: a probe set checks the number
+    def _pieces(self, positions: range, size: int, start: int, stride: int) -> Iterator[Batch]:
+        for first in range(positions.start, positions.stop, size * stride):
+            chunk = self.stream.batch(first, min(size * stride, positions.stop - first))
+            tokens, targets = chunk.tokens[start::stride], chunk.targets[start::stride]
+            yield Batch(tokens, targets, targets.numel())  # blocks have no padding; ProbeSet verifies the count
 
 
 def open_epoch(
@@ -76,25 +78,26 @@ def open_epoch(
     num_updates: int | None,
     device: torch.device,
 ) -> Epoch:
-    """The epoch of an analysis.
+    """Open the epoch for an analysis.
 
     Args:
-        name: `seen`: virtual epoch 1 in the order of training. `unseen`: as many blocks, from the first group of shards
-            on that training has read nothing of, in the order in which loader v2 would go on.
-        worker: Whose stream, where packed workers have one each.
-        num_updates: The first so many updates alone; None takes all.
+        name: `seen` is virtual epoch 1 in training order. `unseen` is the same number of blocks in loader v2 order,
+            starting at the first shard group that training did not touch.
+        worker: Worker whose stream to use, if each packed worker has its own stream.
+        num_updates: Use only the first `num_updates` updates; None uses all.
+
     Raises:
-        DataError: The cache holds no such tokens; says how many would be enough.
+        DataError: The cache has too few tokens. The message gives the required number.
     """
     plan = plan_of(config)
-    wanted = min(num_updates or plan.num_updates, plan.num_updates)
-    first_epoch = takewhile(lambda update: update.epoch == 1, map(plan.update, range(wanted)))
+    max_updates = min(num_updates or plan.num_updates, plan.num_updates)
+    first_epoch = takewhile(lambda update: update.epoch == 1, map(plan.update, range(max_updates)))
     updates = [range(update.first_block, update.end_block) for update in first_epoch]
     workers = dealt_workers(config.topology)
     seed = entries(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
     if name == "seen":
         stream = build_stream(
-            replace(config.data, prefetch=False),  # type: ignore[type-var]  # mypy knows no pydantic dataclass
+            replace(config.data, prefetch=False),  # type: ignore[type-var]  # a pydantic dataclass
             cache,
             context_length=plan.context_length,
             seed=seed,
@@ -105,17 +108,17 @@ def open_epoch(
         )
     else:
         stream, start = _open_unseen(config.data, cache, plan, num_blocks=updates[-1].stop, seed=seed, device=device)
-        updates = [range(start + places.start, start + places.stop) for places in updates]
+        updates = [range(start + positions.start, start + positions.stop) for positions in updates]
     return Epoch(name, stream, tuple(updates), workers, plan.context_length)
 
 
 def _open_unseen(
     data: DataConfig, cache: TokenCache, plan: TrainingPlan, *, num_blocks: int, seed: int, device: torch.device
 ) -> tuple[BlockStream, int]:
-    """The stream of loader v2, and the position of the first group behind all that training has read."""
+    """Open a loader v2 stream, and return it with the position of the first shard group after the training data."""
     length, group_size = plan.context_length, data.shuffle_group_size or 1
-    fixed = data.fixed_tokens
-    trained = plan.total_blocks if fixed is None else fixed // length
+    fixed_tokens = data.fixed_tokens
+    trained_blocks = plan.total_blocks if fixed_tokens is None else fixed_tokens // length
     order = GroupOrder(
         [shard.num_tokens for shard in cache.train.shards],
         group_size=group_size,
@@ -124,9 +127,9 @@ def _open_unseen(
         complete=cache.train.complete,
         distance=cache.train.distance(length),
     )
-    # Loader v1 may have read into a last group that is no whole one: nothing lies behind that.
-    last = min(trained, order.capacity) - 1
-    start = order.span(order.place_of(last)).end_position if last >= 0 else 0
+    # Loader v1 may have read into an incomplete last group, in which case no unseen group remains.
+    last_block = min(trained_blocks, order.capacity) - 1
+    start = order.span(order.place_of(last_block)).end_position if last_block >= 0 else 0
     if start + num_blocks > order.capacity:
         needed = group_tokens_needed(
             start + num_blocks,
@@ -136,8 +139,8 @@ def _open_unseen(
             distance=cache.train.distance(length),
         )
         raise DataError(
-            f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, and an epoch behind "
-            f"those that the run has read ends at token {needed}{_way_out(cache, needed)}"
+            f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "
+            f"epoch after the run's training data needs {needed}. {_format_hint(cache, needed)}"
         )
     stream = open_group_stream(
         cache,
@@ -151,10 +154,10 @@ def _open_unseen(
     return stream, start
 
 
-def _way_out(cache: TokenCache, needed: int) -> str:
+def _format_hint(cache: TokenCache, needed: int) -> str:
     if cache.train.complete:
-        return ", but its corpus holds no more; set analysis.epochs=[seen], or fewer analysis.updates"
+        return "The corpus has no more tokens. Set analysis.epochs=[seen] or reduce analysis.updates."
     return (
-        f"; prepare more with the settings of the run: `llama-c4 prepare … data.train_tokens={needed}`, or set "
-        "analysis.epochs=[seen]"
+        f"Prepare more with the run's settings (`llama-c4 prepare … data.train_tokens={needed}`), or set "
+        "analysis.epochs=[seen]."
     )

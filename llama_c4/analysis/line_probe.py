@@ -1,4 +1,4 @@
-"""The loss along the update that follows a state: of the whole step, and of the step of each block alone."""
+"""Line probes along the update that follows a checkpoint, for the whole update and for each block separately."""
 
 from __future__ import annotations
 
@@ -20,42 +20,44 @@ from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
 
 WHOLE_STEP = "whole"
-"""Part for all blocks together."""
+"""Name of the part that updates all blocks together."""
 
 
 class LineStudy:
-    """Implements `Study`. Its numbers are the `line/` of a run, with `/BLOCK` behind those of a block.
+    """`Study` of the loss along an update. It uses the `line/` keys of training, with a `/BLOCK` suffix for blocks.
 
     Args:
-        model: Has the weights of the state.
-        change: u, [D], the update that follows; a block that it leaves alone is no part.
+        model: Holds the checkpoint's weights.
+        change: The next update u, [D]. Blocks that it does not change are skipped.
     """
 
     name = "line"
 
-    def __init__(self, model: LanguageModel, probe_set: ProbeSet, change: Tensor, waiting: MeasurementProgress) -> None:
-        self._model, self._objective, self._waiting = model, Objective(model, probe_set), waiting
+    def __init__(
+        self, model: LanguageModel, probe_set: ProbeSet, change: Tensor, progress: MeasurementProgress
+    ) -> None:
+        self._model, self._objective, self._waiting = model, Objective(model, probe_set), progress
         self.settings: Mapping[str, Any] = {"probe_set": f"{probe_set.name}:{probe_set.digest[:16]}"}
         self._change, self._blocks = change, blocks_of(self._objective.layout)
-        moving = {name for name, step in self._objective.layout.named_views(change) if step.any()}
-        self.parts = tuple(block or WHOLE_STEP for block, names in self._blocks.items() if moving.intersection(names))
+        updated = {name for name, step in self._objective.layout.named_views(change) if step.any()}
+        self.parts = tuple(block or WHOLE_STEP for block, names in self._blocks.items() if updated.intersection(names))
 
     def run(self, name: str, part: Part) -> None:
-        """Measure one line, unless it was."""
+        """Run one line probe unless it is already done."""
         if part.read():
             return
         self._waiting.begin(f"{self.name}, {name}")
         block = name.removeprefix(WHOLE_STEP)
         step = self._objective.layout.masked(self._change, self._blocks[block])
-        found = along(probe_line(self._objective, step, self._model.token_losses), block)
-        part.save(to_strict({**found.numbers, **{k: a.tolist() for k, a in found.arrays.items()}}), is_done=True)
+        result = along(probe_line(self._objective, step, self._model.token_losses), block)
+        part.save(to_strict({**result.numbers, **{k: a.tolist() for k, a in result.arrays.items()}}), is_done=True)
 
     def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
-        """All lines, and by how much the blocks' own changes of the loss exceed the joint one."""
+        """Merge all line probes and add the interaction: the sum of per-block loss changes minus the joint change."""
         if not all(progress.values()):
             return None
-        found = {key: value for done in progress.values() for key, value in from_strict(done).items()}
-        arrays = {key: np.array(value) for key, value in found.items() if isinstance(value, list)}
-        numbers = {key: value for key, value in found.items() if key not in arrays}
-        single = math.fsum(numbers[f"line/change/{block}"] for block in self.parts if block != WHOLE_STEP)
-        return Findings(numbers | {"line/interaction": single - numbers["line/change"]}, arrays)
+        merged = {key: value for result in progress.values() for key, value in from_strict(result).items()}
+        arrays = {key: np.array(value) for key, value in merged.items() if isinstance(value, list)}
+        scalars = {key: value for key, value in merged.items() if key not in arrays}
+        block_sum = math.fsum(scalars[f"line/change/{block}"] for block in self.parts if block != WHOLE_STEP)
+        return Findings(scalars | {"line/interaction": block_sum - scalars["line/change"]}, arrays)

@@ -1,4 +1,4 @@
-"""What every analysis of a state is to the command: parts that processes share out, and one record at the end."""
+"""The `Study` protocol and its driver. A study is split into parts that processes compute independently."""
 
 from __future__ import annotations
 
@@ -19,9 +19,11 @@ from llama_c4.runtime.atomic_io import replace_file, write_failure, write_json
 
 @dataclass(frozen=True)
 class Findings:
-    """Attributes:
-    numbers: `group/name` → value, with `group/name_error` beside it where it has one.
-    arrays: `group/name` → array.
+    """Final result of a study.
+
+    Attributes:
+        scalars: Values keyed by `group/name`, with any standard error under `group/name_error`.
+        arrays: Arrays keyed by `group/name`.
     """
 
     numbers: Mapping[str, Any]
@@ -29,92 +31,98 @@ class Findings:
 
 
 PartProgress = Mapping[str, Any]
-"""What is done of a part, as plain JSON values; empty at first."""
+"""Saved progress of a part, as JSON values; initially empty."""
 
 
 class Study(Protocol):
-    """One analysis of one state."""
+    """One analysis of one checkpoint."""
 
     @property
     def name(self) -> str:
-        """Of its files."""
+        """Prefix of the study's file names."""
 
     @property
     def settings(self) -> Mapping[str, Any]:
-        """What decides its numbers beside the weights and the recipe of the run; plain JSON values."""
+        """JSON values of all settings that affect the result, other than the weights and the run's recipe."""
 
     @property
     def parts(self) -> Sequence[str]:
-        """Names of its parts."""
+        """Names of the study's parts."""
 
     def run(self, name: str, part: Part) -> None:
-        """Do what is left of a part, saving on the way."""
+        """Compute the remaining work of a part, saving progress periodically."""
 
     def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
-        """The result from what all parts have kept; None while one is not done."""
+        """Combine the saved progress of all parts into the result. Returns None if any part is unfinished."""
 
 
-def run_study(study: Study, folder: Path, head: Mapping[str, Any]) -> Path | None:
-    """Do an analysis, or those parts of it that no other process is doing; what was done before is not done again.
+def run_study(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
+    """Run all unfinished parts of a study that no other process has locked, then merge the results.
 
-    The result is `NAME_IDENTITY.json`, with arrays beside it in `.npz`. The identity is that of everything that decides
-    its numbers, so other settings or weights make another file and never replace one.
+    The result is `NAME_IDENTITY.json`, with arrays in a matching `.npz`. The identity hashes everything that affects
+    the result, so different settings or weights never overwrite an existing file.
 
     Args:
-        head: What the record begins with: the state, its weights, the recipe.
+        metadata: Leading fields of the record, which identify the checkpoint, its weights and the recipe.
+
     Returns:
-        The file with the record; None where other processes are still at work on parts.
+        The path of the result, or None if other processes are still working on parts.
     """
-    if not _place(study, folder, head).exists():
+    if not _build_result_path(study, folder, metadata).exists():
         for name in study.parts:
-            run_part(study, name, folder, head)
-    return put_together(study, folder, head)
+            run_part(study, name, folder, metadata)
+    return put_together(study, folder, metadata)
 
 
-def run_part(study: Study, name: str, folder: Path, head: Mapping[str, Any]) -> bool:
-    """Do what is left of a part; gives False where another process is doing it."""
-    part = Part(_place(study, folder, head).with_suffix(".parts") / name)
-    with part.taken() as is_ours:
-        if is_ours:
+def run_part(study: Study, name: str, folder: Path, metadata: Mapping[str, Any]) -> bool:
+    """Finish one part. Returns False if another process has locked it."""
+    part = Part(_build_result_path(study, folder, metadata).with_suffix(".parts") / name)
+    with part.taken() as acquired:
+        if acquired:
             study.run(name, part)
-    return is_ours
+    return acquired
 
 
-def put_together(study: Study, folder: Path, head: Mapping[str, Any]) -> Path | None:
-    """Write the result from what all parts have kept. Returns as `run_study`."""
-    place = _place(study, folder, head)
-    if place.exists():
-        return place
-    work = place.with_suffix(".parts")
-    found = study.collect({name: Part(work / name).read() for name in study.parts})
-    if found is None:
+def put_together(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
+    """Merge all parts and write the result. Returns its path, or None if other processes are not finished."""
+    result_path = _build_result_path(study, folder, metadata)
+    if result_path.exists():
+        return result_path
+    parts_dir = result_path.with_suffix(".parts")
+    result = study.collect({name: Part(parts_dir / name).read() for name in study.parts})
+    if result is None:
         return None
-    record = {"kind": study.name, "identity": _identity(study, head), **head, **to_strict(found.numbers)}
-    with taken(work) as is_ours:  # processes that end together would write the same files
-        if is_ours and not place.exists():
-            _write(place, {**record, "settings": dict(study.settings)}, found.arrays)
-    return place if place.exists() else None
+    record = {
+        "kind": study.name,
+        "identity": _compute_identity(study, metadata),
+        **metadata,
+        **to_strict(result.numbers),
+    }
+    with taken(parts_dir) as acquired:  # several processes may finish at once
+        if acquired and not result_path.exists():
+            _write(result_path, {**record, "settings": dict(study.settings)}, result.arrays)
+    return result_path if result_path.exists() else None
 
 
-def _place(study: Study, folder: Path, head: Mapping[str, Any]) -> Path:
-    return folder / f"{study.name}_{_identity(study, head)[:8]}.json"
+def _build_result_path(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path:
+    return folder / f"{study.name}_{_compute_identity(study, metadata)[:8]}.json"
 
 
-def _write(place: Path, record: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
-    """The arrays first: the record says that all is there."""
+def _write(result_path: Path, record: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
+    """Write the arrays before the JSON record, whose existence marks the result as complete."""
     if arrays:
-        path = place.with_suffix(".npz")
+        path = result_path.with_suffix(".npz")
         try:
             with replace_file(path) as file:
                 np.savez(file, **arrays)  # type: ignore[arg-type]
         except OSError as error:
             needed = sum(array.nbytes for array in arrays.values())
             raise TrainingError(write_failure(path, error, needed_bytes=needed)) from error
-    write_json(place, record)
+    write_json(result_path, record)
 
 
-def _identity(study: Study, head: Mapping[str, Any]) -> str:
-    """SHA-256 over canonical JSON of all that decides the numbers, hex."""
-    value = {"study": study.name, **head, "settings": study.settings}
+def _compute_identity(study: Study, metadata: Mapping[str, Any]) -> str:
+    """Compute the SHA-256 hex digest of everything that affects the result, as canonical JSON."""
+    value = {"study": study.name, **metadata, "settings": study.settings}
     text = json.dumps(value, sort_keys=True, separators=(",", ":"), allow_nan=False)
     return hashlib.sha256(text.encode()).hexdigest()

@@ -1,7 +1,7 @@
-"""Parts of an analysis that several processes share out: each is a folder that keeps what is done so far.
+"""Resumable parts of an analysis, each with a folder that stores its progress.
 
-A process takes a part by the lock of its folder, which its death gives back. So the same command may be started as
-often as there are machines, at any time; a part that was interrupted goes on where it was last saved.
+A process claims a part by locking its folder, and the lock is released if the process dies. The same command can
+therefore be started on any number of machines at any time. An interrupted part resumes from its last save.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ SAVE_SECONDS = 30.0
 
 @contextmanager
 def taken(folder: Path) -> Iterator[bool]:
-    """Make a folder if it is missing, and hold it; gives False where another process holds it.
+    """Create a folder if needed and try to lock it. Yields False if another process holds the lock.
 
     Raises:
-        CheckpointError: It cannot be made or locked.
+        CheckpointError: The folder cannot be created or locked.
     """
     make_place(folder)
     try:
@@ -41,49 +41,51 @@ def taken(folder: Path) -> Iterator[bool]:
 
 
 def make_place(folder: Path) -> None:
-    """Make a folder for results if it is missing. Raises CheckpointError where that cannot be."""
+    """Create a result folder if needed, raising `CheckpointError` on failure."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise CheckpointError(f"{folder}: cannot be made ({error.strerror}); results lie beside the run") from error
+        raise CheckpointError(
+            f"{folder}: cannot create the folder ({error.strerror}). Results are stored with the run."
+        ) from error
 
 
 class Part:
-    """What is done of a part, as plain JSON values; only its holder writes."""
+    """Saved progress of one part, as JSON values. Only the process that holds the lock may write it."""
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._folder, self._clock, self._saved = folder, clock, clock()
 
     def read(self) -> dict[str, Any]:
-        """What was last saved; empty before. Needs no lock."""
-        place = self._folder / PROGRESS_FILE
-        found: dict[str, Any] = read_json(place) if place.exists() else {}
-        return found
+        """Return the last saved progress, or {} if there is none. Needs no lock."""
+        path = self._folder / PROGRESS_FILE
+        progress: dict[str, Any] = read_json(path) if path.exists() else {}
+        return progress
 
     def taken(self) -> AbstractContextManager[bool]:
-        """Hold the part; gives False where another process holds it."""
+        """Try to lock the part. The context manager yields False if another process holds the lock."""
         return taken(self._folder)
 
     @contextmanager
     def search_state(self) -> Iterator[SearchState]:
-        """The state of a search, for the search to keep up to date; what an interrupted process has left comes back.
+        """Yield the state dict of an iterative search, restored from an interrupted process if one saved it.
 
-        It may take gigabytes, so it is written at an interrupt alone. A process that is killed leaves none.
+        The state can be gigabytes, so it is written only on an interrupt. A killed process saves nothing.
 
         Raises:
-            TrainingError: It cannot be written.
+            TrainingError: The state cannot be written.
         """
-        place = self._folder / SEARCH_FILE
-        state: SearchState = read_state(place).parts["search"] if place.exists() else {}
+        path = self._folder / SEARCH_FILE
+        state: SearchState = read_state(path).parts["search"] if path.exists() else {}
         try:
             yield state
         except (KeyboardInterrupt, SystemExit):
-            write_state(place, {"search": state}, header={}, progress={})
+            write_state(path, {"search": state}, header={}, progress={})
             raise
-        place.unlink(missing_ok=True)
+        path.unlink(missing_ok=True)
 
     def save(self, progress: dict[str, Any], *, is_done: bool) -> None:
-        """Keep what is done, at most every half minute until it is all."""
+        """Save the progress, at most once every `SAVE_SECONDS` unless the part is done."""
         if is_done or self._clock() - self._saved > SAVE_SECONDS:
             write_json(self._folder / PROGRESS_FILE, progress)
             self._saved = self._clock()

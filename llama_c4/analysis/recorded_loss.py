@@ -1,8 +1,8 @@
-"""Whether a state of a full-batch run still has the loss that is on record at its weights.
+"""Check that a checkpoint of a full-batch run reproduces the loss that was recorded at its weights.
 
-The update after a state begins at the state's weights, and the run has kept the loss of every micro-batch of it. Behind
-the last update there is the loss of the training sample, at the end of an epoch. Weights and tokens that give it again
-are those that were trained, and so is the model that this program makes of them.
+The update after a checkpoint starts from its weights, and the run records the loss of each micro-batch of that update.
+After the last update, the end-of-epoch loss on the training sample is used instead. A match confirms that the weights,
+the tokens and the model implementation are the same as in training.
 """
 
 from __future__ import annotations
@@ -24,40 +24,41 @@ from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.micro_batch_records import read_micro_batches
 from llama_c4.trainer.reproducibility import MAX_DRIFT, evenly_spaced
 
-Losses = tuple[str, float, float]
-"""Over what, the mean loss now, and the one on record, nats per target."""
+LossComparison = tuple[str, float, float]
+"""(Description of the data, recomputed mean loss, recorded mean loss), in nats per target."""
 
 
 def compared_with_record(
     run_dir: Path, update: int, config: RunConfig, cache: TokenCache, model: LanguageModel, runtime: Runtime
 ) -> str | None:
-    """Compute a loss that is on record again, in the forward pass of the run.
+    """Recompute a recorded loss with the run's forward pass and compare the two values.
 
     Args:
-        update: Updates made before the state.
-        config: Of the run; `trainer.rechecked_micro_batches` says how much is compared.
-        model: Has the weights of the state.
+        update: Number of completed updates at the checkpoint.
+        config: The run's config. `trainer.rechecked_micro_batches` sets how many micro-batches are compared.
+        model: Holds the checkpoint's weights.
+
     Returns:
-        What a user should know; None where the run is no full-batch run, compares nothing or has no such record.
+        A message for the user, or None if the run is not full-batch, the check is disabled or no loss was recorded.
     """
     if not isinstance(config.trainer, FullBatchConfig) or config.trainer.rechecked_micro_batches == 0:
         return None
-    found = _of_micro_batches(run_dir, update, config, config.trainer, cache, model, runtime)
-    found = found or _of_training_sample(run_dir, update, config.evaluation, cache, model, runtime)
-    if found is None:
+    losses = _recompute_micro_batch_loss(run_dir, update, config, config.trainer, cache, model, runtime)
+    losses = losses or _recompute_training_sample_loss(run_dir, update, config.evaluation, cache, model, runtime)
+    if losses is None:
         return None
-    over, now, before = found
-    told = f"loss over {over}: {now:.6f}, and {before:.6f} on record at these weights"
-    if abs(now - before) <= MAX_DRIFT * abs(before):
-        return told
+    description, recomputed, recorded = losses
+    message = f"loss on {description}: {recomputed:.6f} recomputed, {recorded:.6f} recorded at these weights"
+    if abs(recomputed - recorded) <= MAX_DRIFT * abs(recorded):
+        return message
     return (
-        f"warning: {told}: weights, tokens, precision or model are not those that were trained, and nor is what is "
-        "measured here"
+        f"warning: {message}. The weights, tokens, precision or model differ from training, so these measurements do "
+        "not describe the trained model."
     )
 
 
 @torch.no_grad()
-def _of_micro_batches(
+def _recompute_micro_batch_loss(
     run_dir: Path,
     update: int,
     config: RunConfig,
@@ -65,30 +66,30 @@ def _of_micro_batches(
     cache: TokenCache,
     model: LanguageModel,
     runtime: Runtime,
-) -> Losses | None:
-    rows, fixed = read_micro_batches(run_dir, update + 1), config.data.fixed_tokens
-    if rows is None or fixed is None:
+) -> LossComparison | None:
+    rows, fixed_tokens = read_micro_batches(run_dir, update + 1), config.data.fixed_tokens
+    if rows is None or fixed_tokens is None:
         return None
     size, length = config.training.micro_batch_size, config.model.context_length
-    chosen = evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
-    found = []
-    for index in chosen:
-        blocks = np.arange(index * size, min((index + 1) * size, fixed // length))
+    indices = evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
+    loss_sums = []
+    for index in indices:
+        blocks = np.arange(index * size, min((index + 1) * size, fixed_tokens // length))
         batch = read_blocks(cache.train, blocks, context_length=length, device=runtime.device)
         with runtime.autocast():
-            found.append(float(model.loss_sum(batch.tokens, batch.targets)))
-    num_targets = int(rows["num_targets"][chosen].sum())
-    now, before = (math.fsum(sums) / num_targets for sums in (found, rows["loss_sum"][chosen]))
-    return f"{len(chosen)} micro-batches of the set", now, before
+            loss_sums.append(float(model.loss_sum(batch.tokens, batch.targets)))
+    num_targets = int(rows["num_targets"][indices].sum())
+    recomputed, recorded = (math.fsum(sums) / num_targets for sums in (loss_sums, rows["loss_sum"][indices]))
+    return f"{len(indices)} micro-batches of the fixed set", recomputed, recorded
 
 
-def _of_training_sample(
+def _recompute_training_sample_loss(
     run_dir: Path, update: int, evaluation: EvaluationConfig, cache: TokenCache, model: LanguageModel, runtime: Runtime
-) -> Losses | None:
+) -> LossComparison | None:
     rows = [row for row in read_run(run_dir).of_kind("training_sample") if row["update"] == update]
     if not rows or evaluation.sampled_train_tokens is None:
         return None
     eager = replace(runtime, compile_mode=None)
     validator = Validator(cache, evaluation, context_length=model.config.context_length, runtime=eager)
-    found = validator.training_sample(model)
-    return f"{found.num_targets} targets of the training sample", found.loss, rows[-1]["loss"]
+    result = validator.training_sample(model)
+    return f"{result.num_targets} targets of the training sample", result.loss, rows[-1]["loss"]

@@ -1,8 +1,7 @@
-"""The command `analyse`: states in, files under `dynamics/analysis` of the run out."""
+"""Implementation of `llama-c4 analyse`. Results are written to the run's `dynamics/analysis` folder."""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -32,6 +31,7 @@ from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_files import load_probe_set
 from llama_c4.dynamics.probe_sets import spread_set
 from llama_c4.dynamics.recording.progress import MeasurementProgress
+from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import model_of, trained_cache_of
 from llama_c4.run.estimate import plan_of
@@ -39,58 +39,62 @@ from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.stop_signals import ended_by_signals
 
+logger = get_logger(__name__)
+
 
 def run_analysis(path: Path, settings: AnalysisConfig, overrides: list[str], *, at: At, worker: int | None) -> int:
-    """Measure states, print what came out, and keep it beside the run.
+    """Analyze checkpoints, print the results and save them in the run folder.
 
-    Several processes that are given the same command share the work; the last one to end has all of it.
+    Several processes running the same command share the work. The last to finish prints the complete results.
 
     Args:
-        path: A run folder, an export of an epoch, or a state file.
-        overrides: Of runtime.* and data.cache_dir.
-        at: Updates whose states are taken, of a run folder; None takes the furthest.
-        worker: One packed worker; None takes the model, or the workers' mean.
+        path: A run folder, an epoch checkpoint or a checkpoint file.
+        overrides: Overrides of runtime.*, data.cache_dir and dynamics.hessian.
+        at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
+        worker: Index of a packed worker. None selects the model, or the workers' mean.
+
     Returns:
-        0, also where other processes are still at work.
+        0, even if other processes are still working.
+
     Raises:
-        CheckpointError: No such state or worker, or it was trained on another cache than the one in place.
-        DataError: The cache is missing or damaged, or lacks tokens that are asked for.
-        ConfigError: A faulty override.
+        CheckpointError: The checkpoint or worker does not exist, or the run was trained on a different token cache.
+        DataError: The cache is missing or corrupt, or lacks the requested tokens.
+        ConfigError: An override is invalid.
     """
     with ended_by_signals():
-        for state in told_states(path, at):
-            one = open_analysis(state, settings, overrides, worker)
-            print(one.heading, flush=True)
-            if compared := one.compared_with_record():
-                print(compared, flush=True)
-            for study in one.studies:
-                with measured_by(one.hessian, one.model):
-                    place = run_study(study, one.folder, one.head)
-                print(told(study, place), flush=True)
+        for checkpoint in told_states(path, at):
+            analysis = open_analysis(checkpoint, settings, overrides, worker)
+            print(analysis.heading, flush=True)
+            if loss_check := analysis.compared_with_record():
+                print(loss_check, flush=True)
+            for study in analysis.studies:
+                with measured_by(analysis.hessian, analysis.model):
+                    result_path = run_study(study, analysis.folder, analysis.head)
+                print(told(study, result_path), flush=True)
     return 0
 
 
 def told_states(path: Path, at: At) -> list[Path]:
-    """As `states_at`; damaged ones are told."""
-    states, faults = states_at(path, at)
-    _tell_passed_over(faults)
-    return states
+    """Find the checkpoints to analyze, and warn about corrupt ones."""
+    checkpoints, errors = states_at(path, at)
+    _warn_skipped(errors)
+    return checkpoints
 
 
-def _tell_passed_over(faults: Iterable[str]) -> None:
-    for fault in faults:
-        print(f"{fault}; passed over", file=sys.stderr)
+def _warn_skipped(errors: Iterable[str]) -> None:
+    for error in errors:
+        logger.warning(f"skipping checkpoint: {error}")
 
 
 @dataclass(frozen=True, eq=False)
 class Analysis:
-    """All that is to be measured of one state, checked and ready to begin.
+    """The validated studies of one checkpoint, ready to run.
 
     Attributes:
-        state: The file or export that was read.
-        head: What every record about it begins with.
-        folder: Of its results.
-        heading: A line for people.
+        checkpoint: Path of the checkpoint that was loaded.
+        metadata: Leading fields of every result record.
+        folder: Output folder.
+        heading: Human-readable description of the checkpoint.
     """
 
     state: Path
@@ -106,59 +110,63 @@ class Analysis:
 def open_analysis(
     path: Path, settings: AnalysisConfig, overrides: list[str], worker: int | None, *, here: Sequence[str] = ()
 ) -> Analysis:
-    """Read a state and make what measures it.
+    """Load a checkpoint and build its studies.
 
     Args:
-        path: As of `run_analysis`.
-        here: More overrides, of a machine that only looks at what another one is to do.
+        path: See `run_analysis`.
+        here: Extra overrides for a machine that only plans the work for another machine.
+
     Raises:
-        UserError: As `run_analysis`.
+        UserError: See `run_analysis`.
     """
     stored = load_weights(path)
-    _tell_passed_over(stored.passed_over)
+    _warn_skipped(stored.passed_over)
     header = stored.header
-    config = parse_config(header.config, overrides, source=stored.path)  # checked before `here` hides anything
+    config = parse_config(header.config, overrides, source=stored.path)  # validate before local overrides mask errors
     if here:
         config = parse_config(header.config, [*overrides, *here], source=stored.path)
-    subject = subject_of(stored, config.topology, worker)
-    trained = build_runtime(config.runtime)
-    # Products in bfloat16 have no second derivative worth the name: curvature is that of the loss in float32.
-    runtime = replace(trained, precision="float32" if trained.precision == "bfloat16" else trained.precision)
+    analyzed = subject_of(stored, config.topology, worker)
+    training_runtime = build_runtime(config.runtime)
+    # Second derivatives in bfloat16 are too inaccurate, so curvature is measured on the float32 loss.
+    runtime = replace(
+        training_runtime,
+        precision="float32" if training_runtime.precision == "bfloat16" else training_runtime.precision,
+    )
     cache = trained_cache_of(config, header.cache_identity, state=stored.path)
-    model = model_of(config, trained)  # a forced attention kernel may be one for bfloat16 alone
-    model.load_state_dict(dict(subject.weights))
-    bench = _Bench(settings, config, cache, runtime, stored, subject, model, worker)
+    model = model_of(config, training_runtime)  # a forced attention kernel may require bfloat16
+    model.load_state_dict(dict(analyzed.weights))
+    inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker)
 
-    def compared() -> str | None:
-        home = run_folder_of(stored.path)
-        found = home and compared_with_record(home, subject.update, config, cache, model, trained)
-        return f"  {found}" if found else None
+    def check_loss() -> str | None:
+        run_dir = run_folder_of(stored.path)
+        message = run_dir and compared_with_record(run_dir, analyzed.update, config, cache, model, training_runtime)
+        return f"  {message}" if message else None
 
     return Analysis(
         state=stored.path,
         model=model,
         hessian=config.dynamics.hessian,
-        studies=[study for measure in settings.measures for study in STUDIES[measure](bench)],
+        studies=[study for measure in settings.measures for study in STUDIES[measure](inputs)],
         head={
             "state": stored.path.name,
-            "update": subject.update,
+            "update": analyzed.update,
             "targets": stored.position.sequences * config.model.context_length,
-            "model": subject.name,
-            "weights": subject.digest,
+            "model": analyzed.name,
+            "weights": analyzed.digest,
             "recipe_identity": header.recipe_identity,
             "cache_identity": header.cache_identity,
             "dtype": runtime.precision,
             **({} if config.dynamics.hessian == "exact" else {"hessian": config.dynamics.hessian}),
         },
-        folder=subject.folder,
-        heading=f"{stored.path} ({stored.position}, {subject.name.replace('_', ' ')})",
-        compared_with_record=compared,
+        folder=analyzed.folder,
+        heading=f"{stored.path} ({stored.position}, {analyzed.name.replace('_', ' ')})",
+        compared_with_record=check_loss,
     )
 
 
 @dataclass(frozen=True, eq=False)
-class _Bench:
-    """All that a study may be made of."""
+class _StudyInputs:
+    """Everything needed to construct a study."""
 
     settings: AnalysisConfig
     config: RunConfig
@@ -170,135 +178,145 @@ class _Bench:
     worker: int | None
 
 
-def _curvature(bench: _Bench) -> list[Study]:
-    probe_set = _probe_set(bench)
-    saved = load_optimizer(bench.stored, bench.worker)
-    threshold = threshold_of(bench.config, bench.model, saved, update=bench.subject.update, worker=bench.worker)
-    hessian = HESSIANS[bench.config.dynamics.hessian]
-    return [CurvatureStudy(bench.model, probe_set, threshold, bench.settings, _waiting(), hessian=hessian)]
+def _build_curvature_studies(inputs: _StudyInputs) -> list[Study]:
+    probe_set = _build_probe_set(inputs)
+    optimizer_state = load_optimizer(inputs.stored, inputs.worker)
+    threshold = threshold_of(
+        inputs.config, inputs.model, optimizer_state, update=inputs.subject.update, worker=inputs.worker
+    )
+    hessian = HESSIANS[inputs.config.dynamics.hessian]
+    return [CurvatureStudy(inputs.model, probe_set, threshold, inputs.settings, _waiting(), hessian=hessian)]
 
 
-def _line(bench: _Bench) -> list[Study]:
-    """Raises CheckpointError where the update that follows the state is not known."""
-    place, subject, number = bench.stored.path, bench.subject, bench.subject.update + 1
-    home = run_folder_of(place)
+def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
+    """Build the line study. Raises `CheckpointError` if the update after the checkpoint is unavailable."""
+    path, analyzed, next_update = inputs.stored.path, inputs.subject, inputs.subject.update + 1
+    run_dir = run_folder_of(path)
     try:
-        if home is None or bench.stored.workers:
-            raise CheckpointError(f"{place}: is no state of one model in its run folder")
-        step = step_after(home, subject.update, subject.weights)
+        if run_dir is None or inputs.stored.workers:
+            raise CheckpointError(f"{path}: not a single-model checkpoint inside its run folder")
+        step = step_after(run_dir, analyzed.update, analyzed.weights)
     except CheckpointError as error:
         raise CheckpointError(
-            f"analysis.measures=line takes update {number}, which follows the state; choose an earlier one with --at, "
-            f"or leave line out: {error}"
+            f"analysis.measures=line needs update {next_update}, which follows the checkpoint. Choose an earlier "
+            f"checkpoint with --at, or remove line from analysis.measures. Cause: {error}"
         ) from error
-    if still := subject.weights.keys() - step.keys():
-        print(f"update {number} is stored without {', '.join(sorted(still))}, which stand still", flush=True)
-    whole = {name: step.get(name, torch.zeros(())).double().expand_as(own) for name, own in subject.weights.items()}
-    change = FlatLayout.of_model(bench.model).flatten(whole)
-    return [LineStudy(bench.model, _probe_set(bench), change.to(bench.model.output_head), _waiting())]
+    if missing := analyzed.weights.keys() - step.keys():
+        logger.info(f"update {next_update} was saved without {', '.join(sorted(missing))}; these tensors stay fixed")
+    full_step = {
+        name: step.get(name, torch.zeros(())).double().expand_as(weight) for name, weight in analyzed.weights.items()
+    }
+    change = FlatLayout.of_model(inputs.model).flatten(full_step)
+    return [LineStudy(inputs.model, _build_probe_set(inputs), change.to(inputs.model.output_head), _waiting())]
 
 
-def _probe_set(bench: _Bench) -> ProbeSet:
-    if bench.settings.probe_set is not None:
-        return _saved_set(bench, bench.settings.probe_set)
-    config, settings, cache = bench.config, bench.settings, bench.cache
+def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
+    if inputs.settings.probe_set is not None:
+        return _load_saved_probe_set(inputs, inputs.settings.probe_set)
+    config, settings, cache = inputs.config, inputs.settings, inputs.cache
     length = config.model.context_length
-    trained = min(plan_of(config).total_blocks, cache.train.num_blocks(length))
+    trained_blocks = min(plan_of(config).total_blocks, cache.train.num_blocks(length))
     if config.data.fixed_tokens is not None:
-        trained = config.data.fixed_tokens // length
-    wanted = min(settings.probe_sequences, trained)
-    if wanted < settings.probe_sequences:
-        print(f"the run was trained on {trained} sequences: all of them are the probe set", flush=True)
+        trained_blocks = config.data.fixed_tokens // length
+    num_sequences = min(settings.probe_sequences, trained_blocks)
+    if num_sequences < settings.probe_sequences:
+        logger.info(f"the run was trained on only {trained_blocks} sequences; using all of them as the probe set")
     return spread_set(
         cache.train,
-        num_blocks=trained,
-        wanted=wanted,
-        batch_size=min(settings.batch_size or wanted, max(1, wanted // PROBE_BATCHES)),
+        num_blocks=trained_blocks,
+        wanted=num_sequences,
+        batch_size=min(settings.batch_size or num_sequences, max(1, num_sequences // PROBE_BATCHES)),
         context_length=length,
-        device=bench.runtime.device,
+        device=inputs.runtime.device,
     )
 
 
-def _saved_set(bench: _Bench, path: str) -> ProbeSet:
-    """Raises DataError for a set that is damaged, of another model, or without halves."""
-    found, model = load_probe_set(Path(path), device=bench.runtime.device), bench.config.model
-    largest = max(int(batch.tokens.max()) for batch in found.batches)
-    length = max(batch.tokens.shape[1] for batch in found.batches)
-    if largest >= model.vocab_size or length > model.context_length:
+def _load_saved_probe_set(inputs: _StudyInputs, path: str) -> ProbeSet:
+    """Load a probe set. Raises `DataError` if it is corrupt, does not fit the model or has only one batch."""
+    probe_set, model = load_probe_set(Path(path), device=inputs.runtime.device), inputs.config.model
+    max_token = max(int(batch.tokens.max()) for batch in probe_set.batches)
+    length = max(batch.tokens.shape[1] for batch in probe_set.batches)
+    if max_token >= model.vocab_size or length > model.context_length:
         raise DataError(
-            f"analysis.probe_set={path}: has token {largest} and sequences of {length}, beyond this model's "
-            f"model.vocab_size={model.vocab_size} or model.context_length={model.context_length}; take another"
+            f"analysis.probe_set={path}: the set (largest token ID {max_token}, sequence length {length}) does not fit "
+            f"model.vocab_size={model.vocab_size} and model.context_length={model.context_length}. Use another set."
         )
-    if len(found.batches) < 2:
-        raise DataError(f"analysis.probe_set={path}: has one batch, and errors need two; take a larger set")
-    return found
+    if len(probe_set.batches) < 2:
+        raise DataError(
+            f"analysis.probe_set={path}: the set has one batch, but error estimates need two. Use a larger set."
+        )
+    return probe_set
 
 
-def _alignment(bench: _Bench) -> list[Study]:
-    settings, config = bench.settings, bench.config
+def _build_alignment_studies(inputs: _StudyInputs) -> list[Study]:
+    settings, config = inputs.settings, inputs.config
     epochs = [
         open_epoch(
             config,
-            bench.cache,
+            inputs.cache,
             name=name,
-            worker=bench.worker,
+            worker=inputs.worker,
             num_updates=settings.updates,
-            device=bench.runtime.device,
+            device=inputs.runtime.device,
         )
         for name in settings.epochs
     ]
-    workers = bench.subject.workers if settings.consensus else []
+    workers = inputs.subject.workers if settings.consensus else []
     batch_size = settings.batch_size or config.training.micro_batch_size
     hessian = HESSIANS[config.dynamics.hessian]
     return [
         AlignmentStudy(
-            bench.model, epoch, workers, settings, batch_size=batch_size, waiting=_waiting(), hessian=hessian
+            inputs.model, epoch, workers, settings, batch_size=batch_size, waiting=_waiting(), hessian=hessian
         )
         for epoch in epochs
     ]
 
 
 def _waiting() -> MeasurementProgress:
-    return MeasurementProgress(lambda text: print(f"  {text}", flush=True))
+    return MeasurementProgress(lambda text: logger.info(f"  {text}"))
 
 
-STUDIES: dict[str, Callable[[_Bench], list[Study]]] = {"curvature": _curvature, "alignment": _alignment, "line": _line}
-"""Name in `analysis.measures` → studies of one state; all are made, and so checked, before the first begins."""
+STUDIES: dict[str, Callable[[_StudyInputs], list[Study]]] = {
+    "curvature": _build_curvature_studies,
+    "alignment": _build_alignment_studies,
+    "line": _build_line_studies,
+}
+"""Study builder for each name in `analysis.measures`. All studies are built, and thus validated, before any runs."""
 PROBE_BATCHES = 8
-"""Least number of batches that a probe set is cut into: its halves and its noise need some."""
+"""Minimum number of batches in a probe set, for the split-half errors and the gradient noise scale."""
 
 
-def told(study: Study, place: Path | None) -> str:
-    """The result of a study in lines for people."""
-    if place is None:
-        return f"  {study.name}: other processes are at work on parts of it; the last one tells the result"
-    record: dict[str, Any] = read_json(place)
-    return "\n".join([f"  {study.name} ({place}):", *(f"    {line}" for line in lines(record))])
+def told(study: Study, result_path: Path | None) -> str:
+    """Format the result of a study for the console."""
+    if result_path is None:
+        return f"  {study.name}: other processes are still working on it; the last to finish prints the result"
+    record: dict[str, Any] = read_json(result_path)
+    return "\n".join([f"  {study.name} ({result_path}):", *(f"    {line}" for line in format_groups(record))])
 
 
-def lines(record: Mapping[str, Any]) -> list[str]:
-    """One line for each group of numbers, `KIND/NAME` being of the group KIND; each with its error where it has one.
+def format_groups(record: Mapping[str, Any]) -> list[str]:
+    """Format one line per key group (`GROUP/name`), with standard errors where available.
 
-    Residuals and the asymmetry of blocks are left to the file: whether they are small is said by `is_converged`. So is
-    all that a line probe found out about single blocks, but for the change of the loss.
+    Residuals and per-block asymmetries appear only in the file; `is_converged` summarizes them. Of the per-block line
+    probe results, only the loss change is shown.
     """
     groups = dict.fromkeys(key.partition("/")[0] for key in record if "/" in key)
     return [f"{group}: {', '.join(_numbers(record, group))}" for group in groups]
 
 
 def _numbers(record: Mapping[str, Any], group: str) -> list[str]:
-    own = {key.partition("/")[2]: value for key, value in record.items() if key.startswith(f"{group}/")}
+    values = {key.partition("/")[2]: value for key, value in record.items() if key.startswith(f"{group}/")}
     return [
-        f"{name.replace('_', ' ')} {_shown(value)}{_error(own.get(f'{name}_error'))}"
-        for name, value in own.items()
+        f"{name.replace('_', ' ')} {_format_value(value)}{_format_error(values.get(f'{name}_error'))}"
+        for name, value in values.items()
         if not name.endswith(("_error", "_nonfinite")) and "_residual" not in name and not name.startswith("asymmetry/")
         if group != "line" or "/" not in name or name.startswith("change/")
     ]
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     return f"{value:.4g}" if isinstance(value, float) else "none" if value is None else str(value)
 
 
-def _error(value: float | None) -> str:
+def _format_error(value: float | None) -> str:
     return "" if value is None else f" ± {value:.1g}"

@@ -1,4 +1,4 @@
-"""What an analysis measures, and at which updates: `analysis.KEY=VALUE` words over `conf/analysis.yaml`, and `--at`."""
+"""Analysis settings: `analysis.KEY=VALUE` overrides of `conf/analysis.yaml`, and the `--at` option."""
 
 from __future__ import annotations
 
@@ -14,79 +14,80 @@ from llama_c4.config.yaml_io import read_tree
 
 @frozen
 class AnalysisConfig:
-    """What `llama-c4 analyse` measures of a state, and on what; no part of a run's configuration or identity."""
+    """Settings of `llama-c4 analyse`. They are not part of a run's config or identity."""
 
     measures: tuple[Literal["curvature", "alignment", "line"], ...] = observation(min_length=1)
-    """curvature: extreme eigenvalues, sharpness, density and noise scale on a probe set. alignment: quadratic forms of
-    gradient noise, random signs and distances of packed workers with the Hessian of a whole epoch. line: the loss along
-    the update that follows, and along the step of each block alone."""
+    """Studies to run. curvature: extreme eigenvalues, sharpness, spectral density and noise scale on a probe set.
+    alignment: Hessian quadratic forms of gradient noise, random directions and consensus errors over a whole epoch.
+    line: the loss along the next update, for the whole model and for each block.
+    """
     seed: Seed = observation()
-    """Of random directions and of the choice of batches."""
+    """Seed for random directions and batch sampling."""
     batch_size: int | None = observation(gt=0)
-    """Most sequences that are differentiated at once, which decides memory; null takes an eighth of the probe set, and
-    training.micro_batch_size for the alignment."""
+    """Maximum number of sequences differentiated at once, which determines memory use. null uses one eighth of the
+    probe set, or training.micro_batch_size for alignment.
+    """
     probe_sequences: int = observation(ge=2)
-    """Curvature and line: sequences of the probe set, spread evenly over the training data of the run."""
+    """Curvature and line: number of sequences in the probe set, evenly spaced over the run's training data."""
     probe_set: str | None = observation()
-    """Curvature and line: file of a probe set, taken with its own batches in place of probe_sequences and batch_size; a
-    run that measures its dynamics leaves one."""
+    """Curvature and line: probe set file to use, with its stored batching, instead of probe_sequences and batch_size.
+    Runs that record dynamics save such a file.
+    """
     eigenvalues: int = observation(gt=0)
-    """Curvature: so many at each end of the spectrum."""
+    """Curvature: number of eigenvalues at each end of the spectrum."""
     tolerance: float = observation(gt=0, lt=1)
-    """Curvature: largest residual of an eigenvalue, relative to the largest eigenvalue."""
+    """Curvature: Lanczos tolerance for each eigenvalue's residual, relative to the largest eigenvalue."""
     max_products: int = observation(gt=1)
-    """Curvature: most Hessian products for the eigenvalues of one matrix; as many vectors of the model's size are
-    kept."""
+    """Curvature: maximum Hessian-vector products per eigenvalue search. Each one stores a model-sized vector."""
     density_samples: int = observation(gt=0)
-    """Curvature: random starts for the spectral density and the trace; two or more give an error."""
+    """Curvature: random vectors for the spectral density and the trace. A standard error needs at least two."""
     density_steps: int = observation(gt=1)
-    """Curvature: products of each start."""
+    """Curvature: Lanczos steps per random vector."""
     epochs: tuple[Literal["seen", "unseen"], ...] = observation(min_length=1)
-    """Tokens of the alignment. seen: the first virtual epoch again; unseen: as many behind all that was trained on."""
+    """Alignment: data to use. seen: the first virtual epoch. unseen: equally many tokens after the training data."""
     updates: int | None = observation(gt=0)
-    """So many updates of that epoch alone; null takes all."""
+    """Alignment: use only this many updates of the epoch; null uses all."""
     noise_samples: int = observation(gt=0)
-    """Batches whose gradient noise is measured, drawn without replacement; all where the epoch has fewer."""
+    """Alignment: batches sampled without replacement for gradient noise, capped at the number in the epoch."""
     random_samples: int = observation(gt=0)
-    """Random directions with elements ±1, as the reference."""
+    """Alignment: number of Rademacher (±1) directions, used as the baseline."""
     consensus: bool = observation()
-    """Packed workers: also their distances from the mean."""
+    """Alignment: also measure each packed worker's deviation from the workers' mean."""
     directions_at_once: int = observation(gt=0)
-    """Directions that one pass over the epoch takes, each a vector of the model's size. Such a pass is also what
-    several processes share out."""
+    """Alignment: directions per pass over the epoch, each a model-sized vector. A pass is also the unit of work that is
+    distributed over processes.
+    """
 
 
 GROUP = SideGroup(
-    AnalysisConfig, head="analysis", noun="an analysis", single="an analysis takes one; type a list as [A,B]"
+    AnalysisConfig, head="analysis", noun="an analysis", single="an analysis cannot be swept. Write a list as [A,B]"
 )
 
 ANALYSIS_KEYS = ("runtime.", "data.cache_dir", "dynamics.hessian")
-"""What of a run's settings an analysis may change."""
+"""Prefixes of the run settings that an analysis may override."""
 
 At = tuple[int, ...] | Literal["all"] | None
-"""Updates whose states are wanted; None is the furthest one."""
+"""Updates whose checkpoints are analyzed. None selects the latest checkpoint."""
 
 
-def analysis_of_words(words: Sequence[str]) -> AnalysisConfig:
-    """The settings of one analysis.
+def analysis_of_words(overrides: Sequence[str]) -> AnalysisConfig:
+    """Build the analysis config from `analysis.KEY=VALUE` overrides.
 
-    Args:
-        words: As typed, `analysis.KEY=VALUE`.
     Raises:
-        ConfigError: With every fault.
+        ConfigError: Lists every invalid override.
     """
-    return GROUP.of_words(words, read_tree(conf_dir() / "analysis.yaml"))
+    return GROUP.of_words(overrides, read_tree(conf_dir() / "analysis.yaml"))
 
 
 def parse_at(text: str | None) -> At:
-    """What `--at` says: `120`, `40,80` or `all`.
+    """Parse the value of `--at`: `120`, `40,80` or `all`.
 
     Raises:
-        ConfigError: It is something else.
+        ConfigError: The value has another form.
     """
     if text is None or text == "all":
         return cast("At", text)
-    words = text.split(",")
-    if not all(word.isdecimal() for word in words):
-        raise ConfigError(f"--at={text} names no updates; type one such as 120, several as 40,80, or all")
-    return tuple(map(int, words))
+    items = text.split(",")
+    if not all(item.isdecimal() for item in items):
+        raise ConfigError(f"--at={text}: expected an update number (120), a list (40,80) or all.")
+    return tuple(map(int, items))

@@ -1,4 +1,8 @@
-"""An analysis in pieces that other processes do: each is a call with plain arguments, and finds its state by itself."""
+"""Split an analysis into work units for cluster jobs.
+
+Each unit is a function call with JSON arguments that loads its own checkpoint. Job folders store the names and
+arguments of `measure_part` and `state_result`, so they must not change.
+"""
 
 from __future__ import annotations
 
@@ -24,57 +28,60 @@ def shares(
     worker: int | None,
     here: Sequence[str],
 ) -> Iterator[tuple[Path, dict[str, Any], list[dict[str, str]]]]:
-    """The work on each state, which is opened and checked as for the work itself.
+    """Load and validate each checkpoint, and list its work units.
 
-    Args:
-        path, settings, overrides, at, worker: As of `run_analysis`.
-        here: As of `open_analysis`.
+    See `run_analysis` and `open_analysis` for the arguments.
+
     Yields:
-        The state; the arguments of `state_result`; and for every part of it what `measure_part` takes beside them.
+        The checkpoint path, the arguments of `state_result`, and the additional `measure_part` arguments for each part.
     """
-    for state in told_states(path, at):
-        one = open_analysis(state, settings, overrides, worker, here=here)
-        make_place(one.folder)
-        of_state = {
-            "state": str(one.state),
+    for checkpoint in told_states(path, at):
+        analysis = open_analysis(checkpoint, settings, overrides, worker, here=here)
+        make_place(analysis.folder)
+        arguments = {
+            "state": str(analysis.state),
             "settings": asdict(cast("Any", settings)),
             "overrides": overrides,
             "worker": worker,
         }
         yield (
-            one.state,
-            of_state,
-            [{"study": study.name, "part": part} for study in one.studies for part in study.parts],
+            analysis.state,
+            arguments,
+            [{"study": study.name, "part": part} for study in analysis.studies for part in study.parts],
         )
 
 
 def measure_part(*, study: str, part: str, **of_state: Any) -> str:
-    """Do what is left of a part.
+    """Finish one part of a study.
 
     Raises:
-        TrainingError: Another process is doing it.
+        TrainingError: Another process has locked the part.
     """
-    one = _opened(**of_state)
-    own = next(found for found in one.studies if found.name == study)
-    with measured_by(one.hessian, one.model):
-        if not run_part(own, part, one.folder, one.head):
-            raise TrainingError("another process is at work on it; when that has ended, the same command goes on")
-    return f"{one.heading}: {study}, {part}"
+    analysis = _open_from_arguments(**of_state)
+    selected = next(candidate for candidate in analysis.studies if candidate.name == study)
+    with measured_by(analysis.hessian, analysis.model):
+        if not run_part(selected, part, analysis.folder, analysis.head):
+            raise TrainingError(
+                "another process is working on this part. When it exits, run the same command to resume."
+            )
+    return f"{analysis.heading}: {study}, {part}"
 
 
 def state_result(**of_state: Any) -> str:
-    """Put the parts of a state together, and tell the result as `run_analysis` does.
+    """Merge the parts of a checkpoint's studies, and format the results like `run_analysis`.
 
     Raises:
-        TrainingError: Some are not done.
+        TrainingError: Some parts are unfinished.
     """
-    one = _opened(**of_state)
-    places = {study.name: put_together(study, one.folder, one.head) for study in one.studies}
-    if open_ones := [name for name, place in places.items() if place is None]:
-        raise TrainingError(f"parts of {', '.join(open_ones)} are not done; the same command goes on")
-    results = [told(study, places[study.name]) for study in one.studies]
-    return "\n".join([one.heading, *filter(None, [one.compared_with_record()]), *results])
+    analysis = _open_from_arguments(**of_state)
+    result_paths = {study.name: put_together(study, analysis.folder, analysis.head) for study in analysis.studies}
+    if unfinished := [name for name, path in result_paths.items() if path is None]:
+        raise TrainingError(f"parts of {', '.join(unfinished)} are unfinished. Run the same command to resume.")
+    results = [told(study, result_paths[study.name]) for study in analysis.studies]
+    return "\n".join([analysis.heading, *filter(None, [analysis.compared_with_record()]), *results])
 
 
-def _opened(*, state: str, settings: Mapping[str, Any], overrides: list[str], worker: int | None) -> Analysis:
+def _open_from_arguments(
+    *, state: str, settings: Mapping[str, Any], overrides: list[str], worker: int | None
+) -> Analysis:
     return open_analysis(Path(state), GROUP.of_record(settings), overrides, worker)

@@ -1,4 +1,4 @@
-"""The optimizer as it was at a state: its learning rate, and how far each element is from the edge of stability."""
+"""Reconstruct the optimizer's learning rate and per-element stability threshold at a checkpoint."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ from llama_c4.run.estimate import plan_of
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Threshold:
-    """Attributes:
-    lr: Of the last update before the state, of the first where there was none.
-    scale: S of `optim.stability`, [D]; None where the optimizer has no known edge, or there is no optimizer.
-    preconditioner: As `optim.stability.preconditioner` gives it.
-    ball: Of `dynamics.norm_sharpness`, for descent by signs and Muon; None for others.
+    """Optimizer quantities that turn Hessian eigenvalues into relative sharpness.
+
+    Attributes:
+        lr: Learning rate of the last update before the checkpoint, or of the first update at initialization.
+        scale: S from `stability_scale`, [D]; None if there is no optimizer state or no known stability threshold.
+        ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
+        preconditioner: Result of `optim.stability_threshold.preconditioner`.
     """
 
     lr: float
@@ -36,28 +38,29 @@ class Threshold:
 
 
 def threshold_of(
-    config: RunConfig, model: LanguageModel, saved: dict[str, Any] | None, *, update: int, worker: int | None
+    config: RunConfig, model: LanguageModel, optimizer_state: dict[str, Any] | None, *, update: int, worker: int | None
 ) -> Threshold:
-    """What the optimizer allows at a state.
+    """Rebuild the optimizer from a checkpoint and compute its stability threshold.
 
     Args:
-        saved: State of the optimizer; None for the mean of packed workers.
-        update: Updates made before.
-        worker: Whose optimizer, where there are packed workers.
+        optimizer_state: None for the mean of packed workers.
+        update: Number of completed updates.
+        worker: Packed worker whose optimizer settings to use.
     """
     plan, optim = plan_of(config), config.optim
-    if saved is not None and isinstance(config.topology, PackedConfig):
+    if optimizer_state is not None and isinstance(config.topology, PackedConfig):
         optim = for_worker(optim, worker or 0)
     lr = lr_of(optim, config.lr_schedule, plan)(plan.update(max(update, 1) - 1))
-    if saved is None or isinstance(optim, CustomOptimConfig):  # whose class may be gone, and has no known edge
+    # A custom optimizer has no known threshold, and its class may no longer be importable.
+    if optimizer_state is None or isinstance(optim, CustomOptimConfig):
         return Threshold(lr)
-    # Settings of its own lie in the groups, the schedule's in `lr`.
+    # The parameter groups hold the optimizer's hyperparameters; the schedule provides `lr`.
     optimizer = build_optimizer(optim, model, kernel="plain")
-    load_optimizer_state(optimizer, model, saved)
+    load_optimizer_state(optimizer, model, optimizer_state)
     set_lr(optimizer, lr)
     parameters = list(model.parameters())
     ball = ball_of(optimizer, FlatLayout.of_model(model), parameters)
     try:
         return Threshold(lr, stability_scale(optimizer, parameters), ball, preconditioner(optimizer, parameters))
-    except ValueError:  # no edge is known for this rule
+    except ValueError:  # no stability threshold is known for this optimizer
         return Threshold(lr, ball=ball)

@@ -1,4 +1,4 @@
-"""The alignment study in pieces: interrupted, shared out, and where there is no noise at all."""
+"""The alignment study: resuming, sharing parts between processes, and the zero-noise case."""
 
 from __future__ import annotations
 
@@ -26,134 +26,134 @@ from llama_c4.runtime.atomic_io import write_json
 from tests.tiny_llama import tiny_llama
 from tests.tiny_training import T, TinyStream
 
-WORDS = ["analysis.directions_at_once=2", "analysis.random_samples=3", "analysis.noise_samples=3"]
-HEAD = {"update": 7}
+OVERRIDES = ["analysis.directions_at_once=2", "analysis.random_samples=3", "analysis.noise_samples=3"]
+METADATA = {"update": 7}
 
 
 class Killed(Exception):
     pass
 
 
-class SameStream(TinyStream):
-    """One block of text, again and again."""
+class RepeatedStream(TinyStream):
+    """Stream that repeats a single block."""
 
     def batch(self, first: int, count: int) -> Batch:
         return super().batch(0, 1) if count == 1 else Batch(*(x.repeat(count, 1) for x in self._one()), count * T)
 
     def _one(self) -> tuple[Tensor, Tensor]:
-        one = super().batch(0, 1)
-        return one.tokens, one.targets
+        block = super().batch(0, 1)
+        return block.tokens, block.targets
 
 
 def study(stream: Any = None, workers: list[Mapping[str, Tensor]] | None = None, size: int = 3) -> AlignmentStudy:
-    """Four batches of 5 blocks and one of 2."""
+    """Build a study over four batches of 5 blocks and one batch of 2."""
     updates = (range(5), range(5, 10), range(10, 15), range(15, 20), range(20, 22))
     epoch = Epoch("seen", stream or TinyStream(), updates, 1, T)
     return AlignmentStudy(
         tiny_llama(),
         epoch,
         workers or [],
-        analysis_of_words(WORDS),
+        analysis_of_words(OVERRIDES),
         batch_size=size,
         waiting=MeasurementProgress(print),
     )
 
 
-def numbers(place: Path | None) -> dict[str, Any]:
-    assert place is not None
-    record = partial_results.read_json(place)
+def read_scalars(result_path: Path | None) -> dict[str, Any]:
+    assert result_path is not None
+    record = partial_results.read_json(result_path)
     return {key: value for key, value in record.items() if "/" in key}
 
 
-def test_killed_after_any_save_it_goes_on_and_loses_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = numbers(run_study(study(size=9), tmp_path / "whole", HEAD))
+def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    uninterrupted = read_scalars(run_study(study(size=9), tmp_path / "whole", METADATA))
     monkeypatch.setattr(partial_results, "SAVE_SECONDS", -1.0)
     write, products = partial_results.write_json, DoubleBackward.quadratic_forms
-    made = 0
+    num_products = 0
 
     def write_and_die(path: Path, value: Any) -> None:
         write(path, value)
         raise Killed
 
     def count(self: DoubleBackward, vectors: Any) -> list[float]:
-        nonlocal made
-        made += 1
+        nonlocal num_products
+        num_products += 1
         return products(self, vectors)
 
     monkeypatch.setattr(partial_results, "write_json", write_and_die)
     monkeypatch.setattr(DoubleBackward, "quadratic_forms", count)
-    place = None
+    result_path = None
     for _ in range(100):
         try:
-            place = run_study(study(size=9), tmp_path / "killed", HEAD)
+            result_path = run_study(study(size=9), tmp_path / "killed", METADATA)
             break
         except Killed:
             continue
-    assert numbers(place) == whole
-    assert made == 4 * math.ceil(22 / 9), "two passes for each kind, and no batch of any of them twice"
+    assert read_scalars(result_path) == uninterrupted
+    assert num_products == 4 * math.ceil(22 / 9), "two passes per kind, and no batch is repeated"
 
 
-def test_what_another_process_holds_is_left_to_it(tmp_path: Path) -> None:
-    mine = study()
-    (folder,) = {p.parent for p in [_first_part(mine, tmp_path)]}
-    with partial_results.Part(folder).taken() as is_ours:
-        assert is_ours
+def test_part_locked_by_another_process_is_skipped(tmp_path: Path) -> None:
+    alignment_study = study()
+    (folder,) = {p.parent for p in [_first_part(alignment_study, tmp_path)]}
+    with partial_results.Part(folder).taken() as acquired:
+        assert acquired
         (folder / "progress.json").unlink()
-        assert run_study(study(), tmp_path, HEAD) is None, "one part is missing, and the others are done"
-    assert numbers(run_study(study(), tmp_path, HEAD))["noise/num_directions"] == 3
+        assert run_study(study(), tmp_path, METADATA) is None, "one part is missing, and the others are done"
+    assert read_scalars(run_study(study(), tmp_path, METADATA))["noise/num_directions"] == 3
 
 
-def test_of_processes_that_end_together_one_writes_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_one_of_two_finishing_processes_writes_the_result(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     others: list[Path | None] = []
 
     def write_while_another_ends(path: Path, value: Any) -> None:
         with monkeypatch.context() as patch:
             patch.setattr(analysis_study, "write_json", write_json)
-            others.append(run_study(study(), tmp_path, HEAD))
+            others.append(run_study(study(), tmp_path, METADATA))
         write_json(path, value)
 
     monkeypatch.setattr(analysis_study, "write_json", write_while_another_ends)
-    assert numbers(run_study(study(), tmp_path, HEAD))["random/num_directions"] == 3
+    assert read_scalars(run_study(study(), tmp_path, METADATA))["random/num_directions"] == 3
     assert others == [None]
 
 
-def _first_part(mine: AlignmentStudy, folder: Path) -> Path:
-    """Run everything, and forget the result but not the parts."""
-    place = run_study(mine, folder, HEAD)
-    assert place is not None
-    place.unlink()
+def _first_part(alignment_study: AlignmentStudy, folder: Path) -> Path:
+    """Run the study, delete its result and return the progress file of its first part."""
+    result_path = run_study(alignment_study, folder, METADATA)
+    assert result_path is not None
+    result_path.unlink()
     return sorted(folder.glob("*.parts/*/progress.json"))[0]
 
 
-def test_where_all_batches_hold_the_same_tokens_there_is_no_noise_and_no_curvature_of_it(tmp_path: Path) -> None:
-    found = numbers(run_study(study(SameStream()), tmp_path, HEAD))
-    assert (found["noise/form"], found["noise/norm"], found["noise/curvature"]) == (0, 0, None)
-    assert found["random/curvature"] is not None and found["noise/gradient_norm"] > 0
+def test_identical_batches_have_zero_noise(tmp_path: Path) -> None:
+    scalars = read_scalars(run_study(study(RepeatedStream()), tmp_path, METADATA))
+    assert (scalars["noise/form"], scalars["noise/norm"], scalars["noise/curvature"]) == (0, 0, None)
+    assert scalars["random/curvature"] is not None and scalars["noise/gradient_norm"] > 0
 
 
-def test_the_size_of_a_product_changes_no_number(tmp_path: Path) -> None:
-    found = [numbers(run_study(study(size=size), tmp_path / str(size), HEAD)) for size in (4, 22)]
-    for other in found[1:]:
-        assert other == pytest.approx(found[0], rel=1e-11)
+def test_result_is_independent_of_hvp_batch_size(tmp_path: Path) -> None:
+    results = [read_scalars(run_study(study(size=size), tmp_path / str(size), METADATA)) for size in (4, 22)]
+    for other in results[1:]:
+        assert other == pytest.approx(results[0], rel=1e-11)
 
 
-def test_a_batch_with_another_number_of_targets_than_it_should_have_raises(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="targets that count and says"):
-        run_study(study(TinyStream(ignored=0.3)), tmp_path, HEAD)
+def test_wrong_target_count_raises(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="num_targets="):
+        run_study(study(TinyStream(ignored=0.3)), tmp_path, METADATA)
 
 
-def test_errors_are_those_of_a_mean_and_of_a_ratio_of_sums() -> None:
-    random = np.random.default_rng(0)
-    squares = random.uniform(1, 3, size=(1500, 30))
-    forms = 2 * squares + random.normal(size=squares.shape)
-    found = [summarize(f.tolist(), s.tolist()) for f, s in zip(forms, squares, strict=True)]
-    assert np.std([a.form for a in found]) == pytest.approx(np.mean([a.form_error for a in found]), rel=0.1)
-    ratio_errors = [a.curvature_error for a in found]
-    assert np.std([a.curvature for a in found]) == pytest.approx(np.mean(ratio_errors), rel=0.1)  # type: ignore[arg-type]
+def test_standard_errors_match_repeated_trials() -> None:
+    rng = np.random.default_rng(0)
+    squares = rng.uniform(1, 3, size=(1500, 30))
+    forms = 2 * squares + rng.normal(size=squares.shape)
+    results = [summarize(f.tolist(), s.tolist()) for f, s in zip(forms, squares, strict=True)]
+    assert np.std([a.form for a in results]) == pytest.approx(np.mean([a.form_error for a in results]), rel=0.1)
+    ratio_errors = [a.curvature_error for a in results]
+    assert np.std([a.curvature for a in results]) == pytest.approx(np.mean(ratio_errors), rel=0.1)  # type: ignore[arg-type]
     assert math.isnan(summarize([1.0], [1.0]).form_error) and summarize([0.0], [0.0]).curvature is None
 
 
-def test_quadratic_forms_of_kept_graphs_are_the_same() -> None:
+def test_quadratic_forms_match_with_cached_graphs() -> None:
     from llama_c4.dynamics.objective import Objective, ProbeSet
 
     operator = DoubleBackward(
