@@ -1,1 +1,1 @@
-"""What a run costs in time and memory. What it is compared to is measured in turns with it, on the same machine."""
+"""Time and memory benchmarks. Each interleaves llama_c4 with its baselines on the same machine."""

@@ -1,16 +1,16 @@
-"""One exact Hessian-vector product in units of one gradient, and against other libraries on the same operator.
+"""Benchmark an exact Hessian-vector product (HVP) against a gradient and against other libraries.
 
-All candidates have the same weights, tokens and direction. Each lives in a process of its own with the same allocator,
-and they take turns (see `turns`). Counted is processor time, which depends less on neighbours than time. `error` is
-the relative distance to the product in float64, `peak` the memory of the process at its highest.
+All candidates use the same weights, tokens, direction and allocator. They run interleaved, in separate processes (see
+`tuning.interleave`). We measure CPU time, which is less sensitive to other load than wall time. `error` is the relative
+error against a float64 HVP, and `peak` is the peak memory of the process.
 
     python -m llama_c4.benchmark.curvature --micro-batch-size 4 --context-length 256
 
-The unit is the gradient as training computes it, with fused attention and chunked loss. In the plain forms, which
-autograd can differentiate again, a gradient costs more.
+The unit of cost is a training gradient, with fused attention and the chunked loss. A gradient with the
+twice-differentiable reference implementations ("plain forms") costs more.
 
-The other two must be installed: pip install curvlinops-for-pytorch hessian-eigenthings. curvlinops needs SiLU written
-as x · sigmoid(x), since torch's has no forward derivative of its gradient.
+The other libraries must be installed: pip install curvlinops-for-pytorch hessian-eigenthings. curvlinops needs SiLU
+written as x · sigmoid(x), because torch has no forward-mode derivative for the backward pass of SiLU.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.layers import SwiGLU
 from llama_c4.run.build import model_of
 from llama_c4.tuning.cli import parser_of, report
-from llama_c4.tuning.interleave import Result, Turns, median_ratio, take_turns_after, timed_updates
+from llama_c4.tuning.interleave import Result, Turns, median_ratio, run_interleaved_after, timed_updates
 from llama_c4.tuning.workload import cpu_run, random_batch
 
 PLAIN = ("runtime.attention=reference", "runtime.loss=plain")
-IN_TRAINING = ("runtime.loss=chunked",)
+TRAINING_BACKENDS = ("runtime.loss=chunked",)
 Product = Callable[[], Tensor]
 
 
-def _objective(options: argparse.Namespace, *forms: str) -> Objective:
-    """The mean loss of random tokens at the initial weights."""
-    config, runtime = cpu_run(options, "runtime.seed=1", *forms)
+def _objective(options: argparse.Namespace, *backend_overrides: str) -> Objective:
+    """Build the mean loss on random tokens at the initial weights."""
+    config, runtime = cpu_run(options, "runtime.seed=1", *backend_overrides)
     batch = random_batch(config.model, options.micro_batch_size, torch.Generator().manual_seed(0))
     return Objective(model_of(config, runtime), ProbeSet("random", (batch,)))
 
@@ -56,13 +56,13 @@ def _write_reference(options: argparse.Namespace, path: Path, turns: Turns) -> R
     return {}
 
 
-def _gradient(forms: Sequence[str], options: argparse.Namespace, stack: ExitStack) -> Product:
-    objective = _objective(options, *forms)
+def _gradient(backend_overrides: Sequence[str], options: argparse.Namespace, stack: ExitStack) -> Product:
+    objective = _objective(options, *backend_overrides)
     return lambda: objective.layout.flatten(objective.gradients_of_sum(objective.probe_set.batches[0]))
 
 
-def _ours(keeps_graph: bool, options: argparse.Namespace, stack: ExitStack) -> Product:
-    objective = _objective(options, *IN_TRAINING)
+def _build_our_hvp(keeps_graph: bool, options: argparse.Namespace, stack: ExitStack) -> Product:
+    objective = _objective(options, *TRAINING_BACKENDS)
     operator, vector = DoubleBackward(objective), random_direction(objective, 0)
     stack.enter_context(twice_differentiable(objective.model))  # type: ignore[arg-type]
     if keeps_graph:
@@ -70,8 +70,8 @@ def _ours(keeps_graph: bool, options: argparse.Namespace, stack: ExitStack) -> P
     return lambda: operator(vector)
 
 
-def _eigenthings(options: argparse.Namespace, stack: ExitStack) -> Product:
-    """Its exact product is plain double backward."""
+def _build_eigenthings_hvp(options: argparse.Namespace, stack: ExitStack) -> Product:
+    """Build the exact HVP of hessian-eigenthings, which is a plain double backward."""
     from hessian_eigenthings.operators import HessianOperator
 
     objective = _objective(options, *PLAIN)
@@ -89,7 +89,7 @@ def _plain_gate(joint: Tensor) -> Tensor:
     return gate * torch.sigmoid(gate) * up
 
 
-def _curvlinops(options: argparse.Namespace, stack: ExitStack) -> Product:
+def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> Product:
     from curvlinops import HessianLinearOperator
 
     objective = _objective(options, *PLAIN)
@@ -120,12 +120,12 @@ def _curvlinops(options: argparse.Namespace, stack: ExitStack) -> Product:
 
 
 CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], Product]] = {
-    "gradient": partial(_gradient, IN_TRAINING),
+    "gradient": partial(_gradient, TRAINING_BACKENDS),
     "gradient, plain forms": partial(_gradient, PLAIN),
-    "llama_c4": partial(_ours, False),
-    "llama_c4, graph kept": partial(_ours, True),
-    "hessian-eigenthings": _eigenthings,
-    "curvlinops": _curvlinops,
+    "llama_c4": partial(_build_our_hvp, False),
+    "llama_c4, graph kept": partial(_build_our_hvp, True),
+    "hessian-eigenthings": _build_eigenthings_hvp,
+    "curvlinops": _build_curvlinops_hvp,
 }
 
 
@@ -135,28 +135,28 @@ def _measure(name: str, options: argparse.Namespace, reference: Path, turns: Tur
 
         def update() -> tuple[float, float]:
             start = time.process_time()
-            found = product()
+            actual = product()
             seconds = time.process_time() - start
             expected = torch.load(reference, mmap=True)
-            return seconds, float((found.double() - expected).norm() / expected.norm())
+            return seconds, float((actual.double() - expected).norm() / expected.norm())
 
         result = timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
-    return result | {"values": []} if name.startswith("gradient") else result  # which is no product
+    return result | {"values": []} if name.startswith("gradient") else result  # a gradient has no HVP error
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Measure and print a table and one line of JSON."""
+def main(args: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and print a table and one line of JSON."""
     parser = parser_of(__doc__, model="20m", micro_batch_size=4, context_length=256, threads=1, rounds=5, warmup=1)
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(CANDIDATES))
-    options = parser.parse_args(words)
+    options = parser.parse_args(args)
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "reference.pt"
         names = dict.fromkeys(["gradient", *options.candidates])
         candidates = {name: partial(_measure, name, options, path) for name in names}
-        results = take_turns_after(partial(_write_reference, options, path), candidates)
+        results = run_interleaved_after(partial(_write_reference, options, path), candidates)
     columns = {
         "seconds": lambda row: f"{median(row['seconds']):.2f}",
-        "gradients": lambda row: f"{median_ratio(row['seconds'], results['gradient']['seconds']):.2f}",
+        "cost in gradients": lambda row: f"{median_ratio(row['seconds'], results['gradient']['seconds']):.2f}",
         "error": lambda row: f"{row['values'][-1]:.1e}" if row["values"] else "",
         "peak MiB": lambda row: f"{row['peak_bytes'] / 2**20:.0f}",
     }

@@ -1,17 +1,17 @@
-"""Loading against other libraries, side by side: the same tokens, one machine, one run.
+"""Benchmark data loading against other libraries, with the same tokens on the same machine.
 
-Prepares a cache of 97,656 blocks of 1,024 tokens (200 MB), and the same tokens in the form of every other loader. Each
-delivers shuffled epochs of int64 batches of 32 blocks. Every epoch runs in a process of its own, with one torch thread,
-and the loaders take turns, A B C A B C …. Imports are not timed, opening is. A first, uncounted epoch of each checks
-that it delivers every block exactly once, and brings the files into the page cache.
+Prepares a cache of 97,656 blocks of 1,024 tokens (200 MB), and the same tokens in each other loader's format. Every
+loader yields shuffled epochs of int64 batches of 32 blocks. Each epoch runs in a new process with one torch thread, and
+the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed first epoch checks
+that each loader yields every block exactly once, and warms the page cache.
 
-Reported are millions of tokens per second of processor time (of the whole process tree, so that a busy neighbour hardly
-matters) and of the clock, medians over the rounds; and how many times as fast the first candidate is, as the median of
-the rounds' ratios. Ours delivers inputs and targets, the others only blocks.
+The table shows millions of tokens per second of CPU time (of the whole process tree, which is insensitive to other
+load) and of wall time, as medians over the rounds. The speedup of the first candidate is the median of the per-round
+ratios. Our loader yields inputs and targets; the others yield only blocks.
 
     python -m llama_c4.benchmark.loading --litdata-python litdata-env/bin/python
 
-litdata wants torchvision, which replaces a CPU build of torch; so it gets an environment of its own:
+litdata depends on torchvision, which would replace a CPU build of torch, so install it in a separate environment:
 
     python -m venv litdata-env && litdata-env/bin/pip install --no-deps litdata
     litdata-env/bin/pip install boto3 filelock lightning-utilities obstore requests tifffile urllib3
@@ -42,7 +42,7 @@ from llama_c4.data.loading.loader_v2 import open_group_stream
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.runtime.hardware.memory import peak_memory_bytes
 from llama_c4.tuning.cli import Columns, parser_of, report, times
-from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, take_fresh_turns, take_turns
+from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, run_interleaved, run_interleaved_fresh
 
 SEED = 42
 
@@ -50,13 +50,13 @@ SEED = 42
 @final
 @dataclass(frozen=True)
 class Blocks:
-    """What is loaded.
+    """The benchmark dataset.
 
     Attributes:
-        folder: Has it in the form of every loader: `cache`, `tokens.bin`, `arrow`, `litdata`.
-        rows: Blocks of an epoch.
-        context_length: T, tokens of a block.
-        batch_size: Blocks of a batch.
+        folder: Contains the data in each loader's format: `cache`, `tokens.bin`, `arrow`, `litdata`.
+        rows: Blocks per epoch.
+        context_length: Tokens per block, T.
+        batch_size: Blocks per batch.
     """
 
     folder: Path
@@ -66,24 +66,24 @@ class Blocks:
 
     @property
     def tokens(self) -> np.ndarray:
-        """All blocks as they lie in the file, uint16 [rows, T], mapped."""
+        """All blocks as a memory-mapped array, uint16 [rows, T]."""
         return np.memmap(self.folder / "tokens.bin", dtype="<u2", mode="r").reshape(self.rows, self.context_length)
 
     @property
     def shuffled(self) -> Iterator[np.ndarray]:
-        """Row numbers of every batch."""
+        """Shuffled row indices of each batch."""
         order = np.random.default_rng(SEED).permutation(self.rows)
-        return (order[at : at + self.batch_size] for at in range(0, self.rows, self.batch_size))
+        return (order[start : start + self.batch_size] for start in range(0, self.rows, self.batch_size))
 
 
 # --- ours -------------------------------------------------------------------------------------------------------------
 
 
 def write_tokens(blocks: Blocks, *, shard_tokens: int) -> None:
-    """Prepare a cache, and write its tokens into one file for the others."""
+    """Prepare a token cache, and copy its tokens to a flat file for the other loaders."""
     size = blocks.rows * blocks.context_length
-    words = [f"data.cache_dir={blocks.folder / 'cache'}", f"data.shard_tokens={shard_tokens}"]
-    config = compose_config(["data=markov", *words, f"data.train_tokens={size + 1}", "data.validation_tokens=2"])
+    overrides = [f"data.cache_dir={blocks.folder / 'cache'}", f"data.shard_tokens={shard_tokens}"]
+    config = compose_config(["data=markov", *overrides, f"data.train_tokens={size + 1}", "data.validation_tokens=2"])
     vocab_size = config.model.vocab_size
     cache = prepare(config.data, vocab_size=vocab_size, context_length=1, train_tokens_needed=None, progress=False)
     cache.train.read(0, size).astype("<u2", copy=False).tofile(blocks.folder / "tokens.bin")
@@ -104,7 +104,7 @@ def _ours(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
     stream.close()
 
 
-# --- a bare gather from a mapped file, and the same behind worker processes -------------------------------------------
+# --- numpy memmap, with and without DataLoader workers ----------------------------------------------------------------
 
 
 def _memmap(blocks: Blocks) -> Iterator[Tensor]:
@@ -196,7 +196,7 @@ def _litdata(blocks: Blocks) -> Iterator[Tensor]:
 @final
 @dataclass(frozen=True)
 class Loader:
-    """How a loader delivers an epoch, how it gets its form of the data, and what it imports before the clock starts."""
+    """A loader's epoch iterator, the function that writes its data, and the library to import before timing."""
 
     epoch: Callable[[Blocks], Iterator[Tensor]]
     write: Callable[[Blocks], None] = lambda blocks: None
@@ -214,79 +214,81 @@ LOADERS = {
 }
 
 
-def _ready(name: str, packages: str) -> Loader:
-    """Import a loader's library, if need be from the folder of packages of another environment."""
+def _import_loader(name: str, packages: str) -> Loader:
+    """Import a loader's library, falling back to the site-packages folder of another environment."""
     torch.set_num_threads(1)
-    sys.path.append(packages)  # the last place, so that nothing else comes from there
+    sys.path.append(packages)  # last, so that it shadows no installed package
     import_module(LOADERS[name].library)
     return LOADERS[name]
 
 
-def _check(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
-    """Write the loader's data, and deliver an epoch: `sums` of it."""
-    loader = _ready(name, packages)
+def _verify_loader(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
+    """Write the loader's data, run one epoch and return its checksums."""
+    loader = _import_loader(name, packages)
     loader.write(blocks)
     return {"sums": sums(loader.epoch(blocks))}
 
 
 def sums(batches: Iterator[Tensor]) -> list[int]:
-    """Tokens, the sum of their ids, and that of the squares of the blocks' sums: equal where the blocks are."""
-    found = np.zeros(3, np.int64)
+    """Compute order-independent checksums: the token count, the sum of token IDs and the sum of squared block sums."""
+    totals = np.zeros(3, np.int64)
     for batch in batches:
         rows = batch.sum(dim=1)
-        found += [batch.numel(), int(rows.sum()), int((rows**2).sum())]
-    return found.tolist()
+        totals += [batch.numel(), int(rows.sum()), int((rows**2).sum())]
+    return totals.tolist()
 
 
-def _epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
-    loader = _ready(name, packages)
-    start, computed, tokens, first = time.perf_counter(), cpu_seconds(), 0, 0.0
+def _time_epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Result:
+    loader = _import_loader(name, packages)
+    start, cpu_start, tokens, first_batch_seconds = time.perf_counter(), cpu_seconds(), 0, 0.0
     for batch in loader.epoch(blocks):
-        first = first or time.perf_counter() - start
+        first_batch_seconds = first_batch_seconds or time.perf_counter() - start
         tokens += batch.numel()
     return {
         "seconds": time.perf_counter() - start,
-        "cpu_seconds": cpu_seconds() - computed,
-        "first_batch_seconds": first,
+        "cpu_seconds": cpu_seconds() - cpu_start,
+        "first_batch_seconds": first_batch_seconds,
         "peak_bytes": peak_memory_bytes(torch.device("cpu")) or 0,
     }
 
 
 def measure(blocks: Blocks, *, names: Sequence[str], rounds: int, packages: str) -> dict[str, Result]:
-    """Write the data of all loaders, check what each delivers, and let them take turns.
+    """Write each loader's data, verify its output, then time interleaved epochs.
 
     Args:
-        blocks: What they load; its folder has the tokens already.
-        names: Of `LOADERS`.
-        rounds: Counted epochs of each.
-        packages: Folder in which litdata is looked for last.
+        blocks: The dataset. Its folder must already contain the tokens.
+        names: Keys of `LOADERS`.
+        rounds: Timed epochs per loader.
+        packages: Fallback site-packages folder for litdata.
     """
-    checked = take_turns({name: partial(_check, name, packages, blocks) for name in names})
+    checked = run_interleaved({name: partial(_verify_loader, name, packages, blocks) for name in names})
     refuse_losses(checked, sums(_memmap(blocks)))
-    sound = [name for name, result in checked.items() if result["status"] == "measured"]
-    epochs = {name: partial(_epoch, name, packages, blocks) for name in sound}
-    return checked | take_fresh_turns(epochs, rounds=rounds)
+    working = [name for name, result in checked.items() if result["status"] == "measured"]
+    epochs = {name: partial(_time_epoch, name, packages, blocks) for name in working}
+    return checked | run_interleaved_fresh(epochs, rounds=rounds)
 
 
-def refuse_losses(checked: Mapping[str, Result], truth: list[int]) -> None:
-    """Raise SystemExit for a loader that did not deliver every block once."""
+def refuse_losses(checked: Mapping[str, Result], expected: list[int]) -> None:
+    """Raise SystemExit if a loader did not yield every block exactly once."""
     for name, result in checked.items():
-        if result.get("sums", truth) != truth:
-            raise SystemExit(f"{name} does not deliver the tokens once: {result['sums']} instead of {truth}")
+        if result.get("sums", expected) != expected:
+            raise SystemExit(
+                f"{name} did not yield every block exactly once: checksums {result['sums']}, expected {expected}"
+            )
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Measure and print a table and one line of JSON."""
+def main(args: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and print a table and one line of JSON."""
     shape = {"rows": 97_656, "context_length": 1024, "batch_size": 32, "shard_tokens": 8138 * 1024}  # 12 whole shards
     parser = parser_of(__doc__, **shape, rounds=5)
     parser.add_argument("--candidates", nargs="+", choices=LOADERS, default=list(LOADERS))
     parser.add_argument("--litdata-python", default=sys.executable, metavar="PATH")
-    options = parser.parse_args(words)
-    where = [options.litdata_python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
+    options = parser.parse_args(args)
+    command = [options.litdata_python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"]
     try:
-        packages = subprocess.run(where, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+        packages = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
     except (OSError, subprocess.CalledProcessError) as error:
-        parser.error(f"argument --litdata-python: {error}; name the interpreter that has litdata, or leave it out")
+        parser.error(f"argument --litdata-python: {error}. Pass an interpreter that has litdata, or omit the option.")
     with tempfile.TemporaryDirectory() as folder:
         blocks = Blocks(Path(folder), options.rows, options.context_length, options.batch_size)
         write_tokens(blocks, shard_tokens=options.shard_tokens)
@@ -300,8 +302,8 @@ def main(words: Sequence[str] | None = None) -> None:
     columns: Columns = {
         "M tokens/CPU-s": partial(rate, "cpu_seconds"),
         "M tokens/s": partial(rate, "seconds"),
-        "ours is (CPU)": lambda row: times(row, first, "cpu_seconds"),
-        "ours is (clock)": lambda row: times(row, first),
+        "our speedup (CPU)": lambda row: times(row, first, "cpu_seconds"),
+        "our speedup (wall)": lambda row: times(row, first),
         "first batch s": lambda row: f"{median(row['first_batch_seconds']):.3f}",
         "peak MiB": lambda row: f"{max(row['peak_bytes']) / 2**20:.0f}",
     }

@@ -1,7 +1,7 @@
-"""One step of Muon over the matrices of a model's layers: torch's, which takes them one by one, and ours, batched.
+"""Benchmark one Muon step on a model's layer matrices: torch's per-matrix loop against our batched version.
 
-Each candidate has a process of its own, and they take turns (see `turns`). torch's computes the products in bfloat16,
-always; ours in float32, and in bfloat16.
+The candidates run interleaved, in separate processes (see `tuning.interleave`). torch always orthogonalizes in
+bfloat16; our version is measured in both float32 and bfloat16.
 
     python -m llama_c4.benchmark.muon --model 20m
 """
@@ -20,21 +20,21 @@ from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.param_groups import LAYERS
 from llama_c4.run.build import model_of
 from llama_c4.tuning.cli import parser_of, report, times
-from llama_c4.tuning.interleave import Result, Turns, take_turns, timed_updates
+from llama_c4.tuning.interleave import Result, Turns, run_interleaved, timed_updates
 from llama_c4.tuning.workload import cpu_run
 
 LR = 1e-3
 CANDIDATES = ("torch", "float32", "bfloat16")
-"""Ours by the precision of their products."""
+"""Candidate names. Ours are named after the precision of their matmuls."""
 
 
 def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
-    words = ["optim=muon", "runtime.allocator=default"]  # torch's would hardly meet another one
-    config, runtime = cpu_run(options, *words, *([] if name == "torch" else [f"optim.orthogonalize_in={name}"]))
-    model, random = model_of(config, runtime), torch.Generator().manual_seed(0)
+    overrides = ["optim=muon", "runtime.allocator=default"]  # torch's Muon normally runs with the default allocator
+    config, runtime = cpu_run(options, *overrides, *([] if name == "torch" else [f"optim.orthogonalize_in={name}"]))
+    model, rng = model_of(config, runtime), torch.Generator().manual_seed(0)
     matrices = [p for name, p in model.named_parameters() if name.startswith(LAYERS) and p.dim() == 2]
-    for p in matrices:  # which alone have gradients, and so are all that steps
-        p.grad = torch.randn(p.shape, generator=random)
+    for p in matrices:  # only these get gradients, so only these are updated
+        p.grad = torch.randn(p.shape, generator=rng)
     if name == "torch":
         optimizer: torch.optim.Optimizer = torch.optim.Muon(
             matrices, lr=LR, momentum=0.95, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"
@@ -52,14 +52,14 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
     return timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Measure and print a table and one line of JSON."""
-    options = parser_of(__doc__, model="20m", threads=2, rounds=15, warmup=3).parse_args(words)
-    results = take_turns({name: partial(_measure, name, options) for name in CANDIDATES})
+def main(args: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and print a table and one line of JSON."""
+    options = parser_of(__doc__, model="20m", threads=2, rounds=15, warmup=3).parse_args(args)
+    results = run_interleaved({name: partial(_measure, name, options) for name in CANDIDATES})
     columns = {
         "ms/step": lambda row: f"{1000 * median(row['seconds']):.1f}",
-        "faster than torch": lambda row: times(results["torch"], row),
-        "norm of matrices": lambda row: f"{row['values'][-1]:.4f}",
+        "speedup vs torch": lambda row: times(results["torch"], row),
+        "matrix norm": lambda row: f"{row['values'][-1]:.4f}",
     }
     report("muon", options, columns, results)
 

@@ -1,9 +1,10 @@
-"""Loss and gradients of the tied output head in bfloat16: the forms of this project beside kernels of others.
+"""Benchmark the tied output head's cross-entropy and gradients in bfloat16 against other libraries' kernels.
 
-Hidden states and weight are float32 and are rounded on the way, as in training. Forward and backward take turns in one
-process, candidate after candidate. The error is that of the gradients against float64, over the first rows.
+Hidden states and weights are float32 and are cast to bfloat16 on the fly, as in mixed-precision training. The
+candidates' forward and backward passes are interleaved in one process. `error` compares the gradients on the first rows
+with a float64 reference.
 
-    pip install liger-kernel cut-cross-entropy        # what is missing is named and left out
+    pip install liger-kernel cut-cross-entropy        # missing packages are reported and skipped
     python -m llama_c4.benchmark.output_head          # on a GPU
     python -m llama_c4.benchmark.output_head --device cpu --rows 256 --vocabulary 1000 --rounds 2
 """
@@ -23,11 +24,12 @@ from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.compiled import compiled_kernels
 from llama_c4.model.ops.cross_entropy import LossForm, SliceKernels, cross_entropy_sum
 from llama_c4.tuning.cli import parser_of, report
-from llama_c4.tuning.interleave import Result, take_turns_here
+from llama_c4.tuning.interleave import Result, run_interleaved_in_process
 
 COMPARED_ROWS = CHUNK_ROWS["cuda"] + 1024
-"""Of which the errors are taken: a whole slice, as the compiled kernel wants it, and a rest. The float64 logits of all
-would fill a GPU."""
+"""Rows used for the error: one full chunk, which the compiled kernel needs, plus a remainder. The float64 logits of all
+rows would not fit on a GPU.
+"""
 HeadLoss = Callable[[Tensor, Tensor, Tensor], Tensor]
 """(Hidden states [rows, C], weight [V, C], labels [rows]) → summed cross-entropy, []."""
 
@@ -48,21 +50,21 @@ def _ours_compiled(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
         return cross_entropy_sum(hidden, weight, labels, form="chunked", kernels=kernels)
 
 
-def _of_torch() -> HeadLoss:
+def _build_torch_loss() -> HeadLoss:
     options = torch.nn.LinearCrossEntropyOptions()  # since torch 2.13
     return lambda hidden, weight, labels: F.linear_cross_entropy(
         hidden.bfloat16(), weight.bfloat16(), labels, reduction="sum", options=options
     )
 
 
-def _of_liger() -> HeadLoss:
+def _build_liger_loss() -> HeadLoss:
     from liger_kernel.transformers import LigerFusedLinearCrossEntropyLoss
 
     loss = LigerFusedLinearCrossEntropyLoss(reduction="sum")
     return lambda hidden, weight, labels: loss(weight.bfloat16(), hidden.bfloat16(), labels)
 
 
-def _of_apple() -> HeadLoss:
+def _build_cut_cross_entropy_loss() -> HeadLoss:
     from cut_cross_entropy import linear_cross_entropy
 
     return lambda hidden, weight, labels: linear_cross_entropy(
@@ -75,58 +77,58 @@ CANDIDATES: Mapping[str, Callable[[], HeadLoss]] = {
     "plain, compiled": lambda: torch.compile(partial(_ours, form="plain"), dynamic=False),
     "chunked": lambda: partial(_ours, form="chunked"),
     "chunked, compiled": lambda: _ours_compiled,
-    "torch, chunked": _of_torch,
-    "liger-kernel": _of_liger,
-    "cut-cross-entropy": _of_apple,
+    "torch, chunked": _build_torch_loss,
+    "liger-kernel": _build_liger_loss,
+    "cut-cross-entropy": _build_cut_cross_entropy_loss,
 }
 
 
 class Head:
-    """Operands of one size, the same for all candidates."""
+    """Inputs of the output head, shared by all candidates."""
 
     def __init__(self, rows: int, *, hidden_size: int, vocabulary: int, device: torch.device) -> None:
-        random = torch.Generator().manual_seed(0)
-        self.hidden = torch.randn(rows, hidden_size, generator=random).to(device).requires_grad_()
-        self.weight = (0.02 * torch.randn(vocabulary, hidden_size, generator=random)).to(device).requires_grad_()
-        self.labels = torch.randint(vocabulary, (rows,), generator=random).to(device)
+        rng = torch.Generator().manual_seed(0)
+        self.hidden = torch.randn(rows, hidden_size, generator=rng).to(device).requires_grad_()
+        self.weight = (0.02 * torch.randn(vocabulary, hidden_size, generator=rng)).to(device).requires_grad_()
+        self.labels = torch.randint(vocabulary, (rows,), generator=rng).to(device)
 
     def gradients(self, loss: HeadLoss, rows: int | None = None) -> tuple[Tensor, Tensor]:
-        """Of hidden states and weight, over the first rows or all."""
+        """Compute the gradients of the hidden states and the weight, on the first `rows` rows (default: all)."""
         total = loss(self.hidden[:rows], self.weight, self.labels[:rows])
-        of_hidden, of_weight = torch.autograd.grad(total, [self.hidden, self.weight])
-        return of_hidden, of_weight
+        hidden_grad, weight_grad = torch.autograd.grad(total, [self.hidden, self.weight])
+        return hidden_grad, weight_grad
 
     def error(self, loss: HeadLoss) -> float:
-        """Relative, |g - g'| / |g'|, the larger one of both gradients."""
-        exact = self.gradients(_exact, COMPARED_ROWS)
+        """Compute the relative error |g - g'| / |g'| against float64, as the maximum over both gradients."""
+        exact = self.gradients(_reference_loss, COMPARED_ROWS)
         pairs = list(zip(self.gradients(loss, COMPARED_ROWS), exact, strict=True))
-        return max(float((own - other).norm() / other.norm()) for own, other in pairs)
+        return max(float((actual - expected).norm() / expected.norm()) for actual, expected in pairs)
 
 
-def _exact(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
+def _reference_loss(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
     return F.cross_entropy(hidden.double() @ weight.double().mT, labels, reduction="sum")
 
 
 def measure(head: Head, *, rounds: int) -> dict[str, Result]:
-    """Name → error, seconds of every round and peak memory on CUDA."""
+    """Measure each candidate's error, seconds per round and, on CUDA, peak memory."""
     results: dict[str, Result] = {}
-    turns: dict[str, Callable[[], float]] = {}
+    timers: dict[str, Callable[[], float]] = {}
     for name, build in CANDIDATES.items():
         try:
             loss = build()
             results[name] = {"status": "measured", "error": head.error(loss), "peak_bytes": None}
-            head.gradients(loss)  # compiles for the whole shape
-        except Exception as failure:  # a missing package, or a kernel that does not know this device or shape
+            head.gradients(loss)  # compile for the full shape
+        except Exception as failure:  # a missing package, or a kernel that does not support this device or shape
             reason = (str(failure).strip().splitlines() or [type(failure).__name__])[0]
             results[name] = {"status": "missing", "reason": reason}
         else:
-            turns[name] = partial(_seconds, head, loss, results[name])
-    for name, seconds in take_turns_here(turns, rounds=rounds, warmup=0).items():
+            timers[name] = partial(_time_gradients, head, loss, results[name])
+    for name, seconds in run_interleaved_in_process(timers, rounds=rounds, warmup=0).items():
         results[name]["seconds"] = seconds
     return results
 
 
-def _seconds(head: Head, loss: HeadLoss, result: Result) -> float:
+def _time_gradients(head: Head, loss: HeadLoss, result: Result) -> float:
     if head.hidden.is_cuda:
         torch.cuda.reset_peak_memory_stats()
         torch.cuda.synchronize()
@@ -138,13 +140,13 @@ def _seconds(head: Head, loss: HeadLoss, result: Result) -> float:
     return time.perf_counter() - start
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Measure and print a table and one line of JSON."""
+def main(args: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and print a table and one line of JSON."""
     parser = parser_of(__doc__, rows=131_072, hidden_size=320, vocabulary=32_000, rounds=20)
     parser.add_argument("--device", default="cuda", choices=["cuda", "cpu"])
-    options = parser.parse_args(words)
+    options = parser.parse_args(args)
     if options.device == "cuda" and not torch.cuda.is_available():
-        parser.exit(2, f"torch {torch.__version__} sees no CUDA device here; --device cpu takes the same path\n")
+        parser.exit(2, f"torch {torch.__version__} found no CUDA device. Use --device cpu to run on the CPU.\n")
     device = torch.device(options.device)
     head = Head(options.rows, hidden_size=options.hidden_size, vocabulary=options.vocabulary, device=device)
     columns = {

@@ -1,7 +1,7 @@
-"""The same Llama as others write it, with the weights of a folder in the Hugging Face format.
+"""Baseline implementations of the same Llama, loaded from a folder in the Hugging Face format.
 
-Each function gives a module and the mean loss of (tokens, targets), both [B, T]. None of them uses anything of ours but
-the configuration.
+Each function returns a module and its mean-loss function of (tokens, targets), both [B, T]. They use nothing from
+llama_c4 except the config.
 """
 
 from __future__ import annotations
@@ -22,17 +22,19 @@ Loss = Callable[[Tensor, Tensor], Tensor]
 
 
 def plain_torch(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
-    """Modules and functions of torch as its tutorials use them: nothing chunked, nothing fused by hand."""
+    """Build a tutorial-style PyTorch Llama, without chunking or hand-fused operations."""
     model = PlainLlama(config)
     saved = load_file(weights / "model.safetensors")
     saved.pop("lm_head.weight", None)  # tied
-    own = {name.removeprefix("model.").replace("self_attn.", "").replace("mlp.", ""): saved[name] for name in saved}
-    model.load_state_dict(own, strict=True)
+    state_dict = {
+        name.removeprefix("model.").replace("self_attn.", "").replace("mlp.", ""): saved[name] for name in saved
+    }
+    model.load_state_dict(state_dict, strict=True)
     return model, lambda tokens, targets: F.cross_entropy(model(tokens).flatten(0, 1), targets.flatten())
 
 
 def transformers(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
-    """`LlamaForCausalLM`."""
+    """Load `transformers.LlamaForCausalLM`."""
     from transformers import LlamaForCausalLM
 
     model: Any = LlamaForCausalLM.from_pretrained(weights).train()
@@ -40,12 +42,12 @@ def transformers(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
 
 
 def litgpt(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
-    """`litgpt.GPT` with the chunked loss that its training takes."""
+    """Build `litgpt.GPT` with the chunked loss that litgpt trains with."""
     from litgpt import GPT, Config
     from litgpt.scripts.convert_hf_checkpoint import copy_weights_hf_llama
     from litgpt.utils import chunked_cross_entropy
 
-    shape = Config(
+    gpt_config = Config(
         block_size=config.context_length,
         n_layer=config.num_layers,
         n_embd=config.hidden_size,
@@ -61,9 +63,9 @@ def litgpt(config: LlamaConfig, weights: Path) -> tuple[nn.Module, Loss]:
         parallel_residual=False,
         bias=False,
     )
-    model, found = GPT(shape), dict[str, Tensor]()
-    copy_weights_hf_llama(shape, {}, found, load_file(weights / "model.safetensors"))
-    model.load_state_dict(found, strict=True)
+    model, state_dict = GPT(gpt_config), dict[str, Tensor]()
+    copy_weights_hf_llama(gpt_config, {}, state_dict, load_file(weights / "model.safetensors"))
+    model.load_state_dict(state_dict, strict=True)
     model.lm_head.weight = model.transformer.wte.weight
     return model, lambda tokens, targets: chunked_cross_entropy(model(tokens), targets)
 
@@ -91,7 +93,7 @@ class PlainLlama(nn.Module):
 
 
 class PlainLayer(nn.Module):
-    """Attention and gated MLP, each behind a norm and beside the residual stream."""
+    """Pre-norm transformer block: attention with RoPE and a SwiGLU MLP, each with a residual connection."""
 
     def __init__(self, config: LlamaConfig) -> None:
         super().__init__()
@@ -108,12 +110,12 @@ class PlainLayer(nn.Module):
             projection(normed).unflatten(-1, (self.num_heads, -1)).transpose(1, 2)  # [B, H, T, K]
             for projection in (self.q_proj, self.k_proj, self.v_proj)
         )
-        q, k = (heads * cos + _turned(heads) * sin for heads in (q, k))
+        q, k = (heads * cos + _rotate_half(heads) * sin for heads in (q, k))
         x = x + self.o_proj(F.scaled_dot_product_attention(q, k, v, is_causal=True).transpose(1, 2).flatten(2))
         normed = self.post_attention_layernorm(x)
         return x + self.down_proj(F.silu(self.gate_proj(normed)) * self.up_proj(normed))
 
 
-def _turned(heads: Tensor) -> Tensor:
+def _rotate_half(heads: Tensor) -> Tensor:
     first, second = heads.chunk(2, dim=-1)
     return torch.cat((-second, first), dim=-1)

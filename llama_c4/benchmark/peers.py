@@ -1,14 +1,15 @@
-"""One training update, or one evaluation, against others, side by side: same weights, tokens and machine, one run.
+"""Benchmark a training update or an evaluation pass against other libraries, with the same weights and tokens.
 
-Every candidate lives in a process of its own and they take turns, one pass each (see `turns`). Reported are the median
-seconds of a pass, the median of the ratios round by round, the peak memory of the process, and the loss of every
-candidate after the last round, which shows that they did the same work.
+The candidates run interleaved in separate processes, one pass per turn (see `tuning.interleave`). The table shows the
+median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss, which
+confirms that all candidates did the same work.
 
     python -m llama_c4.benchmark.peers --model 20m --precision float32
     python -m llama_c4.benchmark.peers --evaluation --candidates llama_c4 "plain torch" transformers litgpt
 
-"same levers" are our allocator, which keeps pages, the kernels of --mkl and torch's fused AdamW. A peer that is not
-installed is reported as such. litgpt's dependencies would bring an older huggingface_hub than transformers needs:
+"same levers" candidates get our performance settings: the page-retaining allocator, the --mkl kernels and torch's fused
+AdamW. Peers that are not installed are reported as missing. Install litgpt without dependencies, which would downgrade
+huggingface_hub below the version that transformers needs:
 
     pip install transformers accelerate
     pip install --no-deps litgpt lightning pytorch-lightning lightning-utilities torchmetrics
@@ -35,19 +36,19 @@ from llama_c4.config.schema import AdamWConfig, OptimConfig
 from llama_c4.config.workers import single
 from llama_c4.data.batch import Batch
 from llama_c4.tuning.cli import parser_of, report, times
-from llama_c4.tuning.interleave import Result, Turns, result_of_updates, take_turns_after, timed_updates
+from llama_c4.tuning.interleave import Result, Turns, result_of_updates, run_interleaved_after, timed_updates
 from llama_c4.tuning.workload import config_of, cpu_run, random_batch
 
 
 @final
 @dataclass(frozen=True)
 class Peer:
-    """How a candidate differs from the others.
+    """Configuration of one candidate.
 
     Attributes:
-        model: A function of `peer_models`; None is our engine, built as the command `train` builds it.
-        has_levers: Whether it has our allocator and fused AdamW.
-        is_compiled: Whether torch.compile makes forward and loss.
+        model: Name of a function in `peer_models`. None is our engine, built as `llama-c4 train` builds it.
+        has_our_settings: Use our allocator and fused AdamW.
+        is_compiled: Compile the forward pass and the loss with torch.compile.
     """
 
     model: str | None
@@ -70,20 +71,20 @@ PEERS = {
 }
 TRAINER = "transformers Trainer"
 CANDIDATES = (*PEERS, TRAINER)
-USUAL = ("llama_c4", "plain torch", "transformers", TRAINER, "transformers, same levers")
+DEFAULT_CANDIDATES = ("llama_c4", "plain torch", "transformers", TRAINER, "transformers, same levers")
 
 Step = Callable[[Batch], float]
-"""A pass over a micro-batch, which gives its mean loss."""
+"""Function that processes one micro-batch and returns its mean loss."""
 
 
-def _batches(options: argparse.Namespace) -> Iterator[Batch]:
-    """The same for all candidates."""
-    model, random = config_of(options).model, torch.Generator().manual_seed(0)
-    return (random_batch(model, options.micro_batch_size, random) for _ in range(options.warmup + options.rounds))
+def _sample_batches(options: argparse.Namespace) -> Iterator[Batch]:
+    """Sample the random batches, which are identical for all candidates."""
+    model, rng = config_of(options).model, torch.Generator().manual_seed(0)
+    return (random_batch(model, options.micro_batch_size, rng) for _ in range(options.warmup + options.rounds))
 
 
 def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
-    """The initial ones, in the Hugging Face format."""
+    """Write the initial weights in the Hugging Face format."""
     from llama_c4.checkpoint.huggingface import export_hugging_face
     from llama_c4.run.build import model_of
 
@@ -95,8 +96,8 @@ def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> 
 def _measure(name: str, options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
     if name == TRAINER:
         return _measure_trainer(options, weights, turns)
-    peer, batches = PEERS[name], _batches(options)
-    step = _ours(options, peer) if peer.model is None else _theirs(options, peer, weights)
+    peer, batches = PEERS[name], _sample_batches(options)
+    step = _build_our_step(options, peer) if peer.model is None else _build_peer_step(options, peer, weights)
 
     def update() -> tuple[float, float]:
         batch = next(batches)
@@ -107,23 +108,23 @@ def _measure(name: str, options: argparse.Namespace, weights: Path, turns: Turns
     return timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
 
-def _ours(options: argparse.Namespace, peer: Peer) -> Step:
-    """As training and validation do it."""
+def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
+    """Build our training or evaluation step, as used in real runs."""
     from llama_c4.model.compiled import compile_loss
     from llama_c4.run.build import engine_of, model_of
     from llama_c4.run.estimate import plan_of
     from llama_c4.runtime.torch_modes import preserve_state
 
-    batch_tokens = options.micro_batch_size * config_of(options).model.context_length  # one micro-batch an update
-    words = [f"training.batch_tokens={batch_tokens}", f"runtime.compile={str(peer.is_compiled).lower()}"]
-    config, runtime = cpu_run(options, *words)
+    batch_tokens = options.micro_batch_size * config_of(options).model.context_length  # no accumulation
+    overrides = [f"training.batch_tokens={batch_tokens}", f"runtime.compile={str(peer.is_compiled).lower()}"]
+    config, runtime = cpu_run(options, *overrides)
     if options.evaluation:
         model, shape = model_of(config, runtime), (options.micro_batch_size, config.model.context_length)
-        loss_of = compile_loss(model, shape=shape, mode=runtime.compile_mode)
+        loss_fn = compile_loss(model, shape=shape, mode=runtime.compile_mode)
 
         def evaluate(batch: Batch) -> float:
             with preserve_state(model), runtime.autocast():
-                return float(loss_of(batch.tokens, batch.targets)) / batch.num_targets
+                return float(loss_fn(batch.tokens, batch.targets)) / batch.num_targets
 
         return evaluate
     plan = plan_of(config)
@@ -136,25 +137,28 @@ def _ours(options: argparse.Namespace, peer: Peer) -> Step:
     return train
 
 
-def _theirs(options: argparse.Namespace, peer: Peer, weights: Path) -> Step:
-    """A tutorial's loop: forward, backward, clip, step."""
+def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> Step:
+    """Build a peer's evaluation step, or a standard training step: forward, backward, clip, optimizer step."""
     config, _ = cpu_run(options) if peer.has_levers else (config_of(options), None)
-    model, loss_of = getattr(peer_models, str(peer.model))(config.model, weights)
-    loss_of = torch.compile(loss_of, dynamic=False) if peer.is_compiled else loss_of
+    model, loss_fn = getattr(peer_models, str(peer.model))(config.model, weights)
+    loss_fn = torch.compile(loss_fn, dynamic=False) if peer.is_compiled else loss_fn
     precision = partial(torch.autocast, "cpu", dtype=torch.bfloat16, enabled=options.precision == "bfloat16")
     if options.evaluation:
         model.eval()
 
         def evaluate(batch: Batch) -> float:
             with torch.no_grad(), precision():
-                return float(loss_of(batch.tokens, batch.targets))
+                return float(loss_fn(batch.tokens, batch.targets))
 
         return evaluate
-    optimizer, clip = _adamw(config.optim, model, fused=True if peer.has_levers else None), _clip(config.optim)
+    optimizer, clip = (
+        _build_adamw(config.optim, model, fused=True if peer.has_levers else None),
+        _get_clip_norm(config.optim),
+    )
 
     def train(batch: Batch) -> float:
         with precision():
-            loss = loss_of(batch.tokens, batch.targets)
+            loss = loss_fn(batch.tokens, batch.targets)
         loss.backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), clip)
         optimizer.step()
@@ -164,16 +168,16 @@ def _theirs(options: argparse.Namespace, peer: Peer, weights: Path) -> Step:
     return train
 
 
-def _clip(optim: OptimConfig) -> float:
+def _get_clip_norm(optim: OptimConfig) -> float:
     clip = single(optim.grad_clip)
-    assert clip is not None  # no override takes it away
+    assert clip is not None  # this benchmark never disables clipping
     return clip
 
 
-def _adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
+def _build_adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
     decayed = [p for p in model.parameters() if p.ndim >= 2]
     other = [p for p in model.parameters() if p.ndim < 2]
-    assert isinstance(optim, AdamWConfig)  # no override chooses another
+    assert isinstance(optim, AdamWConfig)  # this benchmark never changes the optimizer
     groups: list[dict[str, Any]] = [
         {"params": decayed, "weight_decay": single(optim.weight_decay)},
         {"params": other, "weight_decay": 0.0},
@@ -183,12 +187,12 @@ def _adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
 
 
 def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
-    """The Trainer owns its loop: a callback at both ends of an update waits for the turn and takes the time."""
+    """Measure the Hugging Face Trainer. It owns the loop, so a callback waits for each turn and times the update."""
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
-    found: list[tuple[float, float]] = []
+    samples: list[tuple[float, float]] = []
 
-    class OneUpdateATurn(TrainerCallback):
+    class TurnCallback(TrainerCallback):
         start = 0.0
 
         def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -197,7 +201,7 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
 
         def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
             if logs and "loss" in logs:
-                found.append((time.perf_counter() - self.start, float(logs["loss"])))
+                samples.append((time.perf_counter() - self.start, float(logs["loss"])))
 
     config = config_of(options)
     model, _ = peer_models.transformers(llama_only(config.model, "transformers"), weights)
@@ -205,7 +209,7 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
         output_dir=str(weights.parent / "trainer"),
         per_device_train_batch_size=options.micro_batch_size,
         max_steps=options.warmup + options.rounds,
-        max_grad_norm=_clip(config.optim),
+        max_grad_norm=_get_clip_norm(config.optim),
         logging_steps=1,
         report_to=[],
         save_strategy="no",
@@ -221,33 +225,33 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
         args=arguments,
         train_dataset=[
             {"input_ids": row, "labels": row, "shift_labels": shifted}
-            for batch in _batches(options)
+            for batch in _sample_batches(options)
             for row, shifted in zip(batch.tokens, batch.targets, strict=True)
         ],
-        optimizers=(_adamw(config.optim, model, fused=None), None),
-        callbacks=[OneUpdateATurn()],
+        optimizers=(_build_adamw(config.optim, model, fused=None), None),
+        callbacks=[TurnCallback()],
     )
     trainer.train()
-    return result_of_updates(found, warmup=options.warmup)
+    return result_of_updates(samples, warmup=options.warmup)
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Measure and print a table and one line of JSON."""
+def main(args: Sequence[str] | None = None) -> None:
+    """Run the benchmark, and print a table and one line of JSON."""
     parser = parser_of(__doc__, model="20m", micro_batch_size=4, rounds=7, warmup=2)
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32")
     parser.add_argument("--mkl", choices=("default", "avx512"), default="default", help="set runtime.mkl")
-    parser.add_argument("--context-length", type=int, metavar="N", help="default: the preset's")
-    parser.add_argument("--evaluation", action="store_true", help="forward and loss alone")
-    parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(USUAL))
-    options = parser.parse_args(words)
+    parser.add_argument("--context-length", type=int, metavar="N", help="default: the model preset's value")
+    parser.add_argument("--evaluation", action="store_true", help="measure only the forward pass and loss")
+    parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(DEFAULT_CANDIDATES))
+    options = parser.parse_args(args)
     names = [name for name in options.candidates if name != TRAINER or not options.evaluation]
     with tempfile.TemporaryDirectory() as folder:
         weights = Path(folder) / "weights"
         candidates = {name: partial(_measure, name, options, weights) for name in dict.fromkeys(["llama_c4", *names])}
-        results = take_turns_after(partial(_write_weights, options, weights), candidates)
+        results = run_interleaved_after(partial(_write_weights, options, weights), candidates)
     columns = {
         "s/pass": lambda row: f"{median(row['seconds']):.3f}",
-        "ours is": lambda row: times(row, results["llama_c4"]),
+        "our speedup": lambda row: times(row, results["llama_c4"]),
         "peak MiB": lambda row: f"{row['peak_bytes'] / 2**20:.0f}",
         "last loss": lambda row: f"{row['values'][-1]:.5f}",
     }

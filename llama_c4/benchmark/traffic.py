@@ -1,11 +1,11 @@
-"""What one update of a run moves through the memory of a GPU, kernel by kernel, and the time that this takes at least.
+"""Roofline estimate of one update on a GPU: memory traffic and FLOPs per kernel, and the resulting minimum time.
 
     python -m llama_c4.benchmark.traffic model=20m runtime=gpu data=markov
 
-Read off the operands, so it needs a CUDA device, but not its speed: an operand counts once, with as many numbers as the
-kernel can touch, and twice where the kernel changes it. A cache is taken to keep nothing from one kernel to the next.
-The bound lets each kernel wait for its bytes or for its arithmetic, whichever takes longer. What runs inside of a CUDA
-graph is not seen.
+Traffic is derived from the operands, so the result needs a CUDA device but does not depend on its speed. Each operand
+counts once, with the number of elements that the kernel can access, and twice if the kernel mutates it. No cache reuse
+between kernels is assumed. A kernel's minimum time is the larger of its memory time and its compute time. Kernels
+inside a CUDA graph are not counted.
 """
 
 from __future__ import annotations
@@ -34,65 +34,65 @@ from llama_c4.training_plan import Update
 from llama_c4.tuning.timed_run import train_briefly
 
 WARMUP_UPDATES = 2
-"""Before the update that counts: all is compiled then, and moments exist."""
+"""Updates before the counted one, so that compilation is finished and the optimizer state exists."""
 GATHERS = ("aten::embedding", "aten::gather", "aten::index", "aten::index_select")
-"""They read as much of their first operand as they write."""
+"""Operators that read only as much of their first operand as they write."""
 OVERWRITES = ("aten::copy_", "aten::fill_", "aten::zero_")
-"""They change their first operand without reading it."""
+"""Operators that write their first operand without reading it."""
 
 
 SPEEDS = {
-    "memory": (4.2, "TB/s"),
-    "products": (600.0, "TFLOP/s in matrix products"),
-    "attention-forward": (450.0, "TFLOP/s there"),
-    "attention-backward": (350.0, "TFLOP/s there"),
+    "memory": (4.2, "memory bandwidth in TB/s"),
+    "products": (600.0, "matmul TFLOP/s"),
+    "attention-forward": (450.0, "attention forward TFLOP/s"),
+    "attention-backward": (350.0, "attention backward TFLOP/s"),
 }
-"""Option → what an H200 is taken to do, and its unit."""
+"""Option → (assumed value for an H200, help text)."""
 
 
 @final
 @dataclass(frozen=True)
 class Speeds:
-    """What a GPU is taken to do: bytes, and floating-point operations of three kinds, in a second."""
+    """Assumed GPU speeds: memory bandwidth in bytes/s, and FLOP/s for matmuls and both attention passes."""
 
     memory: float
     products: float
     attention_forward: float
     attention_backward: float
 
-    def seconds(self, name: str, moved: float, operations: float) -> float:
-        """The least time of a kernel."""
+    def seconds(self, name: str, bytes_moved: float, flops: float) -> float:
+        """Compute the minimum time of a kernel."""
         rate = self.products
         if "attention" in name:
             rate = self.attention_backward if "backward" in name else self.attention_forward
-        return max(moved / self.memory, operations / rate)
+        return max(bytes_moved / self.memory, flops / rate)
 
 
 @final
 @dataclass
 class Calls:
-    """Of one kernel in an update."""
+    """Totals over all calls of one kernel in an update."""
 
     count: int = 0
     moved: float = 0
-    """Bytes."""
+    """Bytes read and written."""
     operations: float = 0
     seconds: float = 0
-    """At least."""
+    """Lower bound on the time."""
 
-    def add(self, moved: float, operations: float, seconds: float) -> None:
+    def add(self, bytes_moved: float, flops: float, seconds: float) -> None:
         self.count += 1
-        self.moved += moved
-        self.operations += operations
+        self.moved += bytes_moved
+        self.operations += flops
         self.seconds += seconds
 
 
 @final
 class Traffic(TorchDispatchMode):
-    """Counts the calls of torch's own kernels and of the generated ones while it is active.
+    """Dispatch mode that counts the calls of ATen kernels and Inductor-generated kernels.
 
     Attributes:
-        calls: Name of the kernel → its calls.
+        calls: Totals by kernel name.
     """
 
     def __init__(self, speeds: Speeds) -> None:
@@ -102,90 +102,90 @@ class Traffic(TorchDispatchMode):
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
-        """Whether compiled code stays compiled here."""
+        """Keep compiled code compiled under this mode."""
         return True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        found = func(*args, **kwargs)
+        output = func(*args, **kwargs)
         name = func._schema.name
-        moved = 0 if "empty" in name else _moved(func, args, kwargs, found)
-        if moved:
-            self.note(name, moved, _operations(func, args, kwargs, found))
-        return found
+        bytes_moved = 0 if "empty" in name else _count_bytes_moved(func, args, kwargs, output)
+        if bytes_moved:
+            self.note(name, bytes_moved, _count_flops(func, args, kwargs, output))
+        return output
 
-    def note(self, name: str, moved: float, operations: float) -> None:
-        """One call."""
-        self.calls[name].add(moved, operations, self._speeds.seconds(name, moved, operations))
+    def note(self, name: str, bytes_moved: float, flops: float) -> None:
+        """Record one kernel call."""
+        self.calls[name].add(bytes_moved, flops, self._speeds.seconds(name, bytes_moved, flops))
 
 
-def _moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], found: Any) -> int:
-    """Bytes that an operator of torch reads and writes; 0 for one that only looks at its operand in another way."""
+def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> int:
+    """Count the bytes that an ATen operator reads and writes; 0 for a view operator."""
     schema = func._schema
     named = dict(zip((a.name for a in schema.arguments), args, strict=False)) | kwargs
     read, written = 0, 0
     for argument in schema.arguments:
-        tensors = _tensors(named.get(argument.name))
-        size = sum(map(_bytes, tensors))
-        is_changed = argument.alias_info is not None and argument.alias_info.is_write
-        written += is_changed * size
-        read += 0 if is_changed and (argument.is_out or schema.name in OVERWRITES) else size
-    places = {tensor.untyped_storage().data_ptr() for tensor in _tensors((args, kwargs))}
-    new = [tensor for tensor in _tensors(found) if tensor.untyped_storage().data_ptr() not in places]
+        tensors = _list_tensors(named.get(argument.name))
+        size = sum(map(_count_bytes, tensors))
+        is_mutated = argument.alias_info is not None and argument.alias_info.is_write
+        written += is_mutated * size
+        read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITES) else size
+    input_storages = {tensor.untyped_storage().data_ptr() for tensor in _list_tensors((args, kwargs))}
+    new = [tensor for tensor in _list_tensors(output) if tensor.untyped_storage().data_ptr() not in input_storages]
     if not new and not written:
         return 0
-    written += sum(map(_bytes, new))
+    written += sum(map(_count_bytes, new))
     if schema.name in GATHERS:
-        read -= max(0, _bytes(args[0]) - written)
+        read -= max(0, _count_bytes(args[0]) - written)
     return read + written
 
 
-def _tensors(tree: Any) -> list[Tensor]:
+def _list_tensors(tree: Any) -> list[Tensor]:
     return [leaf for leaf in tree_leaves(tree) if isinstance(leaf, Tensor)]
 
 
-def _bytes(tensor: Tensor) -> int:
-    """Of its distinct numbers: an expanded dimension has one."""
+def _count_bytes(tensor: Tensor) -> int:
+    """Count the bytes of a tensor's distinct elements. An expanded dimension counts once."""
     return tensor.element_size() * prod(n for n, step in zip(tensor.shape, tensor.stride(), strict=True) if step)
 
 
-def _operations(func: Any, args: Sequence[Any], kwargs: dict[str, Any], found: Any) -> float:
-    """Floating-point operations in products; of causal attention the half that is not masked."""
+def _count_flops(func: Any, args: Sequence[Any], kwargs: dict[str, Any], output: Any) -> float:
+    """Count the matmul FLOPs of an operator. For causal attention, only the unmasked half counts."""
     count = flop_registry.get(func.overloadpacket)
     if count is None:
         return 0
     names = [argument.name for argument in func._schema.arguments]
     is_causal = (dict(zip(names, args, strict=False)) | kwargs).get("is_causal", False)
-    return count(*args, **kwargs, out_val=found) / (2 if is_causal else 1)
+    return count(*args, **kwargs, out_val=output) / (2 if is_causal else 1)
 
 
 @contextmanager
-def _generated_kernels(note: Callable[[str, float, float], None]) -> Iterator[None]:
-    """Tell of every run of a kernel that torch.compile has made; it must have been compiled with `benchmark_kernel`.
+def _generated_kernels(record: Callable[[str, float, float], None]) -> Iterator[None]:
+    """Record every launch of an Inductor-generated kernel, which must have been compiled with `benchmark_kernel`.
 
-    The compiler's own estimate knows which part of an operand a kernel reads, but counts a part twice that is read in
-    two ways. So what the operands hold is a limit.
+    Inductor's own estimate accounts for partial reads of an operand, but double-counts data that is read in two ways.
+    We therefore cap it at the total size of the operands.
     """
     from torch._inductor.runtime.triton_heuristics import CachingAutotuner
 
     run = CachingAutotuner.run
 
-    def noted(self: Any, *args: Any, **options: Any) -> Any:
+    def run_and_record(self: Any, *args: Any, **options: Any) -> Any:
         sizes = [
-            _bytes(operand) * (2 if name.startswith("in_out") else 1)
+            _count_bytes(operand) * (2 if name.startswith("in_out") else 1)
             for name, operand in zip(self.fn.arg_names, args, strict=False)
             if isinstance(operand, Tensor)
         ]
-        facts = self.inductor_meta
-        note(self.fn.__name__, min(sum(sizes), 1e9 * facts["kernel_num_gb"]), facts.get("kernel_flop", 0))
+        metadata = self.inductor_meta
+        record(self.fn.__name__, min(sum(sizes), 1e9 * metadata["kernel_num_gb"]), metadata.get("kernel_flop", 0))
         return run(self, *args, **options)
 
-    with mock.patch.object(CachingAutotuner, "run", noted):
+    with mock.patch.object(CachingAutotuner, "run", run_and_record):
         yield
 
 
 def count_update(config: RunConfig, speeds: Speeds) -> dict[str, Calls]:
-    """Train until all is compiled, and count one update more."""
+    """Train until compilation is finished, then count the kernels of one more update."""
     traffic = Traffic(speeds)
     with ExitStack() as counting, inductor.patch(benchmark_kernel=True):
 
@@ -199,28 +199,28 @@ def count_update(config: RunConfig, speeds: Speeds) -> dict[str, Calls]:
 
 
 def table(calls: Mapping[str, Calls], targets: int) -> str:
-    """A line for each kernel, the one that moves most first, and what an update of so many targets comes to."""
+    """Format one line per kernel, by descending traffic, then the totals and the upper bound on throughput."""
     rows = sorted(calls.items(), key=lambda row: -row[1].moved)
-    total = Calls(*(sum(getattr(own, field.name) for own in calls.values()) for field in fields(Calls)))
+    total = Calls(*(sum(getattr(stats, field.name) for stats in calls.values()) for field in fields(Calls)))
     lines = [f"{'GB':>8} {'TFLOP':>7} {'ms':>7} {'calls':>6}  kernel"]
-    for name, own in [*rows, ("all", total)]:
-        numbers = f"{own.moved / 1e9:8.2f} {own.operations / 1e12:7.2f} {own.seconds * 1e3:7.2f} {own.count:6d}"
+    for name, stats in [*rows, ("all", total)]:
+        numbers = f"{stats.moved / 1e9:8.2f} {stats.operations / 1e12:7.2f} {stats.seconds * 1e3:7.2f} {stats.count:6d}"
         lines.append(f"{numbers}  {name}")
     return "\n".join([*lines, f"at most {targets / total.seconds:,.0f} targets/s"])
 
 
-def main(words: Sequence[str] | None = None) -> None:
-    """Count, and print the table; exit code 2 where there is no GPU, or the words are faulty."""
+def main(args: Sequence[str] | None = None) -> None:
+    """Count the traffic and print the table. Exits with code 2 if there is no GPU or an override is invalid."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("overrides", nargs="*", metavar="WORD", help="settings of the run, as for llama-c4 train")
+    parser.add_argument("overrides", nargs="*", metavar="OVERRIDE", help="overrides, as for llama-c4 train")
     for option, (default, unit) in SPEEDS.items():
         parser.add_argument(f"--{option}", type=float, default=default, metavar="N", help=f"{unit}; default: {default}")
-    options = parser.parse_intermixed_args(words)
+    options = parser.parse_intermixed_args(args)
     speeds = Speeds(*(1e12 * getattr(options, option.replace("-", "_")) for option in SPEEDS))
     try:
         config = compose_config(options.overrides)
         if not torch.cuda.is_available():
-            raise ConfigError(f"torch {torch.__version__} sees no CUDA device here")
+            raise ConfigError(f"torch {torch.__version__} found no CUDA device")
         calls = count_update(config, speeds)
     except (UserError, TrainingError) as error:
         parser.exit(error.exit_code, f"{error}\n")

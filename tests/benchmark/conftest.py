@@ -1,4 +1,4 @@
-"""The comparisons by their commands, in this process: its forks need not import torch again."""
+"""Run the benchmark commands in this process, so that their forks need not import torch again."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ Compare = Callable[..., tuple[list[str], dict[str, Any]]]
 
 @pytest.fixture
 def compare(capsys: pytest.CaptureFixture[str]) -> Compare:
-    """`compare(module, words)` runs `python -m module words` and returns the lines of its table and its record."""
+    """`compare(module, args)` runs `python -m module args` and returns its table lines and its JSON record."""
 
-    def run(module: ModuleType, words: str, *more: str) -> tuple[list[str], dict[str, Any]]:
-        module.main([*words.split(), *more])
-        *shown, last = capsys.readouterr().out.splitlines()
-        return shown, json.loads(last)
+    def run(module: ModuleType, args: str, *extra_args: str) -> tuple[list[str], dict[str, Any]]:
+        module.main([*args.split(), *extra_args])
+        *table_lines, last = capsys.readouterr().out.splitlines()
+        return table_lines, json.loads(last)
 
     return run

@@ -1,4 +1,4 @@
-"""The comparison with torch's clipping and AdamW in its smallest form: both take the same steps."""
+"""A minimal clipping benchmark: torch and llama_c4 take the same steps."""
 
 from __future__ import annotations
 

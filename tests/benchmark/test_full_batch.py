@@ -1,4 +1,4 @@
-"""What accumulation costs, in its smallest form."""
+"""A minimal gradient accumulation benchmark."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from llama_c4.benchmark import full_batch
 from tests.benchmark.conftest import Compare
 
 
-def test_every_accumulator_is_held_against_a_plain_pass(compare: Compare) -> None:
-    words = "--model tiny --context-length 16 --micro-batch-size 1 --rounds 1 --warmup 1"
-    shown, record = compare(full_batch, words, "--accumulators", "float32,int64")
+def test_accumulators_are_compared_with_a_plain_pass(compare: Compare) -> None:
+    args = "--model tiny --context-length 16 --micro-batch-size 1 --rounds 1 --warmup 1"
+    lines, record = compare(full_batch, args, "--accumulators", "float32,int64")
     assert list(record["results"]) == ["forward-backward", "float32", "int64"]
-    assert shown[1].split()[2:] == ["0.0%"] and min(record["results"]["int64"]["seconds"]) > 0
+    assert lines[1].split()[2:] == ["0.0%"] and min(record["results"]["int64"]["seconds"]) > 0
 
 
-def test_an_accumulator_that_there_is_not_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_accumulator_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         full_batch.main(["--accumulators", "float32,int"])
-    assert "'int' is none of float32, compensated" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert "'int'" in message and "float32, compensated" in message

@@ -1,4 +1,4 @@
-"""The suite for a GPU: its whole path with a tiny model on a CPU, and what its table makes of results."""
+"""The GPU suite: a CPU smoke test, and the formatting of its results page."""
 
 from __future__ import annotations
 
@@ -18,44 +18,46 @@ from llama_c4.tuning.protocol import MeasuredRun, Protocol
 
 
 def cells(row: str) -> list[str]:
-    """Of a table in Markdown."""
+    """Split a Markdown table row into cells."""
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 
 @pytest.mark.slow
 def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gpu_suite, "TRIAL", replace(gpu_suite.TRIAL, limit_seconds=600))  # however busy the machine is
-    monkeypatch.setitem(gpu_suite.COMMANDS, "output-head", "this")  # a module of Python that prints and ends
+    monkeypatch.setattr(
+        gpu_suite, "TRIAL_PROTOCOL", replace(gpu_suite.TRIAL_PROTOCOL, limit_seconds=600)
+    )  # allow for a busy machine
+    monkeypatch.setitem(gpu_suite.COMMANDS, "output-head", "this")  # a stdlib module that prints and exits
     records = tmp_path / "outputs/benchmarks.jsonl"
     assert run_suite(["packed-4", "output-head"], records=records, budget_minutes=15, is_trial=True) == 0
     line = json.loads(records.read_text())
     assert (line["benchmark"], line["run"], line["status"]) == ("gpu_suite", "packed-4", "measured")
-    (place,) = (tmp_path / "outputs/gpu_suite").iterdir()
-    assert (place / "page.md").read_text().count("not measured") == 9
-    assert "Zen of Python" in (place / "output-head.txt").read_text()
+    (output_dir,) = (tmp_path / "outputs/gpu_suite").iterdir()
+    assert (output_dir / "page.md").read_text().count("not measured") == 9
+    assert "Zen of Python" in (output_dir / "output-head.txt").read_text()
 
 
 @pytest.mark.cuda
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
-def test_the_parts_of_an_update_add_up_on_a_gpu_and_waits_of_the_host_are_counted() -> None:
+def test_gpu_phase_times_add_up_and_host_syncs_are_counted() -> None:
     config = compose_config([*overrides_of("packed-4", is_trial=False), "runtime.compile=false"])
     protocol = Protocol(warmup=3, windows=1, updates=5, is_real=False, limit_seconds=120)
-    found = measure_runs({"it": MeasuredRun(config)}, protocol)["it"]
-    seconds = config.training.batch_tokens / found["targets_per_second"]
-    assert sum(found["part_seconds"].values()) == pytest.approx(seconds, rel=0.05)
-    assert found["host_syncs_per_update"] is not None
+    result = measure_runs({"run": MeasuredRun(config)}, protocol)["run"]
+    seconds = config.training.batch_tokens / result["targets_per_second"]
+    assert sum(result["part_seconds"].values()) == pytest.approx(seconds, rel=0.05)
+    assert result["host_syncs_per_update"] is not None
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_without_a_gpu_one_line_says_so(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_gpu_gives_one_line_error(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("sys.argv", ["gpu_suite"])
     with pytest.raises(SystemExit) as stop:
         gpu_suite.main()
     message = capsys.readouterr().err
-    assert stop.value.code == 2 and "sees no CUDA device" in message and message.count("\n") == 1
+    assert stop.value.code == 2 and "no CUDA device" in message and message.count("\n") == 1
 
 
-def test_what_was_measured_before_an_interruption_is_in_the_page(
+def test_page_keeps_results_from_before_an_interrupt(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def measured(runs: dict[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
@@ -76,7 +78,7 @@ def test_what_was_measured_before_an_interruption_is_in_the_page(
 def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     limits: dict[str, float] = {}
 
-    def command(name: str, told: Path, *, is_trial: bool, limit_seconds: float) -> Result:
+    def command(name: str, output_path: Path, *, is_trial: bool, limit_seconds: float) -> Result:
         limits[name] = limit_seconds
         return {"status": "measured", "reason": ""}
 
@@ -85,15 +87,15 @@ def test_the_tuner_gets_all_the_time_that_is_left(monkeypatch: pytest.MonkeyPatc
     assert limits["parity"] <= 180 < 1800 < limits["tuner"]
 
 
-def test_a_graph_that_does_not_train_is_told_by_its_losses() -> None:
-    found = {"status": "measured", "targets_per_second": 1e6}
+def test_broken_cuda_graph_misses_the_loss_goal() -> None:
+    result = {"status": "measured", "targets_per_second": 1e6}
     for losses, verdict in (([10.4, 9.81], "reached"), ([10.4, 10.4], "missed")):
-        results = {"accumulation": found | {"losses": [10.4, 9.8]}, "accumulation-graph": found | {"losses": losses}}
-        (row,) = (line for line in page(results, is_trial=False).splitlines() if "of their losses" in line)
+        results = {"accumulation": result | {"losses": [10.4, 9.8]}, "accumulation-graph": result | {"losses": losses}}
+        (row,) = (line for line in page(results, is_trial=False).splitlines() if "loss difference" in line)
         assert cells(row)[3] == verdict
 
 
-def test_every_run_is_a_configuration_of_the_batch_that_its_aim_names() -> None:
+def test_runs_have_the_batch_sizes_of_their_goals() -> None:
     configs = {name: compose_config(overrides_of(name, is_trial=False)) for name in RUNS}
     batches = {name: config.training.batch_tokens for name, config in configs.items()}
     assert batches == {
@@ -102,7 +104,7 @@ def test_every_run_is_a_configuration_of_the_batch_that_its_aim_names() -> None:
     }  # fmt: skip
 
 
-def test_values_are_held_against_their_aims_and_missing_ones_are_told() -> None:
+def test_page_marks_goals_as_reached_missed_or_not_measured() -> None:
     environment = {"hardware": {"cpu": "C", "gpu": None}, "versions": {"torch": "2"}, "precision": "bfloat16"}
 
     def measured(rate: float, syncs: float) -> Result:
@@ -110,10 +112,10 @@ def test_values_are_held_against_their_aims_and_missing_ones_are_told() -> None:
         return {"status": "measured", "environment": environment, "host_syncs_per_update": syncs, **numbers}
 
     results = {"20m": measured(2.4e6, 0), "packed-4": measured(2.4e6, 1), "90m": {"status": "time_out", "reason": "…"}}
-    told = page(results, is_trial=False)
-    assert "torch 2" in told and "were not all compared" in told
+    text = page(results, is_trial=False)
+    assert "torch 2" in text and "were not all compared" in text
     assert "do not all agree" in page({"parity": {"status": "error", "reason": "exit code 1"}}, is_trial=False)
-    assert [cells(row)[3] for row in told.splitlines() if row.startswith("| ")][1:] == [
+    assert [cells(row)[3] for row in text.splitlines() if row.startswith("| ")][1:] == [
         "reached",
         "reached",
         "not measured",

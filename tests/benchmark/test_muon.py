@@ -1,4 +1,4 @@
-"""The comparison with torch's Muon in its smallest form: all take the same steps."""
+"""A minimal Muon benchmark: all candidates take the same steps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The comparison of losses of the output head: every form that runs here has the gradients of float64."""
+"""The output head benchmark: every available implementation matches the float64 gradients."""
 
 from __future__ import annotations
 
@@ -13,32 +13,30 @@ from llama_c4.model.accounting import CHUNK_ROWS
 from tests.benchmark.conftest import Compare
 
 
-def test_forms_agree_with_float64_and_what_cannot_run_says_why(
-    monkeypatch: pytest.MonkeyPatch, compare: Compare
-) -> None:
+def test_losses_match_float64_and_missing_ones_are_reported(monkeypatch: pytest.MonkeyPatch, compare: Compare) -> None:
     def missing() -> output_head.HeadLoss:
         raise ImportError("no kernels of others here")
 
     names = ["plain", "chunked"]
     if hasattr(torch.nn, "LinearCrossEntropyOptions"):  # since torch 2.13
         names.append("torch, chunked")
-    own = {name: CANDIDATES[name] for name in names}
-    monkeypatch.setattr(output_head, "CANDIDATES", own | {"theirs": missing})
+    available = {name: CANDIDATES[name] for name in names}
+    monkeypatch.setattr(output_head, "CANDIDATES", available | {"theirs": missing})
     _, record = compare(output_head, TRIAL_WORDS["output-head"])
     results = record["results"]
     assert results.pop("theirs") == {"status": "missing", "reason": "no kernels of others here"}
     assert list(results) == names
-    for found in results.values():
-        assert 1e-4 < found["error"] < 2e-2 and len(found["seconds"]) == 1  # bfloat16 has 8 bits
+    for result in results.values():
+        assert 1e-4 < result["error"] < 2e-2 and len(result["seconds"]) == 1  # bfloat16 has 8 bits
 
 
-def test_errors_are_those_of_the_kernel_for_whole_slices_too() -> None:
-    seen: list[int] = []
+def test_error_covers_a_full_chunk() -> None:
+    row_counts: list[int] = []
 
-    def noted(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
-        seen.append(len(hidden))
+    def recording_loss(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
+        row_counts.append(len(hidden))
         return CANDIDATES["plain"]()(hidden, weight, labels)
 
     rows = 2 * CHUNK_ROWS["cuda"]
-    Head(rows, hidden_size=2, vocabulary=3, device=torch.device("cpu")).error(noted)
-    assert CHUNK_ROWS["cuda"] < seen[0] < rows
+    Head(rows, hidden_size=2, vocabulary=3, device=torch.device("cpu")).error(recording_loss)
+    assert CHUNK_ROWS["cuda"] < row_counts[0] < rows

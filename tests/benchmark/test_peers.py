@@ -1,4 +1,4 @@
-"""The comparison with others in its smallest form: everybody does the same update, and the record says so."""
+"""A minimal peer benchmark: all libraries compute the same update and are recorded."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> N
     pytest.importorskip("transformers", reason="the peers are those of transformers")
     pytest.importorskip("accelerate", reason="transformers' Trainer needs accelerate")
     names = ("plain torch, same levers", peers.TRAINER)
-    shown, record = compare(peers, f"{SMALLEST} --warmup 1 --candidates", *names)
+    lines, record = compare(peers, f"{SMALLEST} --warmup 1 --candidates", *names)
     assert (record["benchmark"], record["model"], record["precision"]) == ("peers", "tiny", "float32")
     assert (record["context_length"], record["micro_batch_size"], record["rounds"], record["warmup"]) == (16, 2, 1, 1)
     rows = record["results"]
@@ -24,14 +24,14 @@ def test_every_peer_does_the_same_updates_and_is_recorded(compare: Compare) -> N
         assert len(row["seconds"]) == 1 and 0 < row["seconds"][0] < 60  # the warm-up does not count
         assert row["peak_bytes"] > 100 * 2**20  # a process with torch in it
         assert row["values"] == pytest.approx(rows["llama_c4"]["values"], rel=1e-4) and len(row["values"]) == 2
-    # A model of 4,096 entries that knows nothing: ln 4096.
+    # An untrained model with a vocabulary of 4,096 has the loss ln 4096.
     assert rows["llama_c4"]["values"][0] == pytest.approx(8.318, abs=0.1)
-    assert " ".join(shown[0].split()) == "candidate s/pass ours is peak MiB last loss"
+    assert all(heading in lines[0] for heading in ("candidate", "s/pass", "speedup", "MiB", "loss"))
 
 
 @pytest.mark.slow
-def test_an_evaluation_is_the_same_for_a_llama_in_plain_torch(compare: Compare) -> None:
-    words = f"{SMALLEST} --warmup 0 --evaluation --candidates"
-    _, record = compare(peers, words, peers.TRAINER, "plain torch")
-    ours, theirs = record["results"].values()  # the Trainer trains
+def test_evaluation_matches_plain_torch(compare: Compare) -> None:
+    args = f"{SMALLEST} --warmup 0 --evaluation --candidates"
+    _, record = compare(peers, args, peers.TRAINER, "plain torch")
+    ours, theirs = record["results"].values()  # the Trainer is skipped for evaluation
     assert ours["values"] == pytest.approx(theirs["values"], rel=1e-5)

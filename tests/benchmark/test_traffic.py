@@ -1,4 +1,4 @@
-"""The counter of what an update moves: its operands against sizes that are known."""
+"""The memory traffic counter, checked on operands of known size."""
 
 from __future__ import annotations
 
@@ -20,47 +20,47 @@ CASES: dict[str, tuple[Callable[[], object], float]] = {
     "a change in place": (lambda: A.add_(B), 3 * A.nbytes),
     "a copy into another": (lambda: A.copy_(B), 2 * A.nbytes),
     "a change of several": (lambda: torch._foreach_add_([A, B], 1.0), 4 * A.nbytes),
-    "a result that has a place": (lambda: torch.add(A, B, out=A), 3 * A.nbytes),
+    "an out= result": (lambda: torch.add(A, B, out=A), 3 * A.nbytes),
     "rows of a table": (lambda: torch.nn.functional.embedding(ROWS, A), 2 * 4 * 32 * 4 + ROWS.nbytes),
     "another view": (lambda: A.t().reshape(32, 64)[1:], 0),
-    "memory alone": (lambda: torch.empty_like(A), 0),
+    "an allocation": (lambda: torch.empty_like(A), 0),
 }
 
 
-def calls_of(work: Callable[[], object], *, memory: float = 1, products: float = 1) -> dict[str, traffic.Calls]:
-    with Traffic(Speeds(memory, products, products, products)) as counted:
+def count_calls(work: Callable[[], object], *, memory: float = 1, products: float = 1) -> dict[str, traffic.Calls]:
+    with Traffic(Speeds(memory, products, products, products)) as counter:
         work()
-    return counted.calls
+    return counter.calls
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_an_operand_counts_with_what_a_kernel_can_touch(name: str) -> None:
+def test_traffic_counts_accessed_bytes(name: str) -> None:
     work, expected = CASES[name]
-    assert sum(own.moved for own in calls_of(work).values()) == expected
+    assert sum(stats.moved for stats in count_calls(work).values()) == expected
 
 
-def test_a_kernel_waits_for_its_bytes_or_for_its_arithmetic() -> None:
+def test_kernel_time_is_max_of_memory_and_compute_time() -> None:
     def work() -> Tensor:
         return A @ B.t()
 
     operations, moved = 2 * 64 * 64 * 32, 2 * A.nbytes + 64 * 64 * 4
-    (slow_memory,) = calls_of(work, products=1e9).values()
-    (slow_products,) = calls_of(work, memory=1e9).values()
+    (slow_memory,) = count_calls(work, products=1e9).values()
+    (slow_products,) = count_calls(work, memory=1e9).values()
     assert (slow_memory.operations, slow_memory.moved) == (operations, moved)
     assert (slow_memory.seconds, slow_products.seconds) == (moved, operations)
 
 
-def test_causal_attention_has_half_of_the_arithmetic() -> None:
+def test_causal_attention_has_half_the_flops() -> None:
     q = torch.ones(1, 2, 64, 16)
 
     def operations(*, is_causal: bool) -> float:
         attention = torch.nn.functional.scaled_dot_product_attention
-        return sum(own.operations for own in calls_of(lambda: attention(q, q, q, is_causal=is_causal)).values())
+        return sum(stats.operations for stats in count_calls(lambda: attention(q, q, q, is_causal=is_causal)).values())
 
     assert operations(is_causal=True) * 2 == operations(is_causal=False)
 
 
-def test_the_last_lines_are_all_kernels_and_the_bound() -> None:
+def test_table_ends_with_totals_and_throughput_bound() -> None:
     calls = {"small": traffic.Calls(1, 1e9, 0, 0.25), "large": traffic.Calls(2, 3e9, 1e12, 0.75)}
     *_, large, small, total, bound = traffic.table(calls, targets=1000).splitlines()
     assert large.endswith("large") and small.endswith("small")
@@ -69,10 +69,10 @@ def test_the_last_lines_are_all_kernels_and_the_bound() -> None:
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
 @pytest.mark.parametrize(
-    ("word", "told"), [("model=tiny", "sees no CUDA device"), ("model=none", "model=none")], ids=["no GPU", "mistake"]
+    ("override", "expected"), [("model=tiny", "no CUDA device"), ("model=none", "model=none")], ids=["no GPU", "typo"]
 )
-def test_one_line_says_why_nothing_is_counted(word: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failure_gives_one_line_error(override: str, expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
-        traffic.main([word, "data=markov"])
+        traffic.main([override, "data=markov"])
     message = capsys.readouterr().err
-    assert stop.value.code == 2 and told in message and message.count("\n") == 1
+    assert stop.value.code == 2 and expected in message and message.count("\n") == 1
