@@ -1,1 +1,1 @@
-"""Speed and memory measurements of training runs, behind the `llama-c4 benchmark*` commands."""
+"""Speed and memory measurements of training runs for the `llama-c4 benchmark*` commands."""

@@ -1,6 +1,6 @@
-"""How much of a run is measured on a CPU, where one update of a published batch takes minutes.
+"""Shrink a benchmark on CPUs, where one update at a published batch size takes minutes.
 
-What is looked for there, the fastest micro-batch and the like, shows in an update of fewer micro-steps just as well.
+Tuning results, such as the fastest micro-batch size, carry over from updates with fewer gradient accumulation steps.
 """
 
 from __future__ import annotations
@@ -11,19 +11,19 @@ from typing import final
 from llama_c4.config.schema import FullBatchConfig, PackedConfig, RunConfig
 from llama_c4.model.accounting import flops_per_target
 
-FLOPS_OF_A_CORE = 5e11
-"""Arithmetic for each core that an update, a warm-up and a window may have: five to ten seconds in float32."""
+FLOP_BUDGET_PER_CORE = 5e11
+"""FLOPs per core allowed for an update, the warm-up or a timing window: five to ten seconds in float32."""
 
 
 @final
 @dataclass(frozen=True)
 class Pace:
-    """What a candidate does.
+    """Amount of work in a benchmark run. The field names are keys in benchmark records.
 
     Attributes:
-        batch_tokens: Targets of an update.
-        warmup: Updates before the first window.
-        updates: Of a window.
+        batch_tokens: Targets per update.
+        warmup: Updates before the first timing window.
+        updates: Updates per timing window.
     """
 
     batch_tokens: int
@@ -32,15 +32,15 @@ class Pace:
 
 
 def on_cpu(config: RunConfig, *, warmup: int, updates: int, cores: int) -> Pace:
-    """As much of what is asked for as goes into the time, and one update of one micro-batch at least.
+    """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
 
-    The batch is the same for all micro-batches that it holds, and a power of two of sequences. That of packed workers
-    and of a full-batch run is left as it is, since their micro-batches follow from it.
+    The reduced batch is a power-of-two number of sequences, the same for every micro-batch size that fits in it. Packed
+    and full-batch runs keep their batch size, because it determines their micro-batches.
     """
     batch, length = config.training.batch_tokens, config.model.context_length
-    targets = int(cores * FLOPS_OF_A_CORE / flops_per_target(config.model))
+    target_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))
     if not isinstance(config.topology, PackedConfig) and not isinstance(config.trainer, FullBatchConfig):
-        sequences = 2 ** max(0, (targets // length).bit_length() - 1)
+        sequences = 2 ** max(0, (target_budget // length).bit_length() - 1)
         batch = min(batch, length * max(sequences, config.training.micro_batch_size))
-    fitting = max(1, targets // batch)
-    return Pace(batch, min(warmup, fitting), min(updates, fitting))
+    max_updates = max(1, target_budget // batch)
+    return Pace(batch, min(warmup, max_updates), min(updates, max_updates))

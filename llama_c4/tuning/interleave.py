@@ -1,8 +1,9 @@
-"""Candidates take turns, each in a process of its own: A B C A B C …
+"""Interleaved benchmarking: candidates run in separate processes and take turns, A B C A B C ….
 
-An allocator or a compiler belongs to a process, and the speed of a shared machine drifts. So all candidates are built
-and warmed up first, then every round touches all of them, and ratios are taken round by round. A card is nobody else's
-and has one memory: there a candidate has all of its turns before the next one starts. No torch in this process.
+Separate processes isolate allocators and compiler state. Interleaving cancels the speed drift of a shared machine: all
+candidates are built and warmed up first, each round gives every candidate one turn, and ratios are computed per round.
+A GPU is used exclusively and has limited memory, so a GPU candidate runs all its turns before the next one starts. The
+parent process does not import torch.
 """
 
 from __future__ import annotations
@@ -21,161 +22,172 @@ from llama_c4.runtime.child_process import OwnProcess
 
 T = TypeVar("T")
 Result = dict[str, Any]
-"""`status` is `measured`, `time_out`, `killed` or what `failure_class` says; without `measured` there is a `reason`."""
+"""Result of a candidate. `status` is `measured`, `time_out`, `killed` or a value from `failure_class`. Any status
+other than `measured` comes with a `reason`.
+"""
 
 
 @final
 class Turns:
-    """The candidate's side."""
+    """Handle with which a candidate's process waits for its turns."""
 
     def __init__(self, pipe: Connection) -> None:
         self._pipe = pipe
 
     def wait(self, device: str = "cpu") -> None:
-        """Say that all is ready, or that a turn is over, and wait for the next one."""
+        """Signal that setup or the previous turn is finished, and block until the next turn."""
         self._pipe.send(device)
         self._pipe.recv()
 
 
 Candidate = Callable[[Turns], Result]
-"""Builds itself, waits for each of its turns, and returns what it measured; a module's function or a partial of one, as
-it is sent to its process."""
+"""Function that sets itself up, waits for each turn and returns its measurements. It is pickled, so it must be a
+module-level function or a partial of one.
+"""
 
 
-def take_turns(
+def run_interleaved(
     candidates: Mapping[str, Candidate], *, limit_seconds: float = 86_400, forks: bool = True
 ) -> dict[str, Result]:
-    """Measure candidates; one that fails drops out, and the others go on.
+    """Measure candidates in interleaved turns. A failed candidate drops out and the others continue.
 
     Args:
-        candidates: Name → candidate.
-        limit_seconds: A candidate that takes longer, turns of others not counted, is ended.
-        forks: Their processes are forks of one that has imported torch, which takes seconds. CUDA does not outlive a
-            fork, and a fork has less memory to its name than a process of its own making.
+        candidates: Candidates by name.
+        limit_seconds: Time limit per candidate, excluding the turns of the others.
+        forks: Fork the candidates from a process that has already imported torch, which saves seconds each. CUDA does
+            not survive a fork, and a forked process reports less memory than a spawned one.
+
     Returns:
-        Name → result, in the same order. No process is left, whatever happened.
+        Results by name, in the same order. All child processes have exited, even after an error.
     """
     results: dict[str, Result] = {}
     running: dict[str, OwnProcess] = {}
 
-    def note(name: str, told: Result | str) -> None:
-        if isinstance(told, dict):
-            results[name] = told
-            running.pop(name).end()  # at once: it would take cores and memory from the others
+    def finish_if_done(name: str, message: Result | str) -> None:
+        if isinstance(message, dict):
+            results[name] = message
+            running.pop(name).end()  # free its cores and memory immediately
 
     try:
         for name, candidate in candidates.items():
             process = running[name] = OwnProcess(partial(_measure, candidate), limit=limit_seconds, forks=forks)
-            told = _told(process)
-            while isinstance(told, str) and told != "cpu":
-                told = _turn(process)
-            note(name, told)
+            message = _receive(process)
+            while isinstance(message, str) and message != "cpu":
+                message = _run_turn(process)
+            finish_if_done(name, message)
         while running:
             for name, process in list(running.items()):
-                note(name, _turn(process))
+                finish_if_done(name, _run_turn(process))
     finally:
         for process in running.values():
             process.end()
     return {name: results[name] for name in candidates}
 
 
-def take_turns_after(first: Candidate, candidates: Mapping[str, Candidate]) -> dict[str, Result]:
-    """As `take_turns`, behind a process that writes what all need. Where it fails, its result is the only one."""
-    results = take_turns({"preparation": first})
-    return take_turns(candidates) if results["preparation"]["status"] == "measured" else results
+def run_interleaved_after(setup: Candidate, candidates: Mapping[str, Candidate]) -> dict[str, Result]:
+    """Run a setup process, then `run_interleaved`. If the setup fails, return only its result."""
+    results = run_interleaved({"preparation": setup})
+    return run_interleaved(candidates) if results["preparation"]["status"] == "measured" else results
 
 
-def take_fresh_turns(candidates: Mapping[str, Candidate], *, rounds: int) -> dict[str, Result]:
-    """As `take_turns`, but every turn has a new process, whose end is the end of the turn: candidates do not wait.
+def run_interleaved_fresh(candidates: Mapping[str, Candidate], *, rounds: int) -> dict[str, Result]:
+    """Measure candidates like `run_interleaved`, but in a new process for every turn. They must not call `Turns.wait`.
 
     Returns:
-        Name → result, in which whatever was measured is a list with an entry for each round.
+        Results by name. Each measured value is a list with one entry per round.
     """
     results: dict[str, Result] = {name: {"status": "measured"} for name in candidates}
     for _ in range(rounds):
-        sound = {name: candidates[name] for name, result in results.items() if result["status"] == "measured"}
-        for name, found in take_turns(sound).items():
-            if found["status"] != "measured":
-                results[name] = found
+        active = {name: candidates[name] for name, result in results.items() if result["status"] == "measured"}
+        for name, round_result in run_interleaved(active).items():
+            if round_result["status"] != "measured":
+                results[name] = round_result
                 continue
-            for key in found.keys() - {"status"}:
-                results[name].setdefault(key, []).append(found[key])
+            for key in round_result.keys() - {"status"}:
+                results[name].setdefault(key, []).append(round_result[key])
     return results
 
 
-def take_turns_here(takers: Mapping[str, Callable[[], T]], *, rounds: int, warmup: int) -> dict[str, list[T]]:
-    """What every taker gives in each counted round, all in this process: for differences of a percent.
+def run_interleaved_in_process(
+    functions: Mapping[str, Callable[[], T]], *, rounds: int, warmup: int
+) -> dict[str, list[T]]:
+    """Interleave functions within this process, to resolve differences of about 1%.
 
-    Every other round goes backwards, since who comes first may have the warmer cache.
+    The order is reversed in alternate rounds, because position affects how warm the caches are.
+
+    Returns:
+        Each function's return values, for the rounds after the warm-up.
     """
-    found: dict[str, list[T]] = {name: [] for name in takers}
-    for number in range(warmup + rounds):
-        for name in list(takers) if number % 2 else list(takers)[::-1]:
-            found[name].append(takers[name]())
-    return {name: values[warmup:] for name, values in found.items()}
+    samples: dict[str, list[T]] = {name: [] for name in functions}
+    for round_index in range(warmup + rounds):
+        for name in list(functions) if round_index % 2 else list(functions)[::-1]:
+            samples[name].append(functions[name]())
+    return {name: values[warmup:] for name, values in samples.items()}
 
 
 def timed_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, rounds: int, warmup: int) -> Result:
-    """One update a turn.
+    """Run and time one update per turn.
 
     Args:
-        turns: Of the candidate.
-        update: Gives the seconds that count, and a number in which all candidates agree, such as the loss.
-        rounds: Counted updates.
-        warmup: Updates before them.
+        turns: The candidate's turn handle.
+        update: Returns the measured seconds and a check value that all candidates should agree on, such as the loss.
+        rounds: Number of timed updates.
+        warmup: Number of untimed updates before them.
     """
-    found = []
+    samples = []
     for _ in range(warmup + rounds):
         turns.wait()
-        found.append(update())
-    return result_of_updates(found, warmup=warmup)
+        samples.append(update())
+    return result_of_updates(samples, warmup=warmup)
 
 
 def result_of_updates(updates: Sequence[tuple[float, float]], *, warmup: int) -> Result:
-    """`seconds` of the counted updates, `values` of all, and the `peak_bytes` of this process."""
+    """Return the `seconds` after the warm-up, the check `values` of all updates, and the process's `peak_bytes`."""
     import torch
 
     from llama_c4.runtime.hardware.memory import peak_memory_bytes
 
-    # ru_maxrss would start from that of the process which this one was forked from.
+    # ru_maxrss would include the peak of the process that this one was forked from.
     seconds, values = ([pair[k] for pair in updates] for k in range(2))
     return {"seconds": seconds[warmup:], "values": values, "peak_bytes": peak_memory_bytes(torch.device("cpu")) or 0}
 
 
-def median_ratio(these: Sequence[float], those: Sequence[float]) -> float:
-    """How many times those the first are: the median of the ratios round by round."""
-    return statistics.median(this / that for this, that in zip(these, those, strict=True))
+def median_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> float:
+    """Compute the median of the per-round ratios."""
+    return statistics.median(
+        numerator / denominator for numerator, denominator in zip(numerators, denominators, strict=True)
+    )
 
 
 def cpu_seconds() -> float:
-    """Of this process and of those that it has started and seen end."""
-    both = (resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return sum(usage.ru_utime + usage.ru_stime for usage in both)
+    """Return the CPU time of this process and its terminated children."""
+    usages = (resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
-def _turn(process: OwnProcess) -> Result | str:
-    """Let it go on, and listen."""
+def _run_turn(process: OwnProcess) -> Result | str:
+    """Start the candidate's next turn and wait for its reply."""
     process.send(None)
-    return _told(process)
+    return _receive(process)
 
 
-def _told(process: OwnProcess) -> Result | str:
-    """The device on which a candidate waits for its next turn, its result, or what has become of it."""
+def _receive(process: OwnProcess) -> Result | str:
+    """Receive the candidate's device type if it is waiting for a turn, or else its result or failure."""
     try:
-        told = process.receive()
+        message = process.receive()
     except (TimeoutError, EOFError) as error:
         return {"status": "killed" if isinstance(error, EOFError) else "time_out", "reason": str(error)}
-    if isinstance(told, dict):
+    if isinstance(message, dict):
         process.join()
-    return told
+    return message
 
 
 def _measure(candidate: Candidate, pipe: Connection) -> None:
-    multiprocessing.set_start_method(None, force=True)  # as in a process that nobody forked
-    os.dup2(2, 1)  # what libraries print does not belong among the results
+    multiprocessing.set_start_method(None, force=True)  # reset to the default of a fresh process
+    os.dup2(2, 1)  # keep library output out of the results on stdout
     try:
         result = {"status": "measured", **candidate(Turns(pipe))}
-    except Exception as error:  # every failure is a result here, with its class
+    except Exception as error:  # report every failure as a result
         lines = str(error).strip().splitlines() or [type(error).__name__]
         result = {"status": failure_class(error), "reason": lines[0]}
         if result["status"] == "error":
@@ -184,19 +196,18 @@ def _measure(candidate: Candidate, pipe: Connection) -> None:
 
 
 def failure_class(error: BaseException) -> str:
-    """What kept a candidate from its result: settings, device_memory, host_memory, compiler, not_finite, a library that
-    is `missing`, or error."""
+    """Classify an error as settings, device_memory, host_memory, compiler, not_finite, missing (a library) or error."""
     import torch
 
     from llama_c4.config.errors import DivergedError, UserError
     from llama_c4.runtime.compilation import is_of_compiler
 
-    said = str(error)
-    # Drivers and libraries have errors of their own for a full device.
-    is_full = "CUDA error: out of memory" in said or "CUBLAS_STATUS_ALLOC_FAILED" in said
-    if is_full or isinstance(error, torch.OutOfMemoryError):
+    message = str(error)
+    # Drivers and libraries raise their own out-of-memory errors.
+    is_out_of_memory = "CUDA error: out of memory" in message or "CUBLAS_STATUS_ALLOC_FAILED" in message
+    if is_out_of_memory or isinstance(error, torch.OutOfMemoryError):
         return "device_memory"
-    if isinstance(error, MemoryError) or "DefaultCPUAllocator" in said:
+    if isinstance(error, MemoryError) or "DefaultCPUAllocator" in message:
         return "host_memory"
     if isinstance(error, DivergedError):
         return "not_finite"

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from llama_c4.tuning.interleave import Result, Turns, take_turns
+from llama_c4.tuning.interleave import Result, Turns, run_interleaved
 from llama_c4.tuning.protocol import MeasuredRun, Protocol
 
 
 def measure_runs(runs: Mapping[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
-    """Name → what `training.measure` found, or why there is nothing. They take turns."""
+    """Measure runs in interleaved turns, and return each run's `timed_run.measure` result or failure."""
     candidates = {name: partial(_measure, run, protocol) for name, run in runs.items()}
-    return take_turns(candidates, limit_seconds=protocol.limit_seconds, forks=False)
+    return run_interleaved(candidates, limit_seconds=protocol.limit_seconds, forks=False)
 
 
 def _measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:

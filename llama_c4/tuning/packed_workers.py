@@ -1,8 +1,8 @@
-"""One update of N packed workers, of the same workers one after another, and of one synchronous model, side by side.
+"""Benchmark N packed workers against the same workers run sequentially, and against one synchronous model.
 
-All have the same global batch and start from the same weights. Sequential workers do the packed workers' work, which
-their losses show; the synchronous model sees all rows as one micro-batch. How they are measured stands in `training`,
-and where the time goes in `parts`.
+All three use the same global batch and initial weights. The sequential workers do the same computation as the packed
+ones, as their losses confirm. The synchronous model processes the whole batch as one micro-batch. See `timed_run` for
+the measurement and `time_breakdown` for the breakdown by phase.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.rules import check_rules
+from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import append_json_line
 from llama_c4.tuning.cli import Columns, table, times
 from llama_c4.tuning.interleave import Result
 from llama_c4.tuning.measure import measure_runs
 from llama_c4.tuning.protocol import MeasuredRun, Protocol, one_model
 from llama_c4.tuning.records import check_records
+
+logger = get_logger(__name__)
 
 NUM_WORKERS = (4, 8)
 PARTS = ("forward_backward", "clip", "mix", "optimizer", "rest")
@@ -37,107 +40,109 @@ def run_packed_benchmark(
     records: Path,
     profile: Path | None,
 ) -> int:
-    """The command `benchmark-packed`: print, record and draw every candidate.
+    """Run `llama-c4 benchmark-packed`: measure, print, record and plot every candidate.
 
     Args:
-        overrides: The recipe, as for training; without a packed topology, that of four workers.
-        protocol: How each is measured.
-        num_workers: Each N; none takes that of the topology, or 4 and 8 where no packed one is chosen.
-        records: File that the results are added to; the picture lies beside it.
-        profile: Folder for a trace and a table of operators of each candidate.
+        overrides: The recipe, as for training. Without a packed topology, `packed4_awc` is used.
+        protocol: Timing settings.
+        num_workers: Worker counts to measure. If empty, uses the topology's count, or 4 and 8 if it is not packed.
+        records: File to append the results to. The figure is written next to it.
+        profile: Folder for each candidate's profiler trace and operator table.
+
     Returns:
-        0, or 1 if a candidate has no result.
+        0, or 1 if a candidate failed.
+
     Raises:
-        ConfigError: The recipe does not go with these workers.
-        TrainingError: Results cannot be written.
+        ConfigError: The recipe is incompatible with a worker count.
+        TrainingError: The results cannot be written.
     """
     config = compose_config(overrides)
     if not isinstance(config.topology, PackedConfig):
-        words = _packed_words(config.training.batch_tokens, config.model.context_length)
-        config, num_workers = compose_config([*overrides, *words]), num_workers or NUM_WORKERS
+        packed_overrides = _build_packed_overrides(config.training.batch_tokens, config.model.context_length)
+        config, num_workers = compose_config([*overrides, *packed_overrides]), num_workers or NUM_WORKERS
     counts = num_workers or [cast("PackedConfig", config.topology).num_workers]
     configs = {count: with_workers(config, count) for count in dict.fromkeys(counts)}
     check_records(records, profile)
     results: dict[int, dict[str, Result]] = {}
-    for count, own in configs.items():
+    for count, worker_config in configs.items():
         folder = None if profile is None else profile / f"{count}-workers"
-        results[count] = measure_runs(runs_of(own, profile=folder), protocol)
-        print(f"{count} workers, {own.training.batch_tokens:,} targets an update")
+        results[count] = measure_runs(runs_of(worker_config, profile=folder), protocol)
+        print(f"{count} workers, {worker_config.training.batch_tokens:,} targets per update")
         print(table(columns_of(results[count]), results[count]), flush=True)
         for name, result in results[count].items():
-            about = {"benchmark": "packed", "overrides": list(overrides), "num_workers": count, "candidate": name}
-            append_json_line(records, about | result)
-    measured = [result["status"] == "measured" for found in results.values() for result in found.values()]
+            metadata = {"benchmark": "packed", "overrides": list(overrides), "num_workers": count, "candidate": name}
+            append_json_line(records, metadata | result)
+    measured = [result["status"] == "measured" for by_candidate in results.values() for result in by_candidate.values()]
     if not any(measured):
         return 1
     if profile is not None:
-        print(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
-    from llama_c4.tuning.figures import packed_picture, write_picture  # matplotlib, which candidates do not need
+        logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
+    from llama_c4.tuning.figures import packed_picture, write_picture  # keep matplotlib out of the candidates
 
     write_picture(records.with_name("benchmark-packed.png"), packed_picture(results))
     return int(not all(measured))
 
 
-def _packed_words(batch_tokens: int, context_length: int) -> list[str]:
-    """What makes the run of one model one of four workers with the same batch."""
+def _build_packed_overrides(batch_tokens: int, context_length: int) -> list[str]:
+    """Build the overrides that turn a single-model run into four packed workers with the same global batch."""
     size = max(1, batch_tokens // (4 * context_length))
     return ["topology=packed4_awc", f"training.batch_tokens={batch_tokens}", f"training.micro_batch_size={size}"]
 
 
 def with_workers(config: RunConfig, num_workers: int) -> RunConfig:
-    """The same run and global batch with another number of workers, whose micro-batches follow.
+    """Return the config with a different number of workers, adjusting the micro-batch to keep the global batch.
 
     Raises:
-        ConfigError: The batch does not divide among them, or something else does not go with them.
+        ConfigError: The batch is not divisible among the workers, or another setting is incompatible.
     """
     topology = cast("PackedConfig", config.topology)
-    faults = []
+    errors = []
     if topology.streams != "split":
-        faults.append(
-            f"topology.streams={topology.streams} gives every worker a whole batch, and one model has but one; "
-            "set topology.streams=split"
+        errors.append(
+            f"topology.streams={topology.streams} gives every worker a full batch, which cannot be compared with a "
+            "single model. Set topology.streams=split."
         )
     if topology.adaptive_consensus is not None:
-        faults.append("topology.adaptive_consensus is not followed by sequential workers; choose another topology")
+        errors.append("topology.adaptive_consensus is not supported by sequential workers. Choose another topology.")
     micro_batch_size = max(1, config.training.batch_tokens // (num_workers * config.model.context_length))
     try:
         topology = dataclasses.replace(cast("Any", topology), num_workers=num_workers)
     except ValidationError as error:
         raise ConfigError(f"topology.num_workers={num_workers}: {error.errors()[0]['msg'].lower()}") from error
-    changed = dataclasses.replace(
+    new_config = dataclasses.replace(
         cast("Any", config),
         topology=topology,
         training=dataclasses.replace(cast("Any", config.training), micro_batch_size=micro_batch_size),
     )
-    if faults := faults or check_rules(changed):
-        raise ConfigError(*faults)
-    return changed
+    if errors := errors or check_rules(new_config):
+        raise ConfigError(*errors)
+    return new_config
 
 
 def runs_of(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun]:
-    """The three candidates of a packed run."""
+    """Build the packed, sequential and synchronous candidates for a packed run."""
     rows = config.training.batch_tokens // config.model.context_length
     training = dataclasses.replace(cast("Any", config.training), micro_batch_size=rows)
     runtime = cast("Any", config.runtime)
-    if runtime.batch_workers == "auto":  # on a CPU that takes turns, as the sequential ones do
+    if runtime.batch_workers == "auto":  # on a CPU, auto would run the workers sequentially
         runtime = dataclasses.replace(runtime, batch_workers=True)
-    found = {
+    runs = {
         "packed": MeasuredRun(dataclasses.replace(cast("Any", config), runtime=runtime)),
         "sequential": MeasuredRun(config, is_sequential=True),
         "synchronous": MeasuredRun(dataclasses.replace(cast("Any", one_model(config, 0)), training=training)),
     }
-    return {name: dataclasses.replace(run, profile=profile and profile / name) for name, run in found.items()}
+    return {name: dataclasses.replace(run, profile=profile and profile / name) for name, run in runs.items()}
 
 
 def columns_of(results: Mapping[str, Result]) -> Columns:
-    """Rate, how many times as fast packed workers are, milliseconds of the parts of an update, memory, loss."""
+    """Build the table columns: throughput, speedup of packing, time per phase, peak memory and loss."""
 
     def milliseconds(part: str) -> Callable[[Result], str]:
         return lambda row: f"{1000 * row['part_seconds'][part]:.2f}"
 
     return {
         "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
-        "packed is": lambda row: times(results["packed"], row, "windows"),
+        "packed speedup": lambda row: times(results["packed"], row, "windows"),
         **{f"{part.replace('_', '-')} ms": milliseconds(part) for part in PARTS},
         "peak MiB": lambda row: "" if row["peak_memory_bytes"] is None else f"{row['peak_memory_bytes'] / 2**20:.0f}",
         "last loss": lambda row: f"{row['losses'][-1]:.5f}",

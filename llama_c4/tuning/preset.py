@@ -1,4 +1,4 @@
-"""The preset `runtime=tuned`: machine settings that were measured, and how to train a recipe with them."""
+"""The `runtime=tuned` preset: save the fastest machine settings, and build the overrides that use them."""
 
 from __future__ import annotations
 
@@ -19,17 +19,18 @@ from llama_c4.tuning.records import Settings, machine_settings
 
 
 def as_words(settings: Settings) -> list[str]:
-    """The settings as they are typed."""
+    """Format settings as command-line overrides."""
     return [override(key, value) for key, value in settings.items()]
 
 
 def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
-    """Write `runtime/tuned.yaml` where this installation keeps it; a run that it does not fit refuses it.
+    """Write this installation's `runtime/tuned.yaml`. Runs on other hardware or shapes reject the preset.
 
     Args:
-        settings: All machine settings of what was measured, those that were typed or came with another preset too.
-        rate: Targets per second.
-        command: Which has found them.
+        settings: All machine settings of the measured run, including user overrides and values from other presets.
+        rate: Throughput in targets per second.
+        command: The benchmark command, recorded in a comment.
+
     Raises:
         TrainingError: The file cannot be written.
     """
@@ -38,21 +39,28 @@ def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
     for key, value in settings.items():
         group, name = key.split(".")
         tree.setdefault(group, {})[name] = value
-    head = f"# @package _global_\n# Written by `{command}`: {rate:,.0f} targets per second.\n"
+    header = f"# @package _global_\n# Written by `{command}`: {rate:,.0f} targets per second.\n"
     defaults = "defaults:\n  - /runtime/auto@runtime\n  - _self_\n\n"
-    with suppress(OSError):  # told by what follows
+    with suppress(OSError):  # the write below reports the error
         path.parent.mkdir(parents=True, exist_ok=True)
     try:
-        write_text(path, head + defaults + yaml.safe_dump(tree, sort_keys=False, width=1000))
+        write_text(path, header + defaults + yaml.safe_dump(tree, sort_keys=False, width=1000))
     except TrainingError as error:
         raise TrainingError(f"{error}\nthe fastest settings are {' '.join(as_words(settings))}") from error
     return path
 
 
 def words_with_preset(overrides: Sequence[str]) -> list[str]:
-    """The overrides that train the same recipe with the preset: `runtime=cpu` had a part in it, its precision."""
+    """Build the overrides that train the same recipe with `runtime=tuned`.
+
+    Recipe settings that came from the replaced runtime preset, such as the precision of `runtime=cpu`, become explicit.
+    """
     config = compose_config(overrides)
-    ours = {"runtime", *machine_settings(config)}
-    kept = [word for word in overrides if word.lstrip("+").partition("=")[0] not in ours]
-    recipe, usual = (settings_of_kind(c, "recipe") for c in (config, compose_config([*kept, "runtime=auto"])))
-    return [*kept, *(override(key, value) for key, value in recipe.items() if usual.get(key) != value), "runtime=tuned"]
+    preset_keys = {"runtime", *machine_settings(config)}
+    kept = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
+    recipe, default_recipe = (settings_of_kind(c, "recipe") for c in (config, compose_config([*kept, "runtime=auto"])))
+    return [
+        *kept,
+        *(override(key, value) for key, value in recipe.items() if default_recipe.get(key) != value),
+        "runtime=tuned",
+    ]

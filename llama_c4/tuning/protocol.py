@@ -1,4 +1,4 @@
-"""How the speed of training runs is measured. No torch here: each run has a process of its own, see `turns`."""
+"""Settings for timing training runs, each in its own process (see `interleave`). Does not import torch."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from llama_c4.config.workers import for_worker
 @final
 @dataclass(frozen=True)
 class Protocol:
-    """How a run is measured.
+    """Timing settings for a run.
 
     Attributes:
-        warmup: Updates before the first window.
-        windows: Windows, one a turn; the result is their median.
-        updates: Updates of a window.
-        is_real: Tokens come from the prepared cache through the loader; else they lie on the device.
-        limit_seconds: A run that takes longer, turns of others not counted, is ended.
+        warmup: Updates before the first timing window.
+        windows: Number of timing windows, one per turn. The result is their median.
+        updates: Updates per window.
+        use_real_data: Load tokens from the prepared cache instead of using random tokens on the device.
+        limit_seconds: Time limit per run, excluding the turns of other runs.
     """
 
     warmup: int
@@ -35,14 +35,14 @@ class Protocol:
 @final
 @dataclass(frozen=True)
 class MeasuredRun:
-    """What is measured.
+    """A run to benchmark.
 
     Attributes:
-        config: Of the run.
-        is_sequential: Packed workers are trained one after another, as ordinary models.
-        profile: Folder for a trace and a table of operators of some updates more.
-        is_paced: On a CPU only as much is measured as goes into some seconds, see `pace`.
-        memory_share: Refused, before anything is built, where it is estimated to need more of the device's memory.
+        config: The run's config.
+        is_sequential: Train packed workers one after another, as ordinary models.
+        profile: Folder for a profiler trace and an operator table of a few extra updates.
+        use_cpu_budget: On a CPU, shrink the work to a few seconds per window; see `cpu_budget`.
+        max_memory_fraction: Reject the run up front if its estimated memory exceeds this fraction of the device's.
     """
 
     config: RunConfig
@@ -52,12 +52,14 @@ class MeasuredRun:
     memory_share: float = 1.0
 
     def __post_init__(self) -> None:
-        """Raise ConfigError for a run of several processes, whose speed one alone does not tell."""
+        """Reject data-parallel runs, whose throughput cannot be measured in a single process."""
         if (processes := self.config.runtime.processes) > 1:
-            raise ConfigError(f"runtime.processes={processes}: one process is measured at a time; leave it out")
+            raise ConfigError(
+                f"runtime.processes={processes}: benchmarks support only one process. Remove the override."
+            )
 
 
 def one_model(config: RunConfig, worker: int) -> RunConfig:
-    """The run of one ordinary model with the hyperparameters and the micro-batch of a worker."""
+    """Build the config of an ordinary single model with one worker's hyperparameters and micro-batch size."""
     branches: dict[str, Any] = {name: for_worker(getattr(config, name), worker) for name in ("optim", "runtime")}
     return dataclasses.replace(cast("Any", config), topology=cast("Any", SyncConfig)(name="sync"), **branches)

@@ -1,7 +1,7 @@
-"""The same packed workers as ordinary models that are trained one after another: what packing is compared with.
+"""Baseline for packed training: the same workers as ordinary models, trained one after another.
 
-Their parameters lie in the rows of one matrix, as those of packed workers do, so both mix by the same function on the
-same memory; what differs is that every worker has a forward, a backward and a clipping of its own.
+Their parameters are rows of one matrix, as for packed workers, so both use the same mixing function and memory layout.
+The only difference is that each worker runs its own forward pass, backward pass and gradient clipping.
 """
 
 from __future__ import annotations
@@ -28,55 +28,60 @@ from llama_c4.tuning.time_breakdown import PartTimes, TimedEngine
 
 @final
 class SequentialWorkers:
-    """N synchronous engines; has the two steps of `Engine`. Batches are [N, B, T]."""
+    """N synchronous engines behind the `accumulate` and `apply` methods of `Engine`. Batches are [N, B, T]."""
 
     def __init__(self, config: RunConfig, runtime: Runtime, plan: TrainingPlan, parts: PartTimes) -> None:
-        """
+        """Build one engine per worker.
+
         Args:
-            config: Of the packed run, whose mixing must be of full strength.
-            runtime, plan: Of the same.
-            parts: Is told what the workers do.
+            config: The packed run's config. Mixing must be at full strength (no adaptive consensus).
+            runtime: The packed run's runtime.
+            plan: The packed run's training plan.
+            parts: Timer for the phases of an update.
         """
         packed = cast("PackedConfig", config.topology)
         workers = range(packed.num_workers)
         engines = [engine_of(one_model(config, worker), runtime, plan) for worker in workers]
-        self._parameters = _into_rows([engine.evaluation_model() for engine in engines])
+        self._parameters = _move_into_arena([engine.evaluation_model() for engine in engines])
         self._engines = [TimedEngine(engine, parts) for engine in engines]
         self._lrs = worker_lrs(config.optim, packed.num_workers)
         self._topology, self._mixes_first = build_topology(packed), packed.scheme == "awc"
         self._mix: Callable[..., None] = parts.around_mixing(mix_)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """One worker's forward and backward after another's."""
-        own = batch.num_targets // len(self._engines)
+        """Run the forward and backward pass of each worker in turn."""
+        targets_per_worker = batch.num_targets // len(self._engines)
         for engine, tokens, targets in zip(self._engines, batch.tokens, batch.targets, strict=True):
-            engine.accumulate(Batch(tokens, targets, own), update)
+            engine.accumulate(Batch(tokens, targets, targets_per_worker), update)
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        """Clip and step each, and mix before or after it."""
+        """Clip and step each worker, mixing before or after the steps depending on the scheme."""
         if self._mixes_first:
             self._mix(self._parameters, self._topology.round(update.index), 1.0)
-        found = [engine.apply(own, update) for own, engine in zip(self._lrs(lr, update), self._engines, strict=True)]
+        outcomes = [
+            engine.apply(worker_lr, update)
+            for worker_lr, engine in zip(self._lrs(lr, update), self._engines, strict=True)
+        ]
         if not self._mixes_first:
             self._mix(self._parameters, self._topology.round(update.index), 1.0)
 
         def check() -> None:
-            for one in found:
-                one.check()
+            for outcome in outcomes:
+                outcome.check()
 
         return StepOutcome(
-            loss=torch.stack([one.loss for one in found]),
-            grad_norm=torch.stack([one.grad_norm for one in found]),
-            clipped=torch.stack([one.clipped for one in found]),
+            loss=torch.stack([outcome.loss for outcome in outcomes]),
+            grad_norm=torch.stack([outcome.grad_norm for outcome in outcomes]),
+            clipped=torch.stack([outcome.clipped for outcome in outcomes]),
             check=check,
         )
 
 
-def _into_rows(models: list[Any]) -> Tensor:
+def _move_into_arena(models: list[Any]) -> Tensor:
     """Move the parameters of each model into a row of one matrix, [N, D]."""
     layout = ArenaLayout.of({name: tuple(p.shape) for name, p in models[0].named_parameters()})
-    like = next(models[0].parameters())
-    rows = torch.zeros(len(models), layout.width, dtype=like.dtype, device=like.device)
+    template = next(models[0].parameters())
+    rows = torch.zeros(len(models), layout.width, dtype=template.dtype, device=template.device)
     for worker, model in enumerate(models):
         views = layout.worker(rows, worker)
         for name, p in model.named_parameters():

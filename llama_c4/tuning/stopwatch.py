@@ -1,7 +1,7 @@
-"""Takes the time of windows of updates from inside the training loop, whose `Logger` it is.
+"""A `Logger` for the training loop that times windows of updates.
 
-Nothing waits for the device but at the edges of windows. What else can be learnt of an update is learnt outside of
-them: how often the host waits, in the warm-up; a trace, behind the last window.
+It synchronizes with the device only at window boundaries. Other diagnostics run outside the windows: host-device
+synchronizations are counted during the warm-up, and the profiler runs after the last window.
 """
 
 from __future__ import annotations
@@ -29,40 +29,42 @@ PROFILED_UPDATES = 3
 
 @final
 class Stopwatch:
-    """Times each window when its turn comes.
+    """Timer that measures one window per turn.
 
     Attributes:
-        first_update: When the first update was done, as `time.perf_counter` tells it.
-        windows: Seconds of each.
-        parts: Part → seconds, for each window.
-        losses: Nats a target after the first update, the warm-up and each window; of workers their mean.
-        recompilations: Graphs compiled after the warm-up.
-        host_syncs: How often an update let the host wait for the device; None where there is nothing to wait for.
+        first_update: `time.perf_counter` value at the end of the first update.
+        windows: Duration of each window in seconds.
+        parts: Seconds per phase, for each window.
+        losses: Loss in nats per target after the first update, the warm-up and each window, averaged over workers.
+        recompilations: Number of graphs compiled after the warm-up.
+        host_syncs: Host-device synchronizations per update; None if not measured, as on a CPU.
     """
 
     def __init__(
         self,
         runtime: Runtime,
         parts: PartTimes,
-        pace: Pace,
+        size: Pace,
         protocol: Protocol,
         *,
         profile: Path | None,
         turns: Turns,
     ) -> None:
-        """
+        """Set up the timer.
+
         Args:
-            runtime, protocol: Of the run.
-            parts: Told of the engine's doings by others.
-            pace: Updates before the first window, at least 1, and of a window.
-            profile: Folder for a trace of some updates more.
-            turns: Each is a window.
+            runtime: The run's runtime.
+            parts: Phase timer that the engine wrappers report to.
+            size: Number of warm-up updates (at least 1) and of updates per window.
+            protocol: Timing settings.
+            profile: Folder for a profiler trace of a few extra updates.
+            turns: Turn handle; each window takes one turn.
         """
         self._runtime, self._parts, self._turns = runtime, parts, turns
-        self._warmup, self._updates, self._limit = pace.warmup, pace.updates, protocol.limit_seconds
-        self._last = pace.warmup + protocol.windows * pace.updates
+        self._warmup, self._updates, self._limit = size.warmup, size.updates, protocol.limit_seconds
+        self._last = size.warmup + protocol.windows * size.updates
         self._profile = None if profile is None else _Profile(profile)
-        self._syncs = _HostSyncs() if runtime.device.type == "cuda" and pace.warmup > 1 else None
+        self._syncs = _HostSyncs() if runtime.device.type == "cuda" and size.warmup > 1 else None
         self._start, self._graphs = time.perf_counter(), 0
         self.first_update, self.recompilations = 0.0, 0
         self.windows: list[float] = []
@@ -71,48 +73,49 @@ class Stopwatch:
         self.host_syncs: float | None = None
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
-        """Take the time at the edges of windows."""
-        done = progress.update
-        if done == self._warmup and self._syncs is not None:
+        """Record the time if this update ends the warm-up or a window."""
+        completed = progress.update
+        if completed == self._warmup and self._syncs is not None:
             self.host_syncs = self._syncs.end() / (self._warmup - 1)
-        if done > self._last:
-            if self._profile is not None and done == self._last + PROFILED_UPDATES:
+        if completed > self._last:
+            if self._profile is not None and completed == self._last + PROFILED_UPDATES:
                 self._runtime.synchronize()
                 self._profile.end()
             return
-        if done != 1 and (done < self._warmup or (done - self._warmup) % self._updates):
+        if completed != 1 and (completed < self._warmup or (completed - self._warmup) % self._updates):
             return
         self._runtime.synchronize()
         now = time.perf_counter()
         outcome.check()
         self.losses.append(float(outcome.loss.nanmean()))
-        if done == 1:
+        if completed == 1:
             self.first_update = now
             self._check_limit(now - self._start)
             if self._syncs is not None:
                 self._syncs.begin()
-        if done > self._warmup:
+        if completed > self._warmup:
             self.windows.append(now - self._start)
             self.parts.append(self._parts.take())
-        if done == self._last:
+        if completed == self._last:
             self.recompilations = counters["stats"]["unique_graphs"] - self._graphs
             if self._profile is not None:
                 self._parts.is_traced = True
                 self._profile.begin()
-        elif done >= self._warmup:
+        elif completed >= self._warmup:
             self._begin_window()
 
     def _check_limit(self, seconds: float) -> None:
-        """Do not begin what cannot end. The first update is the slowest, most of all where it is compiled.
+        """Fail early if the first update shows that the run cannot finish in time.
+
+        The first update is the slowest, so the check allows a factor of two and skips compiled runs.
 
         Raises:
-            ConfigError: So many updates of so many seconds would take more than twice the time that there is.
+            ConfigError: At this speed, all updates would take more than twice the time limit.
         """
         if self._runtime.compile_mode is None and seconds * self._last > 2 * self._limit:
             raise ConfigError(
-                f"an update takes {seconds:.2g} s here, and {self._last} of them more than the {self._limit / 60:.3g} "
-                "minutes of a candidate; ask for fewer (--warmup, --windows, --updates), or set a smaller "
-                "training.batch_tokens"
+                f"an update takes {seconds:.2g} s, so {self._last} updates exceed the limit of {self._limit / 60:.3g} "
+                "minutes per candidate. Reduce --warmup, --windows, --updates or training.batch_tokens."
             )
 
     def _begin_window(self) -> None:
@@ -129,7 +132,7 @@ class Stopwatch:
 
 @final
 class _Profile:
-    """A Chrome trace and a table of operators."""
+    """Profiler that writes a Chrome trace and an operator table."""
 
     def __init__(self, folder: Path) -> None:
         self._folder, self._profiler = folder, torch.profiler.profile()
@@ -147,7 +150,7 @@ class _Profile:
 
 @final
 class _HostSyncs:
-    """Counts the operations that let the host wait for a CUDA device, which torch can warn of."""
+    """Counter of host-device synchronizations, based on the warnings of torch's CUDA sync debug mode."""
 
     def __init__(self) -> None:
         self._catcher = warnings.catch_warnings(record=True)

@@ -1,8 +1,8 @@
-"""Where the time of an update goes: forward and backward, clipping, mixing, the optimizer, and the rest.
+"""Break down the time of an update into phases: forward and backward, clipping, mixing, optimizer and the rest.
 
-Seen from outside of the engines, which know nothing of it: their two methods are wrapped, torch tells when an
-optimizer steps, and the one function that mixes is replaced in this process. A moment belongs to the part that began
-last. On CUDA the marks are events in the stream, so the device is timed and nothing waits for the host.
+The engines are instrumented from outside: their two methods are wrapped, torch's optimizer hooks mark each step, and
+the mixing function is patched in this process. Time is attributed to the phase that began last. On CUDA the marks are
+stream events, so they measure device time without synchronizing.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from llama_c4.trainer.engine import StepOutcome
 from llama_c4.training_plan import Update
 
 FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PARTS = ("forward_backward", "clip", "mix", "optimizer", "rest")
-"""`clip` is norm, finite check and scaling; `rest` is the data, clearing gradients and the loop."""
+"""`clip` covers the norm, finiteness check and scaling. `rest` covers data, zeroing gradients and loop overhead."""
 
 
 @final
 class PartTimes:
-    """A line of marks in time.
+    """Timeline of phase boundaries.
 
     Attributes:
-        is_traced: Whether the parts are shown to torch's profiler, as ranges of these names.
+        is_traced: If True, each phase also appears as a named range in the torch profiler.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -41,34 +41,34 @@ class PartTimes:
         self._range = ExitStack()
         self.is_traced = False
 
-    def begin(self, part: str) -> None:
-        """From here on the time is that of `part`; inside a CUDA graph, which is one piece, there are no marks."""
+    def begin(self, phase: str) -> None:
+        """Attribute the time from now on to `phase`. Does nothing during CUDA graph capture."""
         if self._is_on_cuda and torch.cuda.is_current_stream_capturing():
             return
-        self._marks.append((part, self._mark()))
+        self._marks.append((phase, self._mark()))
         self._range.close()
         if self.is_traced:
-            self._range.enter_context(torch.profiler.record_function(part))
+            self._range.enter_context(torch.profiler.record_function(phase))
 
     def take(self) -> dict[str, float]:
-        """Part → seconds since the last call; the device must have done its work."""
+        """Return the seconds per phase since the last call. The device must be synchronized."""
         self.begin(REST)
         if isinstance(self._marks[-1][1], torch.cuda.Event):
             self._marks[-1][1].synchronize()
         seconds: dict[str, float] = defaultdict(float)
-        for (part, start), (_, end) in pairwise(self._marks):
-            seconds[part] += end - start if isinstance(start, float) else start.elapsed_time(end) / 1000
+        for (phase, start), (_, end) in pairwise(self._marks):
+            seconds[phase] += end - start if isinstance(start, float) else start.elapsed_time(end) / 1000
         del self._marks[:-1]
-        return {part: seconds[part] for part in PARTS}
+        return {phase: seconds[phase] for phase in PARTS}
 
     def watch_process(self) -> None:
-        """Let every optimizer of this process, and the mixing of packed workers, tell when they work."""
+        """Instrument every optimizer in this process and the packed workers' mixing function."""
         register_optimizer_step_pre_hook(lambda *_: self.begin(OPTIMIZER))
         register_optimizer_step_post_hook(lambda *_: self.begin(REST))
         packed.mix_ = self.around_mixing(packed.mix_)
 
     def around_mixing(self, mix: Callable[..., None]) -> Callable[..., None]:
-        """The same function, which tells when it works."""
+        """Wrap a mixing function so that its time is attributed to the `mix` phase."""
 
         def timed(*arguments: Any) -> None:
             self.begin(MIX)
@@ -80,7 +80,7 @@ class PartTimes:
 
 @final
 class TimedEngine:
-    """An engine whose two steps tell when they begin and end; what the loop calls without probes and states."""
+    """Engine wrapper that times `accumulate` and `apply`, all that the loop needs without probes or checkpoints."""
 
     def __init__(self, engine: Any, parts: PartTimes) -> None:
         self._engine, self._parts = engine, parts

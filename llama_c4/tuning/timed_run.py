@@ -1,4 +1,4 @@
-"""One training run of a benchmark, in a process of its own: real updates by the real loop, timed in windows."""
+"""Time one training run for a benchmark, using the real training loop. Runs in the candidate's process."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from llama_c4.tuning.workload import random_batch
 
 @final
 class SyntheticBlocks:
-    """Random tokens of one update that lie on the device already: what is left is training alone."""
+    """One update's worth of random tokens, kept on the device so that data loading is not measured."""
 
     def __init__(self, model: ModelConfig, batch_tokens: int, device: torch.device) -> None:
         self._rows = batch_tokens // model.context_length
@@ -50,24 +50,24 @@ class SyntheticBlocks:
         self._tokens, self._targets = batch.tokens.to(device), batch.targets.to(device)
 
     def batch(self, first: int, count: int) -> Batch:
-        """The same blocks in every update."""
+        """Return a batch. Every update gets the same blocks."""
         rows = slice(first % self._rows, first % self._rows + count)
         tokens, targets = self._tokens[rows], self._targets[rows]
         return Batch(tokens, targets, targets.numel())
 
 
 def synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
-    """Random tokens as the engine of this configuration wants them: for packed workers, [N, B, T]."""
+    """Build a stream of random tokens in the shape that the engine expects: [N, B, T] for packed workers."""
     blocks: Any = SyntheticBlocks(config.model, config.training.batch_tokens, device)
     if not isinstance(config.topology, PackedConfig):
         return blocks
-    deal = SplitStream if config.topology.streams == "split" else SharedStream
-    return deal(blocks, config.topology.num_workers)
+    stream_class = SplitStream if config.topology.streams == "split" else SharedStream
+    return stream_class(blocks, config.topology.num_workers)
 
 
 @final
-class _Nothing:
-    """The loop's `Checkpoints`, for a run that leaves nothing."""
+class _NoCheckpoints:
+    """No-op implementation of the loop's `Checkpoints` protocol."""
 
     def save_if_due(self, progress: Progress, update: Update) -> None: ...
     def rescue(self, progress: Progress) -> None: ...
@@ -76,11 +76,11 @@ class _Nothing:
 
 
 @final
-class _Telling:
-    """The loop's `Logger`, which passes on that an update is done."""
+class _CallbackLogger:
+    """Implementation of the loop's `Logger` protocol that calls a function after each update."""
 
-    def __init__(self, after: Callable[[Update], None]) -> None:
-        self._after = after
+    def __init__(self, on_update: Callable[[Update], None]) -> None:
+        self._after = on_update
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
         self._after(update)
@@ -91,24 +91,26 @@ class _Telling:
 
 
 def measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
-    """Train through warm-up and windows.
+    """Train through the warm-up and the timing windows.
 
     Args:
-        run, protocol: What is measured, and how.
-        turns: Each is a window.
+        run: The run to measure.
+        protocol: Timing settings.
+        turns: Turn handle; each window takes one turn.
+
     Returns:
-        Rates in targets per second, as training counts them; seconds, bytes, and shares of what the machine has.
+        Throughput in targets per second (counted as in training), timings, memory use and hardware utilization.
     """
     start, config = time.perf_counter(), run.config
     runtime = runtime_of(config)
-    found_for = tuned_for(config, runtime)
-    pace = Pace(config.training.batch_tokens, protocol.warmup, protocol.updates)
+    tuning_key = tuned_for(config, runtime)
+    size = Pace(config.training.batch_tokens, protocol.warmup, protocol.updates)
     if run.is_paced and runtime.device.type == "cpu":
-        pace = on_cpu(config, warmup=pace.warmup, updates=pace.updates, cores=usable_threads())
-    updates = pace.warmup + protocol.windows * pace.updates + (0 if run.profile is None else PROFILED_UPDATES)
-    config = _shortened(config, updates, batch_tokens=pace.batch_tokens)
+        size = on_cpu(config, warmup=size.warmup, updates=size.updates, cores=usable_threads())
+    updates = size.warmup + protocol.windows * size.updates + (0 if run.profile is None else PROFILED_UPDATES)
+    config = _shorten_run(config, updates, batch_tokens=size.batch_tokens)
     plan = updates_of(config)
-    _check_share(config, runtime, run.memory_share)
+    _check_memory(config, runtime, run.memory_share)
     stream: Stream = (
         stream_of(config, cache_of(config), plan, runtime)
         if protocol.is_real
@@ -118,27 +120,27 @@ def measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
     engine: Any = (
         SequentialWorkers(config, runtime, plan, parts)
         if run.is_sequential
-        else TimedEngine(_ready_engine(config, runtime, plan, stream), parts)
+        else TimedEngine(_build_calibrated_engine(config, runtime, plan, stream), parts)
     )
     parts.watch_process()
-    watch = Stopwatch(runtime, parts, pace, protocol, profile=run.profile, turns=turns)
+    stopwatch = Stopwatch(runtime, parts, size, protocol, profile=run.profile, turns=turns)
     runtime.synchronize()
-    built = time.perf_counter()
-    _train(engine, stream, config, plan, watch)
-    found = _result(config, runtime, watch, built=built, updates=pace.updates)
-    return {"start_seconds": built - start, "tuned_for": found_for, **dataclasses.asdict(pace), **found}
+    built_time = time.perf_counter()
+    _train(engine, stream, config, plan, stopwatch)
+    result = _build_result(config, runtime, stopwatch, built_time=built_time, updates=size.updates)
+    return {"start_seconds": built_time - start, "tuned_for": tuning_key, **dataclasses.asdict(size), **result}
 
 
-def train_briefly(config: RunConfig, runtime: Runtime, updates: int, after: Callable[[Update], None]) -> None:
-    """So many updates of a run on random tokens, by the real loop; `after` is told of each."""
-    config = _shortened(config, updates, batch_tokens=config.training.batch_tokens)
+def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:
+    """Run the training loop for a few updates on random tokens, calling `on_update` after each."""
+    config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
     plan = updates_of(config)
     stream = synthetic_stream(config, runtime.device)
-    _train(_ready_engine(config, runtime, plan, stream), stream, config, plan, _Telling(after))
+    _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, _CallbackLogger(on_update))
 
 
-def _ready_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
-    """That of the run; a full batch in fixed point has seen a gradient, as it has to."""
+def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
+    """Build the run's engine. A full-batch engine is calibrated on one gradient, as fixed-point accumulation needs."""
     engine = engine_of(config, runtime, plan)
     if isinstance(engine, FullBatchEngine):
         first = stream.batch(0, min(micro_step_blocks(config), plan.batch_blocks))
@@ -147,7 +149,7 @@ def _ready_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, strea
 
 
 def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan, logger: Logger) -> None:
-    """Go through the whole plan, and leave nothing."""
+    """Train through the whole plan without writing any files."""
     train(
         engine,
         stream,
@@ -155,57 +157,63 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
         Progress(),
         micro_batch_size=micro_step_blocks(config),
         lr_of=lr_of(config.optim, config.lr_schedule, plan),
-        checkpoints=_Nothing(),
+        checkpoints=_NoCheckpoints(),
         logger=logger,
         probes=[],
         stop=StopRequest(),
     )
 
 
-def _check_share(config: RunConfig, runtime: Runtime, share: float) -> None:
-    """Raise MemoryError, on CUDA OutOfMemoryError, for what would need more than this part of the memory."""
+def _check_memory(config: RunConfig, runtime: Runtime, max_fraction: float) -> None:
+    """Raise MemoryError (OutOfMemoryError on CUDA) if the estimated memory exceeds this fraction of the device's."""
     available, needed = (
         total_memory_bytes(runtime.device),
         memory_bytes(resolve_auto(config, runtime), runtime.device.type),
     )
-    if available is not None and needed > share * available:
+    if available is not None and needed > max_fraction * available:
         error = MemoryError if runtime.device.type == "cpu" else torch.OutOfMemoryError
         raise error(
             f"training.micro_batch_size={config.training.micro_batch_size} needs about {needed / 2**30:.1f} GiB, more "
-            f"than {share:.0%} of {available / 2**30:.1f}; not started"
+            f"than {max_fraction:.0%} of {available / 2**30:.1f} GiB; not started"
         )
 
 
-def _result(config: RunConfig, runtime: Runtime, watch: Stopwatch, *, built: float, updates: int) -> Result:
-    """What the stopwatch saw in windows of so many updates, in plain numbers."""
-    update_seconds = statistics.median(watch.windows) / updates
+def _build_result(
+    config: RunConfig, runtime: Runtime, stopwatch: Stopwatch, *, built_time: float, updates: int
+) -> Result:
+    """Convert the stopwatch's measurements, over windows of `updates` updates, to a result record."""
+    update_seconds = statistics.median(stopwatch.windows) / updates
     targets = config.training.batch_tokens
     peak, available = runtime.peak_memory_bytes(), total_memory_bytes(runtime.device)
-    parts = {part: statistics.median(window[part] for window in watch.parts) / updates for part in watch.parts[0]}
-    copies = (num_workers(config.topology) or 1) // dealt_workers(config.topology)  # of independent workers, the batch
-    achieved = copies * targets / update_seconds * flops_per_target(config.model)
-    first_update = watch.first_update - built
+    parts = {
+        part: statistics.median(window[part] for window in stopwatch.parts) / updates for part in stopwatch.parts[0]
+    }
+    copies = (num_workers(config.topology) or 1) // dealt_workers(
+        config.topology
+    )  # independent workers each get a full batch
+    achieved_flops = copies * targets / update_seconds * flops_per_target(config.model)
+    first_update = stopwatch.first_update - built_time
     return {
         "targets_per_second": targets / update_seconds,
-        "windows": [targets * updates / seconds for seconds in watch.windows],
-        "part_seconds": None if runtime.cuda_graph else parts,  # a graph is one piece
+        "windows": [targets * updates / seconds for seconds in stopwatch.windows],
+        "part_seconds": None if runtime.cuda_graph else parts,  # a CUDA graph cannot be split into phases
         "first_update_seconds": first_update,
         "compile_seconds": max(0.0, first_update - update_seconds) if runtime.compile_mode else 0.0,
-        "recompilations": watch.recompilations,
-        "host_syncs_per_update": watch.host_syncs,
-        "losses": watch.losses,
+        "recompilations": stopwatch.recompilations,
+        "host_syncs_per_update": stopwatch.host_syncs,
+        "losses": stopwatch.losses,
         "peak_memory_bytes": peak,
         "memory_share": None if peak is None or available is None else peak / available,
         "allocation_retries": allocation_retries(runtime.device),
         "flops_per_target": flops_per_target(config.model),
-        "flops_per_second": achieved,
-        "utilization": achieved / product_rate(runtime),
+        "flops_per_second": achieved_flops,
+        "utilization": achieved_flops / product_rate(runtime),
         "environment": environment(runtime),
     }
 
 
-def _shortened(config: RunConfig, updates: int, *, batch_tokens: int) -> RunConfig:
-    """The same run with this batch, so many updates long and in one epoch."""
+def _shorten_run(config: RunConfig, updates: int, *, batch_tokens: int) -> RunConfig:
+    """Return the config with this batch size and a single epoch of `updates` updates."""
     length = {"tokens_per_parameter": None, "total_tokens": None, "total_updates": updates}
     epoch = {"epoch_tokens_per_parameter": None, "epoch_tokens": None, "epoch_updates": updates}
     training = dataclasses.replace(cast("Any", config.training), **length, **epoch, batch_tokens=batch_tokens)
@@ -213,14 +221,14 @@ def _shortened(config: RunConfig, updates: int, *, batch_tokens: int) -> RunConf
 
 
 def product_rate(runtime: Runtime, *, seconds: float = 0.3) -> float:
-    """Floating-point operations per second of one large square matrix product, in the run's precision, here and now.
+    """Measure the FLOP/s of a large square matmul in the run's precision, as the reference for utilization.
 
-    Its operands are rounded beforehand. They are random, since a GPU multiplies ones faster than what a model has. The
-    fastest of many products counts: on a shared machine the others tell what else it does.
+    The operands are cast in advance. They are random, because a GPU multiplies all-ones matrices faster than realistic
+    ones. The fastest repetition is used, since slower ones reflect other load on a shared machine.
     """
     size, device = (8192 if runtime.device.type == "cuda" else 1024), runtime.device
     with runtime.autocast():
-        # Where bfloat16 is emulated, its products are those of float32.
+        # Emulated bfloat16 uses float32 matmuls.
         dtype = torch.float32 if emulates_bfloat16(device) else product_dtype(device, runtime.param_dtype)
     a = torch.randn(size, size, device=device).to(dtype)
     a @ a

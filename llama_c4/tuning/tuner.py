@@ -1,8 +1,9 @@
-"""Finds the machine settings with which a recipe trains fastest here, and saves them as the preset `runtime=tuned`.
+"""Autotuner: find the fastest machine settings for a recipe and save them as the `runtime=tuned` preset.
 
-Every candidate has a process of its own and makes full updates of the recipe's batch. First all micro-batch sizes,
-eager and compiled; then, where wanted, one further setting after another from the best so far, kept where it gains 2%.
-Nothing that decides a run's numbers is touched. No torch in this process.
+Each candidate runs in its own process and trains full updates at the recipe's batch size. The tuner first tries every
+micro-batch size, eager and compiled. Optionally it then varies one extra setting at a time, starting from the best
+candidate, and keeps changes that gain at least 2%. Recipe settings are never changed. The parent process does not
+import torch.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from llama_c4.config.formatting import counted, duration
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.config.workers import dealt_workers, num_workers
+from llama_c4.log import get_logger
 from llama_c4.runtime.device_and_precision import kind_of_device
 from llama_c4.runtime.hardware.cpu_cores import usable_cores
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
@@ -39,16 +41,19 @@ from llama_c4.tuning.records import (
     machine_settings,
 )
 
+logger = get_logger(__name__)
+
 MICRO_BATCHES = (4, 8, 16, 32, 64, 128)
-KEPT_TURNS = 3
-"""As many times as the longest candidate took are kept of the time when the next one starts: two for the comparison of
-the fastest with the run's own settings, one for a profile."""
-GAIN = 1.02
-"""What a further setting must gain to be kept; less is within the noise of three windows."""
-FURTHER = ("cuda_graph", "attention", "loss", "batch_workers", "threads", "compile_mode")
-"""Settings of `runtime` that are varied then, in all values of the schema; what compiles for minutes comes last."""
-NEVER_THE_FASTEST = ("auto", "math", "reference")
-"""Values that stand for another one, or are there to compare with."""
+RESERVED_RUNS = 3
+"""Time reserved when starting a candidate, in multiples of the longest candidate so far: two runs to compare the
+fastest settings with the baseline, and one for profiling.
+"""
+MIN_SPEEDUP = 1.02
+"""Speedup required to keep an extra setting. Anything smaller is within the noise of three timing windows."""
+EXTRA_SETTINGS = ("cuda_graph", "attention", "loss", "batch_workers", "threads", "compile_mode")
+"""Extra `runtime` settings, each tried with all its schema values. The slow-compiling one comes last."""
+SKIPPED_VALUES = ("auto", "math", "reference")
+"""Values that are aliases or reference implementations, and so never the fastest."""
 THREADS = (1, 2, 4, 8, 16)
 
 
@@ -61,158 +66,163 @@ def tune(
     tell: Callable[[Tried], None],
     begin: Callable[[Settings], None] = lambda settings: None,
 ) -> Tried:
-    """Try candidates until all are done or the time is over.
+    """Try candidates until all are measured or the time budget is used up.
 
     Args:
         overrides: The recipe, as for training.
-        protocol: How each is measured.
-        further: Vary more than micro-batch and compilation.
-        budget_minutes: For all, with what follows; a candidate starts where they are enough for it (see `KEPT_TURNS`).
-        tell: Told of each.
-        begin: Told of each before it is measured.
+        protocol: Timing settings.
+        further: Also vary `EXTRA_SETTINGS`, not only the micro-batch size and compilation.
+        budget_minutes: Total time, including the final comparison and profiling. A candidate starts only if enough time
+            remains (see `RESERVED_RUNS`).
+        tell: Called with each measured candidate.
+        begin: Called with each candidate's settings before it is measured.
+
     Returns:
-        The fastest.
+        The fastest candidate.
+
     Raises:
-        ConfigError: The recipe is faulty.
+        ConfigError: The recipe is invalid.
         TrainingError: No candidate could be measured.
     """
     compose_config(overrides)
-    end, longest, left_out = time.monotonic() + 60 * budget_minutes, 0.0, 0
+    deadline, longest, num_skipped = time.monotonic() + 60 * budget_minutes, 0.0, 0
 
-    def attempt(settings: Settings) -> Tried | None:
-        nonlocal longest, left_out
+    def try_candidate(settings: Settings) -> Tried | None:
+        nonlocal longest, num_skipped
         start = time.monotonic()
-        left = end - start - KEPT_TURNS * longest
-        if left <= longest:
-            left_out += 1
+        remaining = deadline - start - RESERVED_RUNS * longest
+        if remaining <= longest:
+            num_skipped += 1
             return None
         begin(settings)
-        tried = run_candidate(_with(overrides, settings), settings, _within(protocol, left))
-        if tried.rate:
+        candidate = run_candidate(_apply_settings(overrides, settings), settings, _limit_time(protocol, remaining))
+        if candidate.rate:
             longest = max(longest, time.monotonic() - start)
-        tell(tried)
-        return tried
+        tell(candidate)
+        return candidate
 
-    found = [tried for settings in _grid(overrides) if (tried := attempt(settings)) is not None]
-    best = max(found, key=lambda tried: tried.rate, default=None)
+    results = [candidate for settings in _iter_grid(overrides) if (candidate := try_candidate(settings)) is not None]
+    best = max(results, key=lambda candidate: candidate.rate, default=None)
     if best is None or not best.rate:
-        reasons = sorted({f"{t.result['status']}: {t.result.get('reason', 'too much memory')}" for t in found})
-        if not found:
-            reasons = [f"--budget-minutes {budget_minutes:g} were over before the first; give it more"]
+        reasons = sorted({f"{t.result['status']}: {t.result.get('reason', 'too much memory')}" for t in results})
+        if not results:
+            reasons = [f"--budget-minutes {budget_minutes:g} expired before the first candidate started. Increase it."]
         raise TrainingError("no candidate could be measured" + "".join(f"\n  {reason}" for reason in reasons))
-    for settings in _variations(best, overrides) if further else ():
-        tried = attempt({**best.settings, **settings})
-        if tried is not None and tried.rate > GAIN * best.rate:
-            best = tried
-    if left_out:
-        print(f"{counted(left_out, 'other candidate')} not tried: --budget-minutes={budget_minutes:g} is too short")
+    for settings in _iter_variations(best, overrides) if further else ():
+        candidate = try_candidate({**best.settings, **settings})
+        if candidate is not None and candidate.rate > MIN_SPEEDUP * best.rate:
+            best = candidate
+    if num_skipped:
+        logger.info(
+            f"{counted(num_skipped, 'other candidate')} not tried: --budget-minutes={budget_minutes:g} is too short"
+        )
     return best
 
 
-def _within(protocol: Protocol, seconds: float) -> Protocol:
-    """The protocol, with no more time than this for each candidate."""
+def _limit_time(protocol: Protocol, seconds: float) -> Protocol:
+    """Return the protocol with its per-candidate time limit capped at `seconds`."""
     return replace(protocol, limit_seconds=min(protocol.limit_seconds, max(0.0, seconds)))
 
 
-def _grid(overrides: Sequence[str]) -> Iterator[Settings]:
-    """Micro-batches that an update can fill, eager and compiled; what matters most comes first, as the time may end.
+def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
+    """Yield the micro-batch sizes that fit in an update, eager and compiled, in order of priority.
 
-    All others are compared with the run's own settings, which begin. Then comes the smallest: on a CPU they are the
-    fastest, and the largest may take longer than all others. The second form, which there takes minutes to compile,
-    waits for all sizes of the first. What is typed stays. Packed workers have no choice, and a full-batch run has its
-    micro-batches in its recipe.
+    The configured settings come first, because they are the baseline. The other sizes follow in ascending order: on a
+    CPU small sizes are fastest, and the largest can take longer than all others together. The other compile setting
+    comes last, since compiling takes minutes on a CPU. User overrides are not varied. Packed workers and full-batch
+    runs keep their micro-batch size, which their recipe determines.
     """
-    config, typed = compose_config(overrides), _typed(overrides)
+    config, user_keys = compose_config(overrides), _get_user_keys(overrides)
     rows = config.training.batch_tokens // config.model.context_length
-    usual = config.training.micro_batch_size
-    first = min(usual, rows)
+    configured = config.training.micro_batch_size
+    first = min(configured, rows)
     sizes = [first, *(size for size in MICRO_BATCHES if size <= rows and size != first)]
     is_full_batch = isinstance(config.trainer, FullBatchConfig)
-    if "training.micro_batch_size" in typed or dealt_workers(config.topology) > 1 or is_full_batch:
-        sizes = [usual]
-    compiles, is_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in typed
-    if compiles == "auto":  # where the device is open too, only torch could tell
+    if "training.micro_batch_size" in user_keys or dealt_workers(config.topology) > 1 or is_full_batch:
+        sizes = [configured]
+    compiles, is_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in user_keys
+    if compiles == "auto":  # resolving runtime.device=auto would need torch
         compiles = config.runtime.device == "cuda" and not config.runtime.deterministic
-    forms = (compiles,) if is_fixed else (compiles, not compiles)
-    for compiled in forms:
+    compile_options = (compiles,) if is_fixed else (compiles, not compiles)
+    for compiled in compile_options:
         for size in sizes:
             yield {"training.micro_batch_size": size, "runtime.compile": compiled}
 
 
-def _variations(best: Tried, overrides: Sequence[str]) -> Iterator[Settings]:
-    """One setting at a time, where it means something on this device and is another than the best one has."""
-    typed, has_workers = _typed(overrides), num_workers(compose_config(overrides).topology) is not None
-    now = best.result["environment"]
-    device = now["device"].partition(":")[0]
-    for name in FURTHER:
-        key, values = f"runtime.{name}", [yaml.safe_load(word) for word in leaves()[f"runtime.{name}"][0].choices]
+def _iter_variations(best: Tried, overrides: Sequence[str]) -> Iterator[Settings]:
+    """Yield single-setting changes that are valid on this device and differ from the best candidate."""
+    user_keys, has_workers = _get_user_keys(overrides), num_workers(compose_config(overrides).topology) is not None
+    environment = best.result["environment"]
+    device = environment["device"].partition(":")[0]
+    for name in EXTRA_SETTINGS:
+        key, values = f"runtime.{name}", [yaml.safe_load(choice) for choice in leaves()[f"runtime.{name}"][0].choices]
         if name == "threads":
             values = [number for number in THREADS if number <= usable_cores() and device == "cpu"]
-        if key in typed or (name == "batch_workers" and not has_workers) or now.get(name, "") is None:
+        if key in user_keys or (name == "batch_workers" and not has_workers) or environment.get(name, "") is None:
             continue
         for value in values:
-            if value in NEVER_THE_FASTEST or value == now.get(name):
+            if value in SKIPPED_VALUES or value == environment.get(name):
                 continue
             with suppress(ConfigError):
-                compose_config(_with(overrides, {**best.settings, "runtime.device": device, key: value}))
+                compose_config(_apply_settings(overrides, {**best.settings, "runtime.device": device, key: value}))
                 yield {key: value}
 
 
 def run_candidate(
     overrides: Sequence[str], settings: Settings, protocol: Protocol, profile: Path | None = None
 ) -> Tried:
-    """Measure one candidate, which has a process of its own."""
+    """Measure one candidate in its own process."""
     try:
         config = compose_config(overrides)
     except ConfigError as error:
         return Tried(settings, {"status": "settings", "reason": error.faults[0]})
     run = MeasuredRun(config, profile=profile, is_paced=True, memory_share=LARGEST_MEMORY_SHARE)
-    found = measure_runs({"it": run}, protocol)["it"]
-    return Tried(settings, found | {"machine_settings": machine_settings(config)})
+    result = measure_runs({"run": run}, protocol)["run"]
+    return Tried(settings, result | {"machine_settings": machine_settings(config)})
 
 
-def _typed(overrides: Sequence[str]) -> Collection[str]:
-    """Keys that the user has set, which are not varied."""
+def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
+    """Return the keys that the user set, which the tuner does not vary."""
     return read_overrides(overrides).values
 
 
-def _with(overrides: Sequence[str], settings: Settings) -> list[str]:
-    """The recipe with the settings of a candidate."""
-    typed = _typed(overrides)
-    return [*overrides, *as_words({key: value for key, value in settings.items() if key not in typed})]
+def _apply_settings(overrides: Sequence[str], settings: Settings) -> list[str]:
+    """Append a candidate's settings to the recipe's overrides."""
+    user_keys = _get_user_keys(overrides)
+    return [*overrides, *as_words({key: value for key, value in settings.items() if key not in user_keys})]
 
 
-def usual_of(found: Sequence[Tried], config: RunConfig) -> Tried | None:
-    """The candidate with the settings that the run has anyway; None where that has no rate."""
+def usual_of(results: Sequence[Tried], config: RunConfig) -> Tried | None:
+    """Find the candidate with the run's configured settings. Returns None if it was not measured successfully."""
     size = min(config.training.micro_batch_size, config.training.batch_tokens // config.model.context_length)
-    for tried in found:
+    for candidate in results:
         compiles = config.runtime.compile
-        if tried.rate and compiles == "auto":
-            compiles = tried.result["environment"]["device"] != "cpu" and not config.runtime.deterministic
-        if tried.rate and tried.settings == {"training.micro_batch_size": size, "runtime.compile": compiles}:
-            return tried
+        if candidate.rate and compiles == "auto":
+            compiles = candidate.result["environment"]["device"] != "cpu" and not config.runtime.deterministic
+        if candidate.rate and candidate.settings == {"training.micro_batch_size": size, "runtime.compile": compiles}:
+            return candidate
     return None
 
 
 def second_round(
-    best: Tried, usual: Tried, overrides: Sequence[str], protocol: Protocol, *, write: Callable[[Tried], None]
+    best: Tried, baseline: Tried, overrides: Sequence[str], protocol: Protocol, *, write: Callable[[Tried], None]
 ) -> Tried:
-    """Measure the fastest and the usual settings again, in turns: among many candidates the first is often a lucky one.
+    """Measure the fastest and the baseline settings again, interleaved, to guard against selection bias.
 
     Returns:
-        The usual ones, unless the others are faster in this round too.
+        `best` if it is faster again or the comparison fails, otherwise `baseline`.
     """
-    pair = {"best": best, "usual": usual}
-    configs = {name: compose_config(_with(overrides, tried.settings)) for name, tried in pair.items()}
-    again = measure_runs({name: MeasuredRun(config, is_paced=True) for name, config in configs.items()}, protocol)
-    for name, tried in pair.items():
-        write(Tried(tried.settings, again[name] | {"machine_settings": machine_settings(configs[name])}))
-    if failed := [f"{name}: {result['status']}" for name, result in again.items() if result["status"] != "measured"]:
-        print(f"not compared with the run's own settings: {', '.join(failed)}")
+    pair = {"best": best, "usual": baseline}
+    configs = {name: compose_config(_apply_settings(overrides, candidate.settings)) for name, candidate in pair.items()}
+    rerun = measure_runs({name: MeasuredRun(config, is_paced=True) for name, config in configs.items()}, protocol)
+    for name, candidate in pair.items():
+        write(Tried(candidate.settings, rerun[name] | {"machine_settings": machine_settings(configs[name])}))
+    if failed := [f"{name}: {result['status']}" for name, result in rerun.items() if result["status"] != "measured"]:
+        logger.info(f"could not compare with the configured settings: {', '.join(failed)}")
         return best
-    gain = median_ratio(again["best"]["windows"], again["usual"]["windows"])
-    print(f"in turns with the run's own settings ({' '.join(as_words(usual.settings))}): {gain:.2f}x as fast")
-    return best if gain > 1 else usual
+    speedup = median_ratio(rerun["best"]["windows"], rerun["usual"]["windows"])
+    print(f"rerun against the configured settings ({' '.join(as_words(baseline.settings))}): {speedup:.2f}x as fast")
+    return best if speedup > 1 else baseline
 
 
 def run_benchmark(
@@ -224,90 +234,95 @@ def run_benchmark(
     records: Path,
     profile: Path | None,
 ) -> int:
-    """The command `benchmark`: print and record every candidate, and save the best as `runtime=tuned`.
+    """Run `llama-c4 benchmark`: print and record every candidate, and save the fastest as `runtime=tuned`.
 
     Returns:
-        0, or 130 after Ctrl-C, which takes the best so far.
+        0, or 130 after Ctrl-C, in which case the best candidate so far is saved.
+
     Raises:
-        ConfigError: The recipe is faulty, or this machine has no such device.
-        TrainingError: No candidate could be measured, or results cannot be written.
+        ConfigError: The recipe is invalid, or the device is unavailable.
+        TrainingError: No candidate could be measured, or the results cannot be written.
     """
-    found: list[Tried] = []
+    results: list[Tried] = []
 
-    def write(tried: Tried) -> None:
-        add_record(records, overrides, tried.settings, tried.result)
+    def write(candidate: Tried) -> None:
+        add_record(records, overrides, candidate.settings, candidate.result)
 
-    def begin(settings: Settings) -> None:
-        print(f"{_name(settings):50s} ", end="", flush=True)
+    def on_start(settings: Settings) -> None:
+        print(f"{_format_settings(settings):50s} ", end="", flush=True)
 
-    def tell(tried: Tried) -> None:
-        found.append(tried)
-        print(describe(tried), flush=True)
-        write(tried)
+    def on_result(candidate: Tried) -> None:
+        results.append(candidate)
+        print(format_result(candidate), flush=True)
+        write(candidate)
 
     kind_of_device(compose_config(overrides).runtime.device)
     check_records(records, profile)
-    end = time.monotonic() + 60 * budget_minutes
-    overrides = [word for word in overrides if word != "runtime.compile=auto"]  # which leaves it open
-    num = len(list(_grid(overrides)))
-    first = f"{counted(num, 'candidate')}{' and variations of the best' if further else ''}, each some updates long"
-    print(f"{first}; {duration(60 * budget_minutes)} at most for all (--budget-minutes)", flush=True)
+    deadline = time.monotonic() + 60 * budget_minutes
+    overrides = [override for override in overrides if override != "runtime.compile=auto"]  # auto lets the tuner choose
+    num_candidates = len(list(_iter_grid(overrides)))
+    summary = (
+        f"{counted(num_candidates, 'candidate')}{' and variations of the best' if further else ''}, a few updates each"
+    )
+    logger.info(f"{summary}; time limit {duration(60 * budget_minutes)} in total (--budget-minutes)")
     try:
-        best = tune(overrides, protocol, further=further, budget_minutes=budget_minutes, tell=tell, begin=begin)
-        usual = usual_of(found, compose_config(overrides))
-        if usual is not None and usual is not best:
-            in_turns = _within(protocol, (end - time.monotonic()) / 2)
-            best = second_round(best, usual, overrides, in_turns, write=write)
-    except KeyboardInterrupt:  # an hour may have gone into what is known by now
-        if not any(tried.rate for tried in found):
+        best = tune(overrides, protocol, further=further, budget_minutes=budget_minutes, tell=on_result, begin=on_start)
+        baseline = usual_of(results, compose_config(overrides))
+        if baseline is not None and baseline is not best:
+            rerun_protocol = _limit_time(protocol, (deadline - time.monotonic()) / 2)
+            best = second_round(best, baseline, overrides, rerun_protocol, write=write)
+    except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
+        if not any(candidate.rate for candidate in results):
             raise
-        print(f"\ninterrupted: the fastest of the {len(found)} that were tried is taken")
-        _keep(max(found, key=lambda tried: tried.rate), found, overrides, records)
+        logger.info(f"\ninterrupted: using the fastest of the {len(results)} candidates tried so far")
+        _save_best(max(results, key=lambda candidate: candidate.rate), results, overrides, records)
         return EXIT_INTERRUPTED
-    _keep(best, found, overrides, records)
+    _save_best(best, results, overrides, records)
     if profile is not None:
         short = replace(protocol, windows=1, updates=1)
-        _profile(best, overrides, _within(short, end - time.monotonic()), profile)
+        _profile(best, overrides, _limit_time(short, deadline - time.monotonic()), profile)
     return 0
 
 
-def _keep(best: Tried, found: Sequence[Tried], overrides: Sequence[str], records: Path) -> None:
-    """Save the best as a preset, say how to train with it, and draw them all."""
+def _save_best(best: Tried, results: Sequence[Tried], overrides: Sequence[str], records: Path) -> None:
+    """Save the best candidate as a preset, print the training command and plot all candidates."""
     measured, targets = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
     if measured < targets:
-        print(f"measured with updates of {measured:,} targets, as one of {targets:,} takes too long on this CPU")
-    print("utilization: operations of the model a second, as a part of what one large matrix product reaches here")
+        print(f"measured with {measured:,} targets per update, because {targets:,} would take too long on this CPU")
+    print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
     path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
     print(f"best: {' '.join(as_words(best.settings))}; saved as {path}; to train with it:")
     print(f"  llama-c4 train {shlex.join(words_with_preset(overrides))}")
-    from llama_c4.tuning.figures import tuning_picture, write_picture  # matplotlib, which candidates do not need
+    from llama_c4.tuning.figures import tuning_picture, write_picture  # keep matplotlib out of the candidates
 
-    write_picture(records.with_name("benchmark.png"), tuning_picture(found))
+    write_picture(records.with_name("benchmark.png"), tuning_picture(results))
 
 
 def _profile(best: Tried, overrides: Sequence[str], protocol: Protocol, folder: Path) -> None:
-    """Trace the best. Raises TrainingError where that fails."""
-    profiled = run_candidate(_with(overrides, best.settings), best.settings, protocol, folder).result
+    """Profile the best candidate. Raises `TrainingError` on failure."""
+    profiled = run_candidate(_apply_settings(overrides, best.settings), best.settings, protocol, folder).result
     if profiled["status"] != "measured":
         raise TrainingError(f"--profile: {profiled['status']}: {profiled['reason']}")
-    print(f"profile: {folder / 'trace.json'} (for chrome://tracing or ui.perfetto.dev), {folder / 'operators.txt'}")
+    logger.info(
+        f"profile: {folder / 'trace.json'} (for chrome://tracing or ui.perfetto.dev), {folder / 'operators.txt'}"
+    )
 
 
-def _name(settings: Settings) -> str:
-    return " ".join(word.split(".", 1)[1] for word in as_words(settings))
+def _format_settings(settings: Settings) -> str:
+    return " ".join(override.split(".", 1)[1] for override in as_words(settings))
 
 
-def describe(tried: Tried) -> str:
-    """What was found, for the line that begins with the settings."""
-    found = tried.result
-    if found["status"] != "measured":
-        return f"{found['status']}: {found.get('reason', '')}"
-    memory = "" if found["peak_memory_bytes"] is None else f"  {found['peak_memory_bytes'] / 2**30:.2f} GiB"
-    refused = "" if tried.rate else "  too much memory"
-    compiling = f", compiling {found['compile_seconds']:.1f} s" if found["compile_seconds"] else ""
-    again = f", {found['recompilations']} recompilations" if found["recompilations"] else ""
+def format_result(candidate: Tried) -> str:
+    """Format a candidate's result, to be printed after its settings."""
+    result = candidate.result
+    if result["status"] != "measured":
+        return f"{result['status']}: {result.get('reason', '')}"
+    memory = "" if result["peak_memory_bytes"] is None else f"  {result['peak_memory_bytes'] / 2**30:.2f} GiB"
+    rejected = "" if candidate.rate else "  too much memory"
+    compiling = f", compiling {result['compile_seconds']:.1f} s" if result["compile_seconds"] else ""
+    recompilations = f", {result['recompilations']} recompilations" if result["recompilations"] else ""
     return (
-        f"{found['targets_per_second']:>12,.0f} targets/s{memory}  {found['utilization']:.0%} utilization  "
-        f"start {found['start_seconds']:.1f} s{compiling}{again}{refused}"
+        f"{result['targets_per_second']:>12,.0f} targets/s{memory}  {result['utilization']:.0%} utilization  "
+        f"startup {result['start_seconds']:.1f} s{compiling}{recompilations}{rejected}"
     )

@@ -1,4 +1,4 @@
-"""What comparisons of parts compute with: a run on this CPU, and random tokens."""
+"""Shared workload of the component benchmarks: a CPU run config and random tokens."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.tuning.cli import overrides_of
 
 
-def config_of(options: argparse.Namespace, *more: str) -> RunConfig:
-    """The run that the options of a command choose (see `overrides_of`), with more overrides."""
-    return compose_config(["data=markov", "runtime=cpu", *overrides_of(options), *more])
+def config_of(options: argparse.Namespace, *overrides: str) -> RunConfig:
+    """Compose a CPU run from a command's options and additional overrides."""
+    return compose_config(["data=markov", "runtime=cpu", *overrides_of(options), *overrides])
 
 
-def cpu_run(options: argparse.Namespace, *more: str) -> tuple[RunConfig, Runtime]:
-    """The same, and this process set up for it as for training."""
-    config = config_of(options, *more)
+def cpu_run(options: argparse.Namespace, *overrides: str) -> tuple[RunConfig, Runtime]:
+    """Compose a CPU run and configure this process for it, as training does."""
+    config = config_of(options, *overrides)
     return config, build_runtime(config.runtime)
 
 
-def random_batch(model: ModelConfig, rows: int, random: torch.Generator) -> Batch:
-    """So many sequences of random tokens."""
-    ids = torch.randint(model.vocab_size, (rows, model.context_length + 1), generator=random)
+def random_batch(model: ModelConfig, rows: int, rng: torch.Generator) -> Batch:
+    """Sample a batch of `rows` sequences of random tokens."""
+    ids = torch.randint(model.vocab_size, (rows, model.context_length + 1), generator=rng)
     return Batch(ids[:, :-1].contiguous(), ids[:, 1:].contiguous(), rows * model.context_length)

@@ -1,4 +1,4 @@
-"""Candidates that take turns and measure nothing."""
+"""Dummy candidates for testing the interleaving."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.tuning.interleave import Result, Turns
 
 
 def note(name: str, device: str, file: Path, turns: Turns) -> Result:
-    """Write its name into a file in each of two turns."""
+    """Append the candidate's name to a file in each of two turns."""
     for _ in range(2):
         turns.wait(device)
         with file.open("a") as notes:
@@ -28,7 +28,7 @@ def diverge(turns: Turns) -> Result:
 
 
 def die(turns: Turns) -> Result:
-    """As where the kernel has no memory left."""
+    """Simulate the OOM killer."""
     os.kill(os.getpid(), signal.SIGKILL)
     return {}
 
@@ -39,7 +39,7 @@ def sleep(turns: Turns) -> Result:
 
 
 def leave_another(lock: Path, turns: Turns) -> Result:
-    """Wait until nobody has the lock, and leave it to a process that was started here, as a compiler is."""
+    """Acquire the lock and pass it to a child process that outlives the candidate, like a compile worker."""
     with lock.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         subprocess.Popen(["sleep", "600"], pass_fds=[file.fileno()])

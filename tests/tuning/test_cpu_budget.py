@@ -1,4 +1,4 @@
-"""How much a candidate does on a CPU."""
+"""Shrinking benchmarks to the CPU budget."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from llama_c4.tuning.cpu_budget import Pace, on_cpu
 @pytest.mark.parametrize(
     ("overrides", "cores", "expected"),
     [
-        # 154 MFLOP a target: 1e12 FLOP are 6 sequences of 1024.
+        # At 154 MFLOP per target, 1e12 FLOP cover 6 sequences of 1024.
         (["model=20m", "training.micro_batch_size=4"], 2, Pace(4 * 1024, 1, 1)),
         (["model=20m", "training.micro_batch_size=32"], 2, Pace(32 * 1024, 1, 1)),
         (["model=20m", "training.micro_batch_size=4"], 128, Pace(128 * 1024, 3, 3)),
@@ -19,5 +19,5 @@ from llama_c4.tuning.cpu_budget import Pace, on_cpu
         (["model=tiny", "training.batch_tokens=256"], 2, Pace(256, 20, 100)),
     ],
 )
-def test_a_slow_run_is_shortened_and_a_fast_one_left_as_it_is(overrides: list[str], cores: int, expected: Pace) -> None:
+def test_only_slow_runs_are_shortened(overrides: list[str], cores: int, expected: Pace) -> None:
     assert on_cpu(compose_config(overrides), warmup=20, updates=100, cores=cores) == expected

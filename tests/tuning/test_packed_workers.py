@@ -1,4 +1,4 @@
-"""The comparison of packed workers in its smallest form: all train on the same sequences, and the records say so."""
+"""A minimal packed-workers benchmark: all candidates train on the same sequences and are recorded."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SMALLEST += ["optim.lr=0.05", "lr_schedule.warmup_steps=1", "runtime.device=cpu"
 
 
 @pytest.mark.slow
-def test_packed_and_sequential_workers_take_the_same_updates_and_are_recorded(
+def test_packed_and_sequential_workers_match_and_are_recorded(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     records, profile = tmp_path / "outputs/benchmarks.jsonl", tmp_path / "profile"
@@ -44,11 +44,11 @@ def test_packed_and_sequential_workers_take_the_same_updates_and_are_recorded(
     assert records.with_name("benchmark-packed.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_speed_is_told_as_the_median_of_the_windows_ratios_and_a_failure_by_its_class() -> None:
+def test_table_shows_median_speedup_and_failures() -> None:
     def measured(rates: list[float], loss: float) -> Result:
         parts = dict.fromkeys(("forward_backward", "clip", "mix", "optimizer", "rest"), 0.001)
-        about = {"status": "measured", "targets_per_second": 50, "peak_memory_bytes": 2**20, "part_seconds": parts}
-        return about | {"windows": rates, "losses": [loss]}
+        fields = {"status": "measured", "targets_per_second": 50, "peak_memory_bytes": 2**20, "part_seconds": parts}
+        return fields | {"windows": rates, "losses": [loss]}
 
     rows = {"packed": measured([100, 50, 25], 1.5), "sequential": measured([50, 50, 8], 1.25)}
     rows["synchronous"] = {"status": "device_memory", "reason": "too large"}
@@ -58,10 +58,10 @@ def test_speed_is_told_as_the_median_of_the_windows_ratios_and_a_failure_by_its_
     assert " ".join(synchronous) == "synchronous device_memory: too large"
 
 
-def test_the_global_batch_stays_and_the_workers_micro_batches_follow() -> None:
+def test_changing_worker_count_keeps_the_global_batch() -> None:
     config = compose_config(SMALLEST)
     assert [with_workers(config, n).training.micro_batch_size for n in (1, 2, 4)] == [12, 6, 3]
-    with pytest.raises(ConfigError, match=r"192 is not topology\.num_workers"):
+    with pytest.raises(ConfigError, match=r"(?s)192.*topology\.num_workers"):
         with_workers(config, 8)
     with pytest.raises(ConfigError, match=r"topology\.num_workers=5000: .* less than or equal to 1024"):
         with_workers(config, 5000)
@@ -69,9 +69,7 @@ def test_the_global_batch_stays_and_the_workers_micro_batches_follow() -> None:
         with_workers(compose_config([*SHAPE, "topology=identity", "training.batch_tokens=192"]), 4)
 
 
-@pytest.mark.parametrize(("typed", "expected"), [([], True), (["runtime.batch_workers=false"], False)])
-def test_packed_workers_are_measured_in_one_product_unless_turns_are_asked_for(
-    typed: list[str], expected: bool
-) -> None:
-    config = compose_config([*SMALLEST, *typed])
+@pytest.mark.parametrize(("overrides", "expected"), [([], True), (["runtime.batch_workers=false"], False)])
+def test_packed_workers_are_batched_unless_overridden(overrides: list[str], expected: bool) -> None:
+    config = compose_config([*SMALLEST, *overrides])
     assert runs_of(config, profile=None)["packed"].config.runtime.batch_workers is expected

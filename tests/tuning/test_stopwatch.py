@@ -1,4 +1,4 @@
-"""What the stopwatch learns of updates outside of its windows."""
+"""Stopwatch diagnostics outside the timing windows."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from llama_c4.trainer.engine import StepOutcome
 from llama_c4.tuning.cpu_budget import Pace
 from llama_c4.tuning.protocol import Protocol
 from llama_c4.tuning.stopwatch import Stopwatch
+from llama_c4.tuning.time_breakdown import PartTimes
 
 
-def test_each_wait_of_the_host_in_the_warm_up_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_syncs_are_counted_during_warmup(monkeypatch: pytest.MonkeyPatch) -> None:
     modes: list[str] = []
     monkeypatch.setattr(torch.cuda, "set_sync_debug_mode", modes.append)
     runtime: Any = SimpleNamespace(device=torch.device("cuda"), synchronize=lambda: None, compile_mode=None)
-    parts: Any = SimpleNamespace(take=dict)
+    parts = PartTimes(torch.device("cpu"))
     protocol = Protocol(warmup=3, windows=1, updates=1, is_real=False, limit_seconds=600)
     turns: Any = SimpleNamespace(wait=lambda device: None)
     watch = Stopwatch(runtime, parts, Pace(batch_tokens=1, warmup=3, updates=1), protocol, profile=None, turns=turns)

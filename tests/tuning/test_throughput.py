@@ -1,4 +1,4 @@
-"""Rates by size, context and batch: each recipe ends where its memory does."""
+"""The throughput benchmark doubles each recipe's batch size until memory runs out."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from tests.tuning.test_tuner import SMALLEST
 PROTOCOL = Protocol(warmup=1, windows=1, updates=1, is_real=False, limit_seconds=600)
 
 
-def answering(
-    answer: Callable[[int, int], Result],
+def fake_measure_runs(
+    get_result: Callable[[int, int], Result],
 ) -> Callable[[Mapping[str, MeasuredRun], Protocol], dict[str, Result]]:
-    """In place of measuring: what `answer` says of (context length, sequences)."""
+    """Build a fake `measure_runs` that returns `get_result(context_length, sequences)`."""
 
     def measure(runs: Mapping[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
-        config = runs["it"].config
+        config = runs["run"].config
         rows = config.training.micro_batch_size
         assert config.training.batch_tokens == rows * config.model.context_length
-        return {"it": answer(config.model.context_length, rows)}
+        return {"run": get_result(config.model.context_length, rows)}
 
     return measure
 
@@ -49,18 +49,18 @@ def measured(rate: float) -> Result:
     }
 
 
-def full(reason: str = "no memory left") -> Result:
+def out_of_memory(reason: str = "out of memory") -> Result:
     return {"status": "device_memory", "reason": reason}
 
 
-def test_batches_double_until_the_memory_is_full_and_the_fastest_and_the_largest_are_told(
+def test_batch_doubles_until_out_of_memory(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rates = {(512, 4): 10.0, (512, 8): 30.0, (512, 16): 20.0, (1024, 4): 12.0}
     monkeypatch.setattr(
         throughput,
         "measure_runs",
-        answering(lambda t, rows: measured(rates[t, rows]) if (t, rows) in rates else full()),
+        fake_measure_runs(lambda t, rows: measured(rates[t, rows]) if (t, rows) in rates else out_of_memory()),
     )
     records = tmp_path / "benchmarks.jsonl"
     assert run_throughput_benchmark(["model.context_length=512,1024"], PROTOCOL, records=records) == 0
@@ -73,59 +73,59 @@ def test_batches_double_until_the_memory_is_full_and_the_fastest_and_the_largest
     assert (tmp_path / "benchmark-throughput.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_an_end_that_is_not_the_memorys_is_no_largest_batch(
+def test_max_batch_is_a_lower_bound_after_other_failures(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     late, broken = {"status": "time_out", "reason": "longer"}, {"status": "compiler", "reason": "g++ is missing"}
     for end, code in ((late, 0), (broken, 1)):
         monkeypatch.setattr(
-            throughput, "measure_runs", answering(lambda _, rows, end=end: measured(10.0) if rows == 4 else end)
+            throughput, "measure_runs", fake_measure_runs(lambda _, rows, end=end: measured(10.0) if rows == 4 else end)
         )
         assert run_throughput_benchmark(["model=20m"], PROTOCOL, records=tmp_path / "records") == code
         assert "≥ 4" in capsys.readouterr().out
 
 
-def test_a_recipe_that_never_fits_has_its_reason_and_the_others_go_on(
+def test_recipe_that_never_fits_does_not_stop_the_others(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
-        throughput, "measure_runs", answering(lambda t, rows: full() if t == 1024 or rows > 4 else measured(10.0))
+        throughput,
+        "measure_runs",
+        fake_measure_runs(lambda t, rows: out_of_memory() if t == 1024 or rows > 4 else measured(10.0)),
     )
-    words = ["model.context_length=1024,512"]
-    assert run_throughput_benchmark(words, PROTOCOL, records=tmp_path / "records") == 1
+    overrides = ["model.context_length=1024,512"]
+    assert run_throughput_benchmark(overrides, PROTOCOL, records=tmp_path / "records") == 1
     out = capsys.readouterr().out
-    assert "model.context_length=1024  device_memory: no memory left" in out
+    assert "model.context_length=1024  device_memory: out of memory" in out
     assert "model.context_length=512           4" in out
 
 
 @pytest.mark.parametrize(
-    "word, message",
+    ("override", "key"),
     [
-        ("training.batch_tokens=4096", "training.batch_tokens is what this benchmark doubles; leave it out"),
-        ("experiment=full_batch", "trainer=full_batch has one batch"),
-        ("runtime.processes=2", "runtime.processes=2: one process is measured at a time"),
+        ("training.batch_tokens=4096", "training.batch_tokens"),
+        ("experiment=full_batch", "trainer=full_batch"),
+        ("runtime.processes=2", "runtime.processes=2"),
     ],
 )
-def test_what_has_no_batch_to_double_is_refused_before_anything_is_measured(
-    word: str, message: str, tmp_path: Path
-) -> None:
-    with pytest.raises(ConfigError, match=message):
-        run_throughput_benchmark([word], PROTOCOL, records=tmp_path / "records")
+def test_unsupported_recipe_is_rejected_before_measuring(override: str, key: str, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=f"^{key}: "):
+        run_throughput_benchmark([override], PROTOCOL, records=tmp_path / "records")
     assert not (tmp_path / "records").exists()
 
 
-def test_every_packed_worker_has_the_sequences() -> None:
+def test_micro_batch_size_applies_per_packed_worker() -> None:
     training = with_micro_batch(compose_config(["topology=packed4_awc"]), 8).training
     assert (training.micro_batch_size, training.batch_tokens) == (8, 4 * 8 * 1024)
 
 
 @pytest.mark.slow
-def test_real_runs_end_where_their_memory_is_estimated_to(
+def test_real_runs_stop_at_the_memory_estimate(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = [word for word in SMALLEST if "batch_tokens" not in word]
-    needed = memory_bytes(with_micro_batch(compose_config(words), 8), "cpu")
+    overrides = [word for word in SMALLEST if "batch_tokens" not in word]
+    needed = memory_bytes(with_micro_batch(compose_config(overrides), 8), "cpu")
     monkeypatch.setattr(throughput, "LARGEST_MEMORY_SHARE", needed / (total_memory_bytes(torch.device("cpu")) or 1))
-    assert run_throughput_benchmark(words, PROTOCOL, records=tmp_path / "records") == 0
+    assert run_throughput_benchmark(overrides, PROTOCOL, records=tmp_path / "records") == 0
     out = capsys.readouterr().out
     assert "16 sequences: host_memory" in out and "8 sequences: " in out

@@ -1,4 +1,4 @@
-"""Updates that are trained for measurements alone."""
+"""Short training runs for measurements."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from tests.end_to_end.conftest import DATA, SHAPE
 
 
 @pytest.mark.parametrize("accumulator", ACCUMULATORS)
-def test_a_full_batch_is_trained_with_each_kind_of_sum(accumulator: str) -> None:
-    words = ["trainer=full_batch", f"trainer.accumulator={accumulator}", "data.fixed_tokens=512"]
-    config = compose_config([*SHAPE, *DATA, *words, "runtime=cpu", "runtime.threads=1"])
+def test_full_batch_trains_with_every_accumulator(accumulator: str) -> None:
+    overrides = ["trainer=full_batch", f"trainer.accumulator={accumulator}", "data.fixed_tokens=512"]
+    config = compose_config([*SHAPE, *DATA, *overrides, "runtime=cpu", "runtime.threads=1"])
     done: list[Update] = []
     train_briefly(config, build_runtime(config.runtime), 2, done.append)
     assert [update.number for update in done] == [1, 2]

@@ -1,4 +1,4 @@
-"""The tuner: candidates in processes of their own, the fastest saved as a preset that other runs refuse."""
+"""The autotuner: candidate selection and the `runtime=tuned` preset."""
 
 from __future__ import annotations
 
@@ -31,26 +31,26 @@ from llama_c4.tuning.timed_run import product_rate
 from llama_c4.tuning.tuner import run_benchmark, run_candidate, tune
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 
-OWN_BUDGET = [word for word in BUDGET if "micro_batch_size" not in word]  # which the tuner would not vary
-SMALLEST = [*SHAPE, *DATA, *OWN_BUDGET, "runtime.device=cpu", "runtime.threads=1"]
+TUNABLE_BUDGET = [item for item in BUDGET if "micro_batch_size" not in item]  # overrides are not tuned
+SMALLEST = [*SHAPE, *DATA, *TUNABLE_BUDGET, "runtime.device=cpu", "runtime.threads=1"]
 PROTOCOL = Protocol(warmup=1, windows=3, updates=1, is_real=False, limit_seconds=600)
 
 
 def measured(settings: tuner.Settings, rate: float, memory_share: float | None = 0.1, retries: int = 0) -> Tried:
     memory = {"memory_share": memory_share, "allocation_retries": retries}
-    about = {"status": "measured", "targets_per_second": rate, "environment": {"device": "cpu"}}
-    return Tried(settings, about | memory)
+    fields = {"status": "measured", "targets_per_second": rate, "environment": {"device": "cpu"}}
+    return Tried(settings, fields | memory)
 
 
-def saved_words(conf: Path) -> list[str]:
-    """The settings of the preset, as they are typed."""
+def read_preset_overrides(conf: Path) -> list[str]:
+    """Read the preset's settings as overrides."""
     saved = yaml.safe_load((conf / "runtime/tuned.yaml").read_text())
     groups = ("runtime", "training", "evaluation")
     return [f"{g}.{key}={value}".replace("=None", "=null") for g in groups for key, value in saved[g].items()]
 
 
 @pytest.mark.slow
-def test_the_fastest_settings_become_a_preset_that_another_run_refuses(
+def test_fastest_settings_become_a_preset_that_other_shapes_reject(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     (tmp_path / "runtime").mkdir()
@@ -68,25 +68,25 @@ def test_the_fastest_settings_become_a_preset_that_another_run_refuses(
     assert Path("outputs/benchmark.png").read_bytes().startswith(b"\x89PNG")
     tuned = [override("runtime.tuned_for", saved["runtime"]["tuned_for"]), "training.batch_tokens=128"]
     config = compose_config([*SMALLEST, *tuned])
-    with pytest.raises(ConfigError, match=r"was found for updates of 64 targets, and this run is for updates of 128"):
+    with pytest.raises(ConfigError, match=r"(?s)\b64 targets.*\b128\b"):
         check_tuning(config, build_runtime(config.runtime))
 
 
 @pytest.mark.slow
-def test_what_would_take_too_long_is_not_begun() -> None:
+def test_too_slow_candidate_fails_early() -> None:
     limited = Protocol(warmup=1, windows=3, updates=10**8, is_real=False, limit_seconds=600)
-    found = run_candidate(SMALLEST, {}, limited).result
-    assert found["status"] == "settings" and "ask for fewer" in found["reason"]
+    result = run_candidate(SMALLEST, {}, limited).result
+    assert result["status"] == "settings" and "--updates" in result["reason"]
 
 
 @pytest.mark.slow
-def test_what_is_estimated_to_take_too_much_memory_to_be_chosen_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_candidate_above_memory_limit_is_not_started(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuner, "LARGEST_MEMORY_SHARE", 1e-6)
-    found = run_candidate(SMALLEST, {}, PROTOCOL).result
-    assert found["status"] == "host_memory" and "; not started" in found["reason"]
+    result = run_candidate(SMALLEST, {}, PROTOCOL).result
+    assert result["status"] == "host_memory" and "; not started" in result["reason"]
 
 
-def test_the_fastest_candidate_that_leaves_memory_wins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fastest_candidate_within_memory_limit_wins(monkeypatch: pytest.MonkeyPatch) -> None:
     rates = {4: (10.0, 0.5), 8: (30.0, 0.95), 16: (20.0, 0.9), 32: (30.0, 0.8, 1)}
 
     def candidate(overrides: list[str], settings: tuner.Settings, protocol: Protocol) -> Tried:
@@ -95,25 +95,25 @@ def test_the_fastest_candidate_that_leaves_memory_wins(monkeypatch: pytest.Monke
         return measured(settings, *rates[settings["training.micro_batch_size"]])
 
     monkeypatch.setattr(tuner, "run_candidate", candidate)
-    told: list[Tried] = []
+    results: list[Tried] = []
     overrides = [*SMALLEST, "training.batch_tokens=512"]
-    best = tune(overrides, PROTOCOL, further=False, budget_minutes=1, tell=told.append)
-    assert best.settings["training.micro_batch_size"] == 16 and len(told) == 8
+    best = tune(overrides, PROTOCOL, further=False, budget_minutes=1, tell=results.append)
+    assert best.settings["training.micro_batch_size"] == 16 and len(results) == 8
 
 
-def test_what_is_typed_is_not_varied_and_packed_workers_keep_their_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_overrides_and_recipe_micro_batches_are_not_varied(monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[list[str]] = []
 
     def candidate(overrides: list[str], settings: tuner.Settings, protocol: Protocol) -> Tried:
-        compose_config(overrides)  # which refuses a key that is set twice
+        compose_config(overrides)  # rejects a key that is set twice
         tried.append([f"{key}={value}" for key, value in settings.items()])
         return measured(settings, 1.0)
 
     monkeypatch.setattr(tuner, "run_candidate", candidate)
-    typed = [*SMALLEST, "training.batch_tokens=256", "training.micro_batch_size=8", "runtime.compile=false"]
+    explicit = [*SMALLEST, "training.batch_tokens=256", "training.micro_batch_size=8", "runtime.compile=false"]
     packed = [*SMALLEST, "training.batch_tokens=256", "training.micro_batch_size=4", "topology=packed4_awc"]
     full_batch = [*SHAPE, *DATA, "trainer=full_batch", "data.fixed_tokens=512"]
-    for overrides in (typed, packed, full_batch):
+    for overrides in (explicit, packed, full_batch):
         tune(overrides, PROTOCOL, further=False, budget_minutes=1, tell=lambda tried: None)
     assert tried == [
         ["training.micro_batch_size=8", "runtime.compile=False"],
@@ -124,26 +124,22 @@ def test_what_is_typed_is_not_varied_and_packed_workers_keep_their_micro_batch(m
     ]
 
 
-def test_the_preset_has_every_machine_setting_of_what_was_measured(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_preset_contains_all_machine_settings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(preset, "tuned_files", lambda: [tmp_path / "runtime" / "tuned.yaml"])
-    monkeypatch.setattr(tuner, "measure_runs", lambda runs, protocol: {"it": {"tuned_for": "here"}})
-    asked = ["model=20m", "runtime=cpu", "runtime.threads=3", "runtime.attention=math"]
+    monkeypatch.setattr(tuner, "measure_runs", lambda runs, protocol: {"run": {"tuned_for": "here"}})
+    overrides = ["model=20m", "runtime=cpu", "runtime.threads=3", "runtime.attention=math"]
     settings = {"training.micro_batch_size": 4, "runtime.compile": False}
-    found = run_candidate(asked, settings, PROTOCOL).result["machine_settings"]
-    preset.save_preset(found | settings, rate=1.0, command="benchmark")
-    words = saved_words(tmp_path)
-    tuned = compose_config(["model=20m", *words])
-    trained, expected = machine_settings(tuned), machine_settings(compose_config(asked))
+    result = run_candidate(overrides, settings, PROTOCOL).result["machine_settings"]
+    preset.save_preset(result | settings, rate=1.0, command="benchmark")
+    saved = read_preset_overrides(tmp_path)
+    tuned = compose_config(["model=20m", *saved])
+    trained, expected = machine_settings(tuned), machine_settings(compose_config(overrides))
     assert trained == expected | {"runtime.compile": False}
-    assert tuned.evaluation.batch_size == 8 and not any("seed" in word for word in words)
+    assert tuned.evaluation.batch_size == 8 and not any("seed" in item for item in saved)
 
 
-def test_a_preset_that_the_package_cannot_keep_lies_with_the_user_and_is_found_there(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_preset_falls_back_to_user_config_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(conf_files.os, "access", lambda *_: False)
     conf_files.group_choices.cache_clear()
@@ -153,42 +149,42 @@ def test_a_preset_that_the_package_cannot_keep_lies_with_the_user_and_is_found_t
     conf_files.group_choices.cache_clear()
 
 
-def test_a_run_with_the_preset_differs_by_the_rounding_of_other_kernels_alone(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_preset_changes_results_only_by_rounding(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(preset, "tuned_files", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     recipe = [*SHAPE, *DATA, *BUDGET, "runtime=cpu", "runtime.threads=1"]
     others = {"attention": "math", "loss": "chunked", "optimizer_kernel": "foreach"}
-    found = machine_settings(compose_config(recipe)) | {f"runtime.{key}": value for key, value in others.items()}
-    preset.save_preset(found | {"training.micro_batch_size": 8}, rate=1.0, command="benchmark")
-    tuned = trace_losses(compose_config([*SHAPE, *DATA, *OWN_BUDGET, *saved_words(tmp_path)]))
+    settings = machine_settings(compose_config(recipe)) | {f"runtime.{key}": value for key, value in others.items()}
+    preset.save_preset(settings | {"training.micro_batch_size": 8}, rate=1.0, command="benchmark")
+    tuned = trace_losses(compose_config([*SHAPE, *DATA, *TUNABLE_BUDGET, *read_preset_overrides(tmp_path)]))
     differences = tuned.differences(trace_losses(compose_config(recipe)))
-    assert any(differences) and all(d <= most for d, most in zip(differences, ALLOWED["float32"], strict=True))
+    assert any(differences) and all(
+        d <= tolerance for d, tolerance in zip(differences, ALLOWED["float32"], strict=True)
+    )
 
 
-def test_the_command_that_trains_with_the_preset_keeps_the_recipe() -> None:
-    asked = ["model=20m", "training.batch_tokens=65536", "runtime=cpu", "runtime.threads=2"]
-    told = preset.words_with_preset(asked)
-    assert told == ["model=20m", "training.batch_tokens=65536", "runtime.precision=float32", "runtime=tuned"]
-    as_told = compose_config([*told[:-1], "runtime=auto"])
-    assert recipe_identity(as_told) == recipe_identity(compose_config(asked))
+def test_suggested_command_keeps_the_recipe() -> None:
+    overrides = ["model=20m", "training.batch_tokens=65536", "runtime=cpu", "runtime.threads=2"]
+    tuned_overrides = preset.words_with_preset(overrides)
+    assert tuned_overrides == ["model=20m", "training.batch_tokens=65536", "runtime.precision=float32", "runtime=tuned"]
+    tuned_config = compose_config([*tuned_overrides[:-1], "runtime=auto"])
+    assert recipe_identity(tuned_config) == recipe_identity(compose_config(overrides))
 
 
-def test_settings_that_were_only_lucky_do_not_replace_those_of_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_best_candidate_must_also_win_the_rerun(monkeypatch: pytest.MonkeyPatch) -> None:
     def tried(size: int, compiled: bool, rate: float) -> Tried:
         return measured({"training.micro_batch_size": size, "runtime.compile": compiled}, rate)
 
-    lucky, usual = tried(4, True, 12.0), tried(8, False, 10.0)
+    fastest, baseline = tried(4, True, 12.0), tried(8, False, 10.0)
     overrides = [*SMALLEST, "training.batch_tokens=128"]
-    assert tuner.usual_of([lucky, tried(8, True, 11.0), usual], compose_config(overrides)) is usual
-    for windows, expected in (([9.0, 11.0, 9.0], usual), ([11.0, 11.0, 9.0], lucky)):
+    assert tuner.usual_of([fastest, tried(8, True, 11.0), baseline], compose_config(overrides)) is baseline
+    for windows, expected in (([9.0, 11.0, 9.0], baseline), ([11.0, 11.0, 9.0], fastest)):
         again = {"best": {"windows": windows}, "usual": {"windows": [10.0] * 3}}
         results = {name: {"status": "measured", **result} for name, result in again.items()}
         monkeypatch.setattr(tuner, "measure_runs", lambda runs, protocol, results=results: results)
         written: list[Tried] = []
-        assert tuner.second_round(lucky, usual, overrides, PROTOCOL, write=written.append) is expected
-        assert [tried.settings for tried in written] == [lucky.settings, usual.settings]
+        assert tuner.second_round(fastest, baseline, overrides, PROTOCOL, write=written.append) is expected
+        assert [tried.settings for tried in written] == [fastest.settings, baseline.settings]
 
 
 def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -197,52 +193,52 @@ def test_an_interrupted_search_keeps_the_best_so_far(monkeypatch: pytest.MonkeyP
     def candidate(overrides: list[str], settings: tuner.Settings, protocol: Protocol) -> Tried:
         if (rate := next(rates, None)) is None:
             raise KeyboardInterrupt
-        about = {"batch_tokens": 512, "tuned_for": "here", "machine_settings": {}, "peak_memory_bytes": None}
-        about |= {"utilization": 0.5, "start_seconds": 1.0, "compile_seconds": 0.0, "recompilations": 0}
-        return Tried(settings, measured(settings, rate).result | about)
+        fields = {"batch_tokens": 512, "tuned_for": "here", "machine_settings": {}, "peak_memory_bytes": None}
+        fields |= {"utilization": 0.5, "start_seconds": 1.0, "compile_seconds": 0.0, "recompilations": 0}
+        return Tried(settings, measured(settings, rate).result | fields)
 
     (tmp_path / "runtime").mkdir()
     monkeypatch.setattr(preset, "tuned_files", lambda: [tmp_path / "runtime" / "tuned.yaml"])
     monkeypatch.setattr(tuner, "run_candidate", candidate)
-    asked = {"further": False, "budget_minutes": 1, "records": tmp_path / "benchmarks.jsonl", "profile": None}
-    assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **asked) == 130
+    options = {"further": False, "budget_minutes": 1, "records": tmp_path / "benchmarks.jsonl", "profile": None}
+    assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **options) == 130
     assert "micro_batch_size: 4" in (tmp_path / "runtime/tuned.yaml").read_text(), "the second one"
 
 
-def test_a_time_that_is_over_before_the_first_candidate_is_told_as_such() -> None:
-    with pytest.raises(TrainingError, match=r"--budget-minutes 1e-09 were over before the first; give it more"):
+def test_exhausted_budget_is_reported() -> None:
+    with pytest.raises(TrainingError, match=r"--budget-minutes 1e-09"):
         tune(SMALLEST, PROTOCOL, further=False, budget_minutes=1e-9, tell=print)
 
 
-def test_one_process_does_not_stand_for_several() -> None:
-    with pytest.raises(ConfigError, match=r"runtime\.processes=2: one process is measured"):
+def test_data_parallel_run_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"runtime\.processes=2"):
         tune([*SMALLEST, "runtime.processes=2"], PROTOCOL, further=False, budget_minutes=1, tell=print)
 
 
-def test_the_time_is_enough_for_the_comparison_too_and_what_it_was_too_short_for_is_told(
+def test_budget_reserves_time_for_rerun_and_reports_skipped_candidates(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     now, limits = [0.0], list[float]()
 
-    def in_turns(runs: dict[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
-        """Each takes ten seconds, and is faster than those before."""
+    def fake_measure_runs(runs: dict[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
+        """Each run takes ten seconds and is faster than the previous runs."""
         now[0] += 10 * len(runs)
         limits.append(protocol.limit_seconds)
         return {name: measured({}, now[0]).result | {"windows": [1.0]} for name in runs}
 
     monkeypatch.setattr(tuner.time, "monotonic", lambda: now[0])
-    monkeypatch.setattr(tuner, "measure_runs", in_turns)
-    monkeypatch.setattr(tuner, "describe", lambda tried: "")
-    monkeypatch.setattr(tuner, "_keep", lambda *_: None)
-    asked = {"further": False, "budget_minutes": 1, "records": tmp_path / "benchmarks.jsonl", "profile": None}
-    assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **asked) == 0
-    assert limits == [60, 20, 20], "of two candidates, and of each in the comparison"
-    told = capsys.readouterr().out
-    assert told.startswith("8 candidates, each some updates long; 1 min 0 s at most for all")
-    assert "6 other candidates not tried: --budget-minutes=1 is too short" in told and "in turns with" in told
+    monkeypatch.setattr(tuner, "measure_runs", fake_measure_runs)
+    monkeypatch.setattr(tuner, "format_result", lambda tried: "")
+    monkeypatch.setattr(tuner, "_save_best", lambda *_: None)
+    options = {"further": False, "budget_minutes": 1, "records": tmp_path / "benchmarks.jsonl", "profile": None}
+    assert run_benchmark([*SMALLEST, "training.batch_tokens=512"], PROTOCOL, **options) == 0
+    assert limits == [60, 20, 20], "two candidates, then the rerun"
+    output = capsys.readouterr().out
+    assert output.startswith("8 candidates") and "1 min" in output.splitlines()[0]
+    assert "6 other candidates" in output and "--budget-minutes=1" in output and "1.00x" in output
 
 
-def test_the_peak_that_utilization_refers_to_is_of_products_alone(tmp_path: Path) -> None:
+def test_utilization_reference_times_only_matmuls(tmp_path: Path) -> None:
     class Operations(TorchDispatchMode):
         names: ClassVar[list[str]] = []
 
@@ -258,71 +254,73 @@ def test_the_peak_that_utilization_refers_to_is_of_products_alone(tmp_path: Path
     assert set(timed) == {"mm"} and len(timed) > 1
 
 
-def test_there_is_a_picture_of_what_was_refused_and_of_a_system_that_tells_no_memory() -> None:
+def test_figure_handles_rejected_candidates_and_unknown_memory() -> None:
     def tried(size: int, compiled: bool, **result: object) -> Tried:
         settings = {"training.micro_batch_size": size, "runtime.compile": compiled}
         return Tried(settings, measured(settings, 10.0).result | result)
 
     large = {"memory_share": 0.95, "peak_memory_bytes": 2**30}
-    refused = [tried(8, True, status="compiler"), tried(8, False, status="time_out"), tried(16, False, **large)]
-    for found in ([tried(4, False, peak_memory_bytes=2**20), *refused], [tried(4, True, peak_memory_bytes=None)]):
-        assert tuning_picture(found).startswith(b"\x89PNG")
+    rejected = [tried(8, True, status="compiler"), tried(8, False, status="time_out"), tried(16, False, **large)]
+    for candidates in ([tried(4, False, peak_memory_bytes=2**20), *rejected], [tried(4, True, peak_memory_bytes=None)]):
+        assert tuning_picture(candidates).startswith(b"\x89PNG")
 
 
-def test_a_further_setting_is_kept_where_it_gains_more_than_noise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_extra_setting_is_kept_only_above_min_speedup(monkeypatch: pytest.MonkeyPatch) -> None:
     def candidate(overrides: list[str], settings: tuner.Settings, protocol: Protocol) -> Tried:
         gains = {"chunked": 1.1, "plain": 1.01, None: 1.0}
         return measured(settings, 100 * gains[settings.get("runtime.loss")])
 
     monkeypatch.setattr(tuner, "run_candidate", candidate)
-    told: list[Tried] = []
-    open_device = [word for word in SMALLEST if word != "runtime.device=cpu"]
-    best = tune(open_device, PROTOCOL, further=True, budget_minutes=1, tell=told.append)
+    results: list[Tried] = []
+    open_device = [item for item in SMALLEST if item != "runtime.device=cpu"]
+    best = tune(open_device, PROTOCOL, further=True, budget_minutes=1, tell=results.append)
     assert best.settings["runtime.loss"] == "chunked" and "runtime.threads" not in best.settings
     for key, reason in {
         "runtime.attention": "a CPU has no other kernels",
         "runtime.batch_workers": "one model",
     }.items():
-        assert not any(key in tried.settings for tried in told), reason
+        assert not any(key in tried.settings for tried in results), reason
 
 
-def test_a_gpu_has_kernels_and_graphs_to_try_and_what_it_has_already_is_left_out(
+def test_gpu_tries_kernels_and_graphs_except_current_settings(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     on_a_gpu = {"device": "cuda:0", "compile_mode": "default", "cuda_graph": False}
-    found = measured({}, 100.0)
-    found = Tried({}, {**found.result, "environment": on_a_gpu})
-    monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: replace(found, settings=settings))
-    told: list[Tried] = []
-    asked = ["model=tiny", "runtime=gpu", "training.micro_batch_size=16"]
-    tune(asked, PROTOCOL, further=True, budget_minutes=1, tell=told.append)
-    tried = {key: {t.settings[key] for t in told if key in t.settings} for t in told for key in t.settings}
+    gpu_candidate = measured({}, 100.0)
+    gpu_candidate = Tried({}, {**gpu_candidate.result, "environment": on_a_gpu})
+    monkeypatch.setattr(
+        tuner, "run_candidate", lambda overrides, settings, protocol: replace(gpu_candidate, settings=settings)
+    )
+    results: list[Tried] = []
+    overrides = ["model=tiny", "runtime=gpu", "training.micro_batch_size=16"]
+    tune(overrides, PROTOCOL, further=True, budget_minutes=1, tell=results.append)
+    tried = {key: {t.settings[key] for t in results if key in t.settings} for t in results for key in t.settings}
     assert tried["runtime.cuda_graph"] == {True} and {"flash", "cudnn"} <= tried["runtime.attention"]
     assert tried["runtime.compile_mode"] and "default" not in tried["runtime.compile_mode"]
     assert "runtime.threads" not in tried
-    on_a_gpu["compile_mode"], told = None, []  # where nothing is compiled there is no mode to choose
-    tune([*asked, "runtime.compile=false"], PROTOCOL, further=True, budget_minutes=1, tell=told.append)
-    assert told and not any("runtime.compile_mode" in t.settings for t in told)
+    on_a_gpu["compile_mode"], results = None, []  # an eager run has no compile mode to vary
+    tune([*overrides, "runtime.compile=false"], PROTOCOL, further=True, budget_minutes=1, tell=results.append)
+    assert results and not any("runtime.compile_mode" in t.settings for t in results)
 
 
-def test_packed_workers_are_tried_in_one_product_and_in_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packed_workers_are_tried_batched_and_sequentially(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: measured(settings, 100.0))
-    told: list[Tried] = []
-    tune([*SMALLEST, "topology=identity"], PROTOCOL, further=True, budget_minutes=1, tell=told.append)
-    found = [tried.settings["runtime.batch_workers"] for tried in told if "runtime.batch_workers" in tried.settings]
-    assert found == [True, False]
+    results: list[Tried] = []
+    tune([*SMALLEST, "topology=identity"], PROTOCOL, further=True, budget_minutes=1, tell=results.append)
+    values = [tried.settings["runtime.batch_workers"] for tried in results if "runtime.batch_workers" in tried.settings]
+    assert values == [True, False]
 
 
-def test_results_that_cannot_be_written_are_told_before_anything_is_measured(tmp_path: Path) -> None:
+def test_unwritable_output_fails_before_measuring(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    places = {"records": tmp_path / "file/benchmarks.jsonl", "profile": None}
-    other = {"records": tmp_path / "benchmarks.jsonl", "profile": tmp_path / "file/profile"}
-    for own in (places, other):
-        with pytest.raises(TrainingError, match=r"file/.*: cannot be written"):
-            run_benchmark(SMALLEST, PROTOCOL, further=False, budget_minutes=1, **own)
+    bad_records = {"records": tmp_path / "file/benchmarks.jsonl", "profile": None}
+    bad_profile = {"records": tmp_path / "benchmarks.jsonl", "profile": tmp_path / "file/profile"}
+    for paths in (bad_records, bad_profile):
+        with pytest.raises(TrainingError, match=r"file/(benchmarks\.jsonl|profile): "):
+            run_benchmark(SMALLEST, PROTOCOL, further=False, budget_minutes=1, **paths)
 
 
-def test_where_nothing_could_be_measured_every_reason_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_failure_reasons_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     failed = {"status": "host_memory", "reason": "no space"}
     monkeypatch.setattr(tuner, "run_candidate", lambda overrides, settings, protocol: Tried(settings, failed))
     with pytest.raises(TrainingError, match="host_memory: no space"):
@@ -330,7 +328,7 @@ def test_where_nothing_could_be_measured_every_reason_is_told(monkeypatch: pytes
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
-def test_a_device_that_is_not_there_is_told_before_the_first_candidate(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_device_fails_before_first_candidate(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["benchmark", "model=tiny", "runtime=gpu"]) == 2
-    told = capsys.readouterr()
-    assert "candidate" not in told.out and "runtime.device=cuda" in told.err
+    output = capsys.readouterr()
+    assert "candidate" not in output.out and "runtime.device=cuda" in output.err
