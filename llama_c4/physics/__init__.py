@@ -1,1 +1,1 @@
-"""Known results of training dynamics on networks that take seconds, measured with what measures real runs."""
+"""Reproductions of known training-dynamics results on tiny networks, using the same estimators as real runs."""

@@ -1,8 +1,8 @@
-"""Full-batch training sharpens until it is at the edge of stability, and stays there.
+"""Progressive sharpening and the edge of stability in full-batch training.
 
-As long as it is stable, an optimizer moves on to places of higher curvature. Where the sharpness, preconditioned as the
-optimizer does it, reaches the threshold of `optim.stability`, updates begin to oscillate along the sharpest direction,
-which holds the sharpness there while the loss goes on falling (Cohen et al. 2021, 2022: arXiv 2103.00065, 2207.14484).
+While training is stable, the optimizer moves toward regions of higher curvature. Once the preconditioned sharpness
+reaches the threshold in `optim.stability_threshold`, the iterates oscillate along the top eigenvector. This holds the
+sharpness at the threshold while the loss keeps falling (Cohen et al. 2021, 2022: arXiv 2103.00065, 2207.14484).
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ EXAMPLES, INPUTS, HIDDEN = 32, 4, 32
 
 @dataclass(frozen=True)
 class SharpnessPoint:
-    """A point of a run.
+    """One sharpness measurement during training.
 
     Attributes:
-        update: Updates done.
-        loss: Mean over all examples.
-        sharpness: Largest eigenvalue of the preconditioned Hessian over the threshold of the optimizer.
+        update: Number of completed updates.
+        loss: Mean loss over all examples.
+        sharpness: Top eigenvalue of the preconditioned Hessian divided by the optimizer's stability threshold.
     """
 
     update: int
@@ -41,26 +41,26 @@ class SharpnessPoint:
 
 
 def watch_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int = 0) -> Iterator[SharpnessPoint]:
-    """Train a network on a fixed set, every update with the exact gradient, and measure the sharpness on the way.
+    """Train a small network with full-batch gradients, and measure its sharpness periodically.
 
     Args:
-        optim: One with a known threshold; its learning rate is constant.
-        every: Updates between two measurements; the first is after so many.
+        optim: An optimizer with a known stability threshold. The learning rate is constant.
+        every: Measure after every `every` updates.
     """
-    random = torch.Generator().manual_seed(seed)
-    network = TanhNetwork((INPUTS, HIDDEN, HIDDEN, 1), random)
-    x = torch.randn(EXAMPLES, INPUTS, generator=random)
-    whole = Batch(x, torch.sin(1.5 * x.sum(-1)), EXAMPLES)
-    objective = Objective(network, ProbeSet("whole set", (whole,)))
+    rng = torch.Generator().manual_seed(seed)
+    network = TanhNetwork((INPUTS, HIDDEN, HIDDEN, 1), rng)
+    x = torch.randn(EXAMPLES, INPUTS, generator=rng)
+    full_batch = Batch(x, torch.sin(1.5 * x.sum(-1)), EXAMPLES)
+    objective = Objective(network, ProbeSet("whole set", (full_batch,)))
     hessian = DoubleBackward(objective)
     optimizer = build_optimizer(optim, network, kernel="foreach")
-    known: list[Tensor] = []
+    eigenvectors: list[Tensor] = []
     for update in range(1, updates + 1):
-        for p, gradient in zip(objective.parameters, objective.gradients_of_sum(whole), strict=True):
+        for p, gradient in zip(objective.parameters, objective.gradients_of_sum(full_batch), strict=True):
             p.grad = gradient / EXAMPLES
         optimizer.step()
         if update % every == 0:
             with hessian.graphs_kept():
                 scale = stability_scale(optimizer, objective.parameters)
-                found, known = relative_sharpness(hessian, scale, known=known)
-            yield SharpnessPoint(update, objective.loss(), found.top[0].value)
+                extremes, eigenvectors = relative_sharpness(hessian, scale, known=eigenvectors)
+            yield SharpnessPoint(update, objective.loss(), extremes.top[0].value)

@@ -1,4 +1,4 @@
-"""The figures of this package, as PNG in the look of a report.
+"""Draw the edge-of-stability and batch-size figures as PNG files, in the style of the reports.
 
 python -m llama_c4.physics.figures --out docs/images
 """
@@ -24,58 +24,58 @@ RUNS: dict[str, dict[str, list[str]]] = {
     "edge_of_stability_gd": {f"lr {lr}": ["optim=sgd", f"optim.lr={lr}"] for lr in (0.1, 0.2, 0.3)},
     "edge_of_stability_adam": {f"lr {lr}": [*ADAM, f"optim.lr={lr}"] for lr in (0.0025, 0.005, 0.01)},
 }
-"""Figure → its runs, each with the overrides of its optimizer."""
+"""Figure name → run label → optimizer overrides."""
 UPDATES, EVERY = 1500, 25
 BATCH_SIZES = (4, 8, 16, 32, 64, 128, 256, 512)
 REPLICAS = 256
 
 
 def constant_optimizer(overrides: Sequence[str]) -> OptimConfig:
-    """An optimizer without what would hide its edge: decay and clipping."""
+    """Build an optimizer config without weight decay and clipping, which would obscure the edge of stability."""
     return compose_config(["model=tiny", "optim.weight_decay=0", "optim.grad_clip=null", *overrides]).optim
 
 
 def draw_sharpness(axes: Axes, runs: Mapping[str, Sequence[SharpnessPoint]]) -> None:
-    """Sharpness over threshold against updates, a line for each run."""
-    for index, (name, moments) in enumerate(runs.items()):
-        x, y = [m.update for m in moments], [m.sharpness for m in moments]
+    """Plot the relative sharpness against updates, one line per run."""
+    for index, (name, points) in enumerate(runs.items()):
+        x, y = [point.update for point in points], [point.sharpness for point in points]
         axes.plot(x, y, color=LIGHT[f"s{index}"], linewidth=1.4, label=name)
     axes.axhline(1, color=LIGHT["muted"], linewidth=1, linestyle=(0, (4, 3)))
     axes.set(xlabel="updates", ylabel="sharpness / threshold", ylim=(0, 1.6))
 
 
 def draw_batches(axes: Axes, updates: Mapping[int, float], b_noise: float) -> None:
-    """Updates to a loss against the batch, and the line that the noise scale predicts, through the measurements."""
+    """Plot the updates to the target loss against batch size, with the noise scale's prediction (S_min is fitted)."""
     prediction = {size: 1 + b_noise / size for size in updates}
-    least = sum(updates[size] / prediction[size] for size in updates) / len(updates)
-    line = [least * value for value in prediction.values()]
+    s_min = sum(updates[size] / prediction[size] for size in updates) / len(updates)
+    line = [s_min * value for value in prediction.values()]
     axes.plot(list(prediction), line, color=LIGHT["muted"], label=f"S (1 + {b_noise:.0f} / B)")
     axes.plot(list(updates), list(updates.values()), MARKERS[0], color=LIGHT["s0"], label="measured")
     axes.axvline(b_noise, color=LIGHT["muted"], linewidth=1, linestyle=(0, (4, 3)))
-    axes.set(xscale="log", yscale="log", xlabel="examples in a batch, B", ylabel="updates to the loss")
+    axes.set(xscale="log", yscale="log", xlabel="batch size B (examples)", ylabel="updates to target loss")
 
 
 def main() -> None:
-    """Measure, print and draw everything: a few minutes on one core."""
+    """Run the experiments, print the results and draw the figures. Takes a few minutes on one core."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--out", type=Path, required=True, help="folder of the PNG files")
+    parser.add_argument("--out", type=Path, required=True, help="output folder for the PNG files")
     out: Path = parser.parse_args().out
     out.mkdir(parents=True, exist_ok=True)
     torch.set_num_threads(1)
-    titles = ("Gradient descent at the edge of stability", "AdamW at its edge of stability")
+    titles = ("Gradient descent at the edge of stability", "AdamW at the edge of stability")
     for title, (name, overrides) in zip(titles, RUNS.items(), strict=True):
         runs = {}
-        for label, words in overrides.items():
-            runs[label] = list(watch_sharpness(constant_optimizer(words), updates=UPDATES, every=EVERY))
-            late = [m.sharpness for m in runs[label][len(runs[label]) // 2 :]]
+        for label, optimizer_overrides in overrides.items():
+            runs[label] = list(watch_sharpness(constant_optimizer(optimizer_overrides), updates=UPDATES, every=EVERY))
+            late = [point.sharpness for point in runs[label][len(runs[label]) // 2 :]]
             print(f"{name}  {label}: second half {min(late):.3f} to {max(late):.3f}, mean {sum(late) / len(late):.3f}")
         (out / f"{name}.png").write_bytes(png_of(title, partial(draw_sharpness, runs=runs)))
     b_noise = noise_scale_at_target(examples=4096).b_simple
     updates = {size: tuned_updates(size, b_noise=b_noise, replicas=REPLICAS) for size in BATCH_SIZES}
     for size, count in updates.items():
         print(f"batch_size  B {size}: {count:.1f} updates, {count * size:.0f} examples")
-    drawn = png_of("Updates to a loss, and the noise scale", partial(draw_batches, updates=updates, b_noise=b_noise))
-    (out / "batch_size.png").write_bytes(drawn)
+    image = png_of("Batch size and the gradient noise scale", partial(draw_batches, updates=updates, b_noise=b_noise))
+    (out / "batch_size.png").write_bytes(image)
 
 
 if __name__ == "__main__":

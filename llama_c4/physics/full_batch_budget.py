@@ -1,10 +1,10 @@
-"""How many updates the full batch will need for a loss, from runs with smaller batches of fresh data.
+"""Predict how many full-batch updates reach a target loss, from runs with smaller batches of fresh data.
 
     llama-c4 train -m sweep=full_batch_budget
     python -m llama_c4.physics.full_batch_budget outputs/full_batch_budget --loss 6 --fixed-tokens 65536
 
-Letters: B targets of an update, S(B) updates to the loss at the best learning rate and length that were tried. They
-follow S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
+Let B be the targets per update, and S(B) the updates needed to reach the loss with the best learning rate and run
+length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.results.final_losses import RecipeRuns, recipes_of
 from llama_c4.results.run_summary import scan
 
-LEAST_SIZES = 3
-"""Two batch sizes always lie on the curve, and so say nothing about it."""
+MIN_BATCH_SIZES = 3
+"""The curve has two parameters, so any two batch sizes fit it exactly and cannot test it."""
 
 
 @dataclass(frozen=True)
 class UpdatesLaw:
-    """S(B) = S_min (1 + B_noise / B).
+    """Fitted curve S(B) = S_min (1 + B_noise / B).
 
     Attributes:
-        s_min: Updates that no batch gets below.
-        b_noise: Targets of the batch that needs twice as many.
-        residual: Root mean square of the relative errors at the measured sizes.
+        s_min: Number of updates in the limit of infinite batch size.
+        b_noise: Batch size, in targets, that needs 2 · S_min updates.
+        residual: RMS relative error at the measured batch sizes.
     """
 
     s_min: float
@@ -44,10 +44,11 @@ class UpdatesLaw:
         return self.s_min * (1 + self.b_noise / batch_tokens)
 
 
-def updates_to(recipe: RecipeRuns, loss: float) -> float:
-    """Updates until the mean validation loss of the seeds is at a loss; infinite where it never is, or a seed diverged.
+def count_updates_to_loss(recipe: RecipeRuns, loss: float) -> float:
+    """Count the updates until the validation loss, averaged over seeds, reaches `loss`.
 
-    Between two evaluations it is interpolated; a loss that the first one is below already counts from there.
+    The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
+    the loss is never reached or a seed diverged.
     """
     if any(run.is_diverged for run in recipe.runs):
         return math.inf
@@ -55,15 +56,15 @@ def updates_to(recipe: RecipeRuns, loss: float) -> float:
     updates = sorted(set(curves[0]).intersection(*curves))
     if not updates:
         return math.inf
-    least = np.minimum.accumulate([fmean(curve[update] for curve in curves) for update in updates])
-    return float(np.interp(loss, least[::-1], updates[::-1], left=math.inf))
+    best_so_far = np.minimum.accumulate([fmean(curve[update] for curve in curves) for update in updates])
+    return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
-def fastest(found: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
-    """B → S(B) and the recipe that took it, for the sizes that reached the loss on fresh data."""
+def fastest(recipes: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
+    """Map each batch size B that reached the loss on fresh data to S(B) and the recipe that achieved it."""
     best: dict[int, tuple[float, RecipeRuns]] = {}
-    for recipe in found:
-        settings, updates = recipe.runs[0].settings, updates_to(recipe, loss)
+    for recipe in recipes:
+        settings, updates = recipe.runs[0].settings, count_updates_to_loss(recipe, loss)
         size = settings["training.batch_tokens"]
         if settings.get("data.fixed_tokens") is None and updates < best.get(size, (math.inf,))[0]:
             best[size] = updates, recipe
@@ -71,47 +72,48 @@ def fastest(found: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, 
 
 
 def fit(updates: Mapping[int, float]) -> UpdatesLaw:
-    """Least squares of the relative errors, for S(B) spans orders of magnitude.
+    """Fit the curve by least squares on relative errors, because S(B) spans orders of magnitude.
 
     Args:
-        updates: B → S(B).
+        updates: S(B) for each batch size B.
+
     Raises:
-        ConfigError: Too few sizes, or updates that do not fall with the batch towards a least number.
+        ConfigError: There are too few batch sizes, or S(B) does not decrease toward a positive limit.
     """
-    told = ", ".join(f"{count:.1f} with {size:,} targets" for size, count in updates.items()) or "none"
-    if len(updates) < LEAST_SIZES:
+    summary = ", ".join(f"{count:.1f} with {size:,} targets" for size, count in updates.items()) or "none"
+    if len(updates) < MIN_BATCH_SIZES:
         raise ConfigError(
-            f"{len(updates)} batch sizes reached the loss on fresh data, and the fit needs {LEAST_SIZES} (updates: "
-            f"{told}); choose a higher --loss, or train longer or with more sizes"
+            f"{len(updates)} batch sizes reached the loss on fresh data, but the fit needs {MIN_BATCH_SIZES} (updates: "
+            f"{summary}). Choose a higher --loss, train longer or add batch sizes."
         )
     sizes, measured = np.array(list(updates), dtype=float), np.array(list(updates.values()))
     terms = np.stack([1 / measured, 1 / (sizes * measured)], axis=1)
     s_min, slope = np.linalg.lstsq(terms, np.ones(len(sizes)), rcond=None)[0]
     if s_min <= 0 or slope < 0:
         raise ConfigError(
-            f"the updates to the loss do not follow S_min (1 + B_noise / B): {told}; add larger batches where they "
-            "still fall as 1 / B, smaller ones where they do not fall, and more learning rates"
+            f"the update counts do not follow S_min (1 + B_noise / B): {summary}. Add larger batches if the counts "
+            "still fall as 1 / B, or smaller batches if they do not fall, and try more learning rates."
         )
     residual = np.sqrt(np.mean((terms @ [s_min, slope] - 1) ** 2))
     return UpdatesLaw(float(s_min), float(slope / s_min), float(residual))
 
 
 def main() -> None:
-    """Print the updates of each batch size, the fit, and what it says of the full batch."""
+    """Print the updates for each batch size, the fitted curve and the full-batch prediction."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("runs", type=Path, help="folder of run folders")
-    parser.add_argument("--loss", type=float, required=True, help="validation loss to reach, nats per target")
-    parser.add_argument("--fixed-tokens", type=int, required=True, help="targets of the full batch")
+    parser.add_argument("runs", type=Path, help="folder that contains the run folders")
+    parser.add_argument("--loss", type=float, required=True, help="target validation loss, in nats per target")
+    parser.add_argument("--fixed-tokens", type=int, required=True, help="number of targets in the full batch")
     args = parser.parse_args()
     try:
         best = fastest(recipes_of(scan(args.runs)), args.loss)
         law = fit({size: updates for size, (updates, _) in best.items()})
     except UserError as error:
         parser.error(str(error))
-    print("| targets an update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
+    print("| targets per update | updates | fit | learning rate |\n| --- | --- | --- | --- |")
     for size, (updates, recipe) in best.items():
         print(f"| {size:,} | {updates:.1f} | {law.updates(size):.1f} | {recipe.runs[0].lr} |")
-    print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), within {law.residual:.1%} (root mean square)")
+    print(f"S(B) = {law.s_min:.1f} (1 + {law.b_noise:,.0f} / B), RMS relative error {law.residual:.1%}")
     print(f"full batch of {args.fixed_tokens:,} targets: {law.updates(args.fixed_tokens):.1f} updates")
 
 

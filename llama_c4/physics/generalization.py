@@ -1,8 +1,8 @@
-"""Validation loss against the loss on a fixed sample of the training set, for runs that measured both.
+"""Plot validation loss against the loss on a fixed sample of the training set, for runs that measured both.
 
     python -m llama_c4.physics.generalization outputs/full_batch --out docs/images/full_batch.png
 
-At equal training loss, the lower line has learned more of the language and less of the set by heart.
+At equal training loss, a lower curve means better generalization and less memorization.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from llama_c4.results.run_summary import RunSummary, scan
 
 HEADINGS = (
     "training",
-    "targets an update",
+    "targets per update",
     "updates",
     "targets",
     "seeds",
@@ -32,51 +32,51 @@ HEADINGS = (
 )
 
 
-def data_of(recipe: RecipeRuns) -> str:
-    """What an update is made of."""
+def describe_data(recipe: RecipeRuns) -> str:
+    """Describe the data that a recipe's updates use."""
     settings = recipe.runs[0].settings
-    fixed = settings.get("data.fixed_tokens")
-    if fixed is None:
+    fixed_tokens = settings.get("data.fixed_tokens")
+    if fixed_tokens is None:
         return "fresh data"
-    is_whole = fixed == settings.get("training.batch_tokens")
-    return f"{'full batch' if is_whole else 'small batches'} of a set of {fixed:,}"
+    is_full_batch = fixed_tokens == settings.get("training.batch_tokens")
+    return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed targets"
 
 
 def cells(recipe: RecipeRuns) -> tuple[str, ...]:
-    """One row below `HEADINGS`; losses in nats per target, as mean ± standard deviation over the seeds."""
+    """Format one table row for `HEADINGS`. Losses are in nats per target, as mean ± standard deviation over seeds."""
     run = recipe.runs[0]
     return (
-        data_of(recipe),
+        describe_data(recipe),
         formatting.whole(run.settings.get("training.batch_tokens")),
         formatting.whole(run.update),
         formatting.count(run.targets),
         formatting.whole(len(recipe.runs)),
-        _over_seeds(recipe, lambda run: run.training_sample_loss),
-        _over_seeds(recipe, lambda run: run.subset_loss),
-        _over_seeds(recipe, lambda run: run.best_subset_loss),
+        _format_seed_mean(recipe, lambda run: run.training_sample_loss),
+        _format_seed_mean(recipe, lambda run: run.subset_loss),
+        _format_seed_mean(recipe, lambda run: run.best_subset_loss),
     )
 
 
-def _over_seeds(recipe: RecipeRuns, loss_of: Callable[[RunSummary], float | None]) -> str:
-    losses = [loss for run in recipe.runs if (loss := loss_of(run)) is not None]
+def _format_seed_mean(recipe: RecipeRuns, get_loss: Callable[[RunSummary], float | None]) -> str:
+    losses = [loss for run in recipe.runs if (loss := get_loss(run)) is not None]
     if len(losses) < len(recipe.runs):
         return formatting.MISSING
     return formatting.loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
 
 
 def both_losses(run: RunSummary) -> list[tuple[float, float]]:
-    """(Training sample, validation) after every epoch that has both."""
+    """Return (training sample loss, validation loss) for each epoch that has both."""
     validation = {record["update"]: record["loss"] for record in run.of_kind("validation")}
     sampled = run.of_kind("training_sample")
     return [(r["loss"], validation[r["update"]]) for r in sampled if r["update"] in validation]
 
 
-def draw(axes: Axes, found: Sequence[RecipeRuns]) -> None:
-    """A colour for each recipe, a line for each seed, a mark where it ended; training goes to the right."""
-    for index, recipe in enumerate(found):
+def draw(axes: Axes, recipes: Sequence[RecipeRuns]) -> None:
+    """Draw one line per seed, colored by recipe, with a marker at its end. Training progresses to the right."""
+    for index, recipe in enumerate(recipes):
         for seed, run in enumerate(recipe.runs):
             x, y = zip(*both_losses(run), strict=True)
-            label = f"{data_of(recipe)}, {run.update} updates" if seed == 0 else None
+            label = f"{describe_data(recipe)}, {run.update} updates" if seed == 0 else None
             (line,) = axes.plot(x, y, color=LIGHT[f"s{index}"], linewidth=1.4, label=label)
             axes.plot(x[-1:], y[-1:], MARKERS[index], color=line.get_color())
     axes.invert_xaxis()
@@ -84,18 +84,18 @@ def draw(axes: Axes, found: Sequence[RecipeRuns]) -> None:
 
 
 def main() -> None:
-    """Print the table of the runs and draw their figure."""
+    """Print the table of runs and draw the figure."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("runs", type=Path, help="folder of run folders")
+    parser.add_argument("runs", type=Path, help="folder that contains the run folders")
     parser.add_argument("--out", type=Path, required=True, help="PNG file to write")
     args = parser.parse_args()
     try:
-        found = [recipe for recipe in recipes_of(scan(args.runs)) if all(map(both_losses, recipe.runs))]
+        recipes = [recipe for recipe in recipes_of(scan(args.runs)) if all(map(both_losses, recipe.runs))]
     except UserError as error:
         parser.error(str(error))
-    for row in (HEADINGS, ("---",) * len(HEADINGS), *(cells(recipe) for recipe in found)):
+    for row in (HEADINGS, ("---",) * len(HEADINGS), *(cells(recipe) for recipe in recipes)):
         print(f"| {' | '.join(row)} |")
-    args.out.write_bytes(png_of("Full batch, small batches, fresh data", partial(draw, found=found)))
+    args.out.write_bytes(png_of("Full batch, small batches, fresh data", partial(draw, recipes=recipes)))
 
 
 if __name__ == "__main__":

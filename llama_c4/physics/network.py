@@ -1,6 +1,6 @@
-"""A network small enough to watch for thousands of updates: tanh layers without biases, one output, squared loss.
+"""A tiny tanh MLP without biases, with a scalar output and squared loss, for experiments with thousands of updates.
 
-Replicas of a network are trained side by side, with a leading dimension.
+Replicas of the network are trained in parallel along a leading dimension.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from torch import Tensor, nn
 
 
 class TanhNetwork(nn.Module):
-    """x ↦ tanh(… tanh(x W_1) …) W_n; its examples are what targets are for a language model.
+    """x ↦ tanh(… tanh(x W_1) …) W_n. An example corresponds to a target in a language model.
 
     Args:
-        sizes: Inputs, hidden sizes, 1.
-        generator: Draws the weights, normal with standard deviation gain / sqrt(inputs of the layer).
-        gain: Of the hidden layers; above 1 the function is harder to learn.
-        replicas: How many; all start from the same weights. None has no leading dimension.
+        sizes: Input size, hidden sizes, and 1 for the output.
+        generator: Samples the weights from a normal distribution with standard deviation gain / sqrt(fan-in).
+        gain: Gain of the hidden layers. Above 1, the function is harder to learn.
+        replicas: Number of replicas, all with the same initial weights. None omits the leading dimension.
     """
 
     def __init__(
@@ -27,21 +27,21 @@ class TanhNetwork(nn.Module):
     ) -> None:
         super().__init__()
         gains = [gain] * (len(sizes) - 2) + [1.0]
-        drawn = [
-            torch.randn(inputs, outputs, generator=generator) * (own / math.sqrt(inputs))
-            for inputs, outputs, own in zip(sizes, sizes[1:], gains, strict=False)
+        weights = [
+            torch.randn(inputs, outputs, generator=generator) * (layer_gain / math.sqrt(inputs))
+            for inputs, outputs, layer_gain in zip(sizes, sizes[1:], gains, strict=False)
         ]
         if replicas is not None:
-            drawn = [weight.expand(replicas, *weight.shape).clone() for weight in drawn]
-        self.weights = nn.ParameterList(drawn)
+            weights = [weight.expand(replicas, *weight.shape).clone() for weight in weights]
+        self.weights = nn.ParameterList(weights)
 
     def forward(self, x: Tensor) -> Tensor:
-        """Outputs [examples] of inputs [examples, inputs]; both [replicas, …] with replicas."""
+        """Map inputs [examples, inputs] to outputs [examples]. With replicas, both have a leading replica dimension."""
         *hidden, last = self.weights
         for weight in hidden:
             x = torch.tanh(x @ weight)
         return (x @ last).squeeze(-1)
 
     def loss_sum(self, x: Tensor, labels: Tensor) -> Tensor:
-        """Σ (output - label)² / 2 over all examples (and replicas), []."""
+        """Compute the scalar Σ (output - label)² / 2 over all examples and replicas."""
         return (self(x) - labels).square().sum() / 2

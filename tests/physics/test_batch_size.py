@@ -1,4 +1,4 @@
-"""Updates to a loss against the batch, and the noise scale that predicts them."""
+"""Updates to a target loss against batch size, as predicted by the gradient noise scale."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from llama_c4.physics.batch_size import noise_scale_at_target, tuned_updates
 
 
 @pytest.mark.slow
-def test_below_the_noise_scale_twice_the_batch_takes_half_of_the_updates() -> None:
+def test_doubling_batch_halves_updates_below_noise_scale() -> None:
     b_noise = noise_scale_at_target(examples=4096).b_simple
     assert b_noise > 8 * 32
     small, middle, large = (tuned_updates(size, b_noise=b_noise, replicas=128) for size in (8, 16, 32))

@@ -1,4 +1,4 @@
-"""Full-batch training reaches its edge of stability and stays there, by the functions that measure real runs."""
+"""Full-batch training reaches the edge of stability and stays there, measured with the real estimators."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from llama_c4.physics.figures import ADAM, constant_optimizer
 from llama_c4.physics.network import TanhNetwork
 
 
-def test_sharpness_is_that_of_the_dense_hessian_over_two_by_the_learning_rate() -> None:
+def test_relative_sharpness_matches_dense_hessian() -> None:
     lr = 0.2
-    random = torch.Generator().manual_seed(3)
-    weights = [p.detach() for p in TanhNetwork((INPUTS, HIDDEN, HIDDEN, 1), random).parameters()]
-    x = torch.randn(EXAMPLES, INPUTS, generator=random)
+    rng = torch.Generator().manual_seed(3)
+    weights = [p.detach() for p in TanhNetwork((INPUTS, HIDDEN, HIDDEN, 1), rng).parameters()]
+    x = torch.randn(EXAMPLES, INPUTS, generator=rng)
 
     def loss(flat: Tensor) -> Tensor:
         first, second, last = (
@@ -27,13 +27,13 @@ def test_sharpness_is_that_of_the_dense_hessian_over_two_by_the_learning_rate() 
     flat = torch.cat([w.flatten() for w in weights])
     flat = flat - lr * torch.func.grad(loss)(flat)
     largest = torch.linalg.eigvalsh(torch.func.hessian(loss)(flat))[-1]
-    (moment,) = watch_sharpness(constant_optimizer(["optim=sgd", f"optim.lr={lr}"]), updates=1, every=1, seed=3)
-    assert moment.loss == pytest.approx(float(loss(flat)), rel=1e-5)
-    assert moment.sharpness == pytest.approx(float(largest) * lr / 2, rel=1e-4)
+    (point,) = watch_sharpness(constant_optimizer(["optim=sgd", f"optim.lr={lr}"]), updates=1, every=1, seed=3)
+    assert point.loss == pytest.approx(float(loss(flat)), rel=1e-5)
+    assert point.sharpness == pytest.approx(float(largest) * lr / 2, rel=1e-4)
 
 
 @pytest.mark.slow
-def test_gradient_descent_sharpens_up_to_two_by_the_learning_rate_and_stays() -> None:
+def test_gradient_descent_stays_at_the_edge_of_stability() -> None:
     optim = constant_optimizer(["optim=sgd", "optim.lr=0.2"])
     sharpness = {m.update: m.sharpness for m in watch_sharpness(optim, updates=1000, every=25, seed=1)}
     assert sharpness[25] < 0.7
@@ -41,7 +41,7 @@ def test_gradient_descent_sharpens_up_to_two_by_the_learning_rate_and_stays() ->
 
 
 @pytest.mark.slow
-def test_the_preconditioned_sharpness_of_adam_goes_to_its_threshold() -> None:
+def test_adam_preconditioned_sharpness_reaches_its_threshold() -> None:
     optim = constant_optimizer([*ADAM, "optim.lr=0.005"])
     sharpness = {m.update: m.sharpness for m in watch_sharpness(optim, updates=1000, every=25)}
     late = [value for update, value in sharpness.items() if update >= 400]

@@ -1,4 +1,4 @@
-"""The figures are drawn from what was measured."""
+"""The figures plot the measured data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from llama_c4.physics.figures import draw_batches, draw_sharpness
 from llama_c4.report.plotting.render import png_of
 
 
-def test_every_run_has_its_line_beside_the_threshold() -> None:
+def test_plot_has_a_line_per_run_and_the_threshold() -> None:
     axes = Figure().add_subplot()
     draw_sharpness(
         axes, {"a": [SharpnessPoint(1, 2.0, 0.5), SharpnessPoint(2, 1.0, 1.0)], "b": [SharpnessPoint(1, 2.0, 0.7)]}
@@ -21,7 +21,7 @@ def test_every_run_has_its_line_beside_the_threshold() -> None:
     assert [list(line.get_ydata()) for line in axes.lines] == [[0.5, 1.0], [0.7], [1, 1]]
 
 
-def test_updates_that_follow_the_noise_scale_lie_on_the_predicted_line() -> None:
+def test_prediction_matches_updates_that_follow_the_noise_scale() -> None:
     axes = Figure().add_subplot()
     draw_batches(axes, {10: 3 * (1 + 100 / 10), 100: 3 * (1 + 100 / 100)}, 100.0)
     predicted, measured, _ = (line.get_ydata() for line in axes.lines)

@@ -1,4 +1,4 @@
-"""The updates that a full batch needs, from runs whose losses follow a known law."""
+"""Full-batch update predictions, on synthetic runs that follow a known curve."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ SIZES = (500, 2000, 8000)
 
 
 def write_run(folder: Path, *, batch: int, lr: float, seed: int, slowness: float, fixed: int | None = None) -> None:
-    """A run whose loss falls in a straight line from 8, and is 5 after S(B) updates times its slowness.
+    """Write a run whose loss falls linearly from 8 and reaches 5 after slowness · S(B) updates.
 
-    Seeds 0 and 1 lie as much above as below the line.
+    Seeds 0 and 1 are offset symmetrically around that line.
     """
-    place = folder / f"{batch}-{lr}-{seed}-{fixed}"
-    place.mkdir(parents=True)
+    run_dir = folder / f"{batch}-{lr}-{seed}-{fixed}"
+    run_dir.mkdir(parents=True)
     settings = {"data": {"fixed_tokens": fixed}, "optim": {"lr": lr}, "runtime": {"seed": seed}}
-    (place / "config.yaml").write_text(json.dumps({**settings, "training": {"batch_tokens": batch}}))
+    (run_dir / "config.yaml").write_text(json.dumps({**settings, "training": {"batch_tokens": batch}}))
     updates = slowness * S_MIN * (1 + B_NOISE / batch)
     rows = [
-        {"kind": "validation", "update": at, "loss": 8 - 3 * at / updates + (0.2 if seed else -0.2)}
-        for at in range(7, 300, 7)
+        {"kind": "validation", "update": update, "loss": 8 - 3 * update / updates + (0.2 if seed else -0.2)}
+        for update in range(7, 300, 7)
     ]
-    (place / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (run_dir / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
 
 
 @pytest.fixture
@@ -40,11 +40,11 @@ def runs(tmp_path: Path) -> Path:
         for lr, slowness in ((0.001, 1.5), (0.002, 1.0)):
             for seed in (0, 1):
                 write_run(tmp_path, batch=batch, lr=lr, seed=seed, slowness=slowness)
-    write_run(tmp_path, batch=8000, lr=0.002, seed=0, slowness=0.1, fixed=8000)  # knows its set by heart
+    write_run(tmp_path, batch=8000, lr=0.002, seed=0, slowness=0.1, fixed=8000)  # memorizes its fixed set
     return tmp_path
 
 
-def test_the_fit_finds_the_law_that_the_runs_follow(runs: Path) -> None:
+def test_fit_recovers_the_true_curve(runs: Path) -> None:
     best = fastest(recipes_of(scan(runs)), LOSS)
     assert {size: recipe.runs[0].lr for size, (_, recipe) in best.items()} == dict.fromkeys(SIZES, 0.002)
     law = fit({size: updates for size, (updates, _) in best.items()})
@@ -63,12 +63,12 @@ def test_the_residual_is_the_relative_error_of_the_fit() -> None:
 @pytest.mark.parametrize(
     ("loss", "message"),
     [
-        ("5", "full batch of 30,000 targets: 22.0 updates"),
-        ("1.5", "2 batch sizes reached the loss"),
+        ("5", "30,000 targets: 22.0"),
+        ("1.5", "2 batch sizes"),
         ("-99", "0 batch"),
     ],
 )
-def test_the_command_tells_the_updates_or_what_is_missing(
+def test_command_prints_prediction_or_error(
     loss: str, message: str, runs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(sys, "argv", ["full_batch_budget", str(runs), f"--loss={loss}", "--fixed-tokens=30000"])
@@ -77,10 +77,10 @@ def test_the_command_tells_the_updates_or_what_is_missing(
     else:
         with pytest.raises(SystemExit, match="2"):
             main()
-    told = capsys.readouterr()
-    assert message in told.out + told.err
+    output = capsys.readouterr()
+    assert message in output.out + output.err
 
 
-def test_updates_that_follow_no_such_law_are_refused() -> None:
-    with pytest.raises(ConfigError, match="do not follow S_min"):
+def test_increasing_update_counts_are_rejected() -> None:
+    with pytest.raises(ConfigError, match="S_min"):
         fit({1000: 10.0, 2000: 20.0, 4000: 30.0})

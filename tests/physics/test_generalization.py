@@ -12,7 +12,7 @@ from llama_c4.results.run_summary import RunSummary
 def run(
     seed: int, *, fixed: int | None, batch: int, sampled: float | None, validation: tuple[float, ...]
 ) -> RunSummary:
-    """A run of two epochs."""
+    """Build the summary of a two-epoch run."""
     records = [{"kind": "validation", "update": at, "loss": loss} for at, loss in enumerate(validation, start=1)]
     records += [] if sampled is None else [{"kind": "training_sample", "update": 2, "loss": sampled}]
     settings = {
@@ -43,7 +43,7 @@ FRESH = run(0, fixed=None, batch=64, sampled=2.0, validation=(2.5, 2.0))
 def test_seeds_of_a_recipe_are_one_row_with_mean_and_standard_deviation() -> None:
     full, small, fresh = recipes_of([FULL[0], SMALL, FULL[1], FRESH, FULL[2]])
     assert cells(full) == (
-        "full batch of a set of 64",
+        "full batch on 64 fixed targets",
         "64",
         "2",
         "128",
@@ -52,11 +52,11 @@ def test_seeds_of_a_recipe_are_one_row_with_mean_and_standard_deviation() -> Non
         "5.0000 ± 1.0000",
         "3.0000 ± 0.0000",
     )
-    assert cells(small)[0] == "small batches of a set of 64"
+    assert cells(small)[0].startswith("small batches") and "64" in cells(small)[0]
     assert cells(fresh) == ("fresh data", "64", "2", "128", "1", "2.0000", "2.0000", "2.0000")
 
 
-def test_a_seed_without_a_number_leaves_no_mean() -> None:
+def test_missing_seed_value_gives_no_mean() -> None:
     (recipe,) = recipes_of([FULL[0], run(1, fixed=64, batch=64, sampled=None, validation=(3.0,))])
     assert cells(recipe)[5] == "–"
 
