@@ -1,1 +1,1 @@
-"""Whether the ways to compute one run agree on this machine: the command `parity`."""
+"""Numerical parity checks between implementations of the same run on this machine (`llama-c4 parity`)."""

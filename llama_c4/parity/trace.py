@@ -1,7 +1,9 @@
-"""What a few updates of a configuration come to: losses, the first gradient, the last weights.
+"""Training trace of a configuration over a few updates: the losses, the first gradient and the final weights.
 
-The engine is the one that trains. Its tokens are random and the same for every way to compute, so two traces differ by
-rounding, or one way is wrong.
+Traces use the real training engine, and the same random tokens for every implementation. Two traces should therefore
+differ only by rounding; a larger difference indicates a bug.
+
+Notation: N = number of workers, D = number of parameters, T = context length.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress, TrainingPlan
 
 Tensors = Mapping[str, Tensor]
-"""Our names of parameters → tensors."""
+"""Tensors keyed by llama_c4's parameter names."""
 Build = Callable[[RunConfig, Runtime, TrainingPlan], Engine]
 NEGLIGIBLE_SHARE = 1e-3
 """Floor of a tensor's gradient norm, relative to the whole gradient: a vanishing gradient is only rounding noise."""
@@ -34,13 +36,14 @@ NEGLIGIBLE_SHARE = 1e-3
 
 @dataclass(frozen=True)
 class Trace:
-    """Vectors in the order of the workers and of the names.
+    """Result of a short training run. Vectors are ordered by worker, then by parameter name.
 
     Attributes:
-        precision: In which it was computed.
-        losses: Of every update and worker, before its step, [updates, N].
-        gradient: Of the mean loss of the first update, before clipping, [N·D].
-        start, end: Weights before the first and after the last update, [N·D].
+        precision: Compute precision.
+        losses: Loss before each step, [updates, N].
+        gradient: Gradient of the first update's mean loss, before clipping, [N·D].
+        start: Weights before the first update, [N·D].
+        end: Weights after the last update, [N·D].
         sizes: Number of elements of each tensor in these vectors.
     """
 
@@ -58,62 +61,64 @@ class Trace:
         """
         losses = ((self.losses - other.losses) / other.losses).abs().max()
         gradient = (self.gradient - other.gradient).norm() / other.gradient.norm()
-        moved = (self.end - other.end).norm() / (other.end - other.start).norm()
+        weight_change = (self.end - other.end).norm() / (other.end - other.start).norm()
         errors, norms = (
             torch.stack([part.norm() for part in vector.split(other.sizes)])
             for vector in (self.gradient - other.gradient, other.gradient)
         )
         worst = (errors / norms.clamp(min=NEGLIGIBLE_SHARE * other.gradient.norm())).max()
-        return float(losses), float(gradient), float(worst), float(moved)
+        return float(losses), float(gradient), float(worst), float(weight_change)
 
 
 def joined(traces: Sequence[Trace]) -> Trace:
-    """Traces of single models as that of as many workers."""
-    losses = torch.cat([one.losses for one in traces], dim=1)
-    gradient, start, end = (torch.cat([getattr(one, name) for one in traces]) for name in ("gradient", "start", "end"))
+    """Concatenate single-model traces into one trace with a worker for each."""
+    losses = torch.cat([trace.losses for trace in traces], dim=1)
+    gradient, start, end = (
+        torch.cat([getattr(trace, name) for trace in traces]) for name in ("gradient", "start", "end")
+    )
     return Trace(
         traces[0].precision, losses, gradient, start, end, tuple(size for trace in traces for size in trace.sizes)
     )
 
 
 def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = engine_of) -> Trace:
-    """Train through the plan of a configuration. In the first update every eighth target does not count.
+    """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
     Args:
-        config: Of one model or of packed workers, each of which has tokens of its own.
+        config: A single model or packed workers. Each worker gets different tokens.
     """
     runtime = build_runtime(config.runtime)
     plan, workers = plan_of(config), num_workers(config.topology)
     engine = build(config, runtime, plan)
-    tokens = torch.stack([_tokens(config.model, plan, i) for i in (range(workers) if workers else [worker])])
+    tokens = torch.stack([_sample_tokens(config.model, plan, i) for i in (range(workers) if workers else [worker])])
     if not workers:
         tokens = tokens[0]
-    start, labels = _vector(_weights(engine)), tokens[..., 1:].clone()
+    start, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
     labels[..., : plan.update(0).end_block, ::8] = IGNORED
-    losses, gradient, step, dealt = [], start, micro_step_blocks(config), dealt_workers(config.topology)
+    losses, gradient, step, num_splits = [], start, micro_step_blocks(config), dealt_workers(config.topology)
     lr = lr_of(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
         for first in range(update.first_block, update.end_block, step):
-            rows = slice(first // dealt, min(first + step, update.end_block) // dealt)
+            rows = slice(first // num_splits, min(first + step, update.end_block) // num_splits)
             inputs, targets = tokens[..., rows, :-1].contiguous(), labels[..., rows, :].contiguous()
-            counted = int((targets != IGNORED).sum())
-            engine.accumulate(Batch(inputs.to(runtime.device), targets.to(runtime.device), counted), update)
+            num_targets = int((targets != IGNORED).sum())
+            engine.accumulate(Batch(inputs.to(runtime.device), targets.to(runtime.device), num_targets), update)
         if update.index == 0:
-            gradient = _vector(_gradients(engine))
+            gradient = _flatten(_get_gradients(engine))
         losses.append(engine.apply(lr(update), update).loss.view(-1))
-    weights = _weights(engine)
+    weights = _get_weights(engine)
     sizes = tuple(tensors[name].numel() for tensors in weights for name in sorted(tensors))
-    return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, start, _vector(weights), sizes)
+    return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, start, _flatten(weights), sizes)
 
 
-def _tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:
-    """Random blocks [total, T + 1] of a worker."""
+def _sample_tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:
+    """Sample a worker's random token blocks, [blocks, T + 1]."""
     shape = (plan.total_blocks, model.context_length + 1)
     return torch.randint(model.vocab_size, shape, generator=generator(worker, "parity"))
 
 
-def _gradients(engine: Engine) -> list[Tensors]:
-    """Of the mean loss, for each worker."""
+def _get_gradients(engine: Engine) -> list[Tensors]:
+    """Return each worker's accumulated gradient of the mean loss."""
     state: dict[str, Any] = engine.state_dict()["accumulated"]
     if isinstance(engine, PackedEngine):
         means = state["gradients"] / state["counts"].unsqueeze(1)
@@ -121,12 +126,14 @@ def _gradients(engine: Engine) -> list[Tensors]:
     return [{name: gradient / state["num_targets"] for name, gradient in state["gradients"].items()}]
 
 
-def _weights(engine: Engine) -> list[Tensors]:
+def _get_weights(engine: Engine) -> list[Tensors]:
     if isinstance(engine, PackedEngine):
         return [engine.worker_weights(i) for i in range(engine.num_workers)]
     return [dict(engine.evaluation_model().named_parameters())]
 
 
-def _vector(workers: list[Tensors]) -> Tensor:
-    """A copy in float64 on the host, [N·D], in the order of the names, which depends on no model."""
-    return torch.cat([own[name].detach().double().flatten().cpu() for own in workers for name in sorted(own)])
+def _flatten(workers: list[Tensors]) -> Tensor:
+    """Copy the tensors into one float64 CPU vector [N·D], sorted by name so that the order is model-independent."""
+    return torch.cat(
+        [tensors[name].detach().double().flatten().cpu() for tensors in workers for name in sorted(tensors)]
+    )

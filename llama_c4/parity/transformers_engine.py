@@ -1,4 +1,4 @@
-"""The same weights trained through the forward pass of Hugging Face's Llama: the one adapter of transformers here."""
+"""Train our weights through the forward pass of Hugging Face's Llama. Only this parity module uses transformers."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import TrainingPlan
 
 
-class _Theirs(nn.Module):
-    """Parameters of ours, by our names, in a forward pass of theirs."""
+class _HuggingFaceAdapter(nn.Module):
+    """Module that owns our parameters, under our names, and runs them through the Hugging Face forward pass."""
 
-    def __init__(self, ours: Llama, theirs: nn.Module) -> None:
+    def __init__(self, model: Llama, hf_model: nn.Module) -> None:
         super().__init__()
-        for name, part in ours.named_children():
-            self.add_module(name, part)
-        self._forward = [theirs]  # in a list, so that its parameters are not among these
-        self._names = their_names(ours.config)
+        for name, child in model.named_children():
+            self.add_module(name, child)
+        self._forward = [hf_model]  # the list keeps its parameters from being registered
+        self._names = their_names(model.config)
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         weights: dict[str, Tensor] = {self._names[name]: p for name, p in self.named_parameters()}
@@ -38,7 +38,7 @@ class _Theirs(nn.Module):
 
 
 def their_engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> SyncEngine:
-    """Our engine, optimizer and initial weights around their model.
+    """Build an engine with our optimizer and initial weights around the Hugging Face model.
 
     Raises:
         ConfigError: transformers is not installed.
@@ -49,12 +49,12 @@ def their_engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> 
         raise ConfigError("transformers is not installed") from error
     model = packed_model_of(config, runtime, workers=None)
     settings = their_config(model.config, dtype=str(runtime.param_dtype).removeprefix("torch."), eos_id=None)
-    theirs: nn.Module = LlamaForCausalLM(LlamaConfig.from_dict(settings))
-    theirs = theirs.to(device=runtime.device, dtype=runtime.param_dtype)
-    both = _Theirs(model, theirs)
+    hf_model: nn.Module = LlamaForCausalLM(LlamaConfig.from_dict(settings))
+    hf_model = hf_model.to(device=runtime.device, dtype=runtime.param_dtype)
+    adapter = _HuggingFaceAdapter(model, hf_model)
     return SyncEngine(
-        both,
-        build_optimizer(config.optim, both, kernel=runtime.optimizer_kernel, num_updates=plan.num_updates),
+        adapter,
+        build_optimizer(config.optim, adapter, kernel=runtime.optimizer_kernel, num_updates=plan.num_updates),
         runtime,
         grad_clip=single(config.optim.grad_clip),
         micro_batch_shape=(config.training.micro_batch_size, config.model.context_length),

@@ -1,4 +1,4 @@
-"""The matrix of agreements: it holds here, and a way that computes something else is found."""
+"""Parity checks pass on this machine and detect wrong implementations."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from tests.end_to_end.conftest import SHAPE
 SMALL = [*SHAPE, "runtime.device=cpu", "runtime.threads=1"]
 
 
-def verdicts(told: str) -> dict[str, str]:
-    """What a row compares → its last word."""
-    return {line[:26].strip(): line.split()[-1] for line in told.splitlines()[1:]}
+def verdicts(output: str) -> dict[str, str]:
+    """Map each case's label to the last word of its row."""
+    return {line[:26].strip(): line.split()[-1] for line in output.splitlines()[1:]}
 
 
 @pytest.mark.parametrize("precision", ["float64", "float32"])
-def test_all_ways_to_compute_a_run_agree(precision: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_implementations_agree(precision: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["parity", *SMALL, f"runtime.precision={precision}", "--skip", "compiled"]) == 0
-    found = verdicts(capsys.readouterr().out)
+    verdict_by_case = verdicts(capsys.readouterr().out)
     always = ("attention=auto", "attention=math", "loss=chunked", "optimizer_kernel=fused", "3 micro-steps")
-    assert {found[name] for name in (*always, "2 packed workers")} == {"yes"}
-    assert found["precision=bfloat16"] == "information"
+    assert {verdict_by_case[name] for name in (*always, "2 packed workers")} == {"yes"}
+    assert verdict_by_case["precision=bfloat16"] == "checked"  # "not checked"
 
 
 @pytest.mark.parametrize("factor", [1.001, float("nan")])
-def test_a_kernel_that_is_wrong_is_found_and_hides_no_other(
+def test_wrong_kernel_fails_only_its_own_cases(
     factor: float, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fused = torch.nn.functional.scaled_dot_product_attention
@@ -44,30 +44,32 @@ def test_a_kernel_that_is_wrong_is_found_and_hides_no_other(
         return fused(q, k, factor * v, **options)
 
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", wrong)
-    left_out = [word for group in ("compiled", "transformers", "packed", "bfloat16") for word in ("--skip", group)]
-    assert main(["parity", *SMALL, *left_out]) == 1
-    told = capsys.readouterr().out.splitlines()
-    wrong = [line[:26].strip() for line in told if " NO" in line]
-    assert wrong == ["attention=auto", "attention=math"] and verdicts("\n".join(told))["loss=chunked"] == "yes"
+    skip_args = [arg for group in ("compiled", "transformers", "packed", "bfloat16") for arg in ("--skip", group)]
+    assert main(["parity", *SMALL, *skip_args]) == 1
+    output = capsys.readouterr().out.splitlines()
+    wrong = [line[:26].strip() for line in output if " NO" in line]
+    assert wrong == ["attention=auto", "attention=math"] and verdicts("\n".join(output))["loss=chunked"] == "yes"
 
 
-def test_the_loss_that_trains_on_a_gpu_gets_whole_slices_and_a_rest(monkeypatch: pytest.MonkeyPatch) -> None:
-    seen: list[tuple[str, int, int]] = []
+def test_compiled_loss_case_has_full_chunks_and_a_remainder(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls: list[tuple[str, int, int]] = []
 
-    def note(config: RunConfig, **_: object) -> Trace:
+    def record(config: RunConfig, **_: object) -> Trace:
         if (config.runtime.loss, config.runtime.compile) == ("chunked", True):
             rows = config.training.micro_batch_size * config.model.context_length
-            seen.append((config.runtime.precision, *divmod(rows, CHUNK_ROWS["cuda"])))
+            calls.append((config.runtime.precision, *divmod(rows, CHUNK_ROWS["cuda"])))
         return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
 
-    monkeypatch.setattr(runner, "trace_losses", note)
+    monkeypatch.setattr(runner, "trace_losses", record)
     assert main(["parity", "model=20m", "--skip", "transformers"]) == 0
-    assert [precision for precision, whole, rest in seen if whole >= 2 and rest] == ["float32", "bfloat16"]
+    assert [precision for precision, whole, rest in calls if whole >= 2 and rest] == ["float32", "bfloat16"]
 
 
-def test_settings_that_its_rows_decide_are_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unsupported_overrides_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["parity", "runtime.loss=chunked", "training.batch_tokens=64"]) == 2
-    assert "2 faults" in (told := capsys.readouterr().err) and "runtime.loss=chunked: parity takes model" in told
+    output = capsys.readouterr().err
+    assert "runtime.loss=chunked: " in output and "training.batch_tokens=64: " in output
+    assert "runtime.device=" in output  # one of the accepted keys
 
 
 ONLY_COMPILED = [f"--skip={group}" for group in GROUPS if group != "compiled"]
@@ -94,14 +96,14 @@ def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     assert whole < ALLOWED["bfloat16"][1] and tensor == 1 > ALLOWED["bfloat16"][2]
 
 
-def test_a_gpu_compares_compiled_with_eager_at_the_size_of_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    seen = []
+def test_gpu_compares_compiled_with_eager_at_full_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
 
-    def note(config: RunConfig, **_: object) -> Trace:
-        seen.append((config.model.hidden_size, config.training.micro_batch_size, config.runtime.compile))
+    def record(config: RunConfig, **_: object) -> Trace:
+        calls.append((config.model.hidden_size, config.training.micro_batch_size, config.runtime.compile))
         return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
 
-    monkeypatch.setattr(runner, "trace_losses", note)
+    monkeypatch.setattr(runner, "trace_losses", record)
     monkeypatch.setattr(runner, "kind_of_device", lambda choice: torch.device("cuda"))
     assert main(["parity", "runtime.device=cpu", *ONLY_COMPILED]) == 0
-    assert {(320, 128, True), (320, 128, False)} <= set(seen)
+    assert {(320, 128, True), (320, 128, False)} <= set(calls)
