@@ -105,7 +105,7 @@ def compose_stage_candidates(
                 )
             except ConfigError as error:
                 errors += [(" ".join(words_of(recipe)) or "its only run", message) for message in error.faults]
-    messages = merge_faults(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
+    messages = merge_faults(list(dict.fromkeys(errors)), len(recipes), everywhere="every run")
     messages += [] if errors else _check_duplicate_runs(candidates)
     messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
     if messages:

@@ -252,7 +252,7 @@ def _check_runs(workload: Workload, check_run: RunCheck) -> list[str]:
     return (
         [message for _, message in labelled]
         if num_runs == 1
-        else merge_faults(labelled, num_runs, all_jobs_label="every run")
+        else merge_faults(labelled, num_runs, everywhere="every run")
     )
 
 
