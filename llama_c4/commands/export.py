@@ -97,7 +97,7 @@ def _export_weights(
     for error in stored.passed_over:
         logger.warning(f"skipped a checkpoint: {error}")
     config = parse_config(stored.header.config, source=stored.path)
-    check_is_one_model(config.topology, worker, place=stored.path)
+    check_is_one_model(config.topology, worker, source=stored.path)
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     saved_tokenizer = find_tokenizer(config, stored) if tokenizer else None

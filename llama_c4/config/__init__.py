@@ -1,6 +1,6 @@
-"""Configuration: checked once, at the edge, before torch is imported; then a frozen tree.
+"""Compose and validate the configuration before torch is imported. The result is a frozen `RunConfig`.
 
-The way of `compose.compose_config`: `overrides` sorts what is typed, Hydra puts the files of `conf/` together,
-`validate` has pydantic check the result against `schema` and words its faults, and `rules` say what single bounds
-cannot. `fields` is the schema read as data. All other modules start from a `RunConfig` or lead to one.
+`compose.compose_config` is the entry point. `overrides` parses the command line, `composition` merges the files of
+`conf/` with Hydra, and `validation` checks the result against `schema` and the cross-key rules. `fields` provides
+schema introspection.
 """

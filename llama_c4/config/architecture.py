@@ -1,4 +1,4 @@
-"""What differs between the architectures for those who only read settings."""
+"""Access model settings that differ between the architectures. Does not import torch."""
 
 from __future__ import annotations
 
@@ -7,19 +7,21 @@ from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
 
 
 def document_token(model: ModelConfig) -> int | None:
-    """The token that parts documents for attention; None where it goes across them."""
+    """Return the id of the token that separates documents for attention masking, or None without document masking."""
     return model.document_begin if isinstance(model, SpeedrunConfig) else model.document_end
 
 
-def llama_only(model: ModelConfig, purpose: str, *, way: str = "choose one, such as model=20m") -> LlamaConfig:
-    """The settings of a Llama.
+def llama_only(model: ModelConfig, purpose: str, *, way: str = "Use a Llama, such as model=20m") -> LlamaConfig:
+    """Return the model config if it describes a Llama.
 
     Args:
-        purpose: What takes no other model, such as `an export for transformers`.
-        way: What to do instead.
+        model: The model config.
+        purpose: The feature that needs a Llama, such as `the transformers format`.
+        way: The fix to suggest, as a sentence without its period.
+
     Raises:
-        ConfigError: It is another architecture.
+        ConfigError: The model has another architecture.
     """
     if not isinstance(model, LlamaConfig):
-        raise ConfigError(f"model.name={model.name}: {purpose} takes a Llama alone; {way}")
+        raise ConfigError(f"model.name={model.name}: {purpose} supports only Llama models. {way}.")
     return model

@@ -1,4 +1,4 @@
-"""Settings that are no part of a run: `HEAD.KEY=VALUE` words over a YAML, checked as strictly as those of a run."""
+"""Config groups outside `RunConfig`, such as `analysis.*`: overrides on top of defaults, strictly validated."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import Leaf, leaves_of
 from llama_c4.config.formatting import show
 from llama_c4.config.overrides.parser import Override, quote_text, split_top_level
-from llama_c4.config.validation.validate import way_out
+from llama_c4.config.validation.messages import translate_validation_error
 
 C = TypeVar("C")
 
 
 @dataclasses.dataclass(frozen=True)
 class SideGroup(Generic[C]):
-    """One such group.
+    """A flat group of settings that is not part of a run's configuration.
 
     Attributes:
         schema: Its frozen dataclass.
-        head: Its name, which words begin with.
-        noun: What it is the settings of, for messages.
-        single: Why a word cannot have several values.
+        head: The group's name, which is the prefix of its overrides.
+        noun: The thing that it configures, such as `an analysis`, for messages.
+        single: A clause that explains why an override cannot have several values, for messages.
     """
 
     schema: type[C]
@@ -39,7 +39,7 @@ class SideGroup(Generic[C]):
 
     @cached_property
     def leaves(self) -> Mapping[str, Leaf]:
-        """Every setting by its name, without the head."""
+        """The settings by name, without the group's prefix."""
         return {leaf.key.removeprefix(f"{self.head}."): leaf for leaf in leaves_of(self.schema, f"{self.head}.")}
 
     @cached_property
@@ -47,71 +47,75 @@ class SideGroup(Generic[C]):
         return TypeAdapter(self.schema)
 
     def split(self, overrides: Sequence[str]) -> tuple[list[str], list[str]]:
-        """The words of this group, and the other ones."""
-        words = [word for word in overrides if word.lstrip("+").startswith(f"{self.head}.")]
-        return words, [word for word in overrides if word not in words]
+        """Split overrides into this group's and the rest."""
+        matching = [override for override in overrides if override.lstrip("+").startswith(f"{self.head}.")]
+        return matching, [override for override in overrides if override not in matching]
 
-    def of_words(self, words: Sequence[str], defaults: Mapping[str, Any]) -> C:
-        """The settings as typed, over defaults.
+    def of_words(self, overrides: Sequence[str], defaults: Mapping[str, Any]) -> C:
+        """Apply overrides to the defaults and validate the result.
 
         Args:
-            defaults: Name → value.
+            overrides: This group's overrides.
+            defaults: Setting name → value.
+
         Raises:
-            ConfigError: With every fault.
+            ConfigError: With all errors.
         """
-        typed: dict[str, Override] = {}
-        faults: list[str] = []
-        for word in words:
-            key, equals, value = word.lstrip("+").partition("=")
+        parsed: dict[str, Override] = {}
+        errors: list[str] = []
+        for override in overrides:
+            key, equals, value = override.lstrip("+").partition("=")
             name = key.strip().removeprefix(f"{self.head}.")
             if not equals:
-                faults.append(f"{word}: is not {self.head}.KEY=VALUE")
+                errors.append(f"{override}: expected {self.head}.KEY=VALUE.")
             elif name not in self.leaves:
-                faults.append(self.unknown(word, name))
+                errors.append(self.unknown(override, name))
             elif len(split_top_level(value)) > 1:
-                faults.append(f"{word}: is several values, and {self.single}")
+                errors.append(f"{override}: has several values, but {self.single}")
             else:
                 text = quote_text(value) if self.leaves[name].is_text else value
-                typed[name] = Override(word, f"{self.head}.{name}", text)
-        values, more = read_values(typed.values())
+                parsed[name] = Override(override, f"{self.head}.{name}", text)
+        values, value_errors = read_values(parsed.values())
         settings = {key.removeprefix(f"{self.head}."): value for key, value in values.items()}
-        return self.of_settings(settings, defaults, key=self.head, faults=faults + more)
+        return self.of_settings(settings, defaults, key=self.head, faults=errors + value_errors)
 
     def of_settings(
         self, settings: Mapping[str, Any], defaults: Mapping[str, Any], *, key: str, faults: Sequence[str] = ()
     ) -> C:
-        """The settings by name, over defaults.
+        """Apply parsed values to the defaults and validate the result.
 
         Args:
-            key: What the source of the settings calls them, for messages.
+            settings: Setting name → value.
+            defaults: Setting name → default value.
+            key: The dotted key of the settings in their source, for messages.
+            faults: Earlier errors to report together with the new ones.
+
         Raises:
-            ConfigError: With every fault.
+            ConfigError: With all errors.
         """
         settings = {name: self.leaves[name].coerce(value) for name, value in settings.items()}
         tree = {**dict.fromkeys(self.leaves), **defaults, **settings}
-        told = {
-            name: f"{key}.{name}=null: has to have a value; leave it out for {show(usual)}"
-            for name, usual in defaults.items()
-            if usual is not None and tree[name] is None
+        messages = {
+            name: f"{key}.{name}=null: a value is required (default: {show(default)})."
+            for name, default in defaults.items()
+            if default is not None and tree[name] is None
         }
         try:
             config = self.of_record(tree)
         except ValidationError as error:
-            for found in error.errors(include_url=False, include_input=False):
-                name = str(found["loc"][0])
-                leaf = dataclasses.replace(self.leaves[name], key=f"{key}.{name}")
-                told.setdefault(name, f"{leaf.key}={show(tree[name])} is not {leaf.rule}; {way_out(leaf, tree[name])}")
-        if told or faults:
-            raise ConfigError(*faults, *told.values())
+            for name, message in translate_validation_error(error, self.schema, tree, prefix=f"{key}.").items():
+                messages.setdefault(name, message)
+        if messages or faults:
+            raise ConfigError(*faults, *messages.values())
         return config
 
     def of_record(self, record: Mapping[str, Any]) -> C:
-        """The settings that were written down; raises pydantic's ValidationError."""
+        """Rebuild the settings from a saved record. Raises pydantic's ValidationError."""
         return self._adapter.validate_json(json.dumps(record))
 
-    def unknown(self, shown: str, name: str) -> str:
-        """The fault of a setting that there is not."""
-        head = shown.partition("=")[0].removesuffix(name).lstrip("+")
-        near = [f"{head}{key}" for key in get_close_matches(name, self.leaves, n=2)]
-        known = f"did you mean {' or '.join(near)}?" if near else f"there are {', '.join(self.leaves)}"
-        return f"{shown}: there is no such setting of {self.noun}; {known}"
+    def unknown(self, override: str, name: str) -> str:
+        """Explain an override of an unknown setting."""
+        prefix = override.partition("=")[0].removesuffix(name).lstrip("+")
+        similar = [f"{prefix}{key}" for key in get_close_matches(name, self.leaves, n=2)]
+        hint = f"did you mean {' or '.join(similar)}?" if similar else f"valid settings: {', '.join(self.leaves)}"
+        return f"{override}: unknown setting for {self.noun}; {hint}"

@@ -1,4 +1,4 @@
-"""Classes that a configuration names by `class_path` and gives `init_args`, checked before they are called."""
+"""Import a user's class from `class_path` and validate its `init_args` before it is instantiated."""
 
 from __future__ import annotations
 
@@ -17,70 +17,85 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.formatting import show
 from llama_c4.config.schema import CustomDataConfig, CustomOptimConfig
 
-WANTED = {"optim": "subclass of torch.optim.Optimizer", "data": "class with a method `texts`"}
+_EXPECTED_CLASS = {"optim": "subclass of torch.optim.Optimizer", "data": "class with a method `texts`"}
 
 
 def custom_class(
     config: CustomOptimConfig | CustomDataConfig, base: type, *, given: Mapping[str, str]
 ) -> Callable[..., Any]:
-    """The class of a configuration with its `init_args` filled in; the module may lie in the working directory too.
+    """Return the configured class with its `init_args` bound. Its module may be in the working directory.
 
     Args:
-        base: What it must be a subclass of, in words in `WANTED`.
-        given: Arguments that `init_args` cannot have, and what sets them.
+        config: The section that has `class_path` and `init_args`.
+        base: The required base class.
+        given: Arguments that `init_args` may not set, each mapped to the source of its value.
+
     Raises:
-        ConfigError: No such module or class, or arguments that its constructor does not take; with every fault.
+        ConfigError: The module or class does not exist, or the arguments do not match its constructor. Lists all
+            errors.
     """
     group = "optim" if isinstance(config, CustomOptimConfig) else "data"
-    cls = _load(group, config.class_path, base)
-    parameters = _signature(cls).parameters.values()
-    known = {p.name: p for p in parameters if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY)}
-    takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters)
-    key, faults, arguments = f"{group}.init_args", [], {}
+    cls = _import_class(group, config.class_path, base)
+    parameters = _read_signature(cls).parameters.values()
+    accepted = {
+        parameter.name: parameter
+        for parameter in parameters
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
+    }
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    key, errors, arguments = f"{group}.init_args", [], {}
     for name, value in config.init_args.items():
         text = f"{key}.{name}={show(value)}"
         if name in given:
-            faults.append(f"{text}: {given[name]} sets it; leave it out")
-        elif name in known:
+            errors.append(f"{text}: this argument is set by {given[name]}. Remove it.")
+        elif name in accepted:
             try:
-                arguments[name] = _converted(value, known[name].annotation)
+                arguments[name] = _convert_argument(value, accepted[name].annotation)
             except ValidationError:
-                wanted = inspect.formatannotation(known[name].annotation)
-                faults.append(f"{text} is not {wanted}; set {key}.{name} to such a value")
+                expected = inspect.formatannotation(accepted[name].annotation)
+                errors.append(f"{text}: expected {expected}.")
         elif takes_any:
             arguments[name] = value
         else:
-            others = [other for other in known if other not in given]
-            near = get_close_matches(name, others, n=1)
-            way = f"did you mean {key}.{near[0]}?" if near else f"it has {', '.join(others) or 'none'}"
-            faults.append(f"{text}: {cls.__name__} has no argument {name}; {way}")
-    for name, p in known.items():
-        if p.default is p.empty and name not in (*given, *config.init_args):
-            faults.append(f"{key}.{name} has no value, and {cls.__name__} needs one; set {key}.{name}=VALUE")
-    if faults:
-        raise ConfigError(*faults)
+            valid_names = [candidate for candidate in accepted if candidate not in given]
+            similar = get_close_matches(name, valid_names, n=1)
+            hint = (
+                f"did you mean {key}.{similar[0]}?"
+                if similar
+                else f"valid arguments: {', '.join(valid_names) or 'none'}"
+            )
+            errors.append(f"{text}: {cls.__name__} has no argument {name}; {hint}")
+    for name, parameter in accepted.items():
+        if parameter.default is parameter.empty and name not in (*given, *config.init_args):
+            errors.append(f"{key}.{name} has no value, but {cls.__name__} requires it. Set {key}.{name}=VALUE.")
+    if errors:
+        raise ConfigError(*errors)
     return partial(cls, **arguments)
 
 
-def _load(group: str, class_path: str, base: type) -> type:
-    place, _, name = class_path.rpartition(".")
+def _import_class(group: str, class_path: str, base: type) -> type:
+    module_name, _, name = class_path.rpartition(".")
     text = f"{group}.class_path={class_path}"
     if "" not in sys.path:
         sys.path.append("")  # kept for the class's lazy imports; the Python API removes it when its call ends
     try:
-        module = import_module(place)
-    except Exception as error:  # whatever is wrong in it
+        module = import_module(module_name)
+    except Exception as error:  # a user's module can raise anything
         reason = f"{type(error).__name__}: {error}"
-        raise ConfigError(f"{text}: {place} cannot be imported ({reason}); mend it, or name another class") from error
+        raise ConfigError(
+            f"{text}: cannot import {module_name} ({reason}). Fix the module or choose another class."
+        ) from error
     classes = {key: value for key, value in vars(module).items() if isinstance(value, type) and issubclass(value, base)}
     if name in classes:
         return classes[name]
-    others = ", ".join(key for key, value in classes.items() if value is not base)
-    raise ConfigError(f"{text}: {place} has no {WANTED[group]} of that name; it has {others or 'none'}")
+    available = ", ".join(key for key, value in classes.items() if value is not base)
+    raise ConfigError(
+        f"{text}: {module_name} has no {_EXPECTED_CLASS[group]} with that name. Available: {available or 'none'}."
+    )
 
 
-def _signature(cls: type) -> inspect.Signature:
-    """With its annotations where they can be had: some are there for type checkers alone."""
+def _read_signature(cls: type) -> inspect.Signature:
+    """Return a class's signature, with evaluated annotations unless some exist only for type checkers."""
     try:
         return inspect.signature(cls, eval_str=True)
     except (NameError, AttributeError, TypeError):
@@ -91,8 +106,8 @@ def _signature(cls: type) -> inspect.Signature:
         return inspect.signature(cls)
 
 
-def _converted(value: Any, annotation: Any) -> Any:
-    """A value of JSON as its annotation wants it, such as a list as a tuple; unchanged where that says nothing."""
+def _convert_argument(value: Any, annotation: Any) -> Any:
+    """Convert a JSON value to its annotated type, such as a list to a tuple. Keep it if the type is unknown."""
     if annotation is inspect.Parameter.empty or isinstance(annotation, str):
         return value
     try:

@@ -12,7 +12,6 @@ import copy
 import dataclasses
 import os
 import re
-import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
@@ -36,12 +35,15 @@ from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.hints import explain_sweep
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.validate import Tree, TreeCheck
+from llama_c4.config.validation.validate import Tree, TreeValidator
 from llama_c4.config.workers import follow_batch
 from llama_c4.config.yaml_io import parse_tree, read_tree, write_tree
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 FIT_MICRO_BATCH = "runtime.fit_micro_batch"
-# Settings in which a leading `~` means the home folder: the shell does not expand it behind `=`.
+# Settings in which a leading `~` means the home directory. The shell does not expand it after `=`.
 PATH_KEYS = (
     "data.cache_dir",
     "data.dataset",
@@ -51,8 +53,8 @@ PATH_KEYS = (
     "topology.matrix_file",
     "run.output_dir",
 )
-# Where the keys lie that a choice of a group brings, if not in the branch of the group's name alone.
-HOMES = {
+# Key prefixes that a group's files can set, for groups that reach beyond their own section.
+_GROUP_PREFIXES = {
     "loader": ("data.",),
     "experiment": ("",),
     "sweep": ("",),
@@ -66,7 +68,7 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
     """Compose and validate the configuration of one run.
 
     Args:
-        overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`), as typed.
+        overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
         follows_cache: Whether the token cache in an explicit `data.cache_dir` provides defaults.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
     Raises:
@@ -94,8 +96,8 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
         )
     fallback = composition.defaults.settings | ({"trainer": tree["trainer"]} if config.get(CONTROL) else {})
     skipped_groups = [*composition.missing_groups, *(group for group, o in request.choices.items() if o.is_sweep)]
-    unsure = {*(request.values.keys() - applied.keys()), *unresolved, *_keys_set_by(skipped_groups)}
-    return TreeCheck(tree, applied, fallback, is_saved=False, faults=errors, unsure=unsure).finish()
+    invalid_keys = {*(request.values.keys() - applied.keys()), *unresolved, *_list_keys_set_by(skipped_groups)}
+    return TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
 
 
 def _check_one_run(composition: Composition, *, is_job: bool) -> list[str]:
@@ -105,14 +107,17 @@ def _check_one_run(composition: Composition, *, is_job: bool) -> list[str]:
     if is_job:
         errors += check_mode(request, is_sweep=True)
         if axes := ", ".join(read_sweep_axes(composition)):
-            errors.append(f"a swept file varies {axes} in {SWEEP_PARAMS}; sweep one such file at a time, or set them")
+            errors.append(
+                f"a swept file also sweeps {axes} in {SWEEP_PARAMS}. Sweep one such file at a time, or override those "
+                "keys."
+            )
     elif "sweep" in request.choices and (axes := ", ".join(read_sweep_axes(composition))):
-        errors.append(f"{request.choices['sweep'].text} varies {axes}, and this is one run; add -m, or set them")
+        errors.append(f"{request.choices['sweep'].text}: sweeps {axes}. Add -m, or give each key a single value.")
     return errors
 
 
 def check_single_run(overrides: Sequence[str]) -> None:
-    """Reject overrides that apply only to sweeps, and point out such settings in files, which serve both modes."""
+    """Reject overrides that apply only to sweeps. Only warn about such settings in files, which serve both modes."""
     composition = compose_command(overrides)
     if errors := check_mode(composition.request, is_sweep=False):
         raise ConfigError(*errors)
@@ -123,11 +128,11 @@ def check_single_run(overrides: Sequence[str]) -> None:
     if composition.config.get(LAUNCH):
         unused.append(f"{LAUNCH}.*")
     if unused:
-        print(f"note: this is one run in this process; add -m to use {' and '.join(unused)}", file=sys.stderr)
+        logger.warning(f"ignoring {' and '.join(unused)} in a single run. Add -m to run a sweep.")
 
 
 def _list_explicit_keys(composition: Composition) -> set[str]:
-    """List the keys and groups that beat a token cache: the overrides, and those of a file that names the cache."""
+    """List the keys and groups that take precedence over the token cache: overrides, and the file that names it."""
     keys = {*composition.applied, *composition.request.choices}
     for file in () if "data.cache_dir" in keys else composition.defaults.files:
         cache_dir = file.settings.get("data.cache_dir")
@@ -180,28 +185,28 @@ def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], cho
 
 
 def words_of_cache(overrides: Sequence[str]) -> list[str]:
-    """What a token cache adds to the overrides of a run, in Hydra's grammar; Hydra does not know of it.
+    """Return the settings that the token cache supplies as overrides, because Hydra does not know about the cache.
 
     Raises:
-        ConfigError: As `compose_config`.
+        ConfigError: The configuration is invalid.
     """
     tree = dataclasses.asdict(cast("Any", compose_config(overrides)))
     with contextlib.suppress(ConfigError):  # without the cache a setting may be missing
         if tree == dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))):
             return []
     request = read_overrides(overrides)
-    known = {**flat(tree["data"], "data."), "model.vocab_size": at(tree, "model.vocab_size")}
-    if tree["data"].get("longest_document") is not None:  # rows have the length of one model
-        known["model.context_length"] = at(tree, "model.context_length")
-    choice = [] if "data" in request.choices else [f"data={known['data.name']}"]
-    return [*choice, *(f"++{key}={typed_value(value)}" for key, value in known.items() if key not in request.values)]
+    settings = {**flat(tree["data"], "data."), "model.vocab_size": at(tree, "model.vocab_size")}
+    if tree["data"].get("longest_document") is not None:  # packed rows fix the context length
+        settings["model.context_length"] = at(tree, "model.context_length")
+    choice = [] if "data" in request.choices else [f"data={settings['data.name']}"]
+    return [*choice, *(f"++{key}={typed_value(value)}" for key, value in settings.items() if key not in request.values)]
 
 
 def defaults_of(choices: Sequence[str]) -> Tree:
-    """The nested settings that choices of groups bring, resolved and unchecked; those without a value are left out.
+    """Return the resolved, unvalidated settings of the given group choices, omitting settings without a value.
 
     Args:
-        choices: Such as `model=50m`; each must be one that the group has.
+        choices: Existing group choices, such as `model=50m`.
     """
     return copy.deepcopy(merge_defaults(read_overrides(choices))[0].settings)
 
@@ -217,25 +222,25 @@ def widen_of(overrides: Sequence[str]) -> object:
 
 
 def to_yaml(config: RunConfig) -> str:
-    """The whole configuration, resolved; `load_config` reads back exactly the same."""
+    """Serialize the resolved configuration. `load_config` restores it exactly."""
     return write_tree(dataclasses.asdict(cast("Any", config)))
 
 
 def load_config(path: Path | str, overrides: Sequence[str] = ()) -> RunConfig:
-    """A saved configuration (a file, or the run folder that holds config.yaml), with single keys changed.
+    """Load a saved configuration from a file or a run folder, and apply value overrides.
 
     Raises:
-        ConfigError: No such file, or any fault in it or in the overrides.
+        ConfigError: The file cannot be read, or the file or the overrides are invalid.
     """
     path = Path(path).expanduser()
     return restore_config(read_tree(path / "config.yaml" if path.is_dir() else path), overrides)
 
 
 def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> RunConfig:
-    """The same from text, such as a checkpoint holds; errors name the file that it comes from.
+    """Parse a saved configuration from text, such as the copy in a checkpoint. Errors name the file `source`.
 
     Raises:
-        ConfigError: As `load_config`.
+        ConfigError: The text or the overrides are invalid.
     """
     return restore_config(parse_tree(text, source=source), overrides)
 
@@ -243,18 +248,19 @@ def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> R
 def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     """Validate the resolved settings of a run, possibly from an earlier version, with value overrides."""
     request = read_overrides(overrides)
-    faults = list(request.faults)
-    for word in (*split_folders(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
-        faults.append(f"{word}: a saved configuration takes values of keys alone; set the keys one by one")
-    values, more = read_values(request.values.values())
-    saved = _with_added_settings(saved)
+    errors = list(request.faults)
+    for text in (*split_folders(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
+        errors.append(f"{text}: a saved configuration accepts only KEY=VALUE overrides. Set each key separately.")
+    values, value_errors = read_values(request.values.values())
+    saved = _add_new_settings(saved)
     tree = copy.deepcopy(saved)
     for key, value in (dict.fromkeys(request.displaced) | values).items():
         put(tree, key, value)
     expand_home(tree)
-    typed = {key: request.values[key].value.strip() for key in values}
-    unsure = request.values.keys() - typed.keys()
-    return TreeCheck(tree, typed, saved, is_saved=True, faults=faults + more, unsure=unsure).finish()
+    applied = {key: request.values[key].value.strip() for key in values}
+    invalid_keys = request.values.keys() - applied.keys()
+    errors += value_errors
+    return TreeValidator(tree, applied, saved, is_saved=True, errors=errors, invalid_keys=invalid_keys).validate()
 
 
 def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
@@ -291,15 +297,15 @@ def read_sweep_axes(composition: Composition) -> dict[str, str]:
     return {key: value for key, value in axes.items() if resolve_alias(key.lstrip("+")) not in overridden}
 
 
-def _with_added_settings(saved: Tree) -> Tree:
-    """A saved tree with the settings that its version did not have yet."""
+def _add_new_settings(saved: Tree) -> Tree:
+    """Return a copy of a saved tree with backward-compatible values for the settings added since it was saved."""
     tree = copy.deepcopy(saved)
     for key, value in added_settings().items():
-        above, _, name = key.rpartition(".")
-        if name == "name":  # a group of its own
-            tree.setdefault(above, {name: value})
-        elif isinstance(branch := at(tree, above), dict) and leaf_of(key, at(tree, f"{key.split('.')[0]}.name")):
-            branch.setdefault(name, value)
+        parent, _, name = key.rpartition(".")
+        if name == "name":  # a whole new group
+            tree.setdefault(parent, {name: value})
+        elif isinstance(section := at(tree, parent), dict) and leaf_of(key, at(tree, f"{key.split('.')[0]}.name")):
+            section.setdefault(name, value)
     if "dynamics" not in tree:
         tree["dynamics"] = defaults_of(["dynamics=off"])["dynamics"]
     return tree
@@ -308,13 +314,12 @@ def _with_added_settings(saved: Tree) -> Tree:
 def expand_home(tree: Tree) -> None:
     """Expand a leading `~` in path settings, in place."""
     for key in PATH_KEYS:
-        above, _, name = key.rpartition(".")
+        parent, _, name = key.rpartition(".")
         if isinstance(value := at(tree, key), str) and value.startswith("~"):
-            at(tree, above)[name] = os.path.expanduser(value)  # noqa: PTH111 - Path raises where there is no such user
+            at(tree, parent)[name] = os.path.expanduser(value)  # noqa: PTH111 - Path raises for an unknown user
 
 
-def _keys_set_by(groups: Iterable[str]) -> set[str]:
-    """The keys that a choice of the groups sets. Where it does not exist, nothing can be said about how they go
-    together."""
-    homes = tuple(home for group in groups for home in HOMES.get(group, (f"{group}.",)))
-    return {key for key in (*leaves(), *nullable_branches()) if key.startswith(homes)}
+def _list_keys_set_by(groups: Iterable[str]) -> set[str]:
+    """List the keys that these groups can set. If a group's choice is invalid, rules on them cannot be checked."""
+    prefixes = tuple(prefix for group in groups for prefix in _GROUP_PREFIXES.get(group, (f"{group}.",)))
+    return {key for key in (*leaves(), *nullable_branches()) if key.startswith(prefixes)}

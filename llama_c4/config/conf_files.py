@@ -1,4 +1,4 @@
-"""Where the YAML files lie and which choices a group offers."""
+"""Locate the built-in YAML files and list the choices of each config group."""
 
 from __future__ import annotations
 
@@ -18,66 +18,67 @@ SHAPE = ("num_layers", "hidden_size", "num_heads", "intermediate_size")
 
 @lru_cache(maxsize=1)
 def conf_dir() -> Path:
-    """The folder of the YAML files: inside an installed package, or `conf/` of the checkout."""
-    return _folder("conf", "train.yaml")
+    """Return the directory of the built-in YAML files: inside the installed package, or `conf/` of a checkout."""
+    return _find_data_dir("conf", "train.yaml")
 
 
 @lru_cache(maxsize=1)
 def sweeps_dir() -> Path:
-    """The folder of campaign files and, in `sweep/`, of the sweeps that `sweep=NAME` chooses; placed as `conf`."""
-    return _folder("sweeps", "sweep")
+    """Return the directory of the campaign files, whose `sweep/` has the choices of `sweep=NAME`. See `conf_dir`."""
+    return _find_data_dir("sweeps", "sweep")
 
 
-def _folder(name: str, content: str) -> Path:
+def _find_data_dir(name: str, marker: str) -> Path:
     package = Path(__file__).resolve().parents[1]
-    places = [package / name, package.parent / name]
-    for place in places:
-        if (place / content).exists():
-            return place
+    candidates = [package / name, package.parent / name]
+    for candidate in candidates:
+        if (candidate / marker).exists():
+            return candidate
     raise ConfigError(
-        f"no configuration files: neither {places[0]} nor {places[1]} has a {content}; install the project again"
+        f"config files not found: neither {candidates[0]} nor {candidates[1]} contains {marker}. Reinstall the package."
     )
 
 
 LAUNCH = "launch"
-"""The folder of what jobs are submitted with: no group, as it is no part of a run's configuration."""
+"""The directory of the launcher settings. It is not a config group, because they are not part of a run's config."""
 WIDEN = "widen"
-"""How often the grid of a sweep may grow: a word beside -m or a key in the sweep's file, and no setting of a run."""
+"""The key that limits how often a sweep's grid may grow. It is set with -m or in a sweep file, and not in a run."""
 
 CONTROL = "control"
-"""The group that turns a full-batch run into one of its controls; what its files hold is no part of a run's either."""
+"""The group that turns a full-batch run into a control run. Its files' keys are not part of a run's config."""
 
 
 TUNED = "runtime/tuned"
-"""What `llama-c4 benchmark` writes."""
+"""The config file that `llama-c4 benchmark` writes."""
 
 
 def tuned_files() -> tuple[Path, Path]:
-    """Where `runtime=tuned` may lie, the place to which this installation writes it first.
+    """List the possible paths of `runtime=tuned`, starting with the path that this installation writes to.
 
-    That is `conf/` of a checkout. In an installed package, or where `conf/` cannot be written, it is the user's folder.
+    A checkout writes to `conf/`. An installed package, or a checkout with a read-only `conf/`, writes to
+    `~/.config/llama-c4`.
     """
     package = Path(__file__).resolve().parents[1]
-    own = Path(os.path.expanduser("~/.config/llama-c4")) / f"{TUNED}.yaml"  # noqa: PTH111 - Path raises without a home
-    shared = conf_dir() / f"{TUNED}.yaml"
-    is_own = conf_dir().parent == package or not os.access(shared.parent, os.W_OK)
-    return (own, shared) if is_own else (shared, own)
+    user_path = Path(os.path.expanduser("~/.config/llama-c4")) / f"{TUNED}.yaml"  # noqa: PTH111 - Path may raise
+    shared_path = conf_dir() / f"{TUNED}.yaml"
+    prefers_user_path = conf_dir().parent == package or not os.access(shared_path.parent, os.W_OK)
+    return (user_path, shared_path) if prefers_user_path else (shared_path, user_path)
 
 
 def choice_file(folder: Path, name: str) -> Path:
-    """The file of `GROUP/CHOICE` in a folder of such files."""
-    places = tuned_files() if name == TUNED and folder == conf_dir() else (folder / f"{name}.yaml",)
-    return next((place for place in places if place.is_file()), places[0])
+    """Return the path of the file for `GROUP/CHOICE` in a config directory."""
+    candidates = tuned_files() if name == TUNED and folder == conf_dir() else (folder / f"{name}.yaml",)
+    return next((candidate for candidate in candidates if candidate.is_file()), candidates[0])
 
 
 def is_choice(path: Path) -> bool:
-    """Whether a file of a group is one of its choices; one whose name begins with `_` is part of others."""
+    """Check whether a file is a choice of its group. Files that start with `_` are only included by other files."""
     return path.suffix == ".yaml" and not path.name.startswith("_")
 
 
 @lru_cache(maxsize=1)
 def group_choices() -> dict[str, tuple[str, ...]]:
-    """Every group with the choices that the project has."""
+    """Map each built-in config group to its choices."""
     folders = sorted(folder for root in (conf_dir(), sweeps_dir()) for folder in root.iterdir() if folder.is_dir())
     choices = {
         f.name: {p.stem for p in f.iterdir() if is_choice(p)}
@@ -86,36 +87,38 @@ def group_choices() -> dict[str, tuple[str, ...]]:
     }
     if choice_file(conf_dir(), TUNED).is_file():
         choices["runtime"].add("tuned")
-    return {group: tuple(sorted(names, key=_natural)) for group, names in choices.items()}
+    return {group: tuple(sorted(names, key=_natural_sort_key)) for group, names in choices.items()}
 
 
-def choices_of(group: str, own_folders: Iterable[Path]) -> tuple[str, ...]:
+def choices_of(group: str, user_dirs: Iterable[Path]) -> tuple[str, ...]:
     """List a group's built-in choices, then the user's, including those in subfolders (`lr/high`)."""
-    roots = [folder / group for folder in own_folders]
+    roots = [folder / group for folder in user_dirs]
     files = [path.relative_to(root) for root in roots for path in sorted(root.rglob("*.yaml"))]
-    own = [path.with_suffix("").as_posix() for path in files if not any(part[0] in "_." for part in path.parts)]
-    return tuple(dict.fromkeys((*group_choices()[group], *own)))
+    user_choices = [
+        path.with_suffix("").as_posix() for path in files if not any(part[0] in "_." for part in path.parts)
+    ]
+    return tuple(dict.fromkeys((*group_choices()[group], *user_choices)))
 
 
-def _natural(name: str) -> tuple[int, str]:
-    """Order in which `50m` stands before `250m`."""
+def _natural_sort_key(name: str) -> tuple[int, str]:
+    """Sort by the leading number, so that `50m` comes before `250m`."""
     digits = re.match(r"\d+", name)
     return (int(digits[0]) if digits else 10**9, name)
 
 
 @lru_cache(maxsize=1)
 def model_names() -> dict[tuple[int, ...], str]:
-    """Shape (layers, hidden, heads, intermediate) of every published size with its name."""
+    """Map the shape (layers, hidden size, heads, intermediate size) of each built-in model size to its name."""
     names: dict[tuple[int, ...], str] = {}
     for choice in group_choices()["model"]:
-        shape = _shape_in(conf_dir() / "model" / f"{choice}.yaml")
+        shape = _read_model_shape(conf_dir() / "model" / f"{choice}.yaml")
         if shape is not None:
             names[shape] = choice
     return names
 
 
-def _shape_in(path: Path) -> tuple[int, ...] | None:
-    """The shape that a model's file gives; None where it gives none. Whoever chooses a faulty file is told why."""
+def _read_model_shape(path: Path) -> tuple[int, ...] | None:
+    """Read the shape from a model file, or return None. An invalid file is reported only if it is selected."""
     try:
         tree = yaml.safe_load(path.read_bytes())
     except yaml.YAMLError:

@@ -1,4 +1,4 @@
-"""Nested settings by dotted key."""
+"""Read, write and flatten nested dictionaries by dotted key."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ from typing import Any
 
 
 def flat(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
-    """Dotted key → value of a nested mapping, in its order; an empty mapping is a value."""
+    """Flatten a nested mapping to dotted key → value, keeping its order. An empty mapping counts as a value."""
     pairs: dict[str, Any] = {}
     for key, value in tree.items():
-        is_branch = isinstance(value, Mapping) and bool(value)
-        pairs |= flat(value, f"{prefix}{key}.") if is_branch else {f"{prefix}{key}": value}
+        is_section = isinstance(value, Mapping) and bool(value)
+        pairs |= flat(value, f"{prefix}{key}.") if is_section else {f"{prefix}{key}": value}
     return pairs
 
 
 def put(tree: dict[str, Any], key: str, value: Any) -> None:
-    """Set what lies at a dotted key, and make the branches to it; a value that stands in the way stays."""
+    """Set a dotted key, creating missing sections. Do nothing if a parent key holds a value other than a section."""
     *path, name = key.split(".")
     for part in path:
-        if tree.get(part) is None:  # a branch that may be null
+        if tree.get(part) is None:  # a missing or nullable section
             tree[part] = {}
         tree = tree[part]
         if not isinstance(tree, dict):
@@ -28,7 +28,7 @@ def put(tree: dict[str, Any], key: str, value: Any) -> None:
 
 
 def at(tree: Any, key: str) -> Any:
-    """What lies at a dotted key of nested dictionaries, the tree itself at an empty one; None where nothing lies."""
+    """Return the value at a dotted key, or None if it is missing. An empty key returns the whole tree."""
     for part in key.split(".") if key else ():
         tree = tree.get(part) if isinstance(tree, dict) else None
     return tree

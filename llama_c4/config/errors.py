@@ -1,54 +1,54 @@
-"""The errors that a user can meet. Each is one clear message: dotted key or file, value, rule, way out."""
+"""Expected errors, which are shown without a traceback. A message gives the key or file, value, rule and fix."""
 
 from collections.abc import Mapping
 
 
-class _Told(Exception):
-    """An error whose message says all."""
+class _ExpectedError(Exception):
+    """An error whose message is sufficient without a traceback."""
 
     def _render_traceback_(self) -> list[str]:
-        """What a notebook shows of it."""
+        """Show only the message in IPython and Jupyter."""
         return [f"{type(self).__name__}: {self}"]
 
 
-class UserError(_Told):
-    """Something that the user can put right. The command line prints the message alone and exits with 2."""
+class UserError(_ExpectedError):
+    """An error that the user can fix. The command line prints only the message and exits with code 2."""
 
     exit_code = 2
 
 
 class ConfigError(UserError):
-    """A configuration that cannot be run: unknown key, wrong value, impossible combination.
+    """An invalid configuration: an unknown key, an invalid value or an impossible combination.
 
     Attributes:
-        faults: Every fault found, one message each; `str(error)` joins them.
+        faults: One message per error. `str(error)` joins them.
     """
 
-    def __init__(self, *faults: str) -> None:
-        self.faults = faults
-        head = "" if len(faults) == 1 else f"{len(faults)} faults in the configuration:\n"
-        super().__init__(head + "\n".join(faults))
+    def __init__(self, *errors: str) -> None:
+        self.faults = errors
+        heading = "" if len(errors) == 1 else f"{len(errors)} errors in the configuration:\n"
+        super().__init__(heading + "\n".join(errors))
 
 
 class DataError(UserError):
-    """A corpus, tokenizer or token cache that is missing, damaged or not the one asked for."""
+    """A corpus, tokenizer or token cache is missing, corrupt or different from the requested one."""
 
 
 class CheckpointError(UserError):
-    """A checkpoint or run folder that is missing, damaged, busy or belongs to something else."""
+    """A checkpoint or run folder is missing, corrupt or locked, or belongs to another run."""
 
 
-class TrainingError(_Told):
-    """A run that cannot go on: non-finite loss, full disk, loss below the entropy floor. Exit code 1."""
+class TrainingError(_ExpectedError):
+    """Training cannot continue: a non-finite loss, a full disk, or a loss below the entropy floor. Exit code 1."""
 
     exit_code = 1
 
 
 class DivergedError(TrainingError):
-    """A loss or gradient that is not finite: the recipe failed, not the machine.
+    """The loss or gradient is not finite. This is a failure of the recipe, not of the machine.
 
     Attributes:
-        workers: Independent workers that diverged together as the last ones → why each did.
+        workers: Worker index → reason, for the last remaining independent workers if they diverged together.
     """
 
     def __init__(self, message: str, *, workers: Mapping[int, str] | None = None) -> None:
@@ -57,6 +57,6 @@ class DivergedError(TrainingError):
 
 
 class StoppedError(TrainingError):
-    """A run that was asked to stop before its end, with a state from which the same call goes on. Exit code 75."""
+    """Training was stopped early and saved a checkpoint; repeating the call resumes it. Exit code 75."""
 
     exit_code = 75

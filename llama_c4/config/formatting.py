@@ -1,4 +1,4 @@
-"""How messages show values and numbers."""
+"""Format values, numbers and paths for messages and reports."""
 
 from __future__ import annotations
 
@@ -12,28 +12,28 @@ from pathlib import Path
 from typing import Any
 
 MISSING = "–"
-"""Where there is no value."""
-_CONTROLS = {"\r": "CARRIAGE RETURN"}
-_PLAIN = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
+"""Placeholder for a missing value."""
+_CONTROL_NAMES = {"\r": "CARRIAGE RETURN"}
+_UNQUOTED = re.compile(r"[A-Za-z_./][\w./:@<>|-]*")
 # An underscore between two letters or digits cannot start emphasis, so names such as weight_decay stay readable.
 _MARKDOWN = re.compile(r"[\\`*\[\]<>|~&$#]|(?<![^\W_])_|_(?![^\W_])|^[-+=](?![\w.])")
 _LIST_NUMBER = re.compile(r"^(\d+)([.)])(?= |$)")
 
 
 def counted(number: int, noun: str) -> str:
-    """How many there are: `1 thread`, `3,120 updates`."""
+    """Format a count with its noun: `1 thread`, `3,120 updates`."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
 def spans(numbers: Sequence[int]) -> str:
-    """Rising numbers with their gaps: `0-3, 7`."""
+    """Format sorted integers as ranges: `0-3, 7`."""
     ends = [n for n in numbers if n + 1 not in numbers]
     starts = [n for n in numbers if n - 1 not in numbers]
     return ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in zip(starts, ends, strict=True))
 
 
 def duration(value: float | None) -> str:
-    """Seconds in their two largest units: 6 min 50 s."""
+    """Format seconds in the two largest units: `6 min 50 s`."""
     if value is None or not math.isfinite(value):
         return MISSING
     if value < 59.5:
@@ -47,29 +47,29 @@ def duration(value: float | None) -> str:
 
 
 def now() -> str:
-    """Local time with its offset, to the second, as records have it."""
+    """Return the local time in ISO 8601 format with its UTC offset, as stored in records."""
     return time.strftime("%Y-%m-%dT%H:%M:%S%z")
 
 
 def path_word(path: Path) -> str:
-    """A path as a word of a command that is printed to copy: quoted, and no option or sign to a shell."""
+    """Quote a path for a shell command, prefixing `./` if it could be read as an option or be expanded."""
     text = str(path)
     return shlex.quote(f"./{text}" if text.startswith(("-", "+", "=", "@", "~")) else text)
 
 
 def show(value: Any) -> str:
-    """A value in a message or on a page: as one types it, but text as it is."""
+    """Format a value in override syntax, but leave a string unquoted."""
     return value if isinstance(value, str) else typed(value)
 
 
 def odd_characters(text: str) -> dict[str, str]:
-    """Characters that look like nothing or like another one, such as a pasted space, with their Unicode names."""
-    odd = [c for c in text if (not c.isascii() and not c.isalnum()) or not (c.isprintable() or c in "\t\n")]
-    return {c: unicodedata.name(c, _CONTROLS.get(c, f"U+{ord(c):04X}")) for c in odd}
+    """Map invisible and look-alike characters in a text, such as a pasted no-break space, to their Unicode names."""
+    confusable = [c for c in text if (not c.isascii() and not c.isalnum()) or not (c.isprintable() or c in "\t\n")]
+    return {c: unicodedata.name(c, _CONTROL_NAMES.get(c, f"U+{ord(c):04X}")) for c in confusable}
 
 
 def visible(text: str) -> str:
-    """Text with the names of its odd characters in their places: `0.1<NO-BREAK SPACE>`."""
+    """Replace invisible and look-alike characters by their names: `0.1<NO-BREAK SPACE>`."""
     return text.translate({ord(c): f"<{name}>" for c, name in odd_characters(text).items()})
 
 
@@ -80,7 +80,7 @@ def escape_markdown(text: str) -> str:
 
 
 def typed(value: Any) -> str:
-    """A value in Hydra's grammar of overrides: `0.1`, `null`, `[1,2]`, `'a b'`."""
+    """Format a value in Hydra's override grammar: `0.1`, `null`, `[1,2]`, `'a b'`."""
     if value is None:
         return "null"
     if isinstance(value, bool):
@@ -90,6 +90,6 @@ def typed(value: Any) -> str:
     if isinstance(value, dict):
         return f"{{{','.join(f'{key}:{typed(item)}' for key, item in value.items())}}}"
     if isinstance(value, str):
-        is_plain = _PLAIN.fullmatch(value) and value.lower() not in ("null", "true", "false", "nan", "inf")
+        is_plain = _UNQUOTED.fullmatch(value) and value.lower() not in ("null", "true", "false", "nan", "inf")
         return value if is_plain else "'" + value.replace("'", "\\'") + "'"
     return str(value)

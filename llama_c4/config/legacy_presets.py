@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -17,6 +16,9 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, settings_of_kind
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 _DEMO = (
     "model.init_std=0.02",
@@ -25,7 +27,7 @@ _DEMO = (
     "training.epoch_tokens=524288",
     "training.batch_tokens=8192",
 )
-FORMER = {
+LEGACY_PRESETS = {
     "experiment=demo": _DEMO,
     "experiment=demo_packed": _DEMO,
     "sweep=full_batch": ("model.init_std=0.02", "optim.lr=0.005"),
@@ -41,17 +43,17 @@ CORRECTIONS = {_NORMUON: "optim.decay_version=2", _SMALL_BATCH: "topology=packed
 
 
 def as_begun(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
-    """Return the configuration that an earlier release gave this command if that run exists, or else `config`."""
+    """Return the configuration of an existing run that an earlier release started with this command, or `config`."""
     if unset := keep_former_directories([overrides], is_sweep=False):
         overrides = [*overrides, *unset]
         config = compose_config(overrides)
-    former = find_former_run(config, overrides)
-    warn_uncorrected(uncorrected_defaults(former, overrides) if former else ())
-    return former or config
+    legacy = find_former_run(config, overrides)
+    warn_uncorrected(uncorrected_defaults(legacy, overrides) if legacy else ())
+    return legacy or config
 
 
 def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) -> list[str]:
-    """Return overrides that unset a file's `hydra.*.dir` if a version that ignored it started one of these jobs."""
+    """Return overrides that unset a file's `hydra.*.dir`, if a job was started by a version that ignored that key."""
     keys = SWEEP_DIRS if is_sweep else RUN_DIRS
     unset = [f"{key}={UNSET_DIR}" for key in keys]
     for overrides in jobs:
@@ -63,11 +65,12 @@ def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) ->
                 continue
             config = compose_config([*overrides, *unset], job_num=0 if is_sweep else None)
             folder = run_folder(config)
-            if (has_run(config) and _ignored_directories(folder)) or (is_sweep and _was_submitted_earlier(folder)):
-                print(
-                    f"warning: keeping {folder}, which was started by a version that ignored {keys[0]}. "
-                    f"Set {keys[0]} on the command line to train there from scratch.",
-                    file=sys.stderr,
+            if (has_run(config) and _started_without_hydra_dirs(folder)) or (
+                is_sweep and _was_submitted_earlier(folder)
+            ):
+                logger.warning(
+                    f"keeping {folder}, which was started by a version that ignored {keys[0]}. "
+                    f"Set {keys[0]} on the command line to train there from scratch."
                 )
                 return unset
     return []
@@ -84,7 +87,7 @@ def _was_submitted_earlier(folder: Path) -> bool:
     return False
 
 
-def _ignored_directories(folder: Path) -> bool:
+def _started_without_hydra_dirs(folder: Path) -> bool:
     try:
         first_attempt = json.loads((folder / "lineage.jsonl").read_text().partition("\n")[0])
         return first_attempt["code_version"].startswith(("0.1.", "0.2."))
@@ -95,11 +98,13 @@ def _ignored_directories(folder: Path) -> bool:
 def find_former_run(
     config: RunConfig, overrides: Sequence[str], *, suffix: str = "", job_num: int | None = None
 ) -> RunConfig | None:
-    """Find the configuration of a run that an earlier release started from the same overrides, seeds aside.
+    """Find the configuration of a run that an earlier release started with the same overrides, apart from the seeds.
 
     Args:
-        config: The overrides as composed today.
+        config: The configuration that this release composes from the overrides.
+        overrides: The command's overrides.
         suffix: Text that a sweep may have appended to the generated run name.
+        job_num: `hydra.job.num` for a job of a sweep.
     """
     recent = superseded_defaults(config, overrides)
     is_small_full_batch = isinstance(config.trainer, FullBatchConfig) and config.training.micro_batch_size < 4
@@ -107,24 +112,22 @@ def find_former_run(
         recent.append("training.micro_batch_size=4")  # runtime=cpu used to raise it, and it is part of this recipe
     for defaults in filter(None, dict.fromkeys([(*former_words(overrides), *recent), tuple(recent)])):
         try:
-            former = compose_config([*defaults, *overrides], job_num=job_num)
+            legacy = compose_config([*defaults, *overrides], job_num=job_num)
         except ConfigError:  # these overrides were invalid with the earlier defaults
             continue
-        if former != config and has_run(former, suffix=suffix):
+        if legacy != config and has_run(legacy, suffix=suffix):
             if set(defaults) - CORRECTIONS.keys():  # `warn_uncorrected` reports the corrections, once per sweep
-                changes = "; ".join(recipe_differences(former, config))
-                print(
-                    f"note: {run_folder(former)} keeps the earlier preset it started with ({changes})", file=sys.stderr
-                )
-            return former
+                changes = "; ".join(recipe_differences(legacy, config))
+                logger.warning(f"{run_folder(legacy)} keeps the earlier preset that it started with ({changes})")
+            return legacy
         # A new seed must not split an existing recipe in two, for example in a `trial` loop.
         is_correction = set(defaults) <= CORRECTIONS.keys()
         if (
             is_correction
-            and _has_other_seed(former)
+            and _has_other_seed(legacy)
             and not (_has_other_seed(config) or has_run(config, suffix=suffix))
         ):
-            return former
+            return legacy
     return None
 
 
@@ -182,7 +185,7 @@ def uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[st
 def with_defaults(
     config: RunConfig, overrides: Sequence[str], defaults: Collection[str], *, job_num: int | None = None
 ) -> RunConfig:
-    """Compose a command with those of the given superseded defaults that apply to it."""
+    """Recompose a command with each superseded default in `defaults` that applies to it."""
     applied = [default for default in superseded_defaults(config, overrides) if default in defaults]
     return compose_config([*applied, *overrides], job_num=job_num) if applied else config
 
@@ -190,14 +193,13 @@ def with_defaults(
 def warn_uncorrected(defaults: Iterable[str]) -> None:
     """Warn that superseded defaults stay in effect."""
     for default in sorted(defaults):
-        print(
-            f"warning: keeping {default}, with which existing runs of this command started. It differs from the "
-            f"published method; add {CORRECTIONS[default]} to train new runs with the correction.",
-            file=sys.stderr,
+        logger.warning(
+            f"keeping {default}, with which existing runs of this command started. It differs from the "
+            f"published method; add {CORRECTIONS[default]} to train new runs with the correction."
         )
 
 
 def former_words(overrides: Sequence[str]) -> list[str]:
     """List the overrides that restore the first release's values of the selected presets."""
     choices = [f"{group}={choice}" for group, choice in choices_of(overrides).items()]
-    return [word for choice in choices for word in FORMER.get(choice, ())]
+    return [override for choice in choices for override in LEGACY_PRESETS.get(choice, ())]

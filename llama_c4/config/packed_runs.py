@@ -1,4 +1,4 @@
-"""Packs: which runs can share a process, and the configuration of the engine that trains them."""
+"""Decide which runs can be packed into one process, and build the configuration that trains them together."""
 
 from __future__ import annotations
 
@@ -13,36 +13,47 @@ from llama_c4.config.validation.rules import measured_dynamics
 from llama_c4.config.workers import num_workers, single
 
 LANE_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
-"""Settings of `optim` that every lane has of its own, where the optimizer has them."""
-FREE = ("lr_schedule.", "run.", "logging.", "runtime.seed", "runtime.data_seed", *(f"optim.{key}" for key in LANE_KEYS))
-"""What may differ between the runs of a pack: what the update of one worker alone depends on, and what is only seen."""
-SHARED = ("logging.progress",)
-"""There is one screen."""
+"""The `optim` settings that may differ between the runs (lanes) of a pack, if the optimizer has them."""
+_PER_RUN_PREFIXES = (
+    "lr_schedule.",
+    "run.",
+    "logging.",
+    "runtime.seed",
+    "runtime.data_seed",
+    *(f"optim.{key}" for key in LANE_KEYS),
+)
+"""Keys that may differ within a pack, because they affect only one worker's update or only its logging."""
+_SHARED_KEYS = ("logging.progress",)
+"""Exceptions to `_PER_RUN_PREFIXES`: the runs of a pack share one console."""
 
 
 def pack_key(config: RunConfig) -> str | None:
-    """Runs of one key can share a process: same shapes, batch, data, budget and machine; None for runs that stay alone:
-    packed ones, those of matrix and custom optimizers, full-batch runs, those whose dynamics are measured, and those
-    that several processes train."""
-    is_alone = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
-    has_several = num_workers(config.topology) is not None or config.runtime.processes > 1
-    if has_several or is_alone or measured_dynamics(config.dynamics):
+    """Return a key that is equal for runs that can share a process: same shapes, batch, data, budget and machine.
+
+    Return None for a run that cannot be packed: one with a packed topology, a matrix or custom optimizer, full-batch
+    training, dynamics measurements or data parallelism.
+    """
+    is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
+    is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
+    if is_parallel or is_unpackable or measured_dynamics(config.dynamics):
         return None
     settings = flat(dataclasses.asdict(cast("Any", config)))
-    fixed = {key: value for key, value in settings.items() if key in SHARED or not key.startswith(FREE)}
-    return json.dumps(fixed, sort_keys=True)
+    shared = {
+        key: value for key, value in settings.items() if key in _SHARED_KEYS or not key.startswith(_PER_RUN_PREFIXES)
+    }
+    return json.dumps(shared, sort_keys=True)
 
 
 def pack_config(configs: Sequence[RunConfig]) -> RunConfig:
-    """The configuration whose workers are these runs.
+    """Build a configuration with one independent worker per run.
 
     Raises:
-        ValueError: They do not fit into one pack.
+        ValueError: The runs cannot share a pack.
     """
     first = cast("Any", configs[0])
     if pack_key(configs[0]) is None or len({pack_key(config) for config in configs}) != 1:
-        raise ValueError("the runs differ in more than the workers of one engine may")
-    lists = {
+        raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
+    per_worker = {
         key: tuple(single(getattr(config.optim, key)) for config in configs)
         for key in LANE_KEYS
         if hasattr(first.optim, key)
@@ -58,7 +69,7 @@ def pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     )
     return dataclasses.replace(
         first,
-        optim=dataclasses.replace(first.optim, **lists),
+        optim=dataclasses.replace(first.optim, **per_worker),
         runtime=dataclasses.replace(
             first.runtime, seed=tuple(single(config.runtime.seed) for config in configs), data_seed=None
         ),

@@ -1,4 +1,4 @@
-"""A sweep before its first job runs: all jobs composed and checked, and none in the folder of another."""
+"""Plan a sweep before any job runs: compose and validate every job, and give each a separate run folder."""
 
 from __future__ import annotations
 
@@ -54,16 +54,18 @@ class Job:
 
 
 def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object] = lambda config: None) -> list[Job]:
-    """All jobs of a sweep, valid and with folders of their own.
+    """Compose and validate all jobs of a sweep, each with a separate run folder.
 
-    `run.on_finished=refuse` becomes `skip`: a sweep that is started again goes on where it ended. Jobs of one recipe
-    (only machine or observation settings vary) get names of their own; every other job is the run that it is alone.
+    `run.on_finished=refuse` becomes `skip`, so that repeating a sweep resumes it. Jobs that share a recipe (only
+    machine or
+    observation settings vary) get a name suffix. Every other job uses the same folder as the equivalent single run.
 
     Args:
-        overrides: As typed; commas sweep.
-        check: Raises ConfigError for a configuration that could not train.
+        overrides: Hydra overrides; comma-separated values are swept.
+        check: Additional validation of each configuration. Raises ConfigError.
+
     Raises:
-        ConfigError: The sweep cannot be read, jobs are faulty (each named) or two jobs are the same run.
+        ConfigError: The sweep cannot be parsed, some jobs are invalid (each is named), or two jobs are the same run.
     """
     return plan_jobs(expand_sweep(with_sweep_axes(overrides)), check=check)
 
@@ -144,104 +146,110 @@ def plan_jobs(
     """
     unset = keep_former_directories(expanded, is_sweep=True)
     expanded = [[*job, *unset] for job in expanded]
-    labels = _labels(expanded)
+    labels = _build_labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
-    jobs, faults = [], []
+    jobs, errors = [], []
     inherited = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
             config = compose_config(job, job_num=job_nums[number])
-            if former := find_former_run(config, job, suffix=_name_suffix(label), job_num=job_nums[number]):
-                config = former
-                inherited.update(uncorrected_defaults(former, job))
+            if legacy := find_former_run(config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]):
+                config = legacy
+                inherited.update(uncorrected_defaults(legacy, job))
             if config.run.on_finished == "refuse":
-                config = _with_run(config, on_finished="skip")
+                config = _replace_run_settings(config, on_finished="skip")
             check(config)
             jobs.append(Job(number, tuple(job), label, config, job_nums[number]))
         except ConfigError as error:
-            faults += [(f"job {number} ({label})", fault) for fault in error.faults]
-    if faults:
-        raise ConfigError(*merge_faults(faults, len(expanded), everywhere="every job"))
+            errors += [(f"job {number} ({label})", message) for message in error.faults]
+    if errors:
+        raise ConfigError(*merge_faults(errors, len(expanded), everywhere="every job"))
     warn_uncorrected(inherited)
     for index, planned in enumerate(jobs):
-        if inherited and not has_run(planned.config, suffix=_name_suffix(planned.label)):
+        if inherited and not has_run(planned.config, suffix=_format_name_suffix(planned.label)):
             config = with_defaults(planned.config, planned.overrides, inherited, job_num=planned.hydra_job_num)
-            config = _with_run(config, on_finished=planned.config.run.on_finished)
+            config = _replace_run_settings(config, on_finished=planned.config.run.on_finished)
             jobs[index] = dataclasses.replace(planned, config=config)
-    return _with_own_folders(jobs)
+    return _assign_unique_folders(jobs)
 
 
-def _name_suffix(label: str) -> str:
+def _format_name_suffix(label: str) -> str:
     return "-" + re.sub(r"[^A-Za-z0-9._-]+", "_", label)
 
 
-def _labels(expanded: list[list[str]]) -> list[str]:
-    """What varies in each job, as typed: `optim.lr=0.001 runtime.seed=2`; all of it where nothing varies."""
+def _build_labels(expanded: list[list[str]]) -> list[str]:
+    """Label each job with the overrides that vary, such as `optim.lr=0.001 runtime.seed=2`, or all if none varies."""
     expanded = [[o for o in split_folders(job)[1] if not re.match(r"[+~]*hydra[./]", o)] for job in expanded]
     varying = [len(set(values)) > 1 for values in zip(*expanded, strict=True)]
-    shown = varying if any(varying) else [True] * len(varying)
+    included = varying if any(varying) else [True] * len(varying)
     return [
-        " ".join(o.lstrip("+") for o, show in zip(job, shown, strict=True) if show) or "defaults" for job in expanded
+        " ".join(o.lstrip("+") for o, is_included in zip(job, included, strict=True) if is_included) or "defaults"
+        for job in expanded
     ]
 
 
-def merge_faults(faults: Sequence[tuple[str, str]], num_jobs: int, *, everywhere: str) -> list[str]:
-    """One message a fault, with the jobs that have it; a fault of every job is said once, with the word for that.
+def merge_faults(errors: Sequence[tuple[str, str]], num_jobs: int, *, everywhere: str) -> list[str]:
+    """Merge identical errors into one message that lists the affected jobs.
 
     Args:
-        faults: (Job, fault) pairs.
-        everywhere: Such as "every job".
+        errors: (job label, message) pairs.
+        num_jobs: The total number of jobs.
+        everywhere: Replaces the list if all jobs are affected, such as "every job".
     """
-    jobs_of: dict[str, list[str]] = {}
-    for job, fault in faults:
-        jobs_of.setdefault(fault, []).append(job)
-    return [f"{everywhere if len(jobs) == num_jobs else ', '.join(jobs)}: {fault}" for fault, jobs in jobs_of.items()]
+    jobs_by_error: dict[str, list[str]] = {}
+    for job, error in errors:
+        jobs_by_error.setdefault(error, []).append(job)
+    return [
+        f"{everywhere if len(jobs) == num_jobs else ', '.join(jobs)}: {error}" for error, jobs in jobs_by_error.items()
+    ]
 
 
-def _with_run(config: RunConfig, **changes: str) -> RunConfig:
-    # For the type checker the schema's decorator hides that these are dataclasses.
+def _replace_run_settings(config: RunConfig, **changes: str) -> RunConfig:
+    # The schema's decorator hides from the type checker that these are dataclasses.
     return dataclasses.replace(cast("Any", config), run=dataclasses.replace(cast("Any", config.run), **changes))
 
 
-def _with_own_folders(jobs: list[Job]) -> list[Job]:
-    """The jobs, those of one recipe named apart by what varies in them; two that cannot be told apart are refused."""
-    jobs_of: dict[Path, list[Job]] = {}
+def _assign_unique_folders(jobs: list[Job]) -> list[Job]:
+    """Add name suffixes to jobs that would share a run folder. Raise ConfigError if two still share one."""
+    jobs_by_folder: dict[Path, list[Job]] = {}
     for job in jobs:
-        jobs_of.setdefault(run_folder(job.config), []).append(job)
-    if len(jobs_of) == len(jobs):
+        jobs_by_folder.setdefault(run_folder(job.config), []).append(job)
+    if len(jobs_by_folder) == len(jobs):
         return jobs
-    own = {job.number: _named(job) if len(jobs_of[run_folder(job.config)]) > 1 else job for job in jobs}
+    renamed = {
+        job.number: _add_name_suffix(job) if len(jobs_by_folder[run_folder(job.config)]) > 1 else job for job in jobs
+    }
     folders: dict[Path, Job] = {}
-    for job in own.values():
-        former = folders.setdefault(run_folder(job.config), job)
-        if former is not job:
-            raise ConfigError(_shared(former, job, jobs))
-    return list(own.values())
+    for job in renamed.values():
+        first = folders.setdefault(run_folder(job.config), job)
+        if first is not job:
+            raise ConfigError(_explain_shared_folder(first, job, jobs))
+    return list(renamed.values())
 
 
-def _named(job: Job) -> Job:
-    """A job whose recipe another one has too, in a folder that says what else varies; a name that was given stays."""
+def _add_name_suffix(job: Job) -> Job:
+    """Append the job's label to its generated run name. An explicit `run.name` is kept."""
     if job.config.run.name is not None:
         return job
-    name = f"{run_label(job.config)}{_name_suffix(job.label)}"[:MAX_NAME_BYTES]
-    return dataclasses.replace(job, config=_with_run(job.config, name=name))
+    name = f"{run_label(job.config)}{_format_name_suffix(job.label)}"[:MAX_NAME_BYTES]
+    return dataclasses.replace(job, config=_replace_run_settings(job.config, name=name))
 
 
-def _shared(a: Job, b: Job, jobs: Sequence[Job]) -> str:
+def _explain_shared_folder(a: Job, b: Job, jobs: Sequence[Job]) -> str:
     folder, name = run_folder(a.config), a.config.run.name
-    keys = "-".join(f"${{{key}}}" for key in _telling_keys(jobs))
-    way = f"set run.name=null to have each named after its settings, or run.name='{name}-{keys}'"
+    keys = "-".join(f"${{{key}}}" for key in _find_distinguishing_keys(jobs))
+    hint = f"Set run.name=null to name each run after its settings, or use run.name='{name}-{keys}'"
     if recipe_identity(a.config) == recipe_identity(b.config):
-        way = "they are the same run; leave one of them out"
-    return f"jobs {a.number} ({a.label}) and {b.number} ({b.label}) would share the run folder {folder}: {way}"
+        hint = "They are the same run; remove one of them."
+    return f"jobs {a.number} ({a.label}) and {b.number} ({b.label}) would share the run folder {folder}. {hint}"
 
 
-def _telling_keys(jobs: Sequence[Job]) -> list[str]:
-    """A setting for each axis of a sweep; of a group one that its choices have in common, its name above all."""
+def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:
+    """Find one setting per sweep axis. For a group, pick a varying key that all its choices have, preferably `name`."""
     recipes = [settings_of_kind(job.config, "recipe") for job in jobs]
-    axes = [word.split("=")[0] for word in jobs[0].label.split(" ") if not word.startswith("run.name=")]
+    axes = [override.split("=")[0] for override in jobs[0].label.split(" ") if not override.startswith("run.name=")]
     common = set[str]().union(*recipes).intersection(*recipes).difference(axes)
-    telling = [key for key in common if len({show(recipe[key]) for recipe in recipes}) > 1]
-    telling.sort(key=lambda key: (not key.endswith(".name"), key))
-    keys = [axis if "." in axis else next((k for k in telling if k.startswith(f"{axis}.")), None) for axis in axes]
+    varying = [key for key in common if len({show(recipe[key]) for recipe in recipes}) > 1]
+    varying.sort(key=lambda key: (not key.endswith(".name"), key))
+    keys = [axis if "." in axis else next((k for k in varying if k.startswith(f"{axis}.")), None) for axis in axes]
     return [key for key in keys if key is not None]

@@ -1,4 +1,4 @@
-"""The workers of a configuration: how many, and settings that are lists with an entry for each of them."""
+"""Queries about a configuration's packed workers and its per-worker settings."""
 
 from __future__ import annotations
 
@@ -13,25 +13,28 @@ T = TypeVar("T")
 
 
 def num_workers(topology: TopologyConfig) -> int | None:
-    """N of a packed topology; None where one model is trained."""
+    """Return the number of packed workers, or None for a single model."""
     return topology.num_workers if isinstance(topology, PackedConfig) else None
 
 
 def dealt_workers(topology: TopologyConfig) -> int:
-    """Workers among which the blocks of an update are dealt out: N, or 1 where each has a whole stream."""
+    """Return the number of workers that split each batch: N, or 1 if each worker reads a whole stream."""
     return topology.num_workers if isinstance(topology, PackedConfig) and topology.streams == "split" else 1
 
 
-def follow_batch(tree: dict[str, Any], typed: Collection[str]) -> None:
-    """Set the micro-batch of workers that share a batch, where it is not typed: they do not accumulate, so it follows
-    from `training.batch_tokens`. A batch that cannot be shared is left to the rules.
+def follow_batch(tree: dict[str, Any], overridden: Collection[str]) -> None:
+    """Derive the micro-batch size of workers that split a batch, in place, unless it is overridden.
+
+    Packed workers do not use gradient accumulation, so `training.batch_tokens` determines the micro-batch size. A batch
+    that does not divide evenly is left for the validation rules to report.
 
     Args:
-        tree: Nested settings, unchecked.
+        tree: Nested settings, not yet validated.
+        overridden: Keys given on the command line.
     """
     topology, training = tree["topology"], tree["training"]
     numbers = topology.get("num_workers"), tree["model"].get("context_length"), training.get("batch_tokens")
-    if topology.get("streams") != "split" or "training.micro_batch_size" in typed:
+    if topology.get("streams") != "split" or "training.micro_batch_size" in overridden:
         return
     if all(type(number) is int and number > 0 for number in numbers):
         workers, length, batch = numbers
@@ -40,70 +43,72 @@ def follow_batch(tree: dict[str, Any], typed: Collection[str]) -> None:
 
 
 def batches_workers(runtime: RuntimeConfig, device_type: str) -> bool:
-    """Whether packed workers go through one forward and backward together; else one after another."""
+    """Check whether packed workers share one forward and backward pass, instead of running sequentially."""
     return device_type == "cuda" if runtime.batch_workers == "auto" else runtime.batch_workers
 
 
 def compiles(runtime: RuntimeConfig, device_type: str) -> bool:
-    """Whether the full micro-batch shape is compiled."""
+    """Check whether full-size micro-batches use torch.compile."""
     return not runtime.deterministic and device_type == "cuda" if runtime.compile == "auto" else runtime.compile
 
 
-def for_worker(branch: T, worker: int) -> T:
-    """The branch of one worker: every list becomes its entry, everything else stays.
+def for_worker(section: T, worker: int) -> T:
+    """Return a config section with each per-worker list replaced by one worker's entry.
 
     Args:
-        branch: A frozen dataclass of the schema, such as `optim`.
-        worker: From 0 on.
+        section: A frozen dataclass of the schema, such as `optim`.
+        worker: Zero-based worker index.
     """
-    found = {name: value[worker] for name, value in vars(branch).items() if isinstance(value, tuple)}
-    return cast("T", dataclasses.replace(cast("Any", branch), **found)) if found else branch
+    values = {name: value[worker] for name, value in vars(section).items() if isinstance(value, tuple)}
+    return cast("T", dataclasses.replace(cast("Any", section), **values)) if values else section
 
 
 def entries(value: T | tuple[T, ...], num_workers: int) -> tuple[T, ...]:
-    """A setting as a list with an entry for each worker; a single value is that of all."""
+    """Return a setting with one entry per worker, repeating a single value."""
     return value if isinstance(value, tuple) else (value,) * num_workers
 
 
 def data_seed(runtime: RuntimeConfig) -> int | tuple[int, ...]:
-    """The seed of the data order; a list where each worker reads the order of its own."""
+    """Return the seed of the data order, or a tuple of seeds if each worker reads a separate stream."""
     return runtime.seed if runtime.data_seed is None else runtime.data_seed
 
 
 def single(value: T | tuple[T, ...]) -> T:
-    """A setting of one model.
+    """Return the value of a setting for a single model.
 
     Raises:
-        ValueError: it is a list; those belong to packed workers.
+        ValueError: The value is a per-worker list.
     """
     if isinstance(value, tuple):
-        raise ValueError(f"{list(value)} has an entry for each worker, and this is one model")
+        raise ValueError(f"{list(value)}: expected a single value, because this run has no packed workers")
     return value
 
 
 def check_worker(topology: TopologyConfig, worker: int, *, place: object) -> None:
-    """Make sure that a run has a worker of this number.
+    """Check that a run has a worker with this index. `place` names the run in messages.
 
     Raises:
-        ConfigError: It trains one model, or fewer workers.
+        ConfigError: The run is not packed, or has fewer workers.
     """
     if not isinstance(topology, PackedConfig):
-        raise ConfigError(f"--worker={worker}: {place} is one model, topology.name={topology.name}; leave --worker out")
+        raise ConfigError(
+            f"--worker={worker}: {place} is a single model (topology.name={topology.name}). Remove --worker."
+        )
     if not 0 <= worker < topology.num_workers:
         last = topology.num_workers - 1
         raise ConfigError(
-            f"--worker={worker}: {place} has topology.num_workers={topology.num_workers}; choose one from 0 to {last}"
+            f"--worker={worker}: {place} has topology.num_workers={topology.num_workers}. Use 0 to {last}."
         )
 
 
-def check_is_one_model(topology: TopologyConfig, worker: int | None, *, place: object) -> None:
-    """Make sure that there is one model to speak of: a single one, the mean of workers that mix, or a named worker.
+def check_is_one_model(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
+    """Check that the selection is one model: an unpacked run, the mean of workers that mix, or a specific worker.
 
     Raises:
-        CheckpointError: The workers are independent, and none is named.
+        CheckpointError: The workers are independent and none is selected.
     """
     if isinstance(topology, PackedConfig) and topology.name == "identity" and worker is None:
         raise CheckpointError(
-            f"{place}: topology.name=identity trained independent models, whose mean is none of them; choose one with "
-            f"--worker 0 to {topology.num_workers - 1} (in Python worker=…)"
+            f"{source}: topology.name=identity trained independent models, so their mean is not meaningful. Select one "
+            f"with --worker 0 to {topology.num_workers - 1} (in Python: worker=…)."
         )

@@ -1,7 +1,7 @@
-"""Resolved settings as YAML text and back, exactly: every number and every text comes back as it was.
+"""Read and write resolved settings as YAML, so that every number and string round-trips exactly.
 
-Reading knows null, true, false, JSON-like numbers (`1e-05` too) and text, and nothing else of YAML's implicit types:
-`on`, `007` and `2024-01-01` are text. Writing quotes whatever this reader or another one might take for a number.
+The reader resolves only null, booleans, JSON-style numbers (including `1e-05`) and strings, so `on`, `007` and
+`2024-01-01` are strings. The writer quotes every string that this or another YAML reader might parse as a number.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from llama_c4.config.formatting import odd_characters
 if TYPE_CHECKING or yaml.__with_libyaml__:
     from yaml import CSafeDumper as SafeDumper
     from yaml import CSafeLoader as SafeLoader
-else:  # some systems build PyYAML without it: the same values, several times slower
+else:  # some systems build PyYAML without libyaml; the fallback is equivalent but slower
     from yaml import SafeDumper, SafeLoader
 
-# What a plain word is: its tag, its form, and what it can begin with.
-_WORDS = (
+# Implicit types of unquoted scalars: (tag, pattern, possible first characters).
+_IMPLICIT_TYPES = (
     ("null", r"(null|~|)$", ["n", "~", ""]),
     ("bool", r"(true|false|True|False)$", list("tfTF")),
     ("int", r"[-+]?(0|[1-9][0-9]*)$", list("-+0123456789")),
@@ -38,7 +38,7 @@ _TAGS = {None, *(f"tag:yaml.org,2002:{tag}" for tag in ("null", "bool", "int", "
 
 
 class _Reader(SafeLoader):
-    """SafeLoader with the few types of a configuration; tags beyond them are errors."""
+    """A SafeLoader that supports only the types of a configuration and rejects other tags."""
 
     yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {}  # type: ignore[misc]
     yaml_constructors: ClassVar[dict[Any, Any]] = {
@@ -46,95 +46,102 @@ class _Reader(SafeLoader):
     }
 
     def construct_mapping(self, node: yaml.MappingNode, deep: bool = False) -> dict[Any, Any]:
-        """A mapping whose keys are text and stand there once each: of two YAML would silently take the last."""
+        """Build a mapping with string keys. Reject duplicate keys, of which YAML would silently keep the last."""
         names = [key.value for key, _ in node.value]
-        twice = next((key for key, _ in node.value if names.count(key.value) > 1), None)
-        if twice is not None:
-            raise yaml.constructor.ConstructorError(None, None, f"{twice.value} stands there twice", twice.start_mark)
+        duplicate = next((key for key, _ in node.value if names.count(key.value) > 1), None)
+        if duplicate is not None:
+            raise yaml.constructor.ConstructorError(
+                None, None, f"duplicate key {duplicate.value}", duplicate.start_mark
+            )
         return {str(key): value for key, value in super().construct_mapping(node, deep).items()}
 
 
 class _Writer(SafeDumper):
-    """SafeDumper that quotes every text which does not begin as a word or a path."""
+    """A SafeDumper that quotes every string that does not start with a letter or a slash."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True
 
 
-def _write_text(writer: SafeDumper, text: str) -> yaml.Node:
+def _represent_string(writer: SafeDumper, text: str) -> yaml.Node:
     style = None if re.fullmatch(r"[A-Za-z/][^\n]*", text) else '"'
     return writer.represent_scalar("tag:yaml.org,2002:str", text, style=style)
 
 
-for _tag, _form, _first in _WORDS:
-    _Reader.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(_form), _first)
-_Writer.add_representer(str, _write_text)
+for _tag, _pattern, _first_characters in _IMPLICIT_TYPES:
+    _Reader.add_implicit_resolver(f"tag:yaml.org,2002:{_tag}", re.compile(_pattern), _first_characters)
+_Writer.add_representer(str, _represent_string)
 
 
 def write_tree(tree: dict[str, Any]) -> str:
-    """YAML text of nested plain settings, in their order; lists stand on one line."""
+    """Serialize nested settings to YAML, keeping their order and writing each list on one line."""
     return yaml.dump(tree, Dumper=_Writer, sort_keys=False, allow_unicode=True, default_flow_style=None, width=10_000)
 
 
 def read_text(path: Path) -> str:
-    """The text of a YAML file, without the mark that some editors put first.
+    """Read a YAML file as text, removing any byte-order mark.
 
     Raises:
-        ConfigError: It is no UTF-8, and no UTF-16 that says so.
-        OSError: It cannot be read.
+        ConfigError: The file is neither UTF-8 nor UTF-16 with a byte-order mark.
+        OSError: The file cannot be read.
     """
     data = path.read_bytes()
     encoding = "utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     if b"\0" in data and encoding != "utf-16":
-        raise ConfigError(f"{path}: is UTF-16 or no text at all; save the file as UTF-8")
+        raise ConfigError(f"{path}: the file is UTF-16 or binary. Save the file as UTF-8.")
     try:
         return data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(
-            f"{path}: line {line} is not {encoding.removesuffix('-sig').upper()}; save the file as UTF-8"
+            f"{path}: line {line} is not {encoding.removesuffix('-sig').upper()}. Save the file as UTF-8."
         ) from error
 
 
 def reason_of(error: Exception, text: str) -> str:
-    """Why text is no YAML, in one line, with a pasted space that YAML takes for a letter."""
+    """Format a YAML error on one line, and point out any Unicode space, which YAML treats as an ordinary character."""
     reason = " ".join(str(error).split())
     for number, line in enumerate(text.split("\n"), start=1):
-        if odd := [name for char, name in odd_characters(line).items() if char.isspace() and char != "\r"]:
-            return f"{reason}; line {number} has {odd[0]} in the place of a space"
+        if spaces := [name for char, name in odd_characters(line).items() if char.isspace() and char != "\r"]:
+            return f"{reason}; line {number} has {spaces[0]} instead of a space"
     return reason
 
 
-CONFIG = "take the config.yaml of a run folder"
+CONFIG = "use the config.yaml of a run folder"
 
 
 def read_tree(path: Path, *, way: str = CONFIG) -> dict[str, Any]:
-    """The nested settings of a YAML file.
+    """Read nested settings from a YAML file.
 
     Args:
-        way: What to do where it is none, for the message.
+        path: The file.
+        way: The fix to suggest if the file's content is invalid.
+
     Raises:
-        ConfigError: No such file, not UTF-8, no YAML, or no mapping at its top.
+        ConfigError: The file cannot be read, is not UTF-8, is not valid YAML, or is not a mapping.
     """
     try:
         text = read_text(path)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read ({error.strerror}); name a config.yaml or a run folder") from error
+        raise ConfigError(f"{path}: cannot be read ({error.strerror}). Pass a config.yaml or a run folder.") from error
     return parse_tree(text, source=path, way=way)
 
 
 def parse_tree(text: str, *, source: Path, way: str = CONFIG) -> dict[str, Any]:
-    """The nested settings of YAML text; errors name the file that it comes from.
+    """Parse nested settings from YAML text.
 
     Args:
-        way: What to do where it is none, for the message.
+        text: The YAML text.
+        source: The file that the text comes from, for messages.
+        way: The fix to suggest if the text is invalid.
+
     Raises:
-        ConfigError: No YAML, or no mapping at its top.
+        ConfigError: The text is not valid YAML, or is not a mapping.
     """
     try:
         tree = yaml.load(text, Loader=_Reader)
     except (yaml.YAMLError, RecursionError, ValueError, LookupError) as error:
-        raise ConfigError(f"{source}: is no YAML of a configuration ({reason_of(error, text)}); {way}") from error
+        raise ConfigError(f"{source}: invalid YAML ({reason_of(error, text)}); {way}") from error
     if not isinstance(tree, dict):
-        raise ConfigError(f"{source}: holds no settings; {way}")
+        raise ConfigError(f"{source}: contains no settings; {way}")
     return tree

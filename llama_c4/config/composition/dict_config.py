@@ -8,7 +8,6 @@ its key or if no built-in file contains it.
 from __future__ import annotations
 
 import copy
-import sys
 from collections.abc import Collection
 from functools import cache
 from typing import Any, cast
@@ -29,8 +28,11 @@ from llama_c4.config.fields import fields_of
 from llama_c4.config.formatting import show
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, displaced
-from llama_c4.config.validation.validate import TreeCheck
+from llama_c4.config.validation.validate import TreeValidator
 from llama_c4.config.yaml_io import read_text
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 def convert_dict_config(config: DictConfig) -> RunConfig:
@@ -74,7 +76,9 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     choices = {CONTROL: "NAME", "dynamics": "archive" if is_archive else "", **(hydra.runtime.choices if hydra else {})}
     errors = apply_presets(config, tree, explicit, choices)
     errors += [f"{key} has no value: {reason}" for key, reason in unresolved.items()]
-    return TreeCheck(tree, {}, copy.deepcopy(tree), is_saved=False, faults=errors, unsure=set(unresolved)).finish()
+    return TreeValidator(
+        tree, {}, copy.deepcopy(tree), is_saved=False, errors=errors, invalid_keys=set(unresolved)
+    ).validate()
 
 
 def is_multirun_job() -> bool:
@@ -83,16 +87,16 @@ def is_multirun_job() -> bool:
 
 
 def _choose_alternatives(config: DictConfig, values: dict[str, Any], explicit: Collection[str]) -> None:
-    """Set the defaults that explicit settings replace to null, with a note: the user may have assigned such a value."""
+    """Set defaults that explicit settings replace to null, and warn: the user may have chosen the default's value."""
     values = {key: value for key, value in values.items() if value is not None}
     for key in sorted(values.keys() & explicit):
         for default in displaced({key: values[key]}):
             if default in values and default not in explicit:
-                print(f"note: {key}={values[key]} replaces {default}={values.pop(default)}", file=sys.stderr)
+                logger.warning(f"{key}={values[key]} replaces {default}={values.pop(default)}")
                 OmegaConf.update(config, default, None)
     for meaning, keys in ALTERNATIVES.items():
         if len(given := [f"{key}={values[key]}" for key in keys if key in values]) > 1:
-            raise ConfigError(f"{' and '.join(given)} each set {meaning}; set all but one to null")
+            raise ConfigError(f"{' and '.join(given)} each set {meaning}. Set all but one to null.")
 
 
 @cache

@@ -1,8 +1,8 @@
-"""Controls: the runs beside a full-batch run, each with its settings derived from that run's.
+"""Control runs: mini-batch or fresh-data baselines whose settings are derived from a full-batch run.
 
-`control=NAME` is applied last: what is typed describes the full-batch run, and the control changes its trainer, data,
-batch and budget. Learning rate and schedule stay. Epochs and the windows of records stretch with the budget, so
-all runs are evaluated and recorded as often.
+`control=NAME` is applied last. The overrides describe the full-batch run, and the control then changes its trainer,
+data, batch size and budget. The learning rate and schedule stay the same. Epoch length and logging interval scale with
+the budget, so all runs have the same number of evaluations and records.
 """
 
 from __future__ import annotations
@@ -15,58 +15,64 @@ from typing import Any, Literal, get_args
 from pydantic import ValidationError
 
 from llama_c4.config.schema import DynamicsName, PositiveInt, frozen
+from llama_c4.config.validation.messages import translate_validation_error
 
-TARGETS = ("total_tokens", "epoch_tokens")
+_TARGET_KEYS = ("total_tokens", "epoch_tokens")
 UPDATES = ("total_updates", "epoch_updates")
-PER_PARAMETER = ("tokens_per_parameter", "epoch_tokens_per_parameter")
+_PER_PARAMETER_KEYS = ("tokens_per_parameter", "epoch_tokens_per_parameter")
 
 
 @frozen
 class Control:
-    """What `conf/control/NAME.yaml` holds."""
+    """The contents of `conf/control/NAME.yaml`."""
 
     data: Literal["fixed", "fresh"]
-    """The same set again and again, or the cache once."""
+    """fixed repeats the fixed set; fresh makes one pass over the cache."""
     batch_tokens: PositiveInt | None
-    """Targets of an update, unless training.batch_tokens is typed; null takes those of the fixed set."""
+    """Targets per update, unless training.batch_tokens is overridden. null uses the size of the fixed set."""
     match: Literal["targets", "updates"]
-    """What it has as many of as the full-batch run."""
+    """The quantity to match with the full-batch run: its number of targets or of updates."""
     budget: PositiveInt
-    """Times as many of them."""
+    """Multiplier on the matched number of targets or updates."""
 
 
-def apply_control(name: str, settings: Mapping[str, Any], tree: dict[str, Any], typed: Collection[str]) -> list[str]:
-    """Turn the settings of a full-batch run into those of its control, in place.
+def apply_control(
+    name: str, settings: Mapping[str, Any], tree: dict[str, Any], overridden: Collection[str]
+) -> list[str]:
+    """Turn the settings of a full-batch run into the settings of its control, in place.
 
     Args:
-        settings: Of the control; empty for the run itself.
-        tree: Nested settings, with typed values in it. What is no number is left to the check of the schema.
+        name: The selected file of the `control` group.
+        settings: The control's settings; empty for the full-batch run itself.
+        tree: Nested settings, with overrides applied. Non-numeric values are left for schema validation to report.
+        overridden: Keys and config groups given on the command line.
+
     Returns:
-        The faults.
+        Error messages.
     """
     if not settings:
         return []
     try:
         control = Control(**settings)
     except ValidationError as error:
-        wrong = [(".".join(map(str, e["loc"])), e["msg"]) for e in error.errors(include_url=False)]
-        return [f"conf/control/{name}.yaml: {key}: {reason}" for key, reason in wrong]
+        messages = translate_validation_error(error, Control, settings)
+        return [f"conf/control/{name}.yaml: {message}" for message in messages.values()]
     data, training = tree["data"], tree["training"]
-    full = data.get("fixed_tokens")
-    if full is None:
+    full_batch = data.get("fixed_tokens")
+    if full_batch is None:
         return [
-            f"control={name} stands beside a run on a fixed set, and data.fixed_tokens=null; "
-            "choose experiment=full_batch or trainer=full_batch, or set data.fixed_tokens=NUMBER"
+            f"control={name}: needs a run on a fixed set, but data.fixed_tokens=null. "
+            "Select experiment=full_batch or trainer=full_batch, or set data.fixed_tokens=NUMBER."
         ]
-    batch = training["batch_tokens"] if "training.batch_tokens" in typed else control.batch_tokens or full
-    if all(type(value) is int and value > 0 for value in (full, batch)):
-        updates = _stretch(training, control, batch_ratio=Fraction(batch, full))
-        if "logging.log_every" not in typed and type(every := tree["logging"]["log_every"]) is int:
-            tree["logging"]["log_every"] = math.ceil(every * updates)
+    batch = training["batch_tokens"] if "training.batch_tokens" in overridden else control.batch_tokens or full_batch
+    if all(type(value) is int and value > 0 for value in (full_batch, batch)):
+        update_ratio = _scale_budget(training, control, batch_ratio=Fraction(batch, full_batch))
+        if "logging.log_every" not in overridden and type(every := tree["logging"]["log_every"]) is int:
+            tree["logging"]["log_every"] = math.ceil(every * update_ratio)
         training["batch_tokens"] = batch
-        data["fixed_tokens"] = full if control.data == "fixed" else None
+        data["fixed_tokens"] = full_batch if control.data == "fixed" else None
         tree["trainer"] = {"name": "stochastic"}
-        if control.data == "fresh" and "dynamics.token_losses" not in typed:  # those of a set
+        if control.data == "fresh" and "dynamics.token_losses" not in overridden:  # these need a fixed set
             tree["dynamics"]["token_losses"] = None
     return []
 
@@ -92,18 +98,18 @@ def drop_archive(tree: dict[str, Any], overridden: Collection[str], *, dynamics:
         training["checkpoint_every_epochs"] = None
 
 
-def _stretch(training: dict[str, Any], control: Control, *, batch_ratio: Fraction) -> Fraction:
-    """Adapt budget and epochs, in whichever unit they are given; whole numbers are rounded up.
+def _scale_budget(training: dict[str, Any], control: Control, *, batch_ratio: Fraction) -> Fraction:
+    """Scale the budget and the epoch length in whichever unit they are given, rounding integers up.
 
     Returns:
-        How many times as many updates there are.
+        The ratio of the control's number of updates to the full-batch run's.
     """
     targets = control.budget * (batch_ratio if control.match == "updates" else Fraction(1))
-    for keys, factor in ((TARGETS, targets), (UPDATES, targets / batch_ratio)):
+    for keys, factor in ((_TARGET_KEYS, targets), (UPDATES, targets / batch_ratio)):
         for key in keys:
             if type(training[key]) is int:
                 training[key] = math.ceil(training[key] * factor)
-    for key in PER_PARAMETER:
+    for key in _PER_PARAMETER_KEYS:
         if type(training[key]) in (int, float):
             training[key] = float(training[key] * targets)
     return targets / batch_ratio

@@ -77,7 +77,7 @@ class Composition:
 
     Attributes:
         config: Unresolved, with the `hydra` node.
-        applied: Dotted key → the value as typed, for the task overrides that were applied.
+        applied: Dotted key → the unparsed value, for the task overrides that were applied.
         missing_groups: Groups that keep their default because the requested file does not exist.
     """
 
@@ -93,7 +93,7 @@ class Composition:
         try:
             return self.config.hydra.mode == RunMode.MULTIRUN
         except OmegaConfBaseException as error:
-            raise ConfigError(f"hydra.mode: {str(error).splitlines()[0]}; set it to RUN or MULTIRUN") from error
+            raise ConfigError(f"hydra.mode: {str(error).splitlines()[0]}. Set it to RUN or MULTIRUN.") from error
 
 
 def compose_hydra(overrides: Sequence[str], *, job_num: int | None = None) -> DictConfig:
@@ -177,7 +177,7 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
     absent = [name for name in fields_of(RunConfig) if name not in config.keys()]  # noqa: SIM118
     unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
     absent += [group for group in unset if not config.hydra.runtime.choices.get(group)]
-    if errors := [*check_files(log.loaded), *(f"{source}: {name} is required; choose {name}=NAME" for name in absent)]:
+    if errors := [*check_files(log.loaded), *(f"{source}: {name} is required. Select {name}=NAME." for name in absent)]:
         raise ConfigError(*errors)
     _reapply_plugin_files(config, log)
     _merged[key] = MergedDefaults(config, log)
@@ -185,10 +185,10 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
 
 
 def _reapply_plugin_files(config: DictConfig, log: FileLog) -> None:
-    """Let `# @package _global_` files of Hydra's groups, such as a lab's launcher, win over the built-in defaults.
+    """Let `# @package _global_` files of Hydra's groups, such as a lab's launcher, override the built-in defaults.
 
     Hydra merges them before train.yaml, which would silently reset keys such as `hydra.sweep.dir`. Experiments, sweeps
-    and the user's other files still win.
+    and the user's other files still take precedence.
     """
     defaults, explicit = set[str](), set[str]()
     for file in (file for file in log.loaded if file.group != "hydra"):
@@ -209,9 +209,9 @@ def _explain_failure(source: str, error: Exception) -> str:
     if missing := re.search(r"Could not find '(hydra/[\w/]+)/([^/']+)'", reason):
         group, name = missing.groups()
         if name in PLUGIN_PACKAGES:
-            return f"{group}={name}: the plugin is not installed; run pip install {PLUGIN_PACKAGES[name]}"
+            return f"{group}={name}: the plugin is not installed. Run pip install {PLUGIN_PACKAGES[name]}"
         options = ", ".join(getattr(error, "options", None) or ())
-        return f"{group}={name} is not a choice of {group}; it has {options}; your own files need --config-dir"
+        return f"{group}={name}: unknown choice. Available: {options}. For custom files, add --config-dir."
     if "BasicLauncherConf" in reason:
         reason += "; select a launcher with this setting, such as hydra/launcher=submitit_slurm"
     return f"{source}: cannot be composed: {reason}"

@@ -109,7 +109,7 @@ class YamlFolder(ConfigSource):
         return (results_filter != ObjectType.CONFIG) * groups + (results_filter != ObjectType.GROUP) * choices
 
     def load_config(self, config_path: str) -> ConfigResult:
-        """Read a file; raises ConfigError, which names it."""
+        """Read a file. Raises a ConfigError that names the file if it is invalid."""
         path = self._find(config_path)
         self._check_shadowing(path, config_path)
         subfolder = config_path.rpartition("/")[0]
@@ -120,16 +120,16 @@ class YamlFolder(ConfigSource):
         except OSError as error:
             raise ConfigError(f"{path}: cannot be read ({error.strerror or error})") from error
         except (YAMLError, OmegaConfBaseException, RecursionError, ValueError) as error:
-            raise ConfigError(f"{path}: is not valid YAML ({reason_of(error, text)}); write KEY: VALUE") from error
+            raise ConfigError(f"{path}: invalid YAML ({reason_of(error, text)}). Write KEY: VALUE.") from error
         if not isinstance(config, DictConfig) or (not text.strip() and group in group_choices()):
-            raise ConfigError(f"{path}: holds no settings; write KEY: VALUE")
+            raise ConfigError(f"{path}: contains no settings. Write KEY: VALUE.")
 
         header = read_package(text) or ("_global_" if group in GLOBAL_GROUPS else None)
         package = header or (subfolder.replace("/", ".") if group == "hydra" else group)
         package = package.removeprefix("_global_").lstrip(".")
         prefix = f"{package}." if package else ""
         tree: Any = OmegaConf.to_container(config, resolve=False)
-        errors = [f"{key} is set twice; remove one" for key in _nest_dotted_keys(tree)]
+        errors = [f"{key} is set twice. Remove one." for key in _nest_dotted_keys(tree)]
         errors += explain_sections(tree, group, self.folders) if group and not package else ()
         if errors:
             raise ConfigError(*(f"{path}: {error}" for error in errors))
@@ -155,12 +155,12 @@ class YamlFolder(ConfigSource):
         return next(filter(Path.is_file, replacements), None) or choice_file(Path(self.path), name)
 
     def _check_shadowing(self, path: Path, config_path: str) -> None:
-        """Reject a user's file that Hydra would skip for the selected built-in one, unless it is a copy."""
+        """Reject a user's file that is shadowed by a built-in file of the same name, unless the two are identical."""
         if Path(self.path) in self.folders or config_path.rpartition("/")[0].split("/")[0] not in group_choices():
             return
         for other in (folder / f"{config_path.removesuffix('.yaml')}.yaml" for folder in self.folders):
             if other.is_file() and other.read_bytes() != path.read_bytes():
-                raise ConfigError(f"{other} would never be read, because a built-in file has that name; rename it")
+                raise ConfigError(f"{other} would never be read, because a built-in file has that name. Rename it.")
 
 
 @lru_cache(maxsize=256)  # a sweep over config groups reads most files once per combination

@@ -25,7 +25,7 @@ UNSET_DIR = "."
 """Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`: `run.*` determines the run folder."""
 RUN_DIRS, SWEEP_DIRS = ("hydra.run.dir",), ("hydra.sweep.dir", "hydra.sweep.subdir")
 _READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
-_READ_ONLY_REASON = "is set by Hydra and cannot be changed; remove it"
+_READ_ONLY_REASON = "is set by Hydra and cannot be changed. Remove it."
 _PLUGINS = ("hydra.launcher", "hydra.sweeper")
 """Nodes whose keys the selected plugin validates."""
 
@@ -42,15 +42,15 @@ def check_files(files: Iterable[LoadedFile]) -> list[str]:
 
 def _check_environment(names: Iterable[object]) -> list[str]:
     unset = [name for name in map(str, names) if name not in os.environ and "${" not in name]
-    return [f"hydra.job.env_copy: the environment variable {name} is not set; export or remove it" for name in unset]
+    return [f"hydra.job.env_copy: the environment variable {name} is not set. Export or remove it." for name in unset]
 
 
 def apply_hydra_override(config: DictConfig, override: Override) -> None:
     """Apply an override of a `hydra.*` setting; raises ConfigError unless Hydra's schema accepts it."""
     key, text = override.key, override.text
     if override.is_sweep:
-        fix = "choose one" if override.is_group else f"quote text with commas: {key}='\"{override.value}\"'"
-        raise ConfigError(f"{text}: Hydra's own settings cannot be swept; {fix}")
+        fix = "Choose one value." if override.is_group else f"Quote text with commas: {key}='\"{override.value}\"'"
+        raise ConfigError(f"{text}: Hydra's own settings cannot be swept. {fix}")
     if override.is_group:
         return
     value = override.parse().value()
@@ -60,7 +60,7 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
         delete_key(config, override)
         return
     if key in _PLUGINS and not isinstance(value, dict):
-        raise ConfigError(f"{text}: this is a config group; type {key.replace('.', '/')}={override.value}")
+        raise ConfigError(f"{text}: this is a config group. Use {key.replace('.', '/')}={override.value}.")
     if key.startswith(f"{SWEEP_PARAMS}."):  # the keys of this dictionary contain dots
         key, value = SWEEP_PARAMS, {key.removeprefix(f"{SWEEP_PARAMS}."): value}
     is_open = key.startswith(tuple(f"{node}." for node in (*_PLUGINS, "hydra.job.env_set")))
@@ -70,12 +70,12 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
             config.hydra.sweeper.params = {}  # OmegaConf cannot merge into a null dictionary
         OmegaConf.update(config, key, value, force_add=is_open)
     except (ConfigAttributeError, ConfigKeyError) as error:
-        known = flat({"hydra": OmegaConf.to_container(config.hydra)})
-        similar = get_close_matches(key, known, n=1, cutoff=0.8)
+        hydra_settings = flat({"hydra": OmegaConf.to_container(config.hydra)})
+        similar = get_close_matches(key, hydra_settings, n=1, cutoff=0.8)
         fix = f"did you mean {similar[0]}?" if similar else "--cfg hydra lists Hydra's settings"
         if error.object_type is dict:
-            fix += f" (to add a key, type +{text})"
-        raise ConfigError(f"{text}: there is no setting {key}; {fix}") from error
+            fix += f" (to add a key, use +{text})"
+        raise ConfigError(f"{text}: unknown setting; {fix}") from error
     except OmegaConfBaseException as error:
         raise ConfigError(f"{text}: {str(error).splitlines()[0]}") from error
     finally:
@@ -89,9 +89,9 @@ def delete_key(config: DictConfig, override: Override) -> None:
         path, name = SWEEP_PARAMS, override.key.removeprefix(f"{SWEEP_PARAMS}.")
     parent = OmegaConf.select(config, path)
     if not isinstance(parent, DictConfig) or name not in parent.keys():  # noqa: SIM118 - `in` would resolve the value
-        raise ConfigError(f"{override.text}: there is no setting {override.key} to delete")
+        raise ConfigError(f"{override.text}: cannot delete {override.key}, because it does not exist.")
     if override.key == "hydra" or OmegaConf.get_type(parent) is not dict:
-        raise ConfigError(f"{override.text}: Hydra requires this key; set {override.key}=VALUE instead")
+        raise ConfigError(f"{override.text}: Hydra requires this key. Set {override.key}=VALUE instead.")
     del parent[name]
 
 
@@ -135,7 +135,7 @@ def apply_directories(
 
     Args:
         run: The resolved `run` section; changed in place.
-        applied: Dotted key → typed value of the task overrides.
+        applied: Dotted key → unparsed value of the task overrides.
     Raises:
         ConfigError: A directory cannot be resolved, or two overrides contradict each other.
     """
@@ -144,16 +144,16 @@ def apply_directories(
         return
     text = " ".join(templates.values())
     if "${run.name}" in text and run.get("name") is None:
-        raise ConfigError(f"{' and '.join(templates)}: {text} uses run.name, which is null; set run.name=NAME")
+        raise ConfigError(f"{' and '.join(templates)}: {text} uses run.name, which is null. Set run.name=NAME.")
     base_key, name_key = SWEEP_DIRS if is_sweep else RUN_DIRS * 2
-    typed = {override.key: override.text for override in request.hydra}
+    hydra_overrides = {override.key: override.text for override in request.hydra}
 
     def takes_effect(key: str, run_key: str) -> bool:
         value = applied.get(run_key, "null")
         if key not in templates or value == "null" or "${" in value or run_key in text:
             return key in templates
-        if key in typed:
-            raise ConfigError(f"{typed[key]} and {run_key}={value} both set the run folder; change {key} instead")
+        if key in hydra_overrides:
+            raise ConfigError(f"{hydra_overrides[key]} and {run_key}={value} both set the run folder. Use only {key}.")
         return False
 
     if takes_effect(base_key, "run.output_dir"):
@@ -202,17 +202,17 @@ def check_mode(request: Request, *, is_sweep: bool) -> list[str]:
         if override.prefix == "~" or override.value in (UNSET_DIR, "basic", "null"):
             continue
         if node in ("help", "hydra_help"):
-            errors.append(f"{override.text}: applies only to train.py --{node.replace('_', '-')}; remove the override")
+            errors.append(f"{override.text}: applies only to train.py --{node.replace('_', '-')}. Remove it.")
         elif not is_sweep and node in ("launcher", "sweeper", "sweep"):
-            errors.append(f"{override.text}: applies only to sweeps; add -m, or remove the override")
+            errors.append(f"{override.text}: applies only to sweeps. Add -m, or remove the override.")
         elif is_sweep and node == "run":
-            errors.append(f"{override.text}: applies only to single runs; set hydra.sweep.dir instead")
+            errors.append(f"{override.text}: applies only to single runs. Set hydra.sweep.dir instead.")
         elif node == "mode" and override.value.endswith("MULTIRUN") != is_sweep:
-            errors.append(f"{override.text}: this is {'a sweep' if is_sweep else 'a single run'}; remove the override")
+            errors.append(f"{override.text}: this is {'a sweep' if is_sweep else 'a single run'}. Remove the override.")
     return errors
 
 
 def reject_hydra_overrides(overrides: Sequence[str], caller: str, *, allowed: Collection[str] = ()) -> None:
-    """Raise ConfigError for `hydra` overrides given to something that starts no Hydra job."""
+    """Raise ConfigError for `hydra` overrides given to a command or function that does not start a Hydra job."""
     if unused := [override.text for override in read_overrides(overrides).hydra if override.key not in allowed]:
-        raise ConfigError(*(f"{text}: applies to `llama-c4 train`, not to {caller}; remove it" for text in unused))
+        raise ConfigError(*(f"{text}: applies to `llama-c4 train`, not to {caller}. Remove it." for text in unused))

@@ -26,20 +26,20 @@ def resolve_settings(
     """
     tree: dict[str, Any] = {}
     unresolved: dict[str, str] = {}
-    written = dict(config.items_ex(resolve=False))
-    for name in map(str, written) if names is None else names:
-        key, value = f"{prefix}{name}", written.get(name, MISSING)
+    raw_values = dict(config.items_ex(resolve=False))
+    for name in map(str, raw_values) if names is None else names:
+        key, value = f"{prefix}{name}", raw_values.get(name, MISSING)
         if isinstance(value, int | float | str | None) and value != MISSING and "${" not in str(value):
             tree[name] = coerce_value(key, value)  # most values; OmegaConf's lookup would dominate planning a sweep
             continue
         try:
-            is_interpolation = name in written and OmegaConf.is_interpolation(config, name)
+            is_interpolation = name in raw_values and OmegaConf.is_interpolation(config, name)
             value = _resolve_interpolation(config, name) if is_interpolation else config[name]
             if isinstance(value, DictConfig):
                 tree[name], inner = resolve_settings(value, prefix=f"{key}.")
                 unresolved |= inner
-            elif value is None and is_interpolation and (source := _null_source(config, name, key)):
-                unresolved[key] = f"it follows from {source}, which is null; set {source}=VALUE"
+            elif value is None and is_interpolation and (source := _find_null_source(config, name, key)):
+                unresolved[key] = f"it interpolates {source}, which is null. Set {source}=VALUE."
             else:
                 plain = OmegaConf.to_container(value, resolve=True) if isinstance(value, ListConfig) else value
                 if is_interpolation and key in leaves():
@@ -60,7 +60,7 @@ def _resolve_interpolation(config: DictConfig, name: str) -> Any:
 
 
 def _convert_interpolated(key: str, value: Any) -> Any:
-    """Convert to the setting's type, as a structured config would: `${oc.env:...}` is text, a job number is not."""
+    """Cast an interpolated value to the setting's type: `${oc.env:...}` gives strings, and a job number is an int."""
     if is_text_key(key):
         return str(value) if type(value) in (int, float) else value
     if isinstance(value, str):
@@ -75,8 +75,8 @@ def read_unresolved(config: DictConfig, name: str) -> Any:
     return dict(config.items_ex(resolve=False, keys=[name])).get(name)
 
 
-def _null_source(config: DictConfig, name: str, key: str) -> str | None:
-    """Return the key that a null setting interpolates, unless the setting may take null from a user's variable."""
+def _find_null_source(config: DictConfig, name: str, key: str) -> str | None:
+    """Return the key that a null setting interpolates, or None if the setting may get null from a user's variable."""
     source = str(read_unresolved(config, name)).strip("${}")
     is_nullable = key not in leaves() or any(type(None) in leaf.types for leaf in leaves()[key])
     if is_nullable and source not in leaves() and not source.startswith(("preset.", "hydra:")):
@@ -88,12 +88,12 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
     """Explain why a key has no value, and how to give it one."""
     reason = str(error).splitlines()[0]
     if reason.endswith("interpolation type env"):
-        return f"{reason}; write ${{oc.env:NAME}} instead of ${{env:NAME}}"
+        return f"{reason}. Write ${{oc.env:NAME}} instead of ${{env:NAME}}."
     if "preset." in reason:
-        return f"the chosen model has no default recipe; choose model=SIZE, or set {key}=VALUE"
+        return f"the selected model has no default recipe. Select model=SIZE, or set {key}=VALUE."
     if isinstance(error, InterpolationToMissingValueError):
         source = reason.split()[-1]
-        return f"it follows from {source}, which has none; set {source}=VALUE"
+        return f"it interpolates {source}, which is missing. Set {source}=VALUE."
     if isinstance(error, MissingMandatoryValue):
-        return f"the YAML leaves it open (???); set {key}=VALUE"
-    return f"{reason}; set {key}=VALUE"
+        return f"the YAML file marks it as mandatory (???). Set {key}=VALUE."
+    return f"{reason}. Set {key}=VALUE."

@@ -1,7 +1,7 @@
-"""A user's own folders of YAML files, named among the overrides by `--config-dir=DIR` or Hydra's `hydra.searchpath`.
+"""User config directories, given among the overrides as `--config-dir=DIR` or Hydra's `hydra.searchpath`.
 
-Such a folder has the form of `conf/`: `DIR/experiment/mine.yaml` is `experiment=mine`, `DIR/sweep/mine.yaml` is
-`sweep=mine`, and a campaign lies in `DIR` itself.
+Such a directory is laid out like `conf/`: `experiment=mine` selects `DIR/experiment/mine.yaml`, and `sweep=mine`
+selects `DIR/sweep/mine.yaml`. Campaign files are in `DIR` itself.
 """
 
 from __future__ import annotations
@@ -17,52 +17,52 @@ SEARCH_PATH = "hydra.searchpath"
 
 
 def is_folder_word(text: str) -> bool:
-    """Whether a word among overrides names folders."""
+    """Check whether an argument names config directories."""
     return text.lstrip("+").startswith((f"{CONFIG_DIR}=", f"{SEARCH_PATH}="))
 
 
-def joined(words: Iterable[str]) -> list[str]:
-    """Words as typed, with `--config-dir DIR` as the single word that it is here."""
-    found: list[str] = []
-    for word in words:
-        if found and found[-1] in (CONFIG_DIR, "-cd"):
-            found[-1] = f"{CONFIG_DIR}={word}"
+def joined(args: Iterable[str]) -> list[str]:
+    """Merge each `--config-dir DIR` pair into the single argument `--config-dir=DIR`."""
+    result: list[str] = []
+    for arg in args:
+        if result and result[-1] in (CONFIG_DIR, "-cd"):
+            result[-1] = f"{CONFIG_DIR}={arg}"
         else:
-            found.append(word)
-    return found
+            result.append(arg)
+    return result
 
 
-def split_folders(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The words that name folders, and the other ones."""
-    return [word for word in words if is_folder_word(word)], [word for word in words if not is_folder_word(word)]
+def split_folders(args: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Split arguments into the ones that name config directories and the rest."""
+    return [arg for arg in args if is_folder_word(arg)], [arg for arg in args if not is_folder_word(arg)]
 
 
 def folders_of(text: str) -> list[Path]:
-    """The folders that a word names.
+    """Return the absolute directories that a `--config-dir=` or `hydra.searchpath=` argument names.
 
     Raises:
-        ConfigError: A folder does not exist.
+        ConfigError: A directory does not exist.
     """
     key, _, value = text.partition("=")
     if key == CONFIG_DIR:
         folders = [Path(value).expanduser()]
     else:
-        places = (place.strip().strip("'\"") for place in value.strip().strip("[]").split(","))
-        folders = [_folder_at(place) for place in places if place]
+        entries = (entry.strip().strip("'\"") for entry in value.strip().strip("[]").split(","))
+        folders = [_resolve_entry(entry) for entry in entries if entry]
     for folder in folders:
         if not folder.is_dir():
-            way = "name one that has your YAML files as conf/ has them, such as DIR/experiment/mine.yaml"
-            raise ConfigError(f"{text}: {folder.absolute()} is no folder; {way}")
+            hint = "Pass a directory laid out like conf/, with files such as DIR/experiment/mine.yaml."
+            raise ConfigError(f"{text}: {folder.absolute()} is not a directory. {hint}")
     return [folder.absolute() for folder in folders]
 
 
-def _folder_at(place: str) -> Path:
-    """A folder as Hydra writes it: a path, `file://PATH` or `pkg://PACKAGE`."""
-    kind, _, rest = place.rpartition("://")
-    if kind != "pkg":
+def _resolve_entry(entry: str) -> Path:
+    """Resolve an entry of Hydra's search path: a path, `file://PATH` or `pkg://PACKAGE`."""
+    scheme, _, rest = entry.rpartition("://")
+    if scheme != "pkg":
         return Path(rest).expanduser()
     try:
         spec = import_module(rest.replace("/", ".")).__spec__  # as in Hydra: importing may redirect a package
     except (ImportError, TypeError, ValueError):
         spec = None
-    return Path(next(iter(spec.submodule_search_locations or ()), place)) if spec is not None else Path(place)
+    return Path(next(iter(spec.submodule_search_locations or ()), entry)) if spec is not None else Path(entry)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 from difflib import get_close_matches
 from functools import cache
 from typing import Any
@@ -16,13 +15,16 @@ from llama_c4.config.dotted_keys import at
 from llama_c4.config.fields import fields_of, leaves
 from llama_c4.config.overrides.aliases import ALIASES
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.validate import ELSEWHERE, FREE_FORM
+from llama_c4.config.validation.validate import FOREIGN_KEY_HINTS, FREE_FORM
+from llama_c4.log import get_logger
+
+logger = get_logger(__name__)
 
 
 def list_extra_nodes(config: DictConfig) -> list[str]:
     """List the top-level keys that this package does not define."""
-    known = {*fields_of(RunConfig), "hydra", "preset", CONTROL, LAUNCH, WIDEN, FREE_FORM}
-    return [str(name) for name in config if name not in known]
+    built_in = {*fields_of(RunConfig), "hydra", "preset", CONTROL, LAUNCH, WIDEN, FREE_FORM}
+    return [str(name) for name in config if name not in built_in]
 
 
 def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
@@ -62,11 +64,11 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
                 and isinstance(parent := at(defined, path), dict | None)
                 and key not in (parent or ())
             ):
-                errors.append(f"{override.text}: there is no setting {override.key}; to add it, type +{override.text}")
+                errors.append(f"{override.text}: unknown setting. To add it, use +{override.text}.")
         if name in referenced:
             continue
         misplaced = [
-            f"{file.path}: {key} has no effect; start the file with `# @package _global_`"
+            f"{file.path}: {key} has no effect. Start the file with `# @package _global_`."
             for file in group_files
             for key in file.settings
             if (inner := key.removeprefix(f"{file.package}.")) in leaves() or inner.startswith(("hydra.", "launch."))
@@ -83,10 +85,10 @@ def resembles_section(name: str) -> bool:
 
 
 def _resembles_setting(name: str) -> bool:
-    reserved = {*ELSEWHERE, *ALIASES, *group_choices(), *(key.rpartition(".")[2] for key in leaves())}
+    reserved = {*FOREIGN_KEY_HINTS, *ALIASES, *group_choices(), *(key.rpartition(".")[2] for key in leaves())}
     return name in reserved or resembles_section(name)
 
 
 @cache  # once, not for each job
 def _warn_unused(name: str) -> None:
-    print(f"note: no setting refers to `{name}`, so it is recorded but does not affect training", file=sys.stderr)
+    logger.warning(f"no setting refers to `{name}`, so it is recorded but does not affect training")

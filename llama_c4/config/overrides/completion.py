@@ -1,4 +1,4 @@
-"""What a shell offers for a half-typed override: groups and their choices, dotted keys, values that can be listed."""
+"""Shell completion of overrides: config groups and their choices, dotted keys and enumerable values."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from llama_c4.config.fields import branches, leaves, nullable_branches
 
 
 def complete_override(prefix: str, before: Sequence[str] = ()) -> list[str]:
-    """All continuations of a half-typed override, whole words. The words before it may name a user's own folders.
+    """List the completions of a partial override. The arguments in `before` may name user config directories.
 
-    `mo` → `model=`, `model.`; `model=5` → `model=50m`, `model=500m`; `lr_schedule.w` → its keys with `=`;
-    `runtime.compile=` → the values it takes.
+    `mo` → `model=`, `model.`; `model=5` → `model=50m`, `model=500m`; `lr_schedule.w` → the matching keys with `=`;
+    `runtime.compile=` → its valid values.
     """
     plus = prefix[: len(prefix) - len(prefix.lstrip("+"))]
-    word = prefix.removeprefix(plus)
-    key, equals, _ = word.partition("=")
-    words = [f"{key}={value}" for value in _values(key, before)] if equals else _keys(key)
-    return [plus + w for w in words if w.startswith(word)]
+    partial = prefix.removeprefix(plus)
+    key, equals, _ = partial.partition("=")
+    candidates = [f"{key}={value}" for value in _list_values(key, before)] if equals else _list_keys(key)
+    return [plus + candidate for candidate in candidates if candidate.startswith(partial)]
 
 
-def _values(key: str, before: Sequence[str]) -> list[str]:
+def _list_values(key: str, before: Sequence[str]) -> list[str]:
     if key in group_choices():
         folders = []
         for argument in split_folders(before)[0]:
@@ -36,9 +36,9 @@ def _values(key: str, before: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(choice for leaf in leaves().get(key, ()) for choice in leaf.choices))
 
 
-def _keys(word: str) -> list[str]:
-    if "." in word:
+def _list_keys(partial: str) -> list[str]:
+    if "." in partial:
         return [f"{key}=" for key in leaves()]
     return [f"{group}=" for group in group_choices()] + [
-        f"{branch}." for branch in sorted(branches()) if "." not in branch
+        f"{section}." for section in sorted(branches()) if "." not in section
     ]

@@ -16,7 +16,7 @@ from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
 from llama_c4.config.schema import RunConfig
 
-# The choice that brings the keys of a variant with several names; the name is typed beside it.
+# For variant names without a file: the choice to select before overriding `GROUP.name`.
 STARTING_CHOICES = {"topology": "packed4_awc"}
 PLUGIN_PACKAGES = {
     "optuna": "'llama-c4[optuna]'",
@@ -33,31 +33,32 @@ def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None
     """Explain an invalid choice of a built-in group; None if it is valid or Hydra's own message is sufficient."""
     group, value = choice.key, choice.value.strip().strip("'\"")
     if (name := group.partition("@")[0]) != group and name in group_choices():
-        return f"{choice.text}: the package of this group is fixed; type {name}={value}"
+        return f"{choice.text}: the package of this group is fixed. Use {name}={value}."
     if "/" in group and not choice.is_hydra and not any((folder / name).is_dir() for folder in folders):
-        return f"{choice.text}: there is no config group {name}; the groups are {', '.join(sorted(group_choices()))}"
+        return f"{choice.text}: unknown config group {name}. Available: {', '.join(sorted(group_choices()))}."
     if group not in group_choices() or value.startswith("["):
         return None
     names = choices_of(group, folders)
     if choice.prefix == "~":
         is_required = group in fields_of(RunConfig)
-        return f"{choice.text}: {group} is required; choose one of {', '.join(names)}" if is_required else None
+        return f"{choice.text}: {group} is required. Choose one of {', '.join(names)}." if is_required else None
     if value in names:
         return None
     if (stem := value.rpartition("/")[2]) in names:
-        return f"{choice.text}: a choice is named without its folder; type {group}={stem}"
-    if campaign := _campaign(group, stem, folders):
+        return f"{choice.text}: give the choice without its directory: {group}={stem}"
+    if campaign := _explain_campaign(group, stem, folders):
         return f"{group}={value}: {campaign}"
-    where = "".join(f"; {_not_in(folder / group, value)}" for folder in folders)
+    location_hint = "".join(f"; {_explain_missing_file(folder / group, value)}" for folder in folders)
     if not folders and group in ("experiment", "sweep"):
-        where = f"; files of your own are found with {CONFIG_DIR}=FOLDER"
-    return f"{group}={value} is not a choice of {group}; it has {', '.join(names)}{where}{_meant(group, value, names)}"
+        location_hint = f"; for custom files, add {CONFIG_DIR}=FOLDER"
+    suggestion = _suggest_choice(group, value, names)
+    return f"{group}={value}: unknown choice. Available: {', '.join(names)}{location_hint}{suggestion}"
 
 
 def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> Iterator[str]:
     """Yield a hint for each suspicious entry in the defaults list of a `_global_` file of `file_group`."""
     if not isinstance(entries, list) or any(isinstance(entry, dict) and len(entry) != 1 for entry in entries):
-        yield "defaults is a list; write each choice on a line of its own, such as `- override /model: tiny`"
+        yield "defaults must be a list with one choice per line, such as `- override /model: tiny`"
         return
     for entry in entries:
         text = ": ".join(map(show, *entry.items())) if isinstance(entry, dict) else str(entry)
@@ -68,7 +69,7 @@ def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> 
         if choice == "null" or (group not in group_choices() and (is_custom or not is_override)):
             continue
         if not (similar := get_close_matches(resolve_alias(group), group_choices(), n=1)):
-            yield f"`{text}`: there is no group {group}; the groups are {', '.join(group_choices())}"
+            yield f"`{text}`: unknown config group {group}. Available: {', '.join(group_choices())}."
             continue
         fix = _suggest_entry(similar[0], choice, file_group, folders, "- {}")
         if fix != f"write `- {text}`" or isinstance(entry, str):
@@ -85,62 +86,65 @@ def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Pa
         elif key == "logger" and value is None:
             yield "`logger: null`: to turn the loggers off, write `defaults: [override /logger: none]`"
         elif key in branches() and not isinstance(value, dict) and "${" not in str(value):
-            yield f"`{key}: {show(value)}`: {key} holds keys; write `{key}.KEY: VALUE`, or leave it out"
+            yield f"`{key}: {show(value)}`: {key} is a section. Write `{key}.KEY: VALUE`, or remove it."
 
 
 def _suggest_entry(group: str, choice: str, file_group: str, folders: Sequence[Path], template: str) -> str:
     if error := explain_choice(Override(choice, group, choice), folders):
         return error
     if group in ("sweep", CONTROL) and group != file_group:
-        return f"no file chooses it; type {group}={choice} in the command"
+        return f"a file cannot select this group. Pass {group}={choice} on the command line."
     return f"write `{template.format(choice if group == file_group else f'override /{group}: {choice}')}`"
 
 
-def _campaign(group: str, name: str, folders: Sequence[Path]) -> str:
-    """What to type for a campaign, which stands beside the folder of sweeps; empty where it is none."""
+def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:
+    """Suggest the campaign command if `name` is a campaign file. Otherwise return an empty string."""
     for folder in (sweeps_dir(), *folders):
-        place = folder / f"{name}.yaml"
-        if group in ("experiment", "sweep") and place.is_file() and re.search("^stages:", place.read_text(), re.M):
-            own = f" {CONFIG_DIR} {path_word(folder)}" if folder in folders else ""
-            return f"is a campaign; type llama-c4 campaign {name}{own} hydra/launcher=submitit_slurm, or submitit_local"
+        path = folder / f"{name}.yaml"
+        if group in ("experiment", "sweep") and path.is_file() and re.search("^stages:", path.read_text(), re.M):
+            config_dir = f" {CONFIG_DIR} {path_word(folder)}" if folder in folders else ""
+            return (
+                f"this is a campaign. Run `llama-c4 campaign {name}{config_dir} hydra/launcher=submitit_slurm` "
+                "(or submitit_local)."
+            )
     return ""
 
 
-def _not_in(folder: Path, name: str) -> str:
-    other = folder / f"{name}.yml"
-    return f"{other} has to end in .yaml" if other.is_file() else f"{folder} has no {name}.yaml"
+def _explain_missing_file(folder: Path, name: str) -> str:
+    yml_path = folder / f"{name}.yml"
+    return f"{yml_path} must end in .yaml" if yml_path.is_file() else f"{folder} has no {name}.yaml"
 
 
-def _meant(group: str, value: str, choices: Sequence[str]) -> str:
-    """What a choice that does not exist may have meant: another one, or a name that stands beside a choice."""
+def _suggest_choice(group: str, value: str, choices: Sequence[str]) -> str:
+    """Suggest a replacement for an unknown choice: a similar choice, or a variant that is selected by `GROUP.name`."""
     if (group, value) == ("runtime", "tuned"):
-        return "; `llama-c4 benchmark` with the settings of the run makes it"
+        return "; to create it, run `llama-c4 benchmark` with this run's overrides"
     info = fields_of(RunConfig).get(group)
     names = [name for name in variants_of(info) if name is not None] if info is not None else []
     if value in names:
-        return f"; type {way_to(group, value)}"
-    if near := _sizes_around(value, choices) or get_close_matches(value, [*choices, *names], n=1):
-        return f"; did you mean {' or '.join(way_to(group, name) for name in near)}?"
-    beside = [name for name in names if name not in choices]
-    return f"; {group}.name={'|'.join(beside)} stands beside {group}={STARTING_CHOICES[group]}" if beside else ""
+        return f"; use {way_to(group, value)}"
+    if similar := _find_nearest_sizes(value, choices) or get_close_matches(value, [*choices, *names], n=1):
+        return f"; did you mean {' or '.join(way_to(group, name) for name in similar)}?"
+    name_only = [name for name in names if name not in choices]
+    return f"; with {group}={STARTING_CHOICES[group]}, also {group}.name={'|'.join(name_only)}" if name_only else ""
 
 
-def _sizes_around(value: str, choices: Sequence[str]) -> list[str]:
-    """For a size that there is not, the next smaller and the next larger one."""
+def _find_nearest_sizes(value: str, choices: Sequence[str]) -> list[str]:
+    """Return the next smaller and next larger model size for an unknown size such as `60m`."""
     sizes = {int(name[:-1]): name for name in choices if re.fullmatch(r"\d+m", name)}
     if not sizes or not re.fullmatch(r"\d+m", value.lower()):
         return []
     size = int(value[:-1])
-    around = [max((s for s in sizes if s <= size), default=None), min((s for s in sizes if s >= size), default=None)]
-    return list(dict.fromkeys(sizes[s] for s in around if s is not None))
+    neighbors = [max((s for s in sizes if s <= size), default=None), min((s for s in sizes if s >= size), default=None)]
+    return list(dict.fromkeys(sizes[s] for s in neighbors if s is not None))
 
 
 def choice_for(group: str, name: str) -> str:
-    """The choice of a group that brings the keys of the variant with a name."""
+    """Return the group choice whose file provides the keys of the named variant."""
     return name if name in group_choices()[group] else STARTING_CHOICES.get(group, name)
 
 
 def way_to(group: str, name: str) -> str:
-    """What to type for a variant: `lr_schedule=wsd`, `topology=packed4_awc topology.name=complete`."""
+    """Format the overrides that select a variant: `lr_schedule=wsd`, `topology=packed4_awc topology.name=complete`."""
     choice = choice_for(group, name)
     return f"{group}={choice}" if choice == name else f"{group}={choice} {group}.name={name}"

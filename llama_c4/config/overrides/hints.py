@@ -33,18 +33,18 @@ def explain_spaces(arguments: Sequence[str]) -> list[str]:
 def explain_syntax(text: str, key: str, error: Exception) -> str:
     """Explain why Hydra or OmegaConf could not parse an override."""
     if "=" not in text:
-        return f"{text}: is not KEY=VALUE; type {_complete_bare(text)}"
+        return f"{text}: expected KEY=VALUE. Use {_complete_bare(text)}."
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
-        return f"{text}: {key!r} is not a key; type GROUP=CHOICE or a dotted key such as optim.lr=0.001"
+        return f"{text}: {key!r} is not a valid key. Use GROUP=CHOICE or a dotted key such as optim.lr=0.001."
     if text.endswith("\r"):
         return f"{visible(text)}: ends with a carriage return. Save the script with Unix line endings."
-    if not is_text_key(key) and (odd := odd_characters(text)):
-        return f"{visible(text)}: {' and '.join(odd.values())} cannot be part of a value. Retype it in ASCII."
+    if not is_text_key(key) and (confusable := odd_characters(text)):
+        return f"{visible(text)}: {' and '.join(confusable.values())} cannot be part of a value. Retype it in ASCII."
     lines = [line for line in str(error).splitlines() if not line.startswith(("See ", "Error parsing"))]
     reason = (lines or [type(error).__name__])[0].split(" expecting ")[0][:200]  # without the parser's token names
     may_be_text = is_text_key(key) or key not in leaves()
     fix = f"{key}='\"…\"' with both quotes" if may_be_text else f"{key}=VALUE"
-    return f"{text}: the value cannot be read ({reason}); type {fix}"
+    return f"{text}: cannot parse the value ({reason}). Use {fix}."
 
 
 def _complete_bare(argument: str) -> str:
@@ -58,29 +58,29 @@ def explain_unassignable(key: str) -> str | None:
     """Explain why a key takes no value, or return None. Unknown keys are left to validation against the schema."""
     root, _, name = key.partition(".")
     if root == LAUNCH:
-        return "launch.* applies only to sweeps; add -m hydra/launcher=submitit_slurm, or remove the override"
+        return "launch.* applies only to sweeps. Add -m hydra/launcher=submitit_slurm, or remove the override."
     if root == WIDEN:
-        return "applies only to sweeps; add -m, or remove the override"
+        return "applies only to sweeps. Add -m, or remove the override."
     if root == "preset":
         settings = [PRESET_KEYS[name]] if name in PRESET_KEYS else PRESET_KEYS.values()
-        return f"preset holds the defaults of a model size or topology; set {' or '.join(settings)} instead"
+        return f"preset holds the defaults of a model size or topology. Set {' or '.join(settings)} instead."
     if root == CONTROL:
-        return f"a control's settings come from its file; choose {CONTROL}=NAME"
+        return f"a control's settings come from its file. Select {CONTROL}=NAME."
     if key in branches().keys() - nullable_branches():
-        return f"{key} is a section; set its keys: {', '.join(k for k in leaves() if k.startswith(f'{key}.'))}"
+        return f"{key} is a section. Set its keys: {', '.join(k for k in leaves() if k.startswith(f'{key}.'))}"
     leaf = next((k for k in leaves() if key.startswith(f"{k}.") and k != setting_of(key)), None)
-    return None if leaf is None else f"{leaf} is a single value and holds no keys; type {leaf}=VALUE"
+    return None if leaf is None else f"{leaf} is a single value, not a section. Use {leaf}=VALUE."
 
 
 def suggest_keys(key: str) -> str:
     """Suggest settings for a mistyped key, joined by `or`; empty if none is similar."""
-    known = [*leaves(), *group_choices()]
+    candidates = [*leaves(), *group_choices()]
     last = key.rsplit(".", 1)[-1]
-    same_end = [k for k in known if k.rsplit(".", 1)[-1] == last]
-    ends = {k.rsplit(".", 1)[-1]: k for k in known}
-    near_end = [ends[e] for e in get_close_matches(last, ends, n=2, cutoff=0.75)]
-    nearest = get_close_matches(key, same_end, n=1, cutoff=0.85)  # Adam's parameter groups share their key names
-    return " or ".join(nearest or same_end[:3] or get_close_matches(key, known, n=2, cutoff=0.75) or near_end)
+    same_name = [k for k in candidates if k.rsplit(".", 1)[-1] == last]
+    keys_by_name = {k.rsplit(".", 1)[-1]: k for k in candidates}
+    similar_name = [keys_by_name[e] for e in get_close_matches(last, keys_by_name, n=2, cutoff=0.75)]
+    nearest = get_close_matches(key, same_name, n=1, cutoff=0.85)  # Adam's parameter groups share their key names
+    return " or ".join(nearest or same_name[:3] or get_close_matches(key, candidates, n=2, cutoff=0.75) or similar_name)
 
 
 def explain_sweep(key: str, value: str, *, has_workers: bool = False) -> str:
@@ -88,11 +88,11 @@ def explain_sweep(key: str, value: str, *, has_workers: bool = False) -> str:
     variants = leaves().get(key, ())
     fixes = ["add -m to run one job per value"]
     if any(int in leaf.types for leaf in variants) and re.fullmatch(r"\d{1,3}(,\d{3})+", value):
-        fixes.insert(0, f"type {key}={value.replace(',', '')}")
+        fixes.insert(0, f"use {key}={value.replace(',', '')}")
     if has_workers and any(leaf.is_per_worker for leaf in variants):
-        fixes.append(f"put one for each worker in brackets: {key}=[{value}]")
+        fixes.append(f"put per-worker values in brackets: {key}=[{value}]")
     if any(leaf.is_list for leaf in variants):
         fixes.append(f"put a list in brackets: {key}=[{value}]")
     if is_text_key(key):
         fixes.append(f"put text with commas in quotes: {key}='\"{value}\"'")
-    return f"{key}={value} is several values and this is one run; {', or '.join(fixes)}"
+    return f"{key}={value}: a single run takes one value; {', or '.join(fixes)}"

@@ -40,7 +40,7 @@ class Override:
     """One command-line override.
 
     Attributes:
-        text: The argument as typed, for messages.
+        text: The original argument, for messages.
         key: Dotted key or config group, with aliases resolved.
         value: The text after `=`.
         prefix: `+`, `++`, `~` or empty.
@@ -141,7 +141,7 @@ def read_overrides(arguments: Iterable[str]) -> Request:
         request.faults += explain_spaces(texts) or errors
     for section in sorted(nullable_branches() & request.values.keys()):
         inside = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
-        request.faults += [f"{text}: {request.values[section].text} sets it as well; remove one" for text in inside]
+        request.faults += [f"{text}: {request.values[section].text} also sets it. Remove one." for text in inside]
     return request
 
 
@@ -164,12 +164,12 @@ def _add_override(request: Request, text: str) -> None:
 def _normalize(text: str, folders: Sequence[Path]) -> Override:
     """Split an argument into prefix, key and value, and translate the spellings that Hydra itself would reject."""
     if (escaped := text.encode("utf-8", "backslashreplace").decode()) != text:
-        raise ConfigError(f"{escaped}: is not UTF-8 text; type the value in UTF-8")
+        raise ConfigError(f"{escaped}: not valid UTF-8. Enter the value in UTF-8.")
     head, equals, value = text.partition("=")
     key = head.lstrip("+~")
     prefix, key = head.removesuffix(key), key.strip()
     if prefix == "~" and equals:
-        raise ConfigError(f"{text}: a deletion takes no value; type ~{key}")
+        raise ConfigError(f"{text}: a deletion takes no value. Use ~{key}.")
     # Hydra accepts an empty key, and a carriage return inside the quotes that text gets.
     if not key or (prefix != "~" and not equals) or text.endswith("\r"):
         raise ConfigError(explain_syntax(text, key, ValueError()))
@@ -191,45 +191,46 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
 
 
 def quote_text(raw: str, *, lists: bool = True) -> str:
-    """A value of a text field with every bare word in quotes, also inside sweeps, lists and `choice(…)`.
+    """Quote every bare string in the value of a text setting, including those inside sweeps, lists and `choice(…)`.
 
-    `null`, quoted words, interpolations (`${…}`) and words with Hydra's backslash escapes stay as they are. Without
-    `lists` a word in brackets is text, such as the token `[SEP]`.
+    `null`, quoted strings, interpolations (`${…}`) and strings with Hydra's backslash escapes are unchanged. If `lists`
+    is
+    false, a value in brackets is a string, such as the token `[SEP]`.
     """
     parts = split_top_level(raw)
     if len(parts) > 1:
         return ",".join(quote_text(part, lists=lists) for part in parts)
-    word = raw.strip()
-    call = _TEXT_FUNCTIONS.fullmatch(word)
+    text = raw.strip()
+    call = _TEXT_FUNCTIONS.fullmatch(text)
     if call:
         return f"{call[1]}({quote_text(call[2], lists=lists)})"
-    if lists and word.startswith("[") and word.endswith("]"):
-        return f"[{quote_text(word[1:-1])}]"
-    if not word or word[0] in "'\"" or word.lower() == "null" or "${" in word or "\\" in word:
-        return word
-    mark = '"' if "'" in word else "'"
-    return mark + (word.replace(mark, "\\" + mark) if mark in word else word) + mark
+    if lists and text.startswith("[") and text.endswith("]"):
+        return f"[{quote_text(text[1:-1])}]"
+    if not text or text[0] in "'\"" or text.lower() == "null" or "${" in text or "\\" in text:
+        return text
+    quote = '"' if "'" in text else "'"
+    return quote + (text.replace(quote, "\\" + quote) if quote in text else text) + quote
 
 
 def split_top_level(raw: str) -> Sequence[str]:
-    """Split at commas that stand outside of quotes and brackets. A quote opens only at the start of a word."""
-    parts, start, depth, quote, fresh, skip = [], 0, 0, "", True, False
+    """Split at commas outside quotes and brackets. A quote character opens a string only at the start of an item."""
+    parts, start, depth, quote, at_start, is_escaped = [], 0, 0, "", True, False
     for i, char in enumerate(raw):
-        if skip:
-            skip = False
+        if is_escaped:
+            is_escaped = False
         elif char == "\\":
-            skip, fresh = True, False
+            is_escaped, at_start = True, False
         elif quote:
             quote = "" if char == quote else quote
-        elif char in "'\"" and fresh:
-            quote, fresh = char, False
+        elif char in "'\"" and at_start:
+            quote, at_start = char, False
         elif char in "([{":
-            depth, fresh = depth + 1, True
+            depth, at_start = depth + 1, True
         elif char in ")]}":
-            depth, fresh = depth - 1, False
+            depth, at_start = depth - 1, False
         elif char == "," and depth <= 0:
             parts.append(raw[start:i])
-            start, fresh = i + 1, True
+            start, at_start = i + 1, True
         elif not char.isspace():
-            fresh = char in ",:"
+            at_start = char in ",:"
     return [*parts, raw[start:]]

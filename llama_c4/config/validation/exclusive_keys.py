@@ -1,4 +1,4 @@
-"""Settings that displace others: of the ways to say one thing, such as the budget, exactly one has a value."""
+"""Mutually exclusive settings, such as the three units of the budget, of which exactly one has a value."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ ALTERNATIVES = {
     "the epoch length": ("training.epoch_tokens_per_parameter", "training.epoch_tokens", "training.epoch_updates"),
     "the warm-up": ("lr_schedule.warmup_steps", "lr_schedule.warmup_fraction"),
 }
-"""What is set → the keys that can set it."""
+"""Quantity → the alternative keys that can set it."""
 TOKENIZER = "data.tokenizer"
 REVISION = "data.tokenizer_revision"
 
 
 def displaced(given: Mapping[str, Any]) -> list[str]:
-    """The keys that lose their values to those that are given.
+    """List the keys that become null because an alternative to them is given.
 
     Args:
-        given: Dotted key → value. One that is null displaces nothing; two of one thing are left to `exactly_one`.
+        given: Dotted key → value. A null value displaces nothing. Conflicts are left to `exactly_one`.
     """
     tokenizer = given.get(TOKENIZER)
-    has_none = isinstance(tokenizer, str) and not is_on_hub(tokenizer.strip("'\""))
-    return [REVISION] * (has_none and REVISION not in given) + [
+    is_unversioned = isinstance(tokenizer, str) and not is_on_hub(tokenizer.strip("'\""))
+    return [REVISION] * (is_unversioned and REVISION not in given) + [
         key
         for keys in ALTERNATIVES.values()
         if any(given.get(key) is not None for key in keys)
@@ -36,25 +36,27 @@ def displaced(given: Mapping[str, Any]) -> list[str]:
 
 
 def is_on_hub(tokenizer: str) -> bool:
-    """Whether `data.tokenizer` is a name on the hub, which has revisions."""
+    """Check whether `data.tokenizer` names a Hugging Face Hub repository, which has revisions."""
     return tokenizer != "train" and not is_local_tokenizer(tokenizer)
 
 
 def is_local_tokenizer(tokenizer: str) -> bool:
-    """Whether `data.tokenizer` is a path: it ends in .json or a slash, or begins as paths do."""
+    """Check whether `data.tokenizer` is a path: it ends in `.json` or `/`, or starts with `/`, `./`, `../` or `~`."""
     return tokenizer.endswith((".json", "/")) or tokenizer.startswith(("/", "./", "../", "~"))
 
 
-def exactly_one(config: RunConfig, typed: Collection[str]) -> Iterator[str]:
-    """A message for each thing that no key sets, or several do."""
-    for what, keys in ALTERNATIVES.items():
+def exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
+    """Yield an error for each quantity that is set by no key or by several."""
+    for quantity, keys in ALTERNATIVES.items():
         values = {key: attrgetter(key)(config) for key in keys}
         given = [key for key in keys if values[key] is not None]
         if not given:
-            found = " and ".join(f"{key}=null" for key in keys)
-            yield f"{found}: exactly one of them sets {what}; set {' or '.join(f'{key}=NUMBER' for key in keys)}"
+            settings = " and ".join(f"{key}=null" for key in keys)
+            options = " or ".join(f"{key}=NUMBER" for key in keys)
+            yield f"{settings}: exactly one of them must set {quantity}. Set {options}."
         elif len(given) > 1:
-            found, both = " and ".join(f"{key}={values[key]}" for key in given), "both" if len(given) == 2 else "all"
-            is_typed = sum(key in typed for key in given) > 1
-            way = "leave out all but one" if is_typed else f"set {' or '.join(f'{key}=NUMBER' for key in given)} alone"
-            yield f"{found} are {both} set: exactly one of them sets {what}; {way}"
+            settings = " and ".join(f"{key}={values[key]}" for key in given)
+            options = " or ".join(f"{key}=NUMBER" for key in given)
+            is_overridden = sum(key in overridden for key in given) > 1
+            hint = "Remove all but one." if is_overridden else f"Set only {options}."
+            yield f"{settings}: only one of them can set {quantity}. {hint}"

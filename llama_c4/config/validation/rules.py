@@ -1,8 +1,8 @@
-"""Rules over several keys: what no single bound can say.
+"""Validation rules that involve several keys.
 
-Each function has the rules about one subject: `if` a configuration breaks it, `yield` the message. A message names the
-keys that the rule is about, with their values; behind `;` stands the way out. A setting that would have no effect
-breaks a rule; `auto` never does, it resolves to what the others allow.
+Each function covers one subject and yields a message per violated rule. A message must name every key that its rule
+depends on, with its value, and end with a fix. A setting that would have no effect is an error. `auto` never is,
+because it resolves to a value that the other settings allow.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from llama_c4.config.schema import (
 )
 from llama_c4.config.validation.exclusive_keys import exactly_one, is_on_hub
 from llama_c4.config.validation.worker_rules import (
-    batch_size,
-    evaluated_workers,
-    lists_for_workers,
-    mixing,
-    worker_streams,
+    check_batch_size,
+    check_mixing,
+    check_per_worker_lists,
+    check_worker_evaluation,
+    check_worker_streams,
 )
 
 MAX_NAME_BYTES = 200
@@ -52,372 +52,404 @@ ONLY_WITH = {
 }
 
 
-def check_rules(config: RunConfig, *, typed: Collection[str] = (), unsure: Collection[str] = ()) -> list[str]:
-    """The messages of all broken rules; an empty list for a sound configuration.
+def check_rules(
+    config: RunConfig, *, overridden: Collection[str] = (), invalid_keys: Collection[str] = ()
+) -> list[str]:
+    """Return a message for each violated rule.
 
     Args:
-        typed: Keys that the user set, so that a message can say what to type beside them.
-        unsure: Keys whose value here is not what the user meant; messages that name one are left out.
+        config: A configuration that satisfies the schema.
+        overridden: Keys given on the command line, which determine the suggested fix.
+        invalid_keys: Keys that do not hold the value the user intended. Messages that mention them are dropped.
     """
-    messages = [*exactly_one(config, typed), *(message for rule in RULES for message in rule(config))]
-    return [message for message in messages if not _keys_in(message) & set(unsure)]
+    messages = [*exactly_one(config, overridden), *(message for rule in RULES for message in rule(config))]
+    return [message for message in messages if not _find_keys(message) & set(invalid_keys)]
 
 
-def _keys_in(message: str) -> set[str]:
-    """The keys that a message names; the choice `topology=` counts as `topology.name`."""
+def _find_keys(message: str) -> set[str]:
+    """Find the keys that a message mentions. A group choice such as `topology=` counts as `topology.name`."""
     return {
-        word if "." in word else f"{word}.name" for word in re.findall(r"[a-z_]+(?:\.\w+)+|\b[a-z_]+(?==)", message)
+        name if "." in name else f"{name}.name" for name in re.findall(r"[a-z_]+(?:\.\w+)+|\b[a-z_]+(?==)", message)
     }
 
 
-def only_with(config: RunConfig) -> Iterator[str]:
-    for key, (switch, owner, example) in ONLY_WITH.items():
+def check_dependent_keys(config: RunConfig) -> Iterator[str]:
+    for key, (switch, required, example) in ONLY_WITH.items():
         group, name = key.split(".")
-        value, now = getattr(getattr(config, group), name, None), attrgetter(switch)(config)
-        if now == owner and example is not None and value in (None, ()):
-            yield f"{key}={show(value)}, and {switch}={now} needs a value; set {key}={example}"
-        elif now != owner and value is not None:
-            yield f"{key}={show(value)} has no effect with {switch}={now}; set {key}=null or {switch}={owner}"
+        value, actual = getattr(getattr(config, group), name, None), attrgetter(switch)(config)
+        if actual == required and example is not None and value in (None, ()):
+            yield f"{key}={show(value)}: {switch}={actual} requires a value. Set {key}={example}."
+        elif actual != required and value is not None:
+            yield f"{key}={show(value)} has no effect with {switch}={actual}. Set {key}=null or {switch}={required}."
 
 
-def attention(config: RunConfig) -> Iterator[str]:
-    m = config.model
-    if isinstance(m, SpeedrunConfig):
-        if m.document_begin >= m.vocab_size:
+def check_attention(config: RunConfig) -> Iterator[str]:
+    model = config.model
+    if isinstance(model, SpeedrunConfig):
+        if model.document_begin >= model.vocab_size:
             yield (
-                f"model.document_begin={m.document_begin} is no id of a vocabulary of model.vocab_size={m.vocab_size}; "
-                "set the cache's eos_id"
+                f"model.document_begin={model.document_begin}: expected a token id below "
+                f"model.vocab_size={model.vocab_size}. Use the cache's eos_id."
             )
         if isinstance(config.topology, PackedConfig):
             yield (
-                f"topology.name={config.topology.name} trains N models in one, which model.name=speedrun cannot; set "
-                "topology=sync or model=20m"
+                f"topology.name={config.topology.name}: model.name=speedrun does not support packed workers. Select "
+                "topology=sync or model=20m."
             )
         return
-    hidden, heads, length, windows = m.hidden_size, m.num_heads, m.context_length, m.window_blocks
+    hidden, heads, length, windows = model.hidden_size, model.num_heads, model.context_length, model.window_blocks
     if hidden % (2 * heads):
-        good = [h for h in range(1, hidden // 2 + 1) if hidden % (2 * h) == 0] if hidden <= 1_000_000 else []
-        near = sorted(sorted(good, key=lambda h: abs(h - heads))[:3])
-        way = f"model.num_heads to one of {', '.join(map(str, near))}" if near else "an even model.hidden_size"
+        divisors = [h for h in range(1, hidden // 2 + 1) if hidden % (2 * h) == 0] if hidden <= 1_000_000 else []
+        nearest = sorted(sorted(divisors, key=lambda h: abs(h - heads))[:3])
+        hint = f"model.num_heads to one of {', '.join(map(str, nearest))}" if nearest else "an even model.hidden_size"
         yield (
-            f"model.num_heads={heads} does not divide model.hidden_size={hidden} into heads of an even size "
-            f"(rotary embedding turns pairs); set {way}"
+            f"model.num_heads={heads}: must divide model.hidden_size={hidden} into heads of even size, because RoPE "
+            f"rotates pairs of channels. Set {hint}."
         )
-    if m.document_end is not None and m.document_end >= m.vocab_size:
+    if model.document_end is not None and model.document_end >= model.vocab_size:
         yield (
-            f"model.document_end={m.document_end} is no id of a vocabulary of model.vocab_size={m.vocab_size}; set the "
-            "cache's eos_id, or null"
+            f"model.document_end={model.document_end}: expected a token id below model.vocab_size={model.vocab_size}. "
+            "Use the cache's eos_id, or null."
         )
-    if m.segment_cap is not None and m.document_end is None:
+    if model.segment_cap is not None and model.document_end is None:
         yield (
-            f"model.segment_cap={m.segment_cap} has no effect with model.document_end=null, which attends across "
-            "documents; set model.document_end to the cache's eos_id, or model.segment_cap=null"
+            f"model.segment_cap={model.segment_cap} has no effect with model.document_end=null, which disables "
+            "document masking. Set model.document_end to the cache's eos_id, or model.segment_cap=null."
         )
-    elif m.segment_cap is not None and m.segment_cap >= length:
+    elif model.segment_cap is not None and model.segment_cap >= length:
         yield (
-            f"model.segment_cap={m.segment_cap} has no effect with model.context_length={length}; set a smaller one, "
-            "or null"
+            f"model.segment_cap={model.segment_cap} has no effect with model.context_length={length}. Use a smaller "
+            "cap, or null."
         )
-    if windows is not None and len(windows) > m.num_layers:
+    if windows is not None and len(windows) > model.num_layers:
         yield (
-            f"model.window_blocks={show(windows)} has {len(windows)} entries for model.num_layers={m.num_layers}; "
-            f"give at most {m.num_layers}"
+            f"model.window_blocks={show(windows)} has {len(windows)} entries for model.num_layers={model.num_layers}. "
+            f"Give at most {model.num_layers}."
         )
     if windows is not None and 128 * min(windows) >= length - 1:
         yield (
-            f"model.window_blocks={show(windows)}, in blocks of 128, has no effect with model.context_length={length}; "
-            "set null, or a smaller window"
+            f"model.window_blocks={show(windows)} (blocks of 128 tokens) has no effect with "
+            f"model.context_length={length}. Use a smaller window, or null."
         )
 
 
-def fixed_set(config: RunConfig) -> Iterator[str]:
+def check_fixed_set(config: RunConfig) -> Iterator[str]:
     fixed, batch, length = config.data.fixed_tokens, config.training.batch_tokens, config.model.context_length
-    sampled, t = config.evaluation.sampled_train_tokens, config.topology
+    sampled, topology = config.evaluation.sampled_train_tokens, config.topology
     if sampled is not None and sampled < length:
         yield (
-            f"evaluation.sampled_train_tokens={sampled} has no block of model.context_length={length}; set "
-            f"evaluation.sampled_train_tokens={length} or more, or null"
+            f"evaluation.sampled_train_tokens={sampled}: less than one block of model.context_length={length}. Set "
+            f"evaluation.sampled_train_tokens={length} or more, or null."
         )
-    longest = config.evaluation.context_length
-    if longest is not None and longest > length and isinstance(config.model, LlamaConfig):
+    eval_length = config.evaluation.context_length
+    if eval_length is not None and eval_length > length and isinstance(config.model, LlamaConfig):
         yield (
-            f"evaluation.context_length={longest} is more than model.context_length={length}, and a Llama reads no "
-            "longer sequences than it is trained on; set null, or a smaller one"
+            f"evaluation.context_length={eval_length} exceeds model.context_length={length}, but a Llama cannot "
+            "process longer sequences than it is trained on. Use a smaller length, or null."
         )
     if sampled is None and config.evaluation.sample_blocks is not None:
         yield (
             f"evaluation.sample_blocks={config.evaluation.sample_blocks} has no effect with "
-            "evaluation.sampled_train_tokens=null; set that, or evaluation.sample_blocks=null"
+            "evaluation.sampled_train_tokens=null. Set that key, or evaluation.sample_blocks=null."
         )
     if fixed is not None and fixed % length:
         yield (
-            f"data.fixed_tokens={fixed} is not a multiple of model.context_length={length}; "
-            f"set data.fixed_tokens={max(1, round(fixed / length)) * length}"
+            f"data.fixed_tokens={fixed}: must be a multiple of model.context_length={length}. "
+            f"Set data.fixed_tokens={max(1, round(fixed / length)) * length}."
         )
     elif fixed is not None and batch > fixed and not isinstance(config.trainer, FullBatchConfig):
         yield (
-            f"training.batch_tokens={batch} is more than data.fixed_tokens={fixed}, so an update would take targets "
-            f"twice; set training.batch_tokens={fixed}, which is the full batch, or a smaller one"
+            f"training.batch_tokens={batch} exceeds data.fixed_tokens={fixed}, so an update would repeat targets. "
+            f"Set training.batch_tokens={fixed} (the full batch) or less."
         )
     if fixed is not None and config.data.passes > 1:
         yield (
-            f"data.passes={config.data.passes} has no effect with data.fixed_tokens={fixed}, which the budget takes as "
-            "often as it can; set data.passes=1"
+            f"data.passes={config.data.passes} has no effect with data.fixed_tokens={fixed}, because the fixed set "
+            "repeats until the budget is used. Set data.passes=1."
         )
     if not isinstance(config.trainer, FullBatchConfig):
         return
-    if isinstance(t, PackedConfig):
+    if isinstance(topology, PackedConfig):
         yield (
-            f"trainer=full_batch trains one model, and topology.name={t.name} has {t.num_workers}; choose "
-            "topology=sync, or trainer=stochastic"
+            f"trainer=full_batch trains one model, but topology.name={topology.name} has {topology.num_workers} "
+            "workers. Select topology=sync or trainer=stochastic."
         )
     elif fixed is None:
         yield (
-            "data.fixed_tokens=null, and trainer=full_batch trains on a fixed set; set data.fixed_tokens=NUMBER, "
-            "or choose trainer=stochastic"
+            "data.fixed_tokens=null: trainer=full_batch needs a fixed set. Set data.fixed_tokens=NUMBER, "
+            "or select trainer=stochastic."
         )
     elif batch != fixed:
         yield (
-            f"training.batch_tokens={batch}, and trainer=full_batch takes all of data.fixed_tokens={fixed} in every "
-            f"update; set training.batch_tokens={fixed}, or choose trainer=stochastic"
+            f"training.batch_tokens={batch}: trainer=full_batch uses all of data.fixed_tokens={fixed} in every "
+            f"update. Set training.batch_tokens={fixed}, or select trainer=stochastic."
         )
 
 
-def measurements(config: RunConfig) -> Iterator[str]:
-    """What is measured must exist: one model, its updates, and a fixed set."""
-    tolerance, t = config.evaluation.forward_tolerance, config.topology
-    wanted = [f"dynamics.{name}" for name in measured_dynamics(config.dynamics)]
-    if tolerance is not None and isinstance(t, PackedConfig):
+def check_measurements(config: RunConfig) -> Iterator[str]:
+    """Reject measurements that need a single model or a fixed set, if the run has none."""
+    tolerance, topology = config.evaluation.forward_tolerance, config.topology
+    enabled = [f"dynamics.{name}" for name in measured_dynamics(config.dynamics)]
+    if tolerance is not None and isinstance(topology, PackedConfig):
         yield (
-            f"evaluation.forward_tolerance={tolerance:g} compares the forward passes of one model, and packed workers "
-            "train in one pass together; set evaluation.forward_tolerance=null, or choose topology=sync"
+            f"evaluation.forward_tolerance={tolerance:g}: compares the forward passes of one model, but packed workers "
+            "share one pass. Set evaluation.forward_tolerance=null, or select topology=sync."
         )
-    if wanted and isinstance(t, PackedConfig):
+    if enabled and isinstance(topology, PackedConfig):
         yield (
-            f"{', '.join(wanted)} measure the updates of one model, and topology.name={t.name} trains packed workers; "
-            "set dynamics=off, or choose topology=sync"
+            f"{', '.join(enabled)}: dynamics are measured on one model, but topology.name={topology.name} trains "
+            "packed workers. Select dynamics=off or topology=sync."
         )
-    elif "dynamics.token_losses" in wanted and config.data.fixed_tokens is None:
+    elif "dynamics.token_losses" in enabled and config.data.fixed_tokens is None:
         yield (
-            "dynamics.token_losses are those of the fixed set, and data.fixed_tokens=null; set "
-            "dynamics.token_losses=null, or data.fixed_tokens=NUMBER"
+            "dynamics.token_losses: needs a fixed set, but data.fixed_tokens=null. Set "
+            "dynamics.token_losses=null or data.fixed_tokens=NUMBER."
         )
 
 
 def measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
-    """Settings of `dynamics` that are measured at some update."""
+    """List the `dynamics` measurements that are enabled, by a cadence or by `on_event`."""
     cadences = {name: getattr(dynamics, name) for name in get_args(DynamicsName)}
     return [name for name, cadence in cadences.items() if cadence is not None or name in dynamics.on_event]
 
 
-def extendable(config: RunConfig) -> Iterator[str]:
-    """What was trained so far must not depend on the budget."""
-    schedule, t, optim = config.lr_schedule, config.topology, config.optim
+def check_extension(config: RunConfig) -> Iterator[str]:
+    """Allow `training.extend` only if the updates so far do not depend on the budget."""
+    schedule, topology, optim = config.lr_schedule, config.topology, config.optim
     if not config.training.extend:
         return
-    head = "training.extend=true continues to a larger budget, and"
+    prefix = "training.extend=true changes the budget, but"
     if not isinstance(schedule, (ConstantConfig, WsdConfig)):
-        yield f"{head} lr_schedule={schedule.name} depends on it from the start; choose lr_schedule=wsd or constant"
+        yield f"{prefix} lr_schedule={schedule.name} depends on it throughout. Select lr_schedule=wsd or constant."
     if schedule.warmup_fraction is not None:
         yield (
-            f"{head} lr_schedule.warmup_fraction={schedule.warmup_fraction} is a part of the budget; "
-            "set lr_schedule.warmup_steps=NUMBER"
+            f"{prefix} lr_schedule.warmup_fraction={schedule.warmup_fraction} is relative to the budget. "
+            "Set lr_schedule.warmup_steps=NUMBER."
         )
     if isinstance(optim, ScheduledMomentumConfig) and optim.rescaled_from is not None:
         yield (
-            f"{head} with optim.rescaled_from={optim.rescaled_from} the momentum depends on it; "
-            "set optim.rescaled_from=null"
+            f"{prefix} optim.rescaled_from={optim.rescaled_from} makes the momentum schedule depend on it. "
+            "Set optim.rescaled_from=null."
         )
     if config.data.loader == "v1":
-        yield f"{head} the order of data.loader=v1 depends on the budget; set loader=v2"
-    if isinstance(t, PackedConfig) and t.adaptive_consensus is not None and t.adaptive_consensus.p > 0:
+        yield f"{prefix} the data order of data.loader=v1 depends on it. Select loader=v2."
+    if (
+        isinstance(topology, PackedConfig)
+        and topology.adaptive_consensus is not None
+        and topology.adaptive_consensus.p > 0
+    ):
         yield (
-            f"{head} with topology.adaptive_consensus.p={t.adaptive_consensus.p} the strength of mixing depends on it; "
-            "set topology.adaptive_consensus=null"
+            f"{prefix} topology.adaptive_consensus.p={topology.adaptive_consensus.p} makes the mixing strength depend "
+            "on it. Set topology.adaptive_consensus=null."
         )
 
 
-def folder_name(config: RunConfig) -> Iterator[str]:
+def check_run_name(config: RunConfig) -> Iterator[str]:
     name = config.run.name or ""
     if name in (".", ".."):
-        yield f"run.name={name} is no name of a folder of its own; set another, or null"
+        yield f"run.name={name}: not a valid folder name. Use another name, or null."
     if len(name.encode()) > MAX_NAME_BYTES:
-        yield f"run.name={name[:20]}… has {len(name.encode())} bytes; set one of at most {MAX_NAME_BYTES}"
+        yield f"run.name={name[:20]}…: too long ({len(name.encode())} bytes). Use at most {MAX_NAME_BYTES} bytes."
 
 
-def deterministic(config: RunConfig) -> Iterator[str]:
+def check_determinism(config: RunConfig) -> Iterator[str]:
     allowed = {"compile": (False, "auto"), "attention": ("reference", "auto"), "optimizer_kernel": ("plain", "auto")}
     for name, values in allowed.items():
         value = getattr(config.runtime, name)
         if config.runtime.deterministic and value not in values:
             yield (
-                f"runtime.{name}={show(value)} is not deterministic, and runtime.deterministic=true; "
-                f"set runtime.{name}={show(values[0])} or auto, or runtime.deterministic=false"
+                f"runtime.{name}={show(value)} is not deterministic, but runtime.deterministic=true. "
+                f"Set runtime.{name}={show(values[0])} or auto, or runtime.deterministic=false."
             )
 
 
-def kernels(config: RunConfig) -> Iterator[str]:
-    """What the device, the precision and the optimizer have a kernel for."""
-    r, optim = config.runtime, config.optim
-    is_cuda_only = r.attention in ("flex", "flash", "cudnn", "efficient")
-    if is_cuda_only and r.device == "cpu":
+def check_kernels(config: RunConfig) -> Iterator[str]:
+    """Reject kernels and compile options that the device, precision or optimizer does not support."""
+    runtime, optim = config.runtime, config.optim
+    is_cuda_only = runtime.attention in ("flex", "flash", "cudnn", "efficient")
+    if is_cuda_only and runtime.device == "cpu":
         yield (
-            f"runtime.attention={r.attention} needs CUDA, and runtime.device=cpu; "
-            "set runtime.attention=auto, math or reference"
+            f"runtime.attention={runtime.attention} needs CUDA, but runtime.device=cpu. "
+            "Set runtime.attention=auto, math or reference."
         )
-    if is_cuda_only and (r.precision == "float64" or (r.precision == "float32" and r.attention in ("flash", "cudnn"))):
+    if is_cuda_only and (
+        runtime.precision == "float64" or (runtime.precision == "float32" and runtime.attention in ("flash", "cudnn"))
+    ):
         yield (
-            f"runtime.attention={r.attention} has no {r.precision} kernel, and runtime.precision={r.precision}; "
-            "set runtime.attention=auto, math or reference, or runtime.precision=bfloat16"
+            f"runtime.attention={runtime.attention} has no kernel for runtime.precision={runtime.precision}. "
+            "Set runtime.attention=auto, math or reference, or runtime.precision=bfloat16."
         )
-    if r.optimizer_kernel == "fused" and not isinstance(optim, AdamWConfig):
+    if runtime.optimizer_kernel == "fused" and not isinstance(optim, AdamWConfig):
         yield (
-            f"runtime.optimizer_kernel=fused does not exist for optim={optim.name}; "
-            "set runtime.optimizer_kernel=auto, foreach or plain"
+            f"runtime.optimizer_kernel=fused is not available for optim={optim.name}. "
+            "Set runtime.optimizer_kernel=auto, foreach or plain."
         )
-    is_compiled = r.compile is True or (r.compile == "auto" and not r.deterministic and r.device != "cpu")
-    if r.attention == "flex" and r.device != "cpu" and not (is_compiled or r.deterministic):
+    is_compiled = runtime.compile is True or (
+        runtime.compile == "auto" and not runtime.deterministic and runtime.device != "cpu"
+    )
+    if runtime.attention == "flex" and runtime.device != "cpu" and not (is_compiled or runtime.deterministic):
         yield (
-            f"runtime.attention=flex is compiled, and runtime.compile={show(r.compile)}; "
-            "set runtime.compile=true or runtime.attention=auto"
+            f"runtime.attention=flex needs torch.compile, but runtime.compile={show(runtime.compile)}. "
+            "Set runtime.compile=true or runtime.attention=auto."
         )
-    if r.compile_mode != "default" and not is_compiled:
+    if runtime.compile_mode != "default" and not is_compiled:
         yield (
-            f"runtime.compile_mode={r.compile_mode} has no effect, nothing is compiled with runtime.device={r.device} "
-            f"runtime.compile={show(r.compile)} runtime.deterministic={show(r.deterministic)}; "
-            "set runtime.compile=true or runtime.compile_mode=default"
+            f"runtime.compile_mode={runtime.compile_mode} has no effect, because nothing is compiled with "
+            f"runtime.device={runtime.device} runtime.compile={show(runtime.compile)} "
+            f"runtime.deterministic={show(runtime.deterministic)}. "
+            "Set runtime.compile=true or runtime.compile_mode=default."
         )
 
 
 def unrecordable(config: RunConfig) -> Iterator[str]:
-    """Why updates of this run can never be recorded as a CUDA graph."""
-    r = config.runtime
+    """List the reasons why this run's updates cannot be captured as a CUDA graph."""
+    runtime = config.runtime
+    has_compiler_graphs = runtime.compile_mode in ("reduce-overhead", "max-autotune")
     reasons = {
-        "runtime.device=cpu has none": r.device == "cpu",
-        "runtime.deterministic=true takes one path in all updates, and the first are never recorded": r.deterministic,
-        f"runtime.processes={r.processes} has none, one process has": r.processes > 1,
-        f"runtime.compile_mode={r.compile_mode} makes graphs of its own": r.compile_mode
-        in ("reduce-overhead", "max-autotune"),
+        "CUDA graphs are not available with runtime.device=cpu": runtime.device == "cpu",
+        "runtime.deterministic=true needs one code path for all updates, but the first updates are never captured": (
+            runtime.deterministic
+        ),
+        f"CUDA graphs need a single process, but runtime.processes={runtime.processes}": runtime.processes > 1,
+        f"runtime.compile_mode={runtime.compile_mode} already uses CUDA graphs": has_compiler_graphs,
     }
     return (reason for reason, is_broken in reasons.items() if is_broken)
 
 
-def cuda_graph(config: RunConfig) -> Iterator[str]:
+def check_cuda_graph(config: RunConfig) -> Iterator[str]:
     if config.runtime.cuda_graph is True:
         for reason in unrecordable(config):
-            yield f"runtime.cuda_graph=true: {reason}; set runtime.cuda_graph=false"
+            yield f"runtime.cuda_graph=true: {reason}. Set runtime.cuda_graph=false."
 
 
-def processes(config: RunConfig) -> Iterator[str]:
-    number = config.runtime.processes
-    if number > 1 and isinstance(config.topology, PackedConfig):
+def check_data_parallel(config: RunConfig) -> Iterator[str]:
+    num_processes = config.runtime.processes
+    if num_processes > 1 and isinstance(config.topology, PackedConfig):
         yield (
-            f"runtime.processes={number} splits the batch of one model, and packed workers train in one process; "
-            "set runtime.processes=1, or topology=sync"
+            f"runtime.processes={num_processes}: data parallelism does not support packed workers, which train in one "
+            "process. Set runtime.processes=1, or select topology=sync."
         )
-    if number > 1 and measures_micro_batches(config.trainer, config.dynamics):
+    if num_processes > 1 and measures_micro_batches(config.trainer, config.dynamics):
         yield (
-            f"runtime.processes={number}, and dynamics.noise of trainer=full_batch needs every micro-batch in one "
-            "process; set runtime.processes=1, or dynamics.noise=null"
+            f"runtime.processes={num_processes}: with trainer=full_batch, dynamics.noise needs all micro-batches in "
+            "one process. Set runtime.processes=1 or dynamics.noise=null."
         )
 
 
 def measures_micro_batches(trainer: TrainerConfig, dynamics: DynamicsConfig) -> bool:
-    """Whether something is measured over all micro-batches of a full-batch update."""
+    """Check whether a measurement needs the gradient of every micro-batch of a full-batch update."""
     return isinstance(trainer, FullBatchConfig) and "noise" in measured_dynamics(dynamics)
 
 
-def matrix_optimizer(config: RunConfig) -> Iterator[str]:
-    optim, t = config.optim, config.topology
-    if not isinstance(optim, ElementwiseConfig) and isinstance(t, PackedConfig):
+def check_matrix_optimizer(config: RunConfig) -> Iterator[str]:
+    optim, topology = config.optim, config.topology
+    if not isinstance(optim, ElementwiseConfig) and isinstance(topology, PackedConfig):
         yield (
-            f"optim={optim.name} works on whole tensors, and packed workers (topology.name={t.name}) hold theirs in "
-            "flat rows; set topology=sync, or optim=adamw, accum_adamw, sgd, heavy_ball, nesterov or sign"
+            f"optim={optim.name} needs whole tensors, but packed workers (topology.name={topology.name}) store their "
+            "parameters flattened. Select topology=sync, or optim=adamw, accum_adamw, sgd, heavy_ball, nesterov or "
+            "sign."
         )
     if not isinstance(optim, ScheduledMomentumConfig):
         return
     start, steps, warmup = optim.momentum_cooldown_start, optim.momentum_cooldown_steps, optim.momentum_warmup_steps
     if (start is None) is not (steps is None):
-        empty, other = ("start", "steps") if start is None else ("steps", "start")
+        unset, other = ("start", "steps") if start is None else ("steps", "start")
         yield (
-            f"optim.momentum_cooldown_{empty}=null, and optim.momentum_cooldown_{other} is set: they go together; "
-            "set both, or both to null"
+            f"optim.momentum_cooldown_{unset}=null, but optim.momentum_cooldown_{other} is set. "
+            "Set both, or set both to null."
         )
     elif start is not None and start < warmup:
         yield (
-            f"optim.momentum_cooldown_start={start} lies within optim.momentum_warmup_steps={warmup}; "
-            f"set optim.momentum_cooldown_start to at least {warmup}, or a shorter warm-up"
+            f"optim.momentum_cooldown_start={start} is before the end of optim.momentum_warmup_steps={warmup}. "
+            f"Set optim.momentum_cooldown_start to at least {warmup}, or shorten the warm-up."
         )
 
 
-def loader_settings(config: RunConfig) -> Iterator[str]:
-    d = config.data
+def check_loader(config: RunConfig) -> Iterator[str]:
+    data = config.data
     groups, ranges = "shuffle_group_size", "buffer_size_mib"
-    needed, unused = (groups, ranges) if d.loader == "v2" else (ranges, groups)
-    right = {
-        **({needed: "NUMBER"} if getattr(d, needed) is None else {}),
-        **({unused: "null"} if getattr(d, unused) is not None else {}),
-        **({"prefetch": "false"} if d.prefetch and d.loader == "v1" else {}),
+    needed, unused = (groups, ranges) if data.loader == "v2" else (ranges, groups)
+    fixes = {
+        **({needed: "NUMBER"} if getattr(data, needed) is None else {}),
+        **({unused: "null"} if getattr(data, unused) is not None else {}),
+        **({"prefetch": "false"} if data.prefetch and data.loader == "v1" else {}),
     }
-    if right:
-        found = " ".join(f"data.{name}={show(getattr(d, name))}" for name in right)
-        ways = " ".join(f"data.{name}={value}" for name, value in right.items())
+    if fixes:
+        settings = " ".join(f"data.{name}={show(getattr(data, name))}" for name in fixes)
+        hint = " ".join(f"data.{name}={value}" for name, value in fixes.items())
         yield (
-            f"data.loader={d.loader} does not go with {found}; choose the loader with loader=v1 or loader=v2, or set "
-            f"{ways}"
+            f"data.loader={data.loader} is incompatible with {settings}. Select the loader with loader=v1 or "
+            f"loader=v2, or set {hint}."
         )
 
 
-def text_source(config: RunConfig) -> Iterator[str]:
-    d = config.data
-    if isinstance(d, MarkovConfig):
-        if d.successors >= config.model.vocab_size:
+def check_data_source(config: RunConfig) -> Iterator[str]:
+    data = config.data
+    if isinstance(data, MarkovConfig):
+        if data.successors >= config.model.vocab_size:
             yield (
-                f"data.successors={d.successors} is not below model.vocab_size={config.model.vocab_size}; "
-                f"set data.successors to at most {config.model.vocab_size - 1}"
+                f"data.successors={data.successors}: must be less than model.vocab_size={config.model.vocab_size}. "
+                f"Set data.successors to at most {config.model.vocab_size - 1}."
             )
         return
-    if isinstance(d, TokenFilesConfig):
-        if d.document_begin is None and d.longest_document is not None:
+    if isinstance(data, TokenFilesConfig):
+        if data.document_begin is None and data.longest_document is not None:
             yield (
-                f"data.longest_document={d.longest_document}: sequence packing needs document boundaries, but "
+                f"data.longest_document={data.longest_document}: sequence packing needs document boundaries, but "
                 "data.document_begin=null. Set data.document_begin (50256 for GPT-2) or data.longest_document=null."
             )
-        if d.document_begin is not None and d.document_begin >= config.model.vocab_size:
+        if data.document_begin is not None and data.document_begin >= config.model.vocab_size:
             yield (
-                f"data.document_begin={d.document_begin} is no id of model.vocab_size={config.model.vocab_size}; set "
-                "the vocabulary of the files, which is 50257 or more for GPT-2's tokens, or use data=tokens"
+                f"data.document_begin={data.document_begin}: expected a token id below "
+                f"model.vocab_size={config.model.vocab_size}. Set the vocabulary size of the files (50257 or more for "
+                "GPT-2), or select data=tokens."
             )
-        if isinstance(config.model, SpeedrunConfig) and config.model.document_begin != d.document_begin:
+        if isinstance(config.model, SpeedrunConfig) and config.model.document_begin != data.document_begin:
             yield (
-                f"model.document_begin={config.model.document_begin} is not data.document_begin={d.document_begin}; "
-                "set both to the token before each document of the files, which is 50256 for GPT-2's tokens"
+                f"model.document_begin={config.model.document_begin} differs from "
+                f"data.document_begin={data.document_begin}. Set both to the token that precedes each document in the "
+                "files (50256 for GPT-2)."
             )
         return
-    revision, has_revisions = d.tokenizer_revision, is_on_hub(d.tokenizer)
+    revision, has_revisions = data.tokenizer_revision, is_on_hub(data.tokenizer)
     if revision is not None and not has_revisions:
         yield (
-            f"data.tokenizer_revision={revision} has no effect with data.tokenizer={d.tokenizer}, "
-            "which is not on the hub; leave it out"
+            f"data.tokenizer_revision={revision} has no effect with data.tokenizer={data.tokenizer}, "
+            "which is not on the Hugging Face Hub. Remove the revision."
         )
     elif has_revisions and not re.fullmatch(r"[0-9a-f]{40}", revision or ""):
-        is_folder = Path(d.tokenizer).expanduser().is_dir()
-        path = f"={d.tokenizer}/ for the folder of that name" if is_folder else " to a path that ends in .json"
+        is_folder = Path(data.tokenizer).expanduser().is_dir()
+        hint = f"={data.tokenizer}/ to use the local directory" if is_folder else " to a path that ends in .json"
         yield (
-            f"data.tokenizer_revision={revision or 'null'} is no commit of 40 hexadecimal digits, "
-            f"and data.tokenizer={d.tokenizer} is a name on the hub; set the commit, or data.tokenizer{path}"
+            f"data.tokenizer_revision={revision or 'null'}: expected a commit hash of 40 hexadecimal digits, because "
+            f"data.tokenizer={data.tokenizer} is a Hub name. Set the commit hash, or set data.tokenizer{hint}."
         )
-    if isinstance(d, C4FilesConfig) and d.files is None:
+    if isinstance(data, C4FilesConfig) and data.files is None:
         yield (
-            "data.files=null, and data=c4_files reads local files; set data.files=FOLDER with c4-train.*.json.gz "
-            "and c4-validation.*.json.gz in it, or a glob"
+            "data.files=null: data=c4_files reads local files. Set data.files=FOLDER, where FOLDER contains "
+            "c4-train.*.json.gz and c4-validation.*.json.gz, or use a glob."
         )
-    if isinstance(d, FilesConfig) and d.files is None:
-        yield "data.files=null, and data=files reads texts of yours; set data.files=FOLDER, a file or a glob"
+    if isinstance(data, FilesConfig) and data.files is None:
+        yield "data.files=null: data=files reads local text files. Set data.files=FOLDER, or use a file or a glob."
 
 
 RULES = (
-    *(only_with, attention, batch_size, fixed_set, lists_for_workers, worker_streams, mixing, evaluated_workers),
-    *(measurements, extendable, folder_name, deterministic, kernels, cuda_graph, processes, matrix_optimizer),
-    *(loader_settings, text_source),
+    check_dependent_keys,
+    check_attention,
+    check_batch_size,
+    check_fixed_set,
+    check_per_worker_lists,
+    check_worker_streams,
+    check_mixing,
+    check_worker_evaluation,
+    check_measurements,
+    check_extension,
+    check_run_name,
+    check_determinism,
+    check_kernels,
+    check_cuda_graph,
+    check_data_parallel,
+    check_matrix_optimizer,
+    check_loader,
+    check_data_source,
 )

@@ -1,15 +1,12 @@
-"""A plain tree against the schema and the rules: every fault at once, each with its key, value, rule and way out."""
+"""Validate a config tree against the schema and the cross-key rules, and report all errors together."""
 
 from __future__ import annotations
 
 import copy
 import json
-import re
-import shlex
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
-from fractions import Fraction
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -33,272 +30,276 @@ from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.group_choices import choice_for, way_to
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.schema import RunConfig
+from llama_c4.config.validation.messages import UNKNOWN_KEY, format_invalid_value, format_missing_value
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.config.yaml_io import read_tree
 
 Tree = dict[str, Any]
 FREE_FORM = "vars"
 """The top-level node that may hold anything, such as notes."""
-UNKNOWN = "unexpected_keyword_argument"
 
-PARAMETERS = "parameters are float32 (float64 with runtime.precision=float64); runtime.precision=bfloat16 is autocast"
-ACCUMULATION = "it follows from training.batch_tokens and training.micro_batch_size"
-LENGTH = "training.total_updates or training.total_tokens sets the length"
-PASSES = (
-    f"{LENGTH}, and data.passes how often it may take the same tokens; an epoch here is the stretch between two "
-    "validations, training.epoch_tokens"
+_DTYPE_HINT = (
+    "Parameters are float32, or float64 with runtime.precision=float64. For mixed precision, set "
+    "runtime.precision=bfloat16."
 )
-# Words of other systems, with what this one has instead.
-ELSEWHERE = {
-    "betas": "the two are optim.beta1 and optim.beta2",
-    "learning_rate": "it is optim.lr",
-    "max_norm": "it is optim.grad_clip",
-    "param_dtype": PARAMETERS,
-    "dtype": PARAMETERS,
-    "grad_accum_steps": ACCUMULATION,
-    "gradient_accumulation_steps": ACCUMULATION,
-    "batch_size": "an update has training.batch_tokens targets, a forward pass training.micro_batch_size sequences",
-    "max_steps": LENGTH,
-    "steps": LENGTH,
-    "epochs": PASSES,
-    "num_epochs": PASSES,
-    "max_epochs": PASSES,
-    "dropout": "the model has none",
-    "name": "a run is named by run.name",
-    "launcher": "the jobs of a sweep have one, as -m hydra/launcher=submitit_slurm",
-    "wandb": "it is logging.wandb.mode",
+_ACCUMULATION_HINT = "Gradient accumulation is derived from training.batch_tokens and training.micro_batch_size."
+_LENGTH_HINT = "Set the run length with training.total_updates or training.total_tokens."
+_EPOCHS_HINT = (
+    f"{_LENGTH_HINT} data.passes limits the passes over the data. An epoch here is the interval between validations, "
+    "set by training.epoch_tokens."
+)
+FOREIGN_KEY_HINTS = {
+    "betas": "Use optim.beta1 and optim.beta2.",
+    "learning_rate": "Use optim.lr.",
+    "max_norm": "Use optim.grad_clip.",
+    "param_dtype": _DTYPE_HINT,
+    "dtype": _DTYPE_HINT,
+    "grad_accum_steps": _ACCUMULATION_HINT,
+    "gradient_accumulation_steps": _ACCUMULATION_HINT,
+    "batch_size": "Use training.batch_tokens (targets per update) or training.micro_batch_size (sequences per pass).",
+    "max_steps": _LENGTH_HINT,
+    "steps": _LENGTH_HINT,
+    "epochs": _EPOCHS_HINT,
+    "num_epochs": _EPOCHS_HINT,
+    "max_epochs": _EPOCHS_HINT,
+    "dropout": "The model has no dropout.",
+    "name": "To name a run, use run.name.",
+    "launcher": "To select a sweep's launcher, use -m hydra/launcher=submitit_slurm.",
+    "wandb": "Use logging.wandb.mode.",
 }
-
-_LETTERS = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
-_IN_QUOTES = re.compile(r"[-+]?[0-9.]+([eE][-+]?[0-9]+)?|true|false|null|\s.*|.*\s|", re.IGNORECASE | re.DOTALL)
-"""Text of a YAML file that would be something else without quotes."""
+"""Setting names from other frameworks, each with a hint that names the equivalent here."""
 
 
 @lru_cache(maxsize=1)
-def _adapter() -> TypeAdapter[RunConfig]:
+def _get_adapter() -> TypeAdapter[RunConfig]:
     return TypeAdapter(RunConfig)
 
 
-class Wrong(NamedTuple):
-    """A fault as pydantic finds it: its kind, the branch and the name in it, and the entry where a list has it."""
+class _SchemaError(NamedTuple):
+    """A pydantic error, located in the config tree.
+
+    Attributes:
+        kind: Pydantic's error type.
+        section: The dictionary that contains the invalid key.
+        name: The key within `section`.
+        entry: The index of the invalid entry, if the value is a list.
+    """
 
     kind: str
-    branch: Tree
+    section: Tree
     name: str
     entry: int | None
 
 
 @dataclass
-class TreeCheck:
-    """Pydantic finds the faults of a tree; here they get their words, and the fallback's value takes their place, so
-    that the rules over several keys are checked too.
+class TreeValidator:
+    """Collect all errors of a config tree.
+
+    Each value that pydantic rejects is reported and then replaced by its fallback, so that the cross-key rules can
+    still be checked in the same pass.
 
     Attributes:
-        tree: Nested settings; changed in place.
-        typed: Dotted key → value as the user typed it, for the messages.
-        fallback: The tree without the typed values.
-        is_saved: Whether the tree is that of a run, perhaps of an older version.
-        unsure: Keys whose value here is not what the user meant; rules over them say nothing.
+        tree: Nested settings; modified in place.
+        overrides: Dotted key → value as given on the command line, for messages.
+        fallback: The tree without the overrides.
+        is_saved: Whether the tree is a run's saved configuration, possibly from an older version.
+        errors: The error messages so far.
+        invalid_keys: Keys that do not hold the value the user intended. Rules that mention them are not reported.
     """
 
     tree: Tree
-    typed: Mapping[str, str]
+    overrides: Mapping[str, str]
     fallback: Tree
     is_saved: bool
-    faults: list[str]
-    unsure: set[str]
+    errors: list[str]
+    invalid_keys: set[str]
 
-    def finish(self) -> RunConfig:
-        """The configuration of the tree.
+    def validate(self) -> RunConfig:
+        """Return the validated configuration.
 
         Raises:
-            ConfigError: With every fault of shape, type, bound and combination.
+            ConfigError: With all errors in structure, types, bounds and combinations of settings.
         """
-        _fill(self.tree, self.fallback)
-        told = self._check_variants()
-        config, wrong = _validated(self.tree)
+        _fill_missing(self.tree, self.fallback)
+        reported = self._check_variants()
+        config, schema_errors = _validate_schema(self.tree)
         if config is None:
-            self._tell({key: fault for key, fault in wrong.items() if key not in told})
-            config, _ = _validated(self.tree)
+            self._report_and_replace({key: error for key, error in schema_errors.items() if key not in reported})
+            config, _ = _validate_schema(self.tree)
         if config is not None:
-            self.faults += check_rules(config, typed=self.typed, unsure=self.unsure)
-        if config is None or self.faults:
-            raise ConfigError(*dict.fromkeys(self.faults))
+            self.errors += check_rules(config, overridden=self.overrides, invalid_keys=self.invalid_keys)
+        if config is None or self.errors:
+            raise ConfigError(*dict.fromkeys(self.errors))
         return config
 
     def _check_variants(self) -> set[str]:
-        """Refuse a name of a variant whose keys were not chosen through the group; returns the keys of such names."""
-        told: set[str] = set()
+        """Reject each `GROUP.name` that does not match the variant of the selected file. Return the reported keys."""
+        reported: set[str] = set()
         for group, info in fields_of(RunConfig).items():
-            inner, branch = variants_of(info), self.tree.get(group)
-            if None in inner or not isinstance(branch, dict):
+            variants, section = variants_of(info), self.tree.get(group)
+            if None in variants or not isinstance(section, dict):
                 continue
-            name, chosen = branch.get("name"), at(self.fallback, f"{group}.name")
-            own = name if chosen is None else chosen
-            forms = [str(form) for form in inner if isinstance(own, str) and inner[form] is inner.get(own)]
-            if not isinstance(name, str) or name not in forms:
-                self.faults.append(_wrong_variant(group, name, chosen, list(map(str, inner)), forms))
-                told |= {group, f"{group}.name"}
-                branch["name"] = chosen
-        self.unsure |= told
-        return told
+            name, selected = section.get("name"), at(self.fallback, f"{group}.name")
+            base = name if selected is None else selected
+            compatible = [str(n) for n in variants if isinstance(base, str) and variants[n] is variants.get(base)]
+            if not isinstance(name, str) or name not in compatible:
+                self.errors.append(_explain_variant(group, name, selected, list(map(str, variants)), compatible))
+                reported |= {group, f"{group}.name"}
+                section["name"] = selected
+        self.invalid_keys |= reported
+        return reported
 
-    def _tell(self, wrong: Mapping[str, Wrong]) -> None:
-        # What lacks beside a mistyped key of a branch that may be null is no fault of its own.
-        mistyped = {_above(key) for key, fault in wrong.items() if fault.kind == UNKNOWN} & nullable_branches()
-        for key, (kind, branch, name, entry) in wrong.items():
-            if kind == UNKNOWN:
-                keys = _keys_under(key, branch.pop(name), self.typed)
-                self.faults += [self._unknown(k) for k in keys if k not in self.unsure]
+    def _report_and_replace(self, schema_errors: Mapping[str, _SchemaError]) -> None:
+        """Add a message for each schema error, then replace the invalid values by their fallbacks."""
+        # In a nullable section, a misspelled key also leaves the correct key missing. Report only the misspelling.
+        misspelled = {_parent(key) for key, error in schema_errors.items() if error.kind == UNKNOWN_KEY}
+        misspelled &= nullable_branches()
+        for key, (kind, section, name, entry) in schema_errors.items():
+            if kind == UNKNOWN_KEY:
+                keys = _list_nested_keys(key, section.pop(name), self.overrides)
+                self.errors += [self._explain_unknown(k) for k in keys if k not in self.invalid_keys]
             elif kind == "missing":
-                self.faults += [] if key in self.unsure or _above(key) in mistyped else [self._missing(key)]
+                if key not in self.invalid_keys and _parent(key) not in misspelled:
+                    self.errors.append(self._explain_missing(key))
             elif key not in leaves():
-                self.faults.append(_no_branch(key, branch[name]))
+                self.errors.append(_explain_invalid_section(key, section[name]))
             else:
                 leaf = leaf_of(key, at(self.tree, f"{key.split('.')[0]}.name")) or leaves()[key][0]
-                self.faults.append(self._wrong_value(leaf, branch[name], entry))
-        for key, (kind, branch, name, _) in wrong.items():
-            if (whole := _above(key)) in nullable_branches():  # its keys go together
-                key, branch, name = whole, at(self.tree, _above(whole)), whole.rpartition(".")[2]
-            elif kind == UNKNOWN:
+                self.errors.append(self._explain_invalid_value(leaf, section[name], entry))
+        for key, (kind, section, name, _) in schema_errors.items():
+            if (parent := _parent(key)) in nullable_branches():  # replace the whole section
+                key, section, name = parent, at(self.tree, _parent(parent)), parent.rpartition(".")[2]
+            elif kind == UNKNOWN_KEY:
                 continue
-            branch[name] = copy.deepcopy(at(self.fallback, key))
-            self.unsure.add(key)
+            section[name] = copy.deepcopy(at(self.fallback, key))
+            self.invalid_keys.add(key)
 
-    def _missing(self, key: str) -> str:
+    def _explain_missing(self, key: str) -> str:
         if key in nullable_branches():
-            return f"{key} has no value; set {key}=null"
+            return f"{key} has no value. Set {key}=null."
         if key not in leaves():
-            return f"{key} is missing; choose it with {key}=CHOICE"
-        new = ", or, if the setting is new, give its field in config/schema.py `before=VALUE`" if self.is_saved else ""
-        return f"{key} has no value; it is {leaves()[key][0].rule}: set {key}=VALUE{new}"
+            return f"{key} is missing. Select it with {key}=CHOICE."
+        hint = " If the setting is new, add `before=VALUE` to its field in config/schema.py." if self.is_saved else ""
+        return format_missing_value(leaves()[key][0]) + hint
 
-    def _unknown(self, key: str) -> str:
-        text = f"{key}={self.typed[key]}" if key in self.typed else visible(key)
-        owners, group = _owners(key), key.split(".")[0]
-        if key not in self.typed and group in group_choices() and group not in fields_of(RunConfig):
+    def _explain_unknown(self, key: str) -> str:
+        text = f"{key}={self.overrides[key]}" if key in self.overrides else visible(key)
+        variants, group = _find_variants_with_key(key), key.split(".")[0]
+        if key not in self.overrides and group in group_choices() and group not in fields_of(RunConfig):
             return (
-                f"{text}: {group} has no settings of its own; begin its file with the `# @package` line of the others"
+                f"{text}: {group} is not a config section. Start the file with the same `# @package` line as the "
+                "other files of its group."
             )
         if at(self.tree, f"{group}.name") == "custom":
             argument = f"{group}.init_args.{key.removeprefix(f'{group}.')}"
-            return f"{text}: there is no setting {key}; an argument of the class is {argument}, or leave it out"
-        if owners and at(self.tree, f"{group}.name") is not None:
-            names = " and ".join(", ".join(form[:3]) + (", …" if len(form) > 3 else "") for form in owners)
-            ways = " or ".join(f"{group}={choice_for(group, form[0])}" for form in owners)
-            way = f"choose the variant with {ways}, or leave the key out"
-            return f"{text} belongs to {names}, and this is {group}.name={self.tree[group]['name']}; {way}"
+            return f"{text}: unknown setting. To pass it to the class, use {argument}; otherwise remove it."
+        if variants and at(self.tree, f"{group}.name") is not None:
+            listed = " and ".join(", ".join(names[:3]) + (", …" if len(names) > 3 else "") for names in variants)
+            choices = " or ".join(f"{group}={choice_for(group, names[0])}" for names in variants)
+            return (
+                f"{text}: applies only to {listed}, but {group}.name={self.tree[group]['name']}. Select {choices}, or "
+                "remove the key."
+            )
         if resolve_alias(key) != key:
-            return f"{text}: aliases apply only on the command line; in files it is {resolve_alias(key)}"
-        hint = ELSEWHERE.get(key.rsplit(".", 1)[-1])
+            return f"{text}: aliases work only on the command line. In files, write {resolve_alias(key)}."
+        if hint := FOREIGN_KEY_HINTS.get(key.rsplit(".", 1)[-1]):
+            return f"{text}: unknown setting. {hint}"
         is_resource = key in read_tree(conf_dir() / LAUNCH / "slurm.yaml")
-        near = f"hydra.launcher.{key}" if is_resource else suggest_keys(key)
-        way = f": {hint}" if hint else f"; did you mean {near}?" if near else "; leave it out"
-        if group not in fields_of(RunConfig) and not (hint or near):
-            way += f", or rename it to {FREE_FORM}.{key} to record it with the run"
-        return f"{text}: there is no setting {key}{way}"
+        if similar := f"hydra.launcher.{key}" if is_resource else suggest_keys(key):
+            return f"{text}: unknown setting; did you mean {similar}?"
+        if group in fields_of(RunConfig):
+            return f"{text}: unknown setting. Remove it."
+        return f"{text}: unknown setting. Remove it, or rename it to {FREE_FORM}.{key} to record it with the run."
 
-    def _wrong_value(self, leaf: Leaf, value: Any, entry: int | None) -> str:
-        key = leaf.key
-        typed, usual = self.typed.get(key), at(self.fallback, key)
-        is_alone = usual is None and _above(key) in nullable_branches()
-        default = "" if typed is None or is_alone else f", or leave it out for {show(usual)}"
-        is_quoted = isinstance(value, str) and _IN_QUOTES.fullmatch(value)
-        shown = f'"{value}"' if is_quoted else visible(show(value))
-        text = f"{key}={shown if typed is None else typed}"
-        which = f" (entry {entry + 1} is {show(value[entry])})" if entry is not None and len(value) > 1 else ""
-        return f"{text} is not {leaf.rule}{which}; {way_out(leaf, value, is_typed=typed is not None)}{default}"
+    def _explain_invalid_value(self, leaf: Leaf, value: Any, entry: int | None) -> str:
+        raw, default = self.overrides.get(leaf.key), at(self.fallback, leaf.key)
+        details = []
+        if entry is not None and len(value) > 1:
+            details.append(f"entry {entry + 1} is {show(value[entry])}")
+        has_default = default is not None or _parent(leaf.key) not in nullable_branches()
+        if raw is not None and has_default:
+            details.append(f"{'saved value' if self.is_saved else 'default'}: {show(default)}")
+        return format_invalid_value(leaf, value, raw=raw, detail="; ".join(details))
 
 
-def _validated(tree: Tree) -> tuple[RunConfig | None, dict[str, Wrong]]:
-    """The configuration of a tree, or dotted key → what pydantic finds wrong with it."""
+def _validate_schema(tree: Tree) -> tuple[RunConfig | None, dict[str, _SchemaError]]:
+    """Validate a tree with pydantic. Return the configuration, or None and the errors by dotted key."""
     try:
-        return _adapter().validate_json(json.dumps(tree)), {}
+        return _get_adapter().validate_json(json.dumps(tree)), {}
     except ValidationError as error:
-        found = error.errors(include_url=False, include_input=False)
-    wrong: dict[str, Wrong] = {}
-    for one in found:
-        # Behind a group with variants stands the chosen one, and behind a value the member of its union.
-        name, *rest = map(str, one["loc"])
-        info, key, branch = fields_of(RunConfig).get(name), name, tree
+        pydantic_errors = error.errors(include_url=False, include_input=False)
+    errors: dict[str, _SchemaError] = {}
+    for details in pydantic_errors:
+        # Pydantic's location includes the variant after a group's name, and the union member after a setting's name.
+        name, *rest = map(str, details["loc"])
+        info, key, section = fields_of(RunConfig).get(name), name, tree
         for part in rest[1:] if info is not None and info.discriminator else rest:
             if key in leaves():
                 break
-            key, branch, name = f"{key}.{part}", branch[name], part
-        entry = next((i for i in one["loc"] if isinstance(i, int)), None)
-        if key not in wrong or wrong[key].entry is None:
-            wrong[key] = Wrong(one["type"], branch, name, entry)
-    return None, wrong
+            key, section, name = f"{key}.{part}", section[name], part
+        entry = next((i for i in details["loc"] if isinstance(i, int)), None)
+        if key not in errors or errors[key].entry is None:
+            errors[key] = _SchemaError(details["type"], section, name, entry)
+    return None, errors
 
 
-def _above(key: str) -> str:
-    """The branch of a key."""
+def _parent(key: str) -> str:
+    """Return the dotted key of the section that contains a key."""
     return key.rpartition(".")[0]
 
 
-def _fill(tree: Tree, fallback: Tree, prefix: str = "") -> None:
-    """Give keys that have no value the fallback's."""
-    for name, usual in fallback.items():
-        value = tree.setdefault(name, copy.deepcopy(usual))
-        if f"{prefix}{name}" in branches() and isinstance(value, dict) and isinstance(usual, dict):
-            _fill(value, usual, f"{prefix}{name}.")
+def _fill_missing(tree: Tree, fallback: Tree, prefix: str = "") -> None:
+    """Copy the keys that `tree` lacks from `fallback`, recursively."""
+    for name, default in fallback.items():
+        value = tree.setdefault(name, copy.deepcopy(default))
+        if f"{prefix}{name}" in branches() and isinstance(value, dict) and isinstance(default, dict):
+            _fill_missing(value, default, f"{prefix}{name}.")
 
 
-def _owners(key: str) -> list[tuple[str, ...]]:
-    """The names of every variant that has a key, or a branch of that key."""
+def _find_variants_with_key(key: str) -> list[tuple[str, ...]]:
+    """List the names of each variant that has this setting or section."""
     key = setting_of(key)
-    found = [leaf for k, ls in leaves().items() if k == key or k.startswith(f"{key}.") for leaf in ls if leaf.variants]
-    return list(dict.fromkeys(leaf.variants for leaf in found))
+    matches = [leaf for k, group in leaves().items() if k == key or k.startswith(f"{key}.") for leaf in group]
+    return list(dict.fromkeys(leaf.variants for leaf in matches if leaf.variants))
 
 
-def _keys_under(key: str, value: Any, typed: Mapping[str, str]) -> Iterator[str]:
-    """The dotted keys below an unknown one, those that the user typed alone where there are any."""
-    inner = [k for k in typed if k == key or k.startswith(f"{key}.")]
-    if inner:
-        yield from inner
+def _list_nested_keys(key: str, value: Any, overrides: Mapping[str, str]) -> Iterator[str]:
+    """Yield the dotted keys at or below an unknown key. If any of them are overrides, yield only those."""
+    overridden = [k for k in overrides if k == key or k.startswith(f"{key}.")]
+    if overridden:
+        yield from overridden
     elif isinstance(value, dict) and value:
-        for name, below in value.items():
-            yield from _keys_under(f"{key}.{name}", below, typed)
+        for name, child in value.items():
+            yield from _list_nested_keys(f"{key}.{name}", child, overrides)
     else:
         yield key
 
 
-def way_out(leaf: Leaf, value: Any, *, is_typed: bool = False) -> str:
-    """What to do about a value that a setting cannot have."""
-    if int in leaf.types and (short := re.fullmatch(r"(\d{1,18}(?:\.\d{0,18})?)([KMGBT])", str(value), re.IGNORECASE)):
-        value = float(Fraction(short[1]) * _LETTERS[short[2].upper()])
-    if isinstance(value, float) and value.is_integer() and int in leaf.types and abs(value) < 1e18:
-        return f"write it in digits: set {leaf.key}={int(value)}"
-    if isinstance(value, str) and leaf.choices:
-        near = get_close_matches(value, leaf.choices, n=1)
-        if near:
-            return f"set {leaf.key}={near[0]}"
-    if isinstance(value, str) and not leaf.is_text and _IN_QUOTES.fullmatch(value):
-        return "it is text by its quotes, leave them out"
-    if leaf.is_list and isinstance(value, (str, int)) and not isinstance(value, bool):
-        word = f"{leaf.key}=[{value}]"
-        return f"a list stands in brackets: set {shlex.quote(word) if ' ' in word else word}"
-    if leaf.is_text and not is_typed and isinstance(value, (int, float)):
-        return "in a YAML file a text that looks like a number stands in quotes"
-    return f"set {leaf.key} to such a value"
+def _explain_variant(group: str, name: Any, selected: Any, names: list[str], compatible: list[str]) -> str:
+    """Explain a `GROUP.name` that does not match the selected variant.
 
-
-def _wrong_variant(group: str, name: Any, chosen: Any, names: list[str], forms: list[str]) -> str:
-    """The fault of a name that is no form of the chosen variant."""
+    Args:
+        group: The config group.
+        name: The invalid value of `GROUP.name`.
+        selected: The name that the group's selected file sets.
+        names: All variant names of the group.
+        compatible: The names that take the same keys as `selected`.
+    """
     if isinstance(name, str) and name in names:
-        way = f"choose the variant with {way_to(group, name)}"
-        return f"{group}.name={name} does not bring the keys of {name}, this is {chosen}; {way}"
-    known = forms if len(forms) > 1 else names
-    near = get_close_matches(str(name), known, n=1)
-    way = "" if len(forms) > 1 else f", chosen with {group}=CHOICE"
-    if near:
-        way += f"; did you mean {f'{group}.name={near[0]}' if len(forms) > 1 else way_to(group, near[0])}?"
-    missing = f"{group}.name is missing" if name is None else f"{group}.name={show(name)} is no variant of {group}"
-    return f"{missing}; it is one of {', '.join(known)}{way}"
+        return f"{group}.name={name}: {name} needs different keys than {selected}. Select {way_to(group, name)}."
+    is_switchable = len(compatible) > 1
+    valid = compatible if is_switchable else names
+    hint = "" if is_switchable else f", selected with {group}=CHOICE"
+    if similar := get_close_matches(str(name), valid, n=1):
+        hint += f"; did you mean {f'{group}.name={similar[0]}' if is_switchable else way_to(group, similar[0])}?"
+    else:
+        hint += "."
+    subject = f"{group}.name is missing" if name is None else f"{group}.name={show(name)}"
+    return f"{subject}: expected one of {', '.join(valid)}{hint}"
 
 
-def _no_branch(key: str, value: Any) -> str:
+def _explain_invalid_section(key: str, value: Any) -> str:
     if key not in nullable_branches():
-        return f"{key}={visible(show(value))} is not a group of keys; write {key}.KEY: VALUE"
+        return f"{key}={visible(show(value))}: expected a section with keys. Write {key}.KEY: VALUE."
     keys = ",".join(f"{leaf.rpartition('.')[2]}:VALUE" for leaf in leaves() if leaf.startswith(f"{key}."))
-    return f"{key}={show(value)} is neither null nor keys with values; set {key}={{{keys}}}"
+    return f"{key}={show(value)}: expected null or a mapping. Set {key}={{{keys}}}."

@@ -1,0 +1,83 @@
+"""Translate pydantic's validation errors into messages that give the key, the value, the expectation and a fix."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Mapping
+from difflib import get_close_matches
+from fractions import Fraction
+from typing import Any
+
+from pydantic import ValidationError
+
+from llama_c4.config.fields import Leaf, leaves_of
+from llama_c4.config.formatting import show, visible
+
+UNKNOWN_KEY = "unexpected_keyword_argument"
+"""Pydantic's error type for a key that a dataclass does not have."""
+_SUFFIXES = {"K": 10**3, "M": 10**6, "G": 10**9, "B": 10**9, "T": 10**12}
+_NEEDS_QUOTES = re.compile(r"[-+]?[0-9.]+([eE][-+]?[0-9]+)?|true|false|null|\s.*|.*\s|", re.IGNORECASE | re.DOTALL)
+"""A string that YAML would read differently without quotes."""
+
+
+def translate_validation_error(
+    error: ValidationError, schema: type, values: Mapping[str, Any], *, prefix: str = ""
+) -> dict[str, str]:
+    """Return one message for each invalid field of a flat dataclass, by field name.
+
+    Args:
+        error: The error that validating `values` raised.
+        schema: A `frozen` dataclass that contains no other dataclass.
+        values: Field name → value, as validated.
+        prefix: Prepended to the field names in the messages, such as `analysis.`.
+    """
+    leaves = {leaf.key.removeprefix(prefix): leaf for leaf in leaves_of(schema, prefix)}
+    messages = {}
+    for name in dict.fromkeys(str(details["loc"][0]) for details in error.errors()):
+        if name not in leaves:
+            messages[name] = f"{prefix}{name}: unknown setting. Valid settings: {', '.join(leaves)}."
+        elif name not in values:
+            messages[name] = format_missing_value(leaves[name])
+        else:
+            messages[name] = format_invalid_value(leaves[name], values[name])
+    return messages
+
+
+def format_missing_value(leaf: Leaf) -> str:
+    """Format the message for a required setting without a value."""
+    return f"{leaf.key} has no value: expected {leaf.rule}. Set {leaf.key}=VALUE."
+
+
+def format_invalid_value(leaf: Leaf, value: Any, *, raw: str | None = None, detail: str = "") -> str:
+    """Format the message for a value that violates a setting's type or bounds.
+
+    Args:
+        leaf: The setting.
+        value: The parsed value.
+        raw: The value as given on the command line, or None if it comes from a file.
+        detail: Shown in parentheses after the expectation, such as `default: 0.1`.
+    """
+    text = raw
+    if text is None:
+        text = f'"{value}"' if isinstance(value, str) and _NEEDS_QUOTES.fullmatch(value) else visible(show(value))
+    expected = f"{leaf.rule} ({detail})" if detail else leaf.rule
+    return f"{leaf.key}={text}: expected {expected}. {_suggest_fix(leaf, value, is_override=raw is not None)}".rstrip()
+
+
+def _suggest_fix(leaf: Leaf, value: Any, *, is_override: bool) -> str:
+    """Return a sentence that fixes a common mistake, or "" if the expectation is the only advice."""
+    if int in leaf.types and (short := re.fullmatch(r"(\d{1,18}(?:\.\d{0,18})?)([KMGBT])", str(value), re.IGNORECASE)):
+        value = float(Fraction(short[1]) * _SUFFIXES[short[2].upper()])
+    if isinstance(value, float) and value.is_integer() and int in leaf.types and abs(value) < 1e18:
+        return f"Write it in digits: {leaf.key}={int(value)}"
+    if isinstance(value, str) and (similar := get_close_matches(value, leaf.choices, n=1)):
+        return f"Did you mean {leaf.key}={similar[0]}?"
+    if isinstance(value, str) and not leaf.is_text and _NEEDS_QUOTES.fullmatch(value):
+        return "The quotes make it a string; remove them."
+    if leaf.is_list and isinstance(value, (str, int)) and not isinstance(value, bool):
+        override = f"{leaf.key}=[{value}]"
+        return f"Put lists in brackets: {shlex.quote(override) if ' ' in override else override}"
+    if leaf.is_text and not is_override and isinstance(value, (int, float)):
+        return "In a YAML file, put quotes around a string that looks like a number."
+    return ""
