@@ -1,4 +1,4 @@
-"""The commands as processes: exit codes, messages, completion, and nothing heavy imported on the way."""
+"""The command line: exit codes, messages, help, shell completion and lazy imports."""
 
 from __future__ import annotations
 
@@ -10,129 +10,126 @@ from pathlib import Path
 
 import pytest
 
+from llama_c4 import __version__
 from llama_c4.commands.error_handling import guarded
 from llama_c4.commands.evaluate import EVALUATION_KEYS
-from llama_c4.commands.main import COMMANDS, build_parser, main
+from llama_c4.commands.main import COMMAND_GROUPS, COMMANDS, build_parser, main
 from llama_c4.commands.train import train_main
 from llama_c4.config.errors import ConfigError, TrainingError
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def run(*words: str, cwd: Path = ROOT, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
+def run(*args: str, cwd: Path = ROOT, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), **(env or {})}
-    return subprocess.run([sys.executable, *words], cwd=cwd, env=environment, capture_output=True, text=True)
+    return subprocess.run([sys.executable, *args], cwd=cwd, env=environment, capture_output=True, text=True)
 
 
-def train_py(*words: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
-    return run(str(ROOT / "train.py"), *words, cwd=cwd)
+def train_py(*args: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
+    return run(str(ROOT / "train.py"), *args, cwd=cwd)
 
 
 @pytest.mark.parametrize(
-    ("words", "part"),
+    ("args", "part"),
     [
         (["optim.lr=1e-3,1e-4"], "add -m"),
-        (["model=60m", "optim.beta2=1"], "2 faults in the configuration"),
+        (["model=60m", "optim.beta2=1"], "2 errors"),
         (["-m", "optim.lr=1,x"], "job 1 (optim.lr=x)"),
-        (["--config-dir", "no/conf", "model=20m"], "no/conf is no folder"),
+        (["--config-dir", "no/conf", "model=20m"], "--config-dir=no/conf: "),
     ],
 )
-def test_a_mistake_is_a_message_and_exit_code_2(words: list[str], part: str, tmp_path: Path) -> None:
-    done = train_py(*words, cwd=tmp_path)
+def test_invalid_arguments_print_a_message_and_exit_with_2(args: list[str], part: str, tmp_path: Path) -> None:
+    done = train_py(*args, cwd=tmp_path)
     assert (done.returncode, done.stdout) == (2, "") and part in done.stderr and "Traceback" not in done.stderr
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(
-    ("words", "part"),
+    ("args", "part"),
     [
-        (["optim.typo=1"], "there is no setting optim.typo"),
-        (["optim.lr"], "is not KEY=VALUE"),
+        (["optim.typo=1"], "optim.typo=1: unknown"),
+        (["optim.lr"], "optim.lr=VALUE"),
         (["-m", "optim.lr=1,2", "run.name=a"], "would share the run folder"),
         (["--multi", "optim.lr=1"], "--multi: unknown option"),
-        (["--resolve"], "type --cfg job --resolve"),
+        (["--resolve"], "--cfg job --resolve"),
         (["--cfg", "job", "--info", "plugins"], "--cfg and --info"),
         (["-cn", "mine"], "--config-dir DIR experiment=NAME"),
-        (["--shell-completion"], "type -sc install=bash"),
-        (["-sc", "install=tcsh"], "type -sc install=bash"),
-        (["-m", "sweep=campaign_20m_50m_90m"], "type llama-c4 campaign campaign_20m_50m_90m hydra/launcher="),
-        (["--cfg", "job", "preset.lr=1"], "set optim.lr"),
+        (["--shell-completion"], "-sc install=bash"),
+        (["-sc", "install=tcsh"], "-sc install=bash"),
+        (["-m", "sweep=campaign_20m_50m_90m"], "llama-c4 campaign campaign_20m_50m_90m hydra/launcher="),
+        (["--cfg", "job", "preset.lr=1"], "optim.lr"),
         (["--cfg", "job", "training.max_steps=9"], "training.total_updates"),
         (["--cfg", "job", "training.batch_size=9"], "training.micro_batch_size"),
     ],
 )
-def test_a_mistake_in_train_py_names_the_way_out(
-    words: list[str], part: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert train_main(words) == 2
+def test_train_py_errors_suggest_a_fix(args: list[str], part: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert train_main(args) == 2
     assert part in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
-    ("words", "part"),
+    ("args", "part"),
     [
         (["--cfg", "job", "run.name=1E234"], "name: 1E234"),
         (["--cfg", "job", "training.total_tokens=8"], "tokens_per_parameter: null\n  total_tokens: 8"),
         (["--help"], "train.py is powered by Hydra"),
         (["--info", "defaults"], "model/50m"),
         (["--info"], "Config search path"),
-        (["--version"], "llama-c4 0.3.0"),
+        (["--version"], f"llama-c4 {__version__}"),
         (["-sc", "install=bash"], "complete -o nospace"),
     ],
 )
-def test_hydras_own_commands_work_and_leave_no_files(words: list[str], part: str, tmp_path: Path) -> None:
-    done = train_py(*words, "model=50m", cwd=tmp_path)
+def test_hydra_flags_work_and_write_no_files(args: list[str], part: str, tmp_path: Path) -> None:
+    done = train_py(*args, "model=50m", cwd=tmp_path)
     assert done.returncode == 0 and part in done.stdout.replace("'", "") + done.stderr
     assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.parametrize(
-    ("words", "part"),
+    ("args", "part"),
     [
-        ([], "make the token cache"),
+        ([], "prepare"),
         (["trian"], "did you mean trial or train?"),
         (["fly"], "invalid choice"),
         (["train", "--fast"], "--fast"),
-        (["train", "--lr", "1e-3"], "type optim.lr=1e-3"),
+        (["train", "--lr", "1e-3"], "optim.lr=1e-3"),
         (["train", "--optim.lr=-1"], "optim.lr=-1"),
         (["train", "-cn", "foo"], "--config-dir DIR experiment=NAME"),
-        (["train", "--cfg", "job", "optim.typo=1"], "there is no setting optim.typo"),
+        (["train", "--cfg", "job", "optim.typo=1"], "optim.typo=1: unknown"),
         (["train", "optim.lr=x"], "optim.lr=x"),
         (["train", "-m", "--resume", "x"], "--resume"),
         (["train", "--resume", "no/such/run"], "no/such/run"),
         (["prepare", "data=markov", "data.successors=0"], "data.successors=0"),
-        (["evaluate", "x", "optim.lr=1"], "evaluate takes evaluation.*, runtime.*, data.cache_dir"),
+        (["evaluate", "x", "optim.lr=1"], "evaluation.*, runtime.*, data.cache_dir"),
         (["export", "x"], "--to"),
         (["report", "--out", "x.html"], "RUN"),
         (["runs", "a", "b"], "b"),
     ],
 )
-def test_a_mistake_in_llama_c4_is_a_message_and_code_2(
-    words: list[str], part: str, capsys: pytest.CaptureFixture[str]
+def test_llama_c4_errors_print_a_message_and_exit_with_2(
+    args: list[str], part: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(words) == 2
+    assert main(args) == 2
     assert part in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_every_command_explains_itself_with_examples(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_help_with_examples(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
     assert f"llama-c4 {command}" in capsys.readouterr().out.split("examples:")[1]
 
 
-def test_evaluate_and_resume_say_what_may_be_changed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_the_overrides_that_evaluate_and_resume_accept(capsys: pytest.CaptureFixture[str]) -> None:
     main(["evaluate", "--help"])
-    told = " ".join(capsys.readouterr().out.split())
-    assert all(key in told for key in EVALUATION_KEYS) and "model=50m" not in told
-    assert all(
-        word in told for word in ("furthest state", "checkpoints/epoch-0004", "state file", "subset", "worker K")
-    )
+    text = " ".join(capsys.readouterr().out.split())
+    assert all(key in text for key in EVALUATION_KEYS) and "model=50m" not in text
+    assert all(part in text for part in ("latest", "checkpoints/epoch-", ".pt", "subset", "worker K"))
     main(["train", "--help"])
-    told = " ".join(capsys.readouterr().out.split())
-    assert "not its recipe" in told and "training.extend=true" in told
+    text = " ".join(capsys.readouterr().out.split())
+    assert "recipe" in text and "training.extend=true" in text
 
 
-def test_options_may_stand_between_overrides() -> None:
+def test_options_may_appear_between_overrides() -> None:
     args, extra = build_parser().parse_known_args(["train", "model=50m", "-m", "optim.lr=1,2"])
     assert ([*args.rest, *extra], args.multirun) == (["model=50m", "optim.lr=1,2"], True)
 
@@ -148,26 +145,29 @@ def test_an_expected_error_is_printed_without_a_traceback(
     assert capsys.readouterr().err == f"{error}\n"
 
 
+IMPORT_HANDLER = f"from {guarded.__module__} import {guarded.__name__} as handle"
+
+
 def test_an_unexpected_error_keeps_its_traceback() -> None:
-    done = run("-c", "from llama_c4.commands.error_handling import guarded; guarded(lambda: 1 // 0)")
+    done = run("-c", f"{IMPORT_HANDLER}; handle(lambda: 1 // 0)")
     assert done.returncode == 1 and "ZeroDivisionError" in done.stderr and "Traceback" in done.stderr
 
 
-def test_a_reader_that_goes_away_is_no_traceback() -> None:
-    code = "from llama_c4.commands.error_handling import guarded; exit(guarded(lambda: print('x' * 1_000_000) or 0))"
+def test_a_closed_pipe_prints_no_traceback() -> None:
+    code = f"{IMPORT_HANDLER}; exit(handle(lambda: print('x' * 1_000_000) or 0))"
     command = f'{sys.executable} -c "{code}" | true; exit ${{PIPESTATUS[0]}}'
     done = subprocess.run(["bash", "-c", command], cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (1, "")
 
 
-def test_an_interrupt_is_code_130() -> None:
+def test_an_interrupt_exits_with_130() -> None:
     def interrupted() -> int:
         raise KeyboardInterrupt
 
     assert guarded(interrupted) == 130
 
 
-def test_bytes_that_are_no_text_are_a_message() -> None:
+def test_non_utf8_arguments_are_rejected() -> None:
     done = subprocess.run([sys.executable, "train.py", b"run.name=\xff"], cwd=ROOT, capture_output=True)
     assert done.returncode == 2 and b"UTF-8" in done.stderr and b"Traceback" not in done.stderr
 
@@ -178,7 +178,7 @@ def test_a_config_error_imports_no_numerical_library() -> None:
     assert run("-c", code).stdout.strip() == "2 set()"
 
 
-def test_nothing_heavy_is_imported_before_the_configuration_is_known() -> None:
+def test_composing_a_config_imports_no_heavy_library() -> None:
     files = [path.relative_to(ROOT / "llama_c4") for path in (ROOT / "llama_c4" / "config").rglob("[!_]*.py")]
     modules = ["commands.main", *(".".join(path.with_suffix("").parts) for path in files)]
     code = f"import importlib, sys; [importlib.import_module('llama_c4.' + m) for m in {modules}]; "
@@ -188,12 +188,12 @@ def test_nothing_heavy_is_imported_before_the_configuration_is_known() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "module"), [([str(ROOT / "train.py")], "hydra"), (["-m", "llama_c4", "runs"], "argcomplete")]
+    ("args", "module"), [([str(ROOT / "train.py")], "hydra"), (["-m", "llama_c4", "runs"], "argcomplete")]
 )
-def test_ctrl_c_while_modules_are_imported_is_no_traceback(words: list[str], module: str, tmp_path: Path) -> None:
-    """A module that the command line imports comes with the Ctrl-C."""
+def test_ctrl_c_during_imports_prints_no_traceback(args: list[str], module: str, tmp_path: Path) -> None:
+    """Shadow an imported module with one that sends SIGINT."""
     (tmp_path / f"{module}.py").write_text("import os, signal; os.kill(os.getpid(), signal.SIGINT)\n")
-    done = run(*words, cwd=tmp_path, env={"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"})
+    done = run(*args, cwd=tmp_path, env={"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}"})
     assert (done.returncode, done.stdout, done.stderr) == (130, "", "")
 
 
@@ -209,7 +209,7 @@ def test_help_and_completion_do_not_even_import_hydra() -> None:
 
 
 def completions(line: str) -> list[str]:
-    """What the shell offers, by the protocol between a bash completion function and the program."""
+    """Request completions through argcomplete's bash protocol."""
     env = {
         "_ARGCOMPLETE": "1",
         "_ARGCOMPLETE_IFS": "\n",
@@ -232,11 +232,11 @@ def completions(line: str) -> list[str]:
         ("llama-c4 train -m runtime.loss=", {"runtime.loss=auto", "runtime.loss=plain", "runtime.loss=chunked"}),
     ],
 )
-def test_the_shell_is_offered_groups_choices_and_keys(line: str, expected: set[str]) -> None:
+def test_completion_offers_groups_choices_and_keys(line: str, expected: set[str]) -> None:
     assert set(completions(line)) == expected
 
 
-def test_the_shell_is_offered_choices_of_ones_own(tmp_path: Path) -> None:
+def test_completion_offers_choices_from_config_dirs(tmp_path: Path) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment" / "mine.yaml").write_text("optim:\n  lr: 1\n")
     assert completions(f"llama-c4 train --config-dir {tmp_path} experiment=m") == ["experiment=mine"]
@@ -251,9 +251,27 @@ def test_the_completion_script_is_valid_bash() -> None:
     assert "llama-c4" in script and subprocess.run(["bash", "-n"], input=script, text=True).returncode == 0
 
 
-def test_the_main_help_lists_the_commands(capsys):
+def test_main_help_lists_every_command_once_under_its_group(capsys):
     assert main(["--help"]) == 0
-    assert "response" in capsys.readouterr().out
+    sections = [section.splitlines() for section in capsys.readouterr().out.split("\n\n")]
+    listed = {title.removesuffix(":"): [line.split()[0] for line in lines] for title, *lines in sections}
+    for title, commands in COMMAND_GROUPS.items():
+        assert listed[title] == [command.name for command in commands]
+    assert sorted(name for names in listed.values() for name in names if name in COMMANDS) == sorted(COMMANDS)
+
+
+def test_resume_help_points_to_train_resume(capsys):
+    assert main(["resume", "--help"]) == 0
+    text = capsys.readouterr().out
+    assert "campaign's" in text and "train --resume" in text
+
+
+def test_every_argument_has_help():
+    subparsers = next(action for action in build_parser()._actions if action.dest == "command")
+    undocumented = [
+        (name, a.dest) for name, parser in subparsers.choices.items() for a in parser._actions if not a.help
+    ]
+    assert undocumented == []
 
 
 def test_output_survives_an_ascii_terminal(monkeypatch):

@@ -1,4 +1,4 @@
-"""`init_args` of a class are settings as all others: typed, swept, saved, and part of the recipe."""
+"""A custom class's `init_args` are ordinary settings: overridden, swept, saved and part of the recipe."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ def test_arguments_are_swept() -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("overrides", "message"),
     [
-        ([BETAS], "choose the variant with optim=custom"),
-        ([*LION, "optim.betas=[0.9,0.95]"], "an argument of the class is optim.init_args.betas"),
-        ([*LION, "optim.init_args.eps=inf"], "is not keys with values"),
-        ([*LION, "optim.class_path=Lion"], "is not text such as torch.optim.Adagrad"),
-        ([*LION, "topology=packed4_awc"], "set topology=sync"),
+        ([BETAS], "Select optim=custom"),
+        ([*LION, "optim.betas=[0.9,0.95]"], "optim.init_args.betas"),
+        ([*LION, "optim.init_args.eps=inf"], "expected a mapping"),
+        ([*LION, "optim.class_path=Lion"], "torch.optim.Adagrad"),
+        ([*LION, "topology=packed4_awc"], "topology=sync"),
     ],
 )
-def test_a_fault_is_told_before_a_class_is_imported(words: list[str], message: str) -> None:
+def test_errors_are_reported_before_the_class_is_imported(overrides: list[str], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        compose_config(words)
+        compose_config(overrides)
     assert message in str(caught.value)

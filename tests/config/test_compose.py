@@ -1,4 +1,4 @@
-"""Composition: presets, the precedence of the command line, and values that stay what was typed."""
+"""Composition: presets, override precedence, parsing of values, and saved configurations."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PARAMETERS = {"20m": 20_403_520, "50m": 48_507_392, "90m": 91_605_120, "250m": 2
 
 
 @pytest.mark.parametrize("size", PRESETS)
-def test_a_size_brings_its_shape_and_its_recipe(size: str) -> None:
+def test_model_size_sets_its_shape_and_recipe(size: str) -> None:
     c = compose_config([f"model={size}"])
     m, o, t = c.model, c.optim, c.training
     shape = (m.num_layers, m.hidden_size, m.num_heads, m.intermediate_size)
@@ -49,7 +49,7 @@ def num_parameters(config: RunConfig) -> int:
     return m.vocab_size * d + m.num_layers * (4 * d * d + 3 * d * f + 2 * d) + d
 
 
-def test_the_settings_that_no_size_changes_are_the_published_ones() -> None:
+def test_size_independent_defaults_match_the_published_recipe() -> None:
     c = compose_config([])
     assert (c.optim.eps, c.optim.weight_decay, c.optim.grad_clip) == (1e-8, 0.1, 1.0)
     assert (c.model.vocab_size, c.model.context_length, c.model.rope_theta, c.model.norm_eps) == (
@@ -80,11 +80,11 @@ PACKED_PRESETS = {
 
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("choice", PACKED_PRESETS)
-def test_a_packed_topology_brings_its_recipe_and_its_budget(choice: str, order: int) -> None:
+def test_packed_topology_sets_its_recipe_and_budget(choice: str, order: int) -> None:
     c = compose_config(["model=20m", f"topology={choice}"][::order])
     w, o, t = c.topology, c.optim, c.training
-    found = (w.num_workers, w.scheme, o.lr, o.beta1, o.beta2, t.batch_tokens, t.micro_batch_size)
-    assert found == PACKED_PRESETS[choice]
+    actual = (w.num_workers, w.scheme, o.lr, o.beta1, o.beta2, t.batch_tokens, t.micro_batch_size)
+    assert actual == PACKED_PRESETS[choice]
     assert (w.name, w.streams, w.matching_seed, w.matrix_file) == ("one_peer_exponential", "split", None, None)
     budget = (t.tokens_per_parameter, t.total_tokens, t.epoch_tokens_per_parameter, t.epoch_tokens)
     assert budget == (None, 408_068_096, None, 10_207_232)
@@ -94,15 +94,15 @@ def test_a_packed_topology_brings_its_recipe_and_its_budget(choice: str, order: 
 @pytest.mark.parametrize("choice", PACKED_PRESETS)
 @pytest.mark.parametrize("size", ["50m", "90m", "250m", "500m", "tiny"])
 def test_other_sizes_keep_their_own_recipe_when_packed(size: str, choice: str) -> None:
-    alone, packed = compose_config([f"model={size}"]), compose_config([f"model={size}", f"topology={choice}"])
-    assert (packed.optim, packed.training.batch_tokens) == (alone.optim, alone.training.batch_tokens)
+    unpacked, packed = compose_config([f"model={size}"]), compose_config([f"model={size}", f"topology={choice}"])
+    assert (packed.optim, packed.training.batch_tokens) == (unpacked.optim, unpacked.training.batch_tokens)
     share = packed.training.micro_batch_size * packed.topology.num_workers * packed.model.context_length
     assert share == packed.training.batch_tokens
 
 
-@pytest.mark.parametrize("typed", ["runtime=cpu", "training.batch_tokens=65536", "topology.num_workers=8"])
-def test_the_micro_batch_of_packed_workers_follows_from_the_batch(typed: str) -> None:
-    c = compose_config(["topology=packed4_awc", typed])
+@pytest.mark.parametrize("raw", ["runtime=cpu", "training.batch_tokens=65536", "topology.num_workers=8"])
+def test_packed_micro_batch_is_derived_from_the_batch(raw: str) -> None:
+    c = compose_config(["topology=packed4_awc", raw])
     assert c.training.micro_batch_size * c.topology.num_workers * 1024 == c.training.batch_tokens
 
 
@@ -113,13 +113,13 @@ def test_adaptive_consensus_begins_at_half_of_the_updates_with_power_one() -> No
 
 
 @pytest.mark.parametrize("size", [*PRESETS, "tiny"])
-def test_the_packed_budget_of_a_size_is_whole_for_eight_workers(size: str) -> None:
+def test_packed_budget_is_divisible_among_eight_workers(size: str) -> None:
     solo = compose_config([f"model={size}"])
     length, parameters = solo.model.context_length, num_parameters(solo)
     total = -(-20 * parameters // length) // 8 * 8
     epoch = -(-parameters // (2 * length))
-    typed = ["topology.num_workers=8", f"training.batch_tokens={8 * length}", "training.micro_batch_size=1"]
-    training = compose_config([f"model={size}", "topology=packed8_awc", *typed]).training
+    overrides = ["topology.num_workers=8", f"training.batch_tokens={8 * length}", "training.micro_batch_size=1"]
+    training = compose_config([f"model={size}", "topology=packed8_awc", *overrides]).training
     assert (training.total_tokens, training.epoch_tokens) == (total * length, -(-epoch // 8) * 8 * length)
 
 
@@ -153,19 +153,19 @@ def test_independent_workers_keep_the_recipe_of_the_size() -> None:
         (["evaluation.per_worker=true"], "evaluation.per_worker", True),
     ],
 )
-def test_what_is_typed_wins_over_what_a_topology_brings(overrides: list[str], key: str, value: object) -> None:
-    for typed in (["topology=packed4_awc", *overrides], [*overrides, "topology=packed4_awc"]):
-        assert attrgetter(key)(compose_config(typed)) == value
+def test_overrides_take_precedence_over_the_topology_preset(overrides: list[str], key: str, value: object) -> None:
+    for ordered in (["topology=packed4_awc", *overrides], [*overrides, "topology=packed4_awc"]):
+        assert attrgetter(key)(compose_config(ordered)) == value
 
 
-@pytest.mark.parametrize("typed", ["{start_frac:0.5,p:1}", "{start_frac: 0.5, p: 1.0}", "{p:1,start_frac:0.5}"])
-def test_a_branch_typed_as_a_whole_is_the_branch_typed_by_its_keys(typed: str) -> None:
+@pytest.mark.parametrize("raw", ["{start_frac:0.5,p:1}", "{start_frac: 0.5, p: 1.0}", "{p:1,start_frac:0.5}"])
+def test_section_as_a_mapping_equals_its_dotted_keys(raw: str) -> None:
     keys = ["topology.adaptive_consensus.start_frac=0.5", "topology.adaptive_consensus.p=1"]
     by_keys = compose_config(["topology=packed4_awc", *keys])
-    assert compose_config(["topology=packed4_awc", f"topology.adaptive_consensus={typed}"]) == by_keys
+    assert compose_config(["topology=packed4_awc", f"topology.adaptive_consensus={raw}"]) == by_keys
 
 
-def test_one_key_of_a_branch_that_a_topology_brings_keeps_the_other() -> None:
+def test_overriding_one_key_of_a_section_keeps_the_other() -> None:
     adaptive = compose_config(["topology=adaptive_consensus", "topology.adaptive_consensus.p=2"]).topology
     assert vars(adaptive.adaptive_consensus) == {"start_frac": 0.5, "p": 2}
     assert compose_config(["topology=adaptive_consensus", "topology.adaptive_consensus=null"]).topology == (
@@ -194,7 +194,7 @@ def test_the_packed_demo_has_the_recipe_and_the_budget_of_the_demo(overrides: li
     assert packed.data == demo.data
 
 
-def test_the_packed_demo_is_packed_unless_told_otherwise() -> None:
+def test_packed_demo_is_packed_by_default() -> None:
     assert compose_config(["experiment=demo_packed"]).topology == compose_config(["topology=packed4_awc"]).topology
     assert compose_config(["topology=sync", "experiment=demo_packed"]).topology.name == "sync"
 
@@ -211,29 +211,29 @@ def test_the_packed_demo_is_packed_unless_told_otherwise() -> None:
         (["optim=accum_adamw"], 0.0056, 0.98, 131_072),
     ],
 )
-def test_what_is_typed_wins_over_what_a_size_brings(
+def test_overrides_take_precedence_over_the_model_preset(
     overrides: list[str], lr: float, beta2: float, batch_tokens: int
 ) -> None:
     c = compose_config(overrides)
     assert (c.optim.lr, c.optim.beta2, c.training.batch_tokens) == (lr, beta2, batch_tokens)
 
 
-def test_a_typed_value_wins_over_every_group_that_sets_the_same_key() -> None:
+def test_value_override_takes_precedence_over_every_group() -> None:
     c = compose_config(["runtime=cpu", "training.micro_batch_size=9", "experiment=demo", "lr_schedule.warmup_steps=5"])
     assert (c.training.micro_batch_size, c.lr_schedule.warmup_steps) == (9, 5)
 
 
-def test_another_schedule_keeps_no_key_of_the_former() -> None:
+def test_switching_schedules_drops_the_previous_keys() -> None:
     schedule = compose_config(["lr_schedule=wsd"]).lr_schedule
     assert vars(schedule).keys() == {"name", "warmup_steps", "warmup_fraction", "decay_fraction"}
 
 
 @pytest.mark.parametrize("plus", ["", "+", "++"])
-def test_a_plus_before_a_key_or_group_means_nothing(plus: str) -> None:
+def test_plus_prefixes_are_optional(plus: str) -> None:
     assert compose_config([f"{plus}optim.lr=0.5", f"{plus}experiment=demo"]).optim.lr == 0.5
 
 
-def test_the_last_of_a_repeated_override_counts() -> None:
+def test_last_repeated_override_wins() -> None:
     c = compose_config(["model=20m", "optim.lr=1", "optim.lr=2", "model=50m"])
     assert (c.model.num_layers, c.optim.lr) == (10, 2)
 
@@ -242,9 +242,9 @@ def test_the_plural_of_tokens_per_parameter_is_the_same_key() -> None:
     assert compose_config(["training.tokens_per_parameters=10"]).training.tokens_per_parameter == 10
 
 
-@pytest.mark.parametrize(("typed", "value"), [("1e-5", 1e-5), ("3E-3", 3e-3), (".5", 0.5), ("1", 1.0), ("1_0.5", 10.5)])
-def test_a_typed_number_is_that_number(typed: str, value: float) -> None:
-    lr = compose_config([f"optim.lr={typed}"]).optim.lr
+@pytest.mark.parametrize(("raw", "value"), [("1e-5", 1e-5), ("3E-3", 3e-3), (".5", 0.5), ("1", 1.0), ("1_0.5", 10.5)])
+def test_numbers_are_parsed_as_floats(raw: str, value: float) -> None:
+    lr = compose_config([f"optim.lr={raw}"]).optim.lr
     assert (type(lr), lr) == (float, value)
 
 
@@ -265,7 +265,7 @@ NUMBER_LIKE = [
 
 
 @pytest.mark.parametrize("word", [*NUMBER_LIKE, "</s>", "a=b", "it's", "50%", "ü", "[", "a b", "a(b", "null_", "a:b"])
-def test_a_text_stays_as_it_was_typed(word: str, tmp_path: Path) -> None:
+def test_strings_are_preserved_verbatim(word: str, tmp_path: Path) -> None:
     c = compose_config([f"logging.wandb.group={word}"])
     assert c.logging.wandb.group == word
     (tmp_path / "config.yaml").write_text(to_yaml(c))
@@ -273,7 +273,7 @@ def test_a_text_stays_as_it_was_typed(word: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("word", NUMBER_LIKE)
-def test_a_word_in_a_list_of_texts_stays_as_it_was_typed(word: str) -> None:
+def test_strings_in_lists_are_preserved_verbatim(word: str) -> None:
     c = compose_config([f"logging.wandb.tags=[{word}, b,{word}]", f"run.name={word}"])
     assert (c.logging.wandb.tags, c.run.name) == ((word, "b", word), word)
 
@@ -284,14 +284,14 @@ def test_a_commit_of_digits_and_e_stays_text() -> None:
     assert (c.data.revision, c.data.tokenizer_revision) == (commit, "0" * 40)
 
 
-def test_null_is_nothing_and_a_quoted_null_is_a_word() -> None:
+def test_null_is_none_and_quoted_null_is_a_string() -> None:
     assert compose_config(["run.name=null"]).run.name is None
     assert compose_config(["run.name='null'"]).run.name == "null"
 
 
-@pytest.mark.parametrize("typed", ["[3,1,1]", "[3, 1, 1]", "[ 3,1 , 1 ]"])
-def test_a_list_is_one_value_with_or_without_spaces(typed: str) -> None:
-    c = compose_config(["training.checkpoint_policy=explicit", f"training.checkpoint_epochs={typed}"])
+@pytest.mark.parametrize("raw", ["[3,1,1]", "[3, 1, 1]", "[ 3,1 , 1 ]"])
+def test_a_list_is_one_value_with_or_without_spaces(raw: str) -> None:
+    c = compose_config(["training.checkpoint_policy=explicit", f"training.checkpoint_epochs={raw}"])
     assert c.training.checkpoint_epochs == (3, 1, 1)
 
 
@@ -299,7 +299,7 @@ def test_quotes_keep_a_comma_in_a_text() -> None:
     assert compose_config(["run.name='a,b'"]).run.name == "a,b"
 
 
-def test_the_home_folder_is_expanded_where_the_shell_does_not(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_in_paths(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/someone")
     matrix = ["topology=packed4_awc", "topology.name=matrix", "topology.matrix_file=~/w.json"]
     c = compose_config(["data=c4_files", "data.files=~/c4", "data.cache_dir=~/cache", "run.output_dir=~", *matrix])
@@ -316,7 +316,7 @@ def test_an_interpolation_of_the_environment_is_resolved(monkeypatch: pytest.Mon
     assert compose_config(["data.cache_dir=${oc.env:LLAMA_C4_TEST_PLACE}/c"]).data.cache_dir == "/scratch/c"
 
 
-def test_one_composition_leaves_nothing_behind_for_the_next() -> None:
+def test_compositions_do_not_share_state() -> None:
     before = compose_config([])
     compose_config(["optim.lr=5", "runtime.threads=3", "experiment=demo"])
     assert compose_config([]) == before
@@ -341,7 +341,7 @@ def test_one_composition_leaves_nothing_behind_for_the_next() -> None:
         ],
     ],
 )
-def test_a_saved_configuration_comes_back_exactly(overrides: list[str], tmp_path: Path) -> None:
+def test_saved_config_round_trips(overrides: list[str], tmp_path: Path) -> None:
     config = compose_config(overrides)
     path = tmp_path / "config.yaml"
     path.write_text(to_yaml(config))
@@ -354,14 +354,14 @@ def test_a_saved_configuration_needs_no_other_file_and_no_preset(tmp_path: Path)
     assert "preset" not in text and "$" not in text and "???" not in text
 
 
-def test_a_saved_configuration_takes_single_keys(tmp_path: Path) -> None:
+def test_saved_config_accepts_value_overrides(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(to_yaml(compose_config(["experiment=demo"])))
     changed = load_config(tmp_path, ["runtime.threads=2", "run.name=1E5"])
     assert (changed.runtime.threads, changed.run.name) == (2, "1E5")
     assert changed.optim == compose_config(["experiment=demo"]).optim
 
 
-def test_a_saved_packed_configuration_takes_single_keys(tmp_path: Path) -> None:
+def test_saved_packed_config_accepts_value_overrides(tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(to_yaml(compose_config(["topology=packed4_awc"])))
     keys = ["topology.adaptive_consensus.p=1", "topology.adaptive_consensus.start_frac=0.5"]
     changed = load_config(tmp_path, ["topology.name=complete", "optim.lr=[1,2,3,4]", *keys])
@@ -371,14 +371,14 @@ def test_a_saved_packed_configuration_takes_single_keys(tmp_path: Path) -> None:
         load_config(tmp_path, keys[:1])
 
 
-def test_a_saved_packed_configuration_that_lacks_a_branch_is_told_what_to_write(tmp_path: Path) -> None:
+def test_saved_config_without_a_nullable_section_suggests_null(tmp_path: Path) -> None:
     text = to_yaml(compose_config(["topology=packed4_awc"])).replace("adaptive_consensus: null, ", "")
     (tmp_path / "config.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=r"topology\.adaptive_consensus has no value; set .*=null"):
+    with pytest.raises(ConfigError, match=r"topology\.adaptive_consensus=null"):
         load_config(tmp_path)
 
 
-def test_a_configuration_that_an_older_version_saved_means_what_it_did(tmp_path: Path) -> None:
+def test_old_saved_config_gets_the_backward_compatible_value(tmp_path: Path) -> None:
     config = compose_config(["experiment=demo"])
     (tmp_path / "config.yaml").write_text(to_yaml(config).replace(", per_worker: auto", ""))
     assert "per_worker" not in (tmp_path / "config.yaml").read_text()
@@ -388,9 +388,7 @@ def test_a_configuration_that_an_older_version_saved_means_what_it_did(tmp_path:
 
 
 @pytest.mark.parametrize("schedule", ["cosine", "linear"])
-def test_a_configuration_without_any_setting_that_was_added_since_means_what_it_did(
-    schedule: str, tmp_path: Path
-) -> None:
+def test_saved_config_without_any_added_setting_keeps_its_meaning(schedule: str, tmp_path: Path) -> None:
     config = compose_config(["experiment=demo", f"lr_schedule={schedule}", "evaluation.samples=0"])
     tree = yaml.safe_load(to_yaml(config))
     for group, name in (key.split(".") for key in added_settings()):
@@ -403,13 +401,13 @@ def test_a_configuration_without_any_setting_that_was_added_since_means_what_it_
     )
 
 
-def test_a_configuration_that_an_earlier_version_saved_is_still_one(tmp_path: Path) -> None:
-    """If this fails, a setting was added without `before=`: the runs of all users would be locked out."""
+def test_config_saved_by_an_earlier_release_loads(tmp_path: Path) -> None:
+    """If this fails, a setting was added without `before=`, and existing runs can no longer be loaded."""
     shutil.copy(Path(__file__).with_name("saved_configuration.yaml"), tmp_path / "config.yaml")
     assert load_config(tmp_path).run.name == "old1"
 
 
-def test_a_setting_that_older_versions_lack_changes_no_identity_while_it_means_what_they_did() -> None:
+def test_added_setting_changes_the_identity_only_if_it_is_used() -> None:
     config = compose_config(["experiment=demo"])
     assert not settings_of_kind(config, "recipe").keys() & added_settings().keys()
     changed = compose_config(["experiment=demo", "data.fixed_tokens=262144"])
@@ -419,13 +417,13 @@ def test_a_setting_that_older_versions_lack_changes_no_identity_while_it_means_w
 @pytest.mark.parametrize(
     "override", ["runtime=cpu", "hydra.verbose=true", "optim.lr=x", "optim.typo=1", "optim.lr=1,2"]
 )
-def test_a_saved_configuration_refuses_what_a_run_refuses(override: str, tmp_path: Path) -> None:
+def test_saved_config_rejects_invalid_overrides(override: str, tmp_path: Path) -> None:
     (tmp_path / "config.yaml").write_text(to_yaml(compose_config([])))
     with pytest.raises(ConfigError, match=override.split("=")[0]):
         load_config(tmp_path, [override])
 
 
-def test_all_faults_of_a_saved_configuration_are_listed(tmp_path: Path) -> None:
+def test_all_errors_of_a_saved_config_are_listed(tmp_path: Path) -> None:
     text = to_yaml(compose_config(["experiment=demo"])).replace("seed: 42", "sead: 42").replace("lr: 0.004", "lr: .nan")
     (tmp_path / "config.yaml").write_text(text)
     with pytest.raises(ConfigError) as caught:
@@ -437,7 +435,7 @@ def test_all_faults_of_a_saved_configuration_are_listed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"[1, 2]", b"a: [", b"\xff\xfe\x00", b"{}", b"a: !!python/object:x {}", b"1: 2"]
 )
-def test_a_file_that_is_no_configuration_is_named(content: bytes, tmp_path: Path) -> None:
+def test_invalid_config_file_is_rejected(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "config.yaml"
     path.write_bytes(content)
     with pytest.raises(ConfigError):
@@ -449,11 +447,11 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
         load_config(tmp_path / "nothing.yaml")
 
 
-@pytest.mark.parametrize(("version", "told"), [("1.3.8", {"version_base": "1.3"}), ("1.4.0rc3", {}), ("1.4.1", {})])
-def test_hydra_is_told_how_to_behave_only_where_it_does_not_warn_of_that(
-    version: str, told: dict[str, str], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("version", "kwargs"), [("1.3.8", {"version_base": "1.3"}), ("1.4.0rc3", {}), ("1.4.1", {})])
+def test_version_base_is_passed_only_to_hydra_1_3(
+    version: str, kwargs: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with warnings.catch_warnings(), hydra_started([]):  # the one that is installed
+    with warnings.catch_warnings(), hydra_started([]):  # the installed version
         warnings.simplefilter("error")
     monkeypatch.setattr(hydra, "__version__", version)
-    assert behaviour() == told
+    assert behaviour() == kwargs

@@ -25,3 +25,7 @@ def test_a_field_has_the_docstring_of_the_nearest_class() -> None:
     docs = {leaf.key: leaf.doc for leaf in leaves_of(Derived, "")}
     assert docs == {"inherited": "First line.\n\nSecond line.", "replaced": "New.", "undocumented": ""}
     assert leaves()["optim.lr"][0].doc
+
+
+def test_every_setting_of_every_variant_is_documented() -> None:
+    assert [(leaf.key, leaf.variants) for group in leaves().values() for leaf in group if not leaf.doc] == []

@@ -1,4 +1,4 @@
-"""Values and numbers as messages and pages show them."""
+"""Formatting of values, durations and paths."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from llama_c4.config.formatting import duration, path_word, show, typed
         (180_000, "2 d 2 h"),
     ],
 )
-def test_a_duration_is_said_in_its_two_largest_units(seconds: float | None, text: str) -> None:
+def test_duration_uses_its_two_largest_units(seconds: float | None, text: str) -> None:
     assert duration(seconds) == text
 
 
@@ -36,14 +36,14 @@ def test_a_duration_is_said_in_its_two_largest_units(seconds: float | None, text
         (True, "true"),
         (0.0056, "0.0056"),
         (1e-08, "1e-08"),
-        (2.0, "2.0"),  # which is no whole number where one is wanted
+        (2.0, "2.0"),  # stays a float
         ((1, None, 2.5), "[1,null,2.5]"),
         ({"top": [1]}, "{top:[1]}"),
         ("it's", "'it\\'s'"),
         (["a", "null", ""], "[a,'null','']"),
     ],
 )
-def test_a_value_is_said_as_one_types_it(value: Any, text: str) -> None:
+def test_values_are_formatted_in_override_syntax(value: Any, text: str) -> None:
     assert typed(value) == text
     assert show(value) == (value if isinstance(value, str) else text)
 
@@ -52,5 +52,5 @@ def test_a_value_is_said_as_one_types_it(value: Any, text: str) -> None:
     ("path", "word"),
     [("outputs/a b", "'outputs/a b'"), ("-x", "./-x"), ("=x", "./=x"), ("/tmp/=x", "/tmp/=x"), ("~x", "'./~x'")],
 )
-def test_a_path_in_a_command_to_copy_is_a_path(path: str, word: str) -> None:
+def test_paths_are_quoted_for_the_shell(path: str, word: str) -> None:
     assert path_word(Path(path)) == word

@@ -1,4 +1,4 @@
-"""Identities: what makes two runs the same, and what a run is called."""
+"""Recipe identities and run names."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_a_recipe_setting_changes_the_identity_and_is_named(key: str) -> None:
 
 
 @pytest.mark.parametrize("key", OTHER_CHANGES)
-def test_a_machine_or_observation_setting_leaves_the_identity(key: str) -> None:
+def test_machine_and_observation_settings_keep_the_identity(key: str) -> None:
     other = compose_config([f"{key}={OTHER_CHANGES[key]}"])
     assert other != BASE and recipe_identity(other) == recipe_identity(BASE) and recipe_differences(BASE, other) == []
 
@@ -102,7 +102,7 @@ def test_the_changes_above_cover_every_setting_of_the_run() -> None:
         ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[2]"],
     ],
 )
-def test_what_is_kept_of_a_run_leaves_the_identity(overrides: list[str]) -> None:
+def test_checkpoint_policy_keeps_the_identity(overrides: list[str]) -> None:
     assert recipe_identity(compose_config(overrides)) == recipe_identity(BASE)
 
 
@@ -113,7 +113,7 @@ def test_another_variant_is_another_recipe(choice: str) -> None:
     assert recipe_identity(compose_config([choice])) != recipe_identity(BASE)
 
 
-# Recipes that are published or archived: a change here would orphan every run of them.
+# Published or archived recipes. Changing an identity would orphan all their runs.
 @pytest.mark.parametrize(
     ("overrides", "start"),
     [
@@ -122,7 +122,7 @@ def test_another_variant_is_another_recipe(choice: str) -> None:
         (["optim=accum_adamw", "loader=v1"], "64a5f0966ef0b107"),
     ],
 )
-def test_the_identity_of_a_synchronous_recipe_is_what_it_was(overrides: list[str], start: str) -> None:
+def test_published_identities_are_stable(overrides: list[str], start: str) -> None:
     assert recipe_identity(compose_config(overrides)).startswith(start)
 
 
@@ -152,16 +152,16 @@ def test_a_packed_recipe_setting_changes_the_identity_and_is_named(
 
 
 @pytest.mark.parametrize("change", ["evaluation.per_worker=true", "evaluation.per_worker=false"])
-def test_what_is_evaluated_of_workers_leaves_the_identity(change: str) -> None:
+def test_per_worker_evaluation_keeps_the_identity(change: str) -> None:
     assert recipe_identity(compose_config([*PACKED, change])) == recipe_identity(compose_config(PACKED))
 
 
-def test_an_equal_value_written_otherwise_is_the_same_recipe() -> None:
+def test_equal_values_in_other_notation_keep_the_identity() -> None:
     same = compose_config(["optim.lr=56e-4", "training.tokens_per_parameter=20.0", "optim=adamw_b2_098"])
     assert recipe_identity(same) == recipe_identity(BASE)
 
 
-def test_the_identity_is_the_digest_of_the_recipe_settings_of_the_chosen_variants_alone() -> None:
+def test_identity_hashes_only_the_selected_variants_recipe_settings() -> None:
     recipe = settings_of_kind(BASE, "recipe")
     assert not {"optim.window", "lr_schedule.decay_fraction", "data.successors"} & set(recipe)
     text = json.dumps(dict(sorted(recipe.items())), separators=(",", ":"))
@@ -177,7 +177,7 @@ def test_the_identity_does_not_depend_on_the_order_of_keys(tmp_path: Path) -> No
     assert path.read_text().startswith("run:") and recipe_identity(load_config(path)) == recipe_identity(BASE)
 
 
-def test_differences_name_both_values_and_keys_of_one_side_alone() -> None:
+def test_differences_show_both_values_and_absent_keys() -> None:
     other = compose_config(["optim.lr=0.003", "lr_schedule=wsd", "optim.grad_clip=null"])
     assert recipe_differences(BASE, other) == [
         "lr_schedule.decay_fraction: absent → 0.1",
@@ -188,7 +188,7 @@ def test_differences_name_both_values_and_keys_of_one_side_alone() -> None:
     ]
 
 
-def test_machine_settings_are_told_apart_from_the_recipe() -> None:
+def test_machine_differences_exclude_recipe_settings() -> None:
     other = compose_config(["runtime.threads=8", "optim.lr=1", "data.cache_dir=elsewhere"])
     assert list(differences(*(settings_of_kind(config, "machine") for config in (BASE, other))).values()) == [
         "data.cache_dir: outputs/caches/c4 → elsewhere",
@@ -230,7 +230,7 @@ def test_machine_settings_are_told_apart_from_the_recipe() -> None:
         ),
     ],
 )
-def test_a_label_says_size_and_recipe_and_ends_in_the_identity(overrides: list[str], start: str) -> None:
+def test_run_name_shows_size_recipe_and_identity(overrides: list[str], start: str) -> None:
     config = compose_config(overrides)
     label = run_label(config)
     assert label.startswith(start) and label.endswith(f"-{recipe_identity(config)[:8]}")
@@ -242,7 +242,7 @@ def test_a_run_folder_has_the_name_given_or_the_label() -> None:
     assert run_folder(BASE) == Path("outputs") / run_label(BASE)
 
 
-def test_a_faulty_file_of_another_size_does_not_hinder_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_files_of_other_model_sizes_are_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = conf_files.model_names()
     shutil.copytree(conf_files.conf_dir(), tmp_path / "conf")
     for name, text in {"empty": "", "cut": "model: [", "list": "- 1", "value": "model: 5", "null": "model:"}.items():

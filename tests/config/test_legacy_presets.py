@@ -1,4 +1,4 @@
-"""The same command goes on with a run of an experiment whose recipe has changed since."""
+"""A command resumes its existing run even if a preset has changed since the run started."""
 
 import json
 
@@ -46,35 +46,35 @@ def _folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def begin(words, state="interrupted"):
-    store(compose_config([*former_words(words), *words]), state)
+def store_legacy_run(overrides, state="interrupted"):
+    store(compose_config([*former_words(overrides), *overrides]), state)
 
 
 def store(config, state="interrupted"):
-    place = run_folder(config)
-    place.mkdir(parents=True)
-    (place / "config.yaml").write_text(to_yaml(config).replace("  decay_version: 1\n", ""))  # as released
-    (place / "status.json").write_text(json.dumps({"state": state, "run_id": "0"}))
+    folder = run_folder(config)
+    folder.mkdir(parents=True)
+    (folder / "config.yaml").write_text(to_yaml(config).replace("  decay_version: 1\n", ""))  # as released
+    (folder / "status.json").write_text(json.dumps({"state": state, "run_id": "0"}))
 
 
-@pytest.mark.parametrize(("words", "identity"), IDENTITIES.items())
-def test_a_run_of_the_former_recipe_goes_on(words, identity):
-    config = compose_config(words)
-    assert as_begun(config, words) is config
-    begin(words)
-    assert recipe_identity(as_begun(config, words)) == identity != recipe_identity(config)
+@pytest.mark.parametrize(("overrides", "identity"), IDENTITIES.items())
+def test_run_with_a_legacy_preset_resumes(overrides, identity):
+    config = compose_config(overrides)
+    assert as_begun(config, overrides) is config
+    store_legacy_run(overrides)
+    assert recipe_identity(as_begun(config, overrides)) == identity != recipe_identity(config)
 
 
-def test_a_finished_one_stays_what_it_is_unless_it_is_to_be_run_again():
-    words = ["experiment=demo"]
-    begin(words, "finished")
-    assert as_begun(compose_config(words), words) != compose_config(words)
-    words.append("run.on_finished=restart")
-    assert as_begun(compose_config(words), words) == compose_config(words)
+def test_finished_run_keeps_its_legacy_preset_unless_restarted():
+    overrides = ["experiment=demo"]
+    store_legacy_run(overrides, "finished")
+    assert as_begun(compose_config(overrides), overrides) != compose_config(overrides)
+    overrides.append("run.on_finished=restart")
+    assert as_begun(compose_config(overrides), overrides) == compose_config(overrides)
 
 
-def test_another_run_of_that_name_is_not_taken_for_it():
-    begin(["experiment=demo", "optim.lr=0.002"])
+def test_other_recipe_with_the_same_name_is_not_resumed():
+    store_legacy_run(["experiment=demo", "optim.lr=0.002"])
     assert as_begun(compose_config(["experiment=demo"]), ["experiment=demo"]) == compose_config(["experiment=demo"])
 
 
@@ -100,7 +100,7 @@ def test_runs_keep_a_default_that_was_corrected(overrides, default, released_ide
 
 
 def test_a_run_of_the_first_release_keeps_its_preset_and_its_decay():
-    begin(["experiment=demo", "optim=normuon", OLD_DECAY])
+    store_legacy_run(["experiment=demo", "optim=normuon", OLD_DECAY])
     config = compose("experiment=demo", "optim=normuon")
     assert (config.optim.decay_version, config.model.init_std) == (1, 0.02)
 
@@ -149,7 +149,7 @@ def test_a_custom_normuon_file_needs_no_decay_version(tmp_path):
 
 
 def test_compose_and_cfg_show_and_log_the_values_that_a_run_resumes_with(capsys):
-    begin(["experiment=demo"])
+    store_legacy_run(["experiment=demo"])
     assert llama_c4.compose("experiment=demo").training.batch_tokens == 8192
     assert main(["train", "experiment=demo", "--cfg", "job", "--package", "training.batch_tokens"]) == 0
     output = capsys.readouterr()
@@ -157,9 +157,9 @@ def test_compose_and_cfg_show_and_log_the_values_that_a_run_resumes_with(capsys)
 
 
 def test_a_new_seed_keeps_the_decay_rule_of_its_recipe():
-    begin(["optim=normuon", "optim.decay_version=1", "runtime.seed=1"], "finished")
+    store_legacy_run(["optim=normuon", "optim.decay_version=1", "runtime.seed=1"], "finished")
     assert llama_c4.compose("optim=normuon", "runtime.seed=2").optim.decay_version == 1
     for override in ("optim.lr=0.01", "optim.decay_version=2", "run.output_dir=other"):
         assert llama_c4.compose("optim=normuon", "runtime.seed=2", override).optim.decay_version == 2
-    begin(["optim=normuon", "runtime.seed=3"], "finished")
+    store_legacy_run(["optim=normuon", "runtime.seed=3"], "finished")
     assert llama_c4.compose("optim=normuon", "runtime.seed=2").optim.decay_version == 2

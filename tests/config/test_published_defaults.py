@@ -1,4 +1,4 @@
-"""What stands in the published recipes and is no number of a size: data, loaders, schedules, evaluation, runtimes."""
+"""Size-independent defaults of the published recipes: data, loaders, schedules, evaluation and runtime."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_loader_reads_groups_of_two_shards_or_ranges_of_64_mib(
     assert (data.loader, data.shuffle_group_size, data.buffer_size_mib) == settings
 
 
-# choice: steps of warm-up, fraction of warm-up, fraction of decay, end relative to the peak.
+# choice: warm-up steps, warm-up fraction, decay fraction, final learning rate relative to the peak.
 SCHEDULES = {
     "cosine": (312, None, None, 0.1),
     "cosine_5pct": (None, 0.05, None, 0.1),
@@ -65,7 +65,7 @@ def test_a_deterministic_run_compiles_nothing_and_takes_the_reference_paths() ->
     assert (runtime.attention, runtime.optimizer_kernel) == ("reference", "plain")
 
 
-def test_accum_adamw_of_the_published_form_is_adamw_but_for_its_window() -> None:
+def test_accum_adamw_defaults_equal_adamw_except_for_the_window() -> None:
     plain, accumulating = (compose_config([f"optim={name}"]).optim for name in ("adamw", "accum_adamw"))
     assert accumulating.window == 4
     assert {**vars(plain), "name": "accum_adamw", "window": 4} == vars(accumulating)

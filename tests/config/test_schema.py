@@ -1,4 +1,4 @@
-"""The schema and the YAML files: every field classified, every variant and every choice covered by the other side."""
+"""The schema and the YAML files agree: every variant can be selected, and every choice is valid."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.config.schema import RunConfig
 VARIANTS = [
     (group, tag) for group, info in fields_of(RunConfig).items() for tag in variants_of(info) if tag is not None
 ]
-# What a choice cannot do without, beside itself.
+# Additional overrides that a choice requires.
 COMPANIONS = {
     ("data", "c4_files"): ["data.files=corpus"],
     ("data", "files"): ["data.files=corpus"],
@@ -46,16 +46,16 @@ def test_every_setting_is_recipe_machine_or_observation(key: str) -> None:
 
 
 @pytest.mark.parametrize(("group", "tag"), VARIANTS)
-def test_every_variant_can_be_chosen_by_a_yaml_of_its_name_or_a_name_beside_one(group: str, tag: str) -> None:
+def test_every_variant_can_be_selected(group: str, tag: str) -> None:
     config = compose_config([*way_to(group, tag).split(), *COMPANIONS.get((group, tag), [])])
     assert getattr(config, group).name == tag
 
 
 @pytest.mark.parametrize("group", STARTING_CHOICES)
-def test_a_choice_brings_the_keys_of_the_variant_whose_names_stand_beside_it(group: str) -> None:
+def test_starting_choice_provides_the_keys_of_variants_without_a_file(group: str) -> None:
     variants = variants_of(fields_of(RunConfig)[group])
-    beside = {variants[name] for name in variants if name not in group_choices()[group]}
-    assert beside == {type(getattr(compose_config([f"{group}={STARTING_CHOICES[group]}"]), group))}
+    without_file = {variants[name] for name in variants if name not in group_choices()[group]}
+    assert without_file == {type(getattr(compose_config([f"{group}={STARTING_CHOICES[group]}"]), group))}
 
 
 CHOICES = [(g, c) for g, choices in group_choices().items() for c in choices if g != "sweep"]  # sweeps are many runs
@@ -67,23 +67,23 @@ def test_every_choice_makes_a_valid_configuration(group: str, choice: str) -> No
     assert isinstance(config, RunConfig)
 
 
-def test_every_group_of_the_schema_can_be_chosen_or_has_its_one_place() -> None:
+def test_schema_sections_match_the_config_groups() -> None:
     not_chosen = set(fields_of(RunConfig)) - set(group_choices())
     not_in_schema = set(group_choices()) - set(fields_of(RunConfig))
     assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "logger", "experiment", "sweep", "control"})
 
 
-def test_the_three_kinds_share_out_all_settings_of_a_run() -> None:
+def test_the_three_kinds_partition_the_settings() -> None:
     config = compose_config(["optim=accum_adamw", "lr_schedule=linear", "data=markov"])
     kinds = [settings_of_kind(config, kind) for kind in ("recipe", "machine", "observation")]
     variant = {"model": "llama", "optim": "accum_adamw", "lr_schedule": "linear", "data": "markov", "topology": "sync"}
     expected = [key for key in leaves() if leaf_of(key, variant.get(key.split(".")[0])) is not None]
-    # No part of a recipe while they mean what it always did.
+    # Added settings are not part of the recipe while they have their backward-compatible value.
     later = {key for key in added_settings() if leaves()[key][0].kind == "recipe"}
     assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later)
 
 
-def test_the_keys_of_a_packed_run_are_shared_out_with_and_without_the_branch_that_may_be_null() -> None:
+def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -> None:
     kinds = ("recipe", "machine", "observation")
     packed, adaptive = (compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus"))
     keys = [{key for kind in kinds for key in settings_of_kind(config, kind)} for config in (packed, adaptive)]
@@ -93,7 +93,7 @@ def test_the_keys_of_a_packed_run_are_shared_out_with_and_without_the_branch_tha
     assert {key for key in keys[1] if key.startswith("topology.")} == topology
 
 
-def test_no_number_stands_in_the_schema_as_a_default() -> None:
+def test_schema_has_no_default_values() -> None:
     classes = [RunConfig, *(cls for info in fields_of(RunConfig).values() for cls in variants_of(info).values())]
     optional = [name for cls in classes for name, info in fields_of(cls).items() if not info.is_required()]
     assert optional == ["tensorboard"]  # custom logging files may omit it

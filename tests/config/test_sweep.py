@@ -1,4 +1,4 @@
-"""Sweeps: all jobs are checked before the first, each is the run it would be alone, and one failure stays its own."""
+"""Sweeps: all jobs are validated first, each equals the single run, and one failure does not stop the others."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from llama_c4.launch.sweeps.sweep import run_sweep
 
 
 class Recorder:
-    """Stands where training would: keeps the configurations, and answers by learning rate."""
+    """A fake training function that records its configurations and picks its result by learning rate."""
 
     def __init__(self, answers: dict[float, int | Exception] | None = None) -> None:
         self.answers, self.seen = answers or {}, []
@@ -35,17 +35,17 @@ class Recorder:
 
 
 def with_tokens(jobs: Sequence[Job]) -> tuple[list[Any], list[str]]:
-    """As if all tokens were there: no job here reads them."""
+    """Pretend that every job's token cache exists."""
     return [object()] * len(jobs), []
 
 
 @pytest.fixture(autouse=True)
-def _in_a_folder_of_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _isolated_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("llama_c4.launch.sweeps.sweep.open_data", with_tokens)
 
 
-def test_each_job_has_the_configuration_of_the_same_command_alone() -> None:
+def test_each_job_equals_the_single_run() -> None:
     train = Recorder()
     assert run_sweep(["model=50m", "optim.lr=1e-3,2e-3", "run.on_finished=skip"], train=train) == 0
     assert train.seen == [
@@ -53,7 +53,7 @@ def test_each_job_has_the_configuration_of_the_same_command_alone() -> None:
     ]
 
 
-def test_a_sweep_leaves_no_files_and_the_working_directory(tmp_path: Path) -> None:
+def test_sweep_writes_no_files_and_keeps_the_working_directory(tmp_path: Path) -> None:
     run_sweep(["optim.lr=1,2"], train=Recorder())
     assert list(tmp_path.iterdir()) == [] and Path.cwd() == tmp_path
 
@@ -65,7 +65,7 @@ def test_number_like_names_stay_text_in_every_job() -> None:
     assert {c.logging.wandb.tags for c in train.seen} == {("123e456", "12e4567")}
 
 
-def test_lists_sweep_as_wholes() -> None:
+def test_each_list_is_one_sweep_value() -> None:
     train = Recorder()
     assert (
         run_sweep(["training.checkpoint_epochs=[1, 2],[1,3]", "training.checkpoint_policy=explicit"], train=train) == 0
@@ -73,7 +73,7 @@ def test_lists_sweep_as_wholes() -> None:
     assert [c.training.checkpoint_epochs for c in train.seen] == [(1, 2), (1, 3)]
 
 
-def test_lists_for_the_workers_sweep_as_wholes() -> None:
+def test_each_per_worker_list_is_one_sweep_value() -> None:
     packed = ["topology=packed4_awc", "topology.num_workers=2", "training.micro_batch_size=64"]
     jobs = plan_sweep([*packed, "optim.lr=[1e-3,2e-3],[3e-3,4e-3],5e-3", "optim.beta1=[0.9,0.95]"])
     assert [job.config.optim.lr for job in jobs] == [(0.001, 0.002), (0.003, 0.004), 0.005]
@@ -81,7 +81,7 @@ def test_lists_for_the_workers_sweep_as_wholes() -> None:
     assert len({run_label(job.config) for job in jobs}) == 3
 
 
-def test_topologies_sweep_and_each_brings_its_recipe() -> None:
+def test_swept_topologies_set_their_recipes() -> None:
     jobs = plan_sweep(["topology=sync,packed4_awc,adaptive_consensus"])
     assert [job.config.topology.name for job in jobs] == ["sync", "one_peer_exponential", "one_peer_exponential"]
     assert [job.config.optim.lr for job in jobs] == [0.0056, 0.008, 0.0048]
@@ -91,28 +91,28 @@ def test_topologies_sweep_and_each_brings_its_recipe() -> None:
     ]
 
 
-def test_a_branch_that_may_be_null_sweeps() -> None:
+def test_nullable_section_can_be_swept() -> None:
     consensus = "topology.adaptive_consensus=null,{start_frac:0.5,p:1},{start_frac:0,p:2}"
     jobs = plan_sweep(["topology=packed4_awc", consensus, "topology.name=complete,one_peer_ring"])
-    found = [job.config.topology.adaptive_consensus for job in jobs[::2]]
-    assert found[0] is None and [(a.start_frac, a.p) for a in found[1:]] == [(0.5, 1), (0, 2)]
+    sections = [job.config.topology.adaptive_consensus for job in jobs[::2]]
+    assert sections[0] is None and [(a.start_frac, a.p) for a in sections[1:]] == [(0.5, 1), (0, 2)]
 
 
-def test_a_finished_run_is_skipped_in_a_sweep_unless_told_otherwise() -> None:
+def test_sweep_skips_finished_runs_by_default() -> None:
     assert {job.config.run.on_finished for job in plan_sweep(["optim.lr=1,2"])} == {"skip"}
     assert {job.config.run.on_finished for job in plan_sweep(["optim.lr=1,2", "run.on_finished=restart"])} == {
         "restart"
     }
 
 
-def test_a_failed_job_is_named_and_the_others_go_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_jobs_are_named_and_the_others_run(capsys: pytest.CaptureFixture[str]) -> None:
     failures = {1.0: 1, 2.0: TrainingError("loss is nan"), 3.0: DataError("no cache"), 4.0: RuntimeError("a bug")}
     train = Recorder(failures)
     assert run_sweep(["optim.lr=1,2,3,4,5"], train=train) == 1
-    told = capsys.readouterr().err.split("4 of 5 jobs failed:")[1]
+    summary = capsys.readouterr().err.split("4 of 5 jobs failed")[1]
     assert train.lrs == [1, 2, 3, 4, 5]
     for number, reason in enumerate(["exit code 1", "loss is nan", "no cache", "RuntimeError: a bug"]):
-        assert f"job {number} (optim.lr={number + 1}): {reason}" in told
+        assert f"job {number} (optim.lr={number + 1}): {reason}" in summary
 
 
 @pytest.mark.parametrize("code", [75, 130])
@@ -123,18 +123,18 @@ def test_a_signal_that_stops_a_job_stops_the_sweep_with_its_code(code: int) -> N
     assert stop.value.code == code and train.lrs == [2]
 
 
-def test_a_faulty_job_refuses_the_whole_sweep_before_the_first_runs() -> None:
+def test_invalid_job_rejects_the_sweep_before_any_job_runs() -> None:
     train = Recorder()
     with pytest.raises(ConfigError) as caught:
         run_sweep(["optim.lr=1,-1,nan", "runtime.treads=2"], train=train)
     text = str(caught.value)
-    assert train.seen == [] and "job 1 (optim.lr=-1): optim.lr=-1 is not" in text and "job 2 (optim.lr=nan)" in text
+    assert train.seen == [] and "job 1 (optim.lr=-1): optim.lr=-1:" in text and "job 2 (optim.lr=nan)" in text
     assert text.count("runtime.treads=2") == 1 and "every job: runtime.treads=2" in text
 
 
-def test_a_job_that_would_wait_for_an_epoch_that_never_comes_refuses_the_whole_sweep() -> None:
+def test_checkpoint_epoch_beyond_the_run_rejects_the_sweep() -> None:
     train = Recorder()
-    with pytest.raises(ConfigError, match=r"job 1 .*checkpoint_epochs=\[500\] must name"):
+    with pytest.raises(ConfigError, match=r"job 1 .*checkpoint_epochs=\[500\]"):
         run_sweep(["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[1],[500]"], train=train)
     assert train.seen == []
 
@@ -146,26 +146,26 @@ def test_a_job_that_would_wait_for_an_epoch_that_never_comes_refuses_the_whole_s
         (["optim=adamw,muon", "optim.lr=1,2", "run.name=same"], "run.name='same-${optim.name}-${optim.lr}'"),
         (["optim=adamw,adamw_b2_099", "run.name=same"], "run.name='same-${optim.beta2}'"),
         (["optim.lr=1,2", "run.name=a,b"], "run.name='a-${optim.lr}'"),
-        (["optim.lr=1,1.0", "run.name=same"], "they are the same run"),
+        (["optim.lr=1,1.0", "run.name=same"], "same run"),
     ],
 )
-def test_jobs_that_would_share_a_folder_are_refused(overrides: list[str], reason: str) -> None:
+def test_jobs_that_would_share_a_folder_are_rejected(overrides: list[str], reason: str) -> None:
     with pytest.raises(ConfigError, match="would share the run folder") as caught:
         plan_sweep(overrides)
     assert reason in str(caught.value)
 
 
-def test_a_name_may_vary_with_the_rest() -> None:
+def test_run_name_may_interpolate_swept_keys() -> None:
     jobs = plan_sweep(["optim.lr=1e-3,2e-3", "run.name=same-${optim.lr}"])
     assert [job.config.run.name for job in jobs] == ["same-0.001", "same-0.002"]
 
 
-def test_jobs_of_one_recipe_are_named_apart_by_what_varies() -> None:
+def test_jobs_of_one_recipe_get_name_suffixes() -> None:
     jobs = plan_sweep(["runtime.threads=1,2"])
     label = run_label(compose_config([]))
     assert [job.config.run.name for job in jobs] == [f"{label}-runtime.threads_1", f"{label}-runtime.threads_2"]
 
 
-def test_a_sweep_of_nothing_is_one_job() -> None:
+def test_sweep_without_axes_has_one_job() -> None:
     train = Recorder()
     assert run_sweep([], train=train) == 0 and len(train.seen) == 1

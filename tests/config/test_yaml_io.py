@@ -1,4 +1,4 @@
-"""Saved settings come back exactly: here with this reader, and with stricter and looser ones."""
+"""Saved settings round-trip exactly, with this reader and with other YAML readers."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def reread(tree: dict[str, object]) -> dict[str, object]:
 @example(-0.0)
 @example("\x85\u2028\x7f\ufeff")
 @example("${oc.env:HOME}")
-def test_every_value_comes_back_as_it_was(value: object) -> None:
+def test_every_value_round_trips(value: object) -> None:
     tree = {"group": {"key": value, "entries": [value, value]}}
     back = reread(tree)
     assert back == tree and repr(back) == repr(tree)
@@ -69,23 +69,23 @@ def test_other_readers_see_the_same_value(value: object) -> None:
         ("~", None),
     ],
 )
-def test_a_value_typed_by_hand_is_read_as_a_person_reads_it(text: str, value: object, tmp_path: Path) -> None:
+def test_unquoted_scalars_get_the_intuitive_type(text: str, value: object, tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text(f"key: {text}\n")
-    found = read_tree(tmp_path / "c.yaml")["key"]
-    assert (type(found), found) == (type(value), value)
+    parsed = read_tree(tmp_path / "c.yaml")["key"]
+    assert (type(parsed), parsed) == (type(value), value)
 
 
 @pytest.mark.parametrize("text", ["!!python/object/apply:os.getcwd []", "!!timestamp 2024-01-01", "!!binary aGk="])
-def test_no_tag_makes_anything_but_plain_values(text: str, tmp_path: Path) -> None:
+def test_non_plain_tags_are_rejected(text: str, tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text(f"key: {text}\n")
-    with pytest.raises(ConfigError, match="no YAML of a configuration"):
+    with pytest.raises(ConfigError, match="invalid YAML"):
         read_tree(tmp_path / "c.yaml")
 
 
 @pytest.mark.parametrize("text", ["!!bool x", '!!int ""', '!!float ""'])
-def test_a_value_that_is_not_of_its_tag_is_refused(text: str, tmp_path: Path) -> None:
+def test_value_that_does_not_match_its_tag_is_rejected(text: str, tmp_path: Path) -> None:
     (path := tmp_path / "config.yaml").write_text(f"a: {text}")
-    with pytest.raises(ConfigError, match=r"config\.yaml: is no YAML of a configuration"):
+    with pytest.raises(ConfigError, match=r"config\.yaml: invalid YAML"):
         read_tree(path)
 
 
@@ -93,7 +93,7 @@ def test_a_pyyaml_without_libyaml_writes_and_reads_the_same() -> None:
     tree = {"group": {"lr": 1e-05, "text": "1e-5", "none": None, "names": ["on", "é: 'x'", ""], "flag": True}}
     code = f"""
 import sys
-sys.modules["yaml._yaml"] = None  # what a build without libyaml lacks
+sys.modules["yaml._yaml"] = None  # simulate a build without libyaml
 from pathlib import Path
 from llama_c4.config.yaml_io import parse_tree, write_tree
 text = write_tree({tree!r})

@@ -1,4 +1,4 @@
-"""Controls of a full-batch run: derived from its settings, whatever they are."""
+"""Control runs derive their settings from the full-batch run."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from llama_c4.config.sweep import plan_sweep
 from llama_c4.config.validation.rules import measured_dynamics
 from llama_c4.training_plan import build_plan
 
-# Another set and length than the experiment's: 50 updates over 65,536 targets, evaluated after every fifth.
+# Differs from the experiment's defaults: 50 updates over 65,536 targets, evaluated every 5 updates.
 RUN = ["experiment=full_batch", "data.fixed_tokens=65536", "training.total_updates=50"]
 FULL, SMALL, UPDATES = 65_536, 8192, 50
-# name: targets of the fixed set, of an update, updates
+# control: (fixed set size, batch size, number of updates)
 EXPECTED = {
     "none": (FULL, FULL, UPDATES),
     "compute_matched": (FULL, SMALL, UPDATES * FULL // SMALL),
@@ -33,12 +33,12 @@ EXPECTED = {
 
 def sizes(config: RunConfig) -> tuple[int | None, int, int]:
     plan = build_plan(config.training, num_parameters=1, context_length=config.model.context_length)
-    assert plan.num_epochs == 10  # all are evaluated as often
+    assert plan.num_epochs == 10  # every control has the same number of evaluations
     return config.data.fixed_tokens, config.training.batch_tokens, plan.num_updates
 
 
 @pytest.mark.parametrize("name", group_choices()["control"])
-def test_a_control_follows_from_the_full_batch_run_that_is_typed(name: str) -> None:
+def test_control_is_derived_from_the_overridden_full_batch_run(name: str) -> None:
     config = compose_config([*RUN, f"control={name}"])
     run = compose_config(RUN)
     assert sizes(config) == EXPECTED[name]
@@ -47,20 +47,20 @@ def test_a_control_follows_from_the_full_batch_run_that_is_typed(name: str) -> N
     assert config.evaluation.sampled_train_tokens == FULL  # the same sample for all
 
 
-def test_a_control_of_a_run_with_a_budget_in_targets_is_the_same() -> None:
+def test_control_is_the_same_with_a_budget_in_targets() -> None:
     targets = ["training.total_updates=null", f"training.total_tokens={UPDATES * FULL}"]
     for name in ("compute_matched", "step_matched", "fresh_3x"):
         assert sizes(compose_config([*RUN, *targets, f"control={name}"])) == EXPECTED[name]
 
 
-def test_a_control_has_as_many_records_and_no_losses_of_a_set_that_it_does_not_read() -> None:
-    words = ["experiment=full_batch", "dynamics=archive", "training.batch_tokens=4096"]
-    matched, fresh = (compose_config([*words, f"control={name}"]) for name in ("compute_matched", "fresh"))
+def test_control_scales_logging_and_drops_token_losses_on_fresh_data() -> None:
+    overrides = ["experiment=full_batch", "dynamics=archive", "training.batch_tokens=4096"]
+    matched, fresh = (compose_config([*overrides, f"control={name}"]) for name in ("compute_matched", "fresh"))
     assert (matched.logging.log_every, matched.dynamics.token_losses) == (8, 10)
     assert (fresh.logging.log_every, fresh.dynamics.token_losses) == (1, None)
 
 
-def test_a_typed_batch_is_that_of_the_control() -> None:
+def test_batch_size_override_applies_to_the_control() -> None:
     ladder = plan_sweep([*RUN, "control=compute_matched", "training.batch_tokens=2048,4096,16384"])
     assert [sizes(job.config) for job in ladder] == [(FULL, b, UPDATES * FULL // b) for b in (2048, 4096, 16384)]
 
@@ -73,23 +73,25 @@ def test_a_control_is_saved_as_an_ordinary_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "message"),
+    ("overrides", "message"),
     [
-        (["control=fresh"], "control=fresh stands beside a run on a fixed set"),
+        (["control=fresh"], "data.fixed_tokens=NUMBER"),
         ([*RUN, "control=frehs"], "did you mean control=fresh"),
-        ([*RUN, "control.budget=3"], "choose control=NAME"),
-        ([*RUN, "control=fresh", "data.fixed_tokens=many"], "data.fixed_tokens=many is not a whole number"),
+        ([*RUN, "control.budget=3"], "control=NAME"),
+        ([*RUN, "control=fresh", "data.fixed_tokens=many"], "data.fixed_tokens=many: expected an integer"),
     ],
 )
-def test_a_wrong_control_is_told_with_the_way_out(typed: list[str], message: str) -> None:
+def test_invalid_control_suggests_a_fix(overrides: list[str], message: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(message)):
-        compose_config(typed)
+        compose_config(overrides)
 
 
-def test_a_control_file_with_a_wrong_key_is_named() -> None:
+def test_invalid_control_file_names_the_file_and_each_key() -> None:
     tree = {"data": {"fixed_tokens": 8}, "training": {"batch_tokens": 8}}
-    faults = apply_control("mine", {"data": "old", "batch_tokens": None, "match": "updates", "budget": 1}, tree, ())
-    assert faults == ["conf/control/mine.yaml: data: Input should be 'fixed' or 'fresh'"]
+    settings = {"data": "old", "batch_tokens": None, "match": "updates", "bugdet": 1}
+    invalid, missing, unknown = apply_control("mine", settings, tree, ())
+    assert invalid.startswith("conf/control/mine.yaml: data=old") and "fixed, fresh" in invalid
+    assert "budget=VALUE" in missing and "bugdet: unknown" in unknown
 
 
 @pytest.mark.parametrize(

@@ -201,7 +201,7 @@ def test_sweeps_queued_while_hydras_directories_were_ignored_stay_in_place(resou
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        ("preflight hydra.launcher.partition=gpu", "add -m"),
+        ("preflight hydra.launcher.partition=gpu", " -m"),
         ("preflight hydra.mode=MULTIRUN optim.lr=1,-1", "job 1"),
         ("train -m hydra/launcher=slrum", "submitit_slurm"),
         ("train -m hydra/sweeper=nevergrad", "pip install hydra-nevergrad-sweeper"),

@@ -1,4 +1,4 @@
-"""YAML files of a user's own: found wherever a configuration is composed, and read as people save them."""
+"""User config directories are found by every command, and their files may use common editor encodings."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SWEEP = f"{TEXT}hydra:\n  sweeper:\n    params:\n      optim.beta2: 0.9,0.95,0.9
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """`my conf` in the working folder, with an experiment, a model and a sweep."""
+    """Create `my conf` in the working directory, with an experiment, a model and a sweep."""
     monkeypatch.chdir(tmp_path)
     files = {"experiment/mine": TEXT, "model/50m_wide": (ROOT / "conf/model/50m.yaml").read_text(), "sweep/mine": SWEEP}
     for name, text in files.items():
@@ -36,7 +36,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize(
-    "word",
+    "argument",
     [
         "--config-dir=my conf",
         "hydra.searchpath=['file://{0}']",
@@ -44,62 +44,63 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         "hydra.searchpath=[pkg://own]",
     ],
 )
-def test_a_folder_of_ones_own_brings_choices_of_every_group(
-    word: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+def test_config_dir_provides_choices_for_every_group(
+    argument: str, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder.parent / "own").symlink_to(folder)
     monkeypatch.syspath_prepend(folder.parent)
-    word = word.format(folder)
-    assert compose_config([word, "experiment=mine"]).optim.lr == 0.25
-    assert compose_config(["model=50m_wide", word]).model.hidden_size == compose_config(["model=50m"]).model.hidden_size
-    assert [job.config.optim.beta2 for job in plan_sweep([word, "sweep=mine"])] == [0.9, 0.95, 0.99]
-    assert [job[-1] for job in expand_sweep([word, "experiment=glob(m*)"])] == ["experiment=mine"]
+    argument = argument.format(folder)
+    assert compose_config([argument, "experiment=mine"]).optim.lr == 0.25
+    assert (
+        compose_config(["model=50m_wide", argument]).model.hidden_size
+        == compose_config(["model=50m"]).model.hidden_size
+    )
+    assert [job.config.optim.beta2 for job in plan_sweep([argument, "sweep=mine"])] == [0.9, 0.95, 0.99]
+    assert [job[-1] for job in expand_sweep([argument, "experiment=glob(m*)"])] == ["experiment=mine"]
 
 
 def test_a_file_that_has_changed_is_read_again(folder: Path) -> None:
-    words = ["--config-dir=my conf", "experiment=mine"]
-    assert compose_config(words).optim.lr == 0.25
+    overrides = ["--config-dir=my conf", "experiment=mine"]
+    assert compose_config(overrides).optim.lr == 0.25
     file = folder / "experiment" / "mine.yaml"
     file.write_text(TEXT.replace("0.25", "0.5"))
     os.utime(file, ns=(1, 1))
-    assert compose_config(words).optim.lr == 0.5
+    assert compose_config(overrides).optim.lr == 0.5
 
 
 @pytest.mark.parametrize(
-    ("word", "parts"),
+    ("argument", "parts"),
     [
-        ("--config-dir=my", ["--config-dir=my: ", "/my is no folder"]),
-        ("hydra.searchpath=[file:///no/conf]", ["/no/conf is no folder"]),
-        ("hydra.searchpath=[pkg://no.such.package]", ["no.such.package is no folder"]),
+        ("--config-dir=my", ["--config-dir=my: ", "/my is not a directory"]),
+        ("hydra.searchpath=[file:///no/conf]", ["/no/conf is not a directory"]),
+        ("hydra.searchpath=[pkg://no.such.package]", ["no.such.package is not a directory"]),
         (
             "--config-dir=my conf",
-            ["experiment=theirs is not", "it has demo", "mine", "my conf/experiment has no theirs.yaml"],
+            ["experiment=theirs: ", "demo", "mine", "my conf/experiment has no theirs.yaml"],
         ),
     ],
 )
-def test_a_folder_or_file_that_is_not_there_is_named(word: str, parts: list[str], folder: Path) -> None:
+def test_missing_directory_or_file_is_named(argument: str, parts: list[str], folder: Path) -> None:
     with pytest.raises(ConfigError) as caught:
-        compose_config([word, "experiment=theirs"])
+        compose_config([argument, "experiment=theirs"])
     assert [part for part in parts if part not in str(caught.value)] == []
 
 
-def test_the_path_of_a_file_is_answered_with_its_choice(folder: Path) -> None:
-    with pytest.raises(ConfigError, match=r"type experiment=mine$"):
+def test_file_path_as_choice_suggests_the_choice_name(folder: Path) -> None:
+    with pytest.raises(ConfigError, match=r" experiment=mine$"):
         compose_config(["--config-dir=my conf", "experiment=my conf/experiment/mine.yaml"])
 
 
-def test_a_file_that_one_of_the_project_would_hide_is_refused(folder: Path) -> None:
+def test_file_shadowed_by_a_built_in_file_is_rejected(folder: Path) -> None:
     (folder / "model" / "50m.yaml").write_bytes((ROOT / "conf/model/50m.yaml").read_bytes())
     assert compose_config(["--config-dir=my conf", "experiment=mine"])
     (folder / "model" / "50m.yaml").write_text("# @package _global_\nmodel:\n  num_layers: 3\n")
-    with pytest.raises(ConfigError, match=r"my conf/model/50m\.yaml would never be read.*rename"):
+    with pytest.raises(ConfigError, match=r"my conf/model/50m\.yaml would never be read"):
         compose_config(["--config-dir=my conf", "model=50m"])
-    assert compose_config(["--config-dir=my conf", "experiment=mine"])  # which does not select it
+    assert compose_config(["--config-dir=my conf", "experiment=mine"])  # does not select the shadowed file
 
 
-def test_commands_find_the_files_and_say_how_in_what_they_print(
-    folder: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_commands_use_config_dirs_and_repeat_them_in_hints(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["train", "--config-dir", "my conf", "experiment=mine", "training.batch_tokens=4096"]) == 2
     assert "llama-c4 prepare '--config-dir=my conf' experiment=mine" in capsys.readouterr().err
     assert main(["train", "--cfg", "job", "--package", "optim", "experiment=mine", "--config-dir=my conf"]) == 0
@@ -107,30 +108,30 @@ def test_commands_find_the_files_and_say_how_in_what_they_print(
     assert llama_c4.compose("--config-dir", "my conf", "experiment=mine").optim.lr == 0.25
 
 
-def test_a_sweep_takes_its_launcher_from_a_file_unless_one_is_typed(folder: Path) -> None:
+def test_sweep_launcher_comes_from_a_file_unless_overridden(folder: Path) -> None:
     (folder / "experiment" / "together.yaml").write_text(
         f"{TEXT}".replace("optim:", "  - override /hydra/launcher: packed\noptim:")
     )
-    words = ["--config-dir=my conf", "optim.beta2=0.9,0.95"]
-    assert read_sweep([*words, "experiment=together"]).launcher == "packed"
-    assert read_sweep([*words, "experiment=together", "hydra/launcher=basic"]).launcher == "basic"
-    with pytest.raises(ConfigError, match="several launchers; add hydra/launcher=basic or hydra/launcher=packed"):
-        read_sweep([*words, "experiment=mine,together"])
+    overrides = ["--config-dir=my conf", "optim.beta2=0.9,0.95"]
+    assert read_sweep([*overrides, "experiment=together"]).launcher == "packed"
+    assert read_sweep([*overrides, "experiment=together", "hydra/launcher=basic"]).launcher == "basic"
+    with pytest.raises(ConfigError, match=r"hydra/launcher=basic.*hydra/launcher=packed"):
+        read_sweep([*overrides, "experiment=mine,together"])
 
 
-def test_a_campaign_of_ones_own_is_found_by_its_name_and_its_runs_find_their_choices(folder: Path) -> None:
+def test_campaign_in_a_config_dir_is_found_by_name_and_uses_its_choices(folder: Path) -> None:
     text = "name: mine\nseeds: [1]\noverrides: [experiment=mine]\nstages:\n  only:\n    axes: {optim.lr: [0.1, 0.2]}\n"
     (folder / "two_rates.yaml").write_text(text)
     definition = open_definition(Path("two_rates"), ["--config-dir=my conf"])
     runs = all_candidates(definition, folder.parent / "out")["only"]
     assert [(run.config.data.name, run.config.optim.lr) for run in runs] == [("markov", 0.1), ("markov", 0.2)]
-    with pytest.raises(ConfigError, match=r"no such campaign file.*campaign_demo.*two_rates"):
+    with pytest.raises(ConfigError, match=r"three_rates.*campaign_demo.*two_rates"):
         open_definition(Path("three_rates"), ["--config-dir=my conf"])
-    with pytest.raises(ConfigError, match=r"type llama-c4 campaign two_rates --config-dir '.*my conf' hydra/launcher="):
+    with pytest.raises(ConfigError, match=r"llama-c4 campaign two_rates --config-dir '.*my conf' hydra/launcher="):
         plan_sweep(["--config-dir=my conf", "sweep=two_rates"])
 
 
-# --- as people save them ----------------------------------------------------------------------------------------------
+# --- encodings and headers --------------------------------------------------------------------------------------------
 
 SAVED = {
     "byte-order mark": codecs.BOM_UTF8 + TEXT.encode(),
@@ -146,29 +147,29 @@ SAVED = {
 
 
 @pytest.mark.parametrize("saved", SAVED)
-def test_whatever_stands_above_the_settings_they_are_read(saved: str, folder: Path) -> None:
+def test_headers_and_encodings_are_accepted(saved: str, folder: Path) -> None:
     (folder / "experiment" / "mine.yaml").write_bytes(SAVED[saved])
     config = compose_config(["--config-dir=my conf", "experiment=mine"])
     assert (config.optim.lr, config.data.name, config.model.num_layers) == (0.25, "markov", 4)
 
 
-def test_another_encoding_is_named_with_its_line(folder: Path) -> None:
-    for encoding, part in {"latin-1": "line 7 is not UTF-8", "utf-16-le": "is UTF-16 or no text"}.items():
+def test_unsupported_encoding_is_reported(folder: Path) -> None:
+    for encoding, part in {"latin-1": "line 7 is not UTF-8", "utf-16-le": ".*UTF-16"}.items():
         (folder / "experiment" / "mine.yaml").write_bytes(f"{TEXT}# für später\n".encode(encoding))
-        with pytest.raises(ConfigError, match=rf"mine\.yaml: {part}.*save the file as UTF-8"):
+        with pytest.raises(ConfigError, match=rf"mine\.yaml: {part}.*as UTF-8"):
             compose_config(["--config-dir=my conf", "experiment=mine"])
 
 
-def test_a_space_that_came_with_a_paste_is_named(folder: Path) -> None:
+def test_pasted_no_break_space_is_named(folder: Path) -> None:
     for text, part in {
-        TEXT.replace("lr:", "lr\u00a0:"): "optim.lr<NO-BREAK SPACE>: there is no setting",
-        TEXT.replace("optim:", "optim:\u00a0"): "line 5 has NO-BREAK SPACE in the place of a space",
+        TEXT.replace("lr:", "lr\u00a0:"): "optim.lr<NO-BREAK SPACE>: unknown",
+        TEXT.replace("optim:", "optim:\u00a0"): "line 5 has NO-BREAK SPACE",
     }.items():
         (folder / "experiment" / "mine.yaml").write_text(text)
         with pytest.raises(ConfigError, match=part):
             compose_config(["--config-dir=my conf", "experiment=mine"])
     (folder / "mine.yaml").write_text("name: a\nseeds\u00a0: [1]\n")
-    with pytest.raises(ConfigError, match="seeds<NO-BREAK SPACE>: there is no such key; did you mean seeds"):
+    with pytest.raises(ConfigError, match=r"seeds<NO-BREAK SPACE>.* seeds"):
         open_definition(folder / "mine.yaml")
 
 

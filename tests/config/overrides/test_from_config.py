@@ -32,13 +32,13 @@ COMMANDS = [
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: " ".join(command) or "defaults")
-def test_the_overrides_of_a_configuration_compose_to_it_again(command: list[str]) -> None:
+def test_overrides_round_trip_to_the_same_config(command: list[str]) -> None:
     config = compose_config([*command, "run.name=here", "run.output_dir=there"])
     again = compose_config(overrides_of(config))
     assert dataclasses.replace(again, run=config.run) == config
 
 
-def test_what_a_size_brings_is_not_typed_again() -> None:
+def test_model_size_defaults_are_omitted() -> None:
     assert overrides_of(compose_config(["model=50m"])) == [
         *("model=50m", "optim=adamw", "lr_schedule=cosine", "data=c4", "loader=v2", "trainer=stochastic"),
         "topology=sync",
@@ -46,17 +46,17 @@ def test_what_a_size_brings_is_not_typed_again() -> None:
 
 
 @pytest.mark.parametrize("topology", ["packed4_awc", "packed4_atc", "packed8_awc", "adaptive_consensus", "identity"])
-def test_what_a_topology_brings_is_not_typed_again(topology: str) -> None:
-    typed = overrides_of(compose_config([f"topology={topology}"]))
-    assert typed[-1] == f"topology={topology}"
+def test_topology_defaults_are_omitted(topology: str) -> None:
+    overrides = overrides_of(compose_config([f"topology={topology}"]))
+    assert overrides[-1] == f"topology={topology}"
 
 
-def test_what_differs_from_the_choices_is_typed_in_full_precision() -> None:
+def test_changed_values_keep_full_precision() -> None:
     assert "optim.beta2=0.99943234" in overrides_of(compose_config(["optim.beta2=0.99943234"]))
 
 
 @pytest.mark.parametrize("name", ["it's", 'a "b"', "a,b", "[x]", "a b", "null", "1e5", "$HOME", "a=b", "ü~"])
-def test_any_text_can_be_typed(name: str) -> None:
+def test_any_string_round_trips(name: str) -> None:
     config = compose_config([])
     wandb = dataclasses.replace(config.logging.wandb, project=name)
     config = dataclasses.replace(config, logging=dataclasses.replace(config.logging, wandb=wandb))

@@ -1,4 +1,4 @@
-"""Override text: how it is split, quoted and sorted, checked against Hydra's own grammar."""
+"""Splitting, quoting and classification of overrides, checked against Hydra's grammar."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from llama_c4.config.overrides.parser import quote_text, read_overrides, split_t
 from llama_c4.config.sweep import expand_sweep
 
 PARSER = OverridesParser.create()
-# Bare words: anything that does not use the grammar's own signs for lists, sweeps, functions, quotes and escapes.
+# Strings without the grammar's special characters for lists, sweeps, functions, quotes and escapes.
 BARE = st.text(st.characters(exclude_categories=("Cs", "Cc", "Z")), min_size=1).filter(
     lambda word: not set(word) & set("\\,'\"[](){}$") and word.lower() != "null"
 )
 
 
 @given(BARE)
-def test_a_quoted_word_is_the_word_for_hydra(word: str) -> None:
+def test_hydra_parses_a_quoted_string_unchanged(word: str) -> None:
     assert PARSER.parse_override(f"a={quote_text(word)}").value() == word
 
 
 @given(st.lists(BARE, min_size=2, max_size=4))
-def test_every_word_of_a_sweep_and_of_a_list_is_the_word_for_hydra(words: list[str]) -> None:
+def test_hydra_parses_quoted_sweep_and_list_items_unchanged(words: list[str]) -> None:
     sweep = PARSER.parse_override(f"a={quote_text(','.join(words))}")
     assert [value.text for value in sweep.sweep_iterator()] == words
     assert PARSER.parse_override(f"a={quote_text('[' + ', '.join(words) + ']')}").value() == words
 
 
 @given(st.lists(BARE, min_size=1, max_size=3))
-def test_quoting_twice_is_quoting_once(words: list[str]) -> None:
+def test_quoting_is_idempotent(words: list[str]) -> None:
     once = quote_text(",".join(words))
     assert quote_text(once) == once
 
@@ -60,21 +60,21 @@ def test_commas_split_outside_of_quotes_and_brackets(raw: str, parts: list[str])
 
 
 @pytest.mark.parametrize("raw", ["null", "NULL", "'007'", '"1E5"', "${oc.env:HOME}/x", r"a\,b", ""])
-def test_what_has_its_meaning_already_stays(raw: str) -> None:
+def test_null_quotes_interpolations_and_escapes_are_not_quoted(raw: str) -> None:
     assert quote_text(raw) == raw
 
 
-def test_functions_keep_their_names_and_quote_their_words() -> None:
+def test_function_arguments_are_quoted() -> None:
     assert quote_text("choice(1E3,'b')") == "choice('1E3','b')"
 
 
-def test_a_token_in_brackets_is_text_where_no_list_can_stand() -> None:
-    words = ["model=tiny", "data.eos_token=[SEP]", "logging.wandb.tags=[a,b]"]
-    config = compose_config(words)
+def test_brackets_are_text_for_a_setting_without_lists() -> None:
+    overrides = ["model=tiny", "data.eos_token=[SEP]", "logging.wandb.tags=[a,b]"]
+    config = compose_config(overrides)
     assert getattr(config.data, "eos_token", None) == "[SEP]" and config.logging.wandb.tags == ("a", "b")
 
 
-def test_overrides_are_sorted_by_what_they_do() -> None:
+def test_overrides_are_classified_by_kind() -> None:
     request = read_overrides(["+model=50m", "++optim.lr=1", "hydra.verbose=true", "oops", "optim.lr=2"])
     assert request.choices["model"].value == "50m" and request.values["optim.lr"].value == "2"
     assert [o.key for o in request.hydra] == ["hydra.verbose"] and request.faults[0].startswith("oops")
@@ -116,7 +116,7 @@ def test_hydras_own_settings_reach_every_job() -> None:
 
 
 @pytest.mark.parametrize("override", ["optim.lr=interval(0,1)", "optim.lr=1,(", "model=glob(x*)", "oops"])
-def test_a_sweep_that_cannot_be_listed_is_refused(override: str) -> None:
+def test_sweep_that_cannot_be_expanded_is_rejected(override: str) -> None:
     with pytest.raises(ConfigError, match=override[:4]):
         expand_sweep([override, "runtime.seed=1,2"])
 
@@ -141,7 +141,7 @@ def test_a_sweep_that_cannot_be_listed_is_refused(override: str) -> None:
         ("nothing", set()),
     ],
 )
-def test_a_half_typed_override_is_completed(prefix: str, expected: set[str]) -> None:
+def test_partial_override_is_completed(prefix: str, expected: set[str]) -> None:
     assert set(complete_override(prefix)) == expected
 
 
@@ -161,5 +161,5 @@ def test_every_group_is_offered_with_all_its_choices() -> None:
         ("opt", set()),
     ],
 )
-def test_an_analysis_completes_its_own_words_and_what_it_may_change(prefix: str, expected: set[str]) -> None:
+def test_analyse_completes_only_the_keys_it_accepts(prefix: str, expected: set[str]) -> None:
     assert set(complete_analysis(prefix)) == expected

@@ -1,4 +1,4 @@
-"""Of the keys that say the budget, the epoch length or the warm-up, the one that is typed counts."""
+"""An override of the budget, epoch length or warm-up displaces the alternative keys."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ BASES += [["lr_schedule=cosine_5pct"], ["training.total_updates=null", "training
 VALUES = {key: "0.5" if key.endswith(("parameter", "fraction")) else "8192" for k in ALTERNATIVES.values() for key in k}
 
 
-def given(config: RunConfig, what: str) -> dict[str, float]:
-    """The keys of an alternative that have a value."""
-    return {key: value for key in ALTERNATIVES[what] if (value := attrgetter(key)(config)) is not None}
+def given(config: RunConfig, quantity: str) -> dict[str, float]:
+    """Return the non-null keys among a quantity's alternatives."""
+    return {key: value for key in ALTERNATIVES[quantity] if (value := attrgetter(key)(config)) is not None}
 
 
 @pytest.mark.parametrize("base", BASES, ids=" ".join)
-@pytest.mark.parametrize("what", ALTERNATIVES)
-def test_one_that_is_typed_displaces_what_the_choices_bring(base: list[str], what: str) -> None:
-    for key in ALTERNATIVES[what]:
-        kept = [word for word in base if not word.startswith(f"{key}=")]
+@pytest.mark.parametrize("quantity", ALTERNATIVES)
+def test_override_displaces_the_preset_alternative(base: list[str], quantity: str) -> None:
+    for key in ALTERNATIVES[quantity]:
+        kept = [override for override in base if not override.startswith(f"{key}=")]
         config = compose_config([*kept, f"{key}={VALUES[key]}"])
-        assert given(config, what) == {key: float(VALUES[key])}
+        assert given(config, quantity) == {key: float(VALUES[key])}
 
 
-def test_the_old_pair_means_the_same() -> None:
+def test_explicit_null_alternative_is_still_accepted() -> None:
     short = compose_config(["training.total_tokens=8192"])
     assert compose_config(["training.tokens_per_parameter=null", "training.total_tokens=8192"]) == short
 
@@ -51,26 +51,26 @@ def test_a_tokenizer_without_revisions_displaces_the_one_of_the_preset(tmp_path:
     assert len(caught.value.faults) == 1
 
 
-@pytest.mark.parametrize("what", ALTERNATIVES)
-def test_two_that_are_typed_are_refused(what: str) -> None:
-    first, second = ALTERNATIVES[what][:2]
-    with pytest.raises(ConfigError, match=f"{first}=.* and {second}=.* are both set: .* leave out all but one"):
+@pytest.mark.parametrize("quantity", ALTERNATIVES)
+def test_two_overridden_alternatives_are_rejected(quantity: str) -> None:
+    first, second = ALTERNATIVES[quantity][:2]
+    with pytest.raises(ConfigError, match=f"{first}=.* and {second}=.*all but one"):
         compose_config([f"{first}={VALUES[first]}", f"{second}={VALUES[second]}"])
 
 
-def test_it_displaces_what_a_saved_run_has() -> None:
+def test_override_displaces_a_saved_alternative() -> None:
     saved = to_yaml(compose_config(["lr_schedule=wsd"]))
     config = parse_config(saved, ["training.total_tokens=8192"], source=Path("config.yaml"))
     assert given(config, "the budget") == {"training.total_tokens": 8192}
 
 
-def test_the_command_of_a_run_says_its_budget_once() -> None:
-    words = overrides_of(compose_config(["training.total_tokens=8192", "lr_schedule.warmup_fraction=0.5"]))
-    assert words[-2:] == ["lr_schedule.warmup_fraction=0.5", "training.total_tokens=8192"]
+def test_generated_overrides_omit_displaced_keys() -> None:
+    overrides = overrides_of(compose_config(["training.total_tokens=8192", "lr_schedule.warmup_fraction=0.5"]))
+    assert overrides[-2:] == ["lr_schedule.warmup_fraction=0.5", "training.total_tokens=8192"]
 
 
 @pytest.mark.parametrize(
-    ("settings", "typed", "expected"),
+    ("settings", "overrides", "expected"),
     [
         ("training: {total_updates: 5}", [], {"training.total_updates": 5}),
         ("training: {tokens_per_parameter: 3}", [], {"training.tokens_per_parameter": 3}),
@@ -78,17 +78,17 @@ def test_the_command_of_a_run_says_its_budget_once() -> None:
         ("run: {name: x}", [], {"training.total_tokens": 655360}),
     ],
 )
-def test_a_file_displaces_what_it_builds_on(
-    settings: str, typed: list[str], expected: dict[str, float], tmp_path: Path
+def test_file_displaces_the_alternative_of_the_file_it_extends(
+    settings: str, overrides: list[str], expected: dict[str, float], tmp_path: Path
 ) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment" / "mine.yaml").write_text(f"defaults: [demo, _self_]\n{settings}\n")
-    config = compose_config([f"hydra.searchpath=['{tmp_path}']", "experiment=mine", *typed])
+    config = compose_config([f"hydra.searchpath=['{tmp_path}']", "experiment=mine", *overrides])
     assert given(config, "the budget") == expected
 
 
-def test_two_in_one_file_are_refused(tmp_path: Path) -> None:
+def test_two_alternatives_in_one_file_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "experiment").mkdir()
     (tmp_path / "experiment" / "mine.yaml").write_text("training: {total_updates: 5, total_tokens: 5120}\n")
-    with pytest.raises(ConfigError, match=r"are both set: .* set training.total_tokens=NUMBER or training.total_upd"):
+    with pytest.raises(ConfigError, match=r"training.total_tokens=NUMBER or training.total_upd"):
         compose_config([f"hydra.searchpath=['{tmp_path}']", "experiment=mine"])

@@ -1,4 +1,4 @@
-"""Rules over several keys: each has a configuration that breaks it, and one at its border that does not."""
+"""Cross-key rules: each has a violating configuration, and a valid one at its boundary."""
 
 from __future__ import annotations
 
@@ -23,41 +23,40 @@ SEPARATE = ["topology=identity", "topology.streams=separate"]
 
 
 def workers(num_workers: int, name: str = "one_peer_exponential") -> list[str]:
-    """A packed run of one sequence a worker."""
+    """Return the overrides of a packed run with one sequence per worker."""
     sizes = [f"topology.num_workers={num_workers}", f"training.batch_tokens={num_workers * 1024}"]
     return [*PACKED, *sizes, "training.micro_batch_size=1", f"topology.name={name}"]
 
 
-# Overrides that break one rule alone, the way out that the message must name.
-BREAKING: list[tuple[list[str], str]] = [
+# Overrides that violate exactly one rule, and the key, value or fix that the message must contain.
+VIOLATIONS: list[tuple[list[str], str]] = [
     (["training.tokens_per_parameter=null"], "training.total_tokens=NUMBER"),
-    (["training.tokens_per_parameter=2", "training.total_tokens=9"], "leave out all but one"),
-    (["training.epoch_tokens=1024000", "training.epoch_updates=1"], "leave out all but one"),
+    (["training.tokens_per_parameter=2", "training.total_tokens=9"], "all but one"),
+    (["training.epoch_tokens=1024000", "training.epoch_updates=1"], "all but one"),
     (["training.epoch_tokens_per_parameter=null"], "training.epoch_tokens=NUMBER"),
-    (["lr_schedule.warmup_fraction=0.1", "lr_schedule.warmup_steps=4"], "leave out all but one"),
+    (["lr_schedule.warmup_fraction=0.1", "lr_schedule.warmup_steps=4"], "all but one"),
     (["lr_schedule.warmup_steps=null"], "lr_schedule.warmup_fraction=NUMBER"),
-    (["data.fixed_tokens=131072", "data.passes=2"], "set data.passes=1"),
+    (["data.fixed_tokens=131072", "data.passes=2"], "data.passes=1"),
     (["model.num_heads=7"], "model.num_heads to one of 4, 5, 8"),
     (["model.hidden_size=15", "model.num_heads=5"], "an even model.hidden_size"),
     (["model.hidden_size=15", "model.num_heads=15"], "an even model.hidden_size"),
-    (["model.document_end=32000"], "is no id of a vocabulary of model.vocab_size=32000"),
-    (["model.segment_cap=512"], "set model.document_end to the cache's eos_id, or"),
-    (["model.document_end=2", "model.segment_cap=1024"], "set a smaller one, or null"),
-    (["model.window_blocks=[1,1,1,1,1,1,1,1,1]"], "give at most 8"),
+    (["model.document_end=32000"], "model.vocab_size=32000"),
+    (["model.segment_cap=512"], "model.document_end to the cache's eos_id, or"),
+    (["model.document_end=2", "model.segment_cap=1024"], "model.segment_cap=1024"),
+    (["model.window_blocks=[1,1,1,1,1,1,1,1,1]"], "at most 8"),
     (["model.window_blocks=[8,9]"], "has no effect with model.context_length=1024"),
-    ([*PACKED, "evaluation.forward_tolerance=0.1"], "set evaluation.forward_tolerance=null, or"),
+    ([*PACKED, "evaluation.forward_tolerance=0.1"], "evaluation.forward_tolerance=null"),
     (["training.batch_tokens=500000"], "training.batch_tokens=499712 or 500736"),
     (["training.batch_tokens=10"], "training.batch_tokens=1024"),
     (
         [*PACKED, "training.batch_tokens=500000"],
-        "(4) x training.micro_batch_size (32) x model.context_length (1024) = 131072, and packed workers do not "
-        "accumulate; set training.batch_tokens=131072, or training.batch_tokens=499712 training.micro_batch_size=122",
+        "training.batch_tokens=131072, or training.batch_tokens=499712 training.micro_batch_size=122",
     ),
-    ([*PACKED, "training.batch_tokens=133120"], "accumulate; set training.batch_tokens=131072"),
+    ([*PACKED, "training.batch_tokens=133120"], "Set training.batch_tokens=131072."),
     ([*PACKED, "training.batch_tokens=7"], "or training.batch_tokens=4096 training.micro_batch_size=1"),
     (
         [*PACKED, "training.batch_tokens=65536", "training.micro_batch_size=32"],
-        "set training.micro_batch_size=16, or",
+        "training.micro_batch_size=16, or",
     ),
     ([*PACKED, "training.micro_batch_size=16"], "or training.batch_tokens=65536"),
     ([*PACKED, "topology.num_workers=3"], "training.batch_tokens=98304"),
@@ -65,23 +64,23 @@ BREAKING: list[tuple[list[str], str]] = [
     (["topology=identity", "training.batch_tokens=500000"], "training.batch_tokens=499712 or"),
     (
         [*PACKED, "data.fixed_tokens=131072"],
-        "deals it out to 4 workers, none of which would see the rest; choose topology=sync, or data.fixed_tokens=null",
+        "data.fixed_tokens=null",
     ),
     ([*PACKED, "topology.streams=shared"], "topology.streams=split or topology.name=identity"),
     (
         [*PACKED, "topology.streams=separate", "runtime.seed=[1,2,3,4]"],
         "topology.streams=split or topology.name=identity",
     ),
-    (["data.fixed_tokens=1000"], "set data.fixed_tokens=1024"),
-    (["data.fixed_tokens=65536"], "set training.batch_tokens=65536"),
-    (["evaluation.sampled_train_tokens=9"], "set evaluation.sampled_train_tokens=1024 or more"),
-    (["evaluation.sample_blocks=9"], "set that, or evaluation.sample_blocks=null"),
-    (["evaluation.context_length=2048"], "set null, or a smaller one"),
-    (["data=fineweb10b"], "set the vocabulary of the files"),
-    (["model=speedrun", "model.document_begin=60000"], "set the cache's eos_id"),
-    (["experiment=speedrun", "model.document_begin=0"], "set both to the token before each document"),
-    (["model=speedrun", "topology=identity", "optim=adamw", "optim.lr=1e-3"], "set topology=sync or model=20m"),
-    (["trainer=full_batch", "training.batch_tokens=8192"], "every update; set training.batch_tokens="),
+    (["data.fixed_tokens=1000"], "data.fixed_tokens=1024"),
+    (["data.fixed_tokens=65536"], "training.batch_tokens=65536"),
+    (["evaluation.sampled_train_tokens=9"], "evaluation.sampled_train_tokens=1024 or more"),
+    (["evaluation.sample_blocks=9"], "evaluation.sample_blocks=null"),
+    (["evaluation.context_length=2048"], "model.context_length=1024"),
+    (["data=fineweb10b"], "data=tokens"),
+    (["model=speedrun", "model.document_begin=60000"], "eos_id"),
+    (["experiment=speedrun", "model.document_begin=0"], "data.document_begin=50256"),
+    (["model=speedrun", "topology=identity", "optim=adamw", "optim.lr=1e-3"], "topology=sync or model=20m"),
+    (["trainer=full_batch", "training.batch_tokens=8192"], "Set training.batch_tokens="),
     (
         [
             "trainer=full_batch",
@@ -89,43 +88,43 @@ BREAKING: list[tuple[list[str], str]] = [
             "training.batch_tokens=8192",
             "evaluation.sampled_train_tokens=null",
         ],
-        "set data.fixed_tokens=NUMBER, or choose trainer=stochastic",
+        "data.fixed_tokens=NUMBER",
     ),
-    (["trainer=full_batch", "topology=identity"], "choose topology=sync, or trainer=stochastic"),
-    ([*PACKED, "runtime.processes=2"], "set runtime.processes=1, or topology=sync"),
+    (["trainer=full_batch", "topology=identity"], "topology=sync or trainer=stochastic"),
+    ([*PACKED, "runtime.processes=2"], "runtime.processes=1"),
     (["trainer=full_batch", "dynamics.noise=1", "runtime.processes=2"], "dynamics.noise=null"),
-    (SEPARATE, "set runtime.seed=[42,43,44,45] or topology.streams=shared"),
-    (["topology=identity", "runtime.seed=[1,2,3,4]"], "set runtime.seed=1, or"),
+    (SEPARATE, "runtime.seed=[42,43,44,45] or topology.streams=shared"),
+    (["topology=identity", "runtime.seed=[1,2,3,4]"], "runtime.seed=1, or"),
     ([*PACKED, "runtime.seed=[7,8]"], "topology.name=identity topology.streams=separate"),
-    ([*PACKED, "runtime.seed=[]"], "set runtime.seed=NUMBER"),
-    (["optim.lr=[1,2]"], "set a single value, or choose topology=packed4_awc"),
-    (["optim.lr=[1]", "runtime.seed=[1,2]"], "optim.lr=[1.0], runtime.seed=[1,2] has an entry"),
-    ([*PACKED, "optim.lr=[1,2]"], "optim.lr=[1.0,2.0] (length 2) must have an entry"),
+    ([*PACKED, "runtime.seed=[]"], "runtime.seed=NUMBER"),
+    (["optim.lr=[1,2]"], "topology=packed4_awc"),
+    (["optim.lr=[1]", "runtime.seed=[1,2]"], "optim.lr=[1.0], runtime.seed=[1,2]:"),
+    ([*PACKED, "optim.lr=[1,2]"], "optim.lr=[1.0,2.0] (length 2):"),
     (["topology=identity", "optim.lr=[1,2]"], "or set topology.num_workers=2"),
-    ([*PACKED, "optim.lr=[]"], "give 4 entries, or a single value"),
+    ([*PACKED, "optim.lr=[]"], "4 entries"),
     (
         [*PACKED, "optim.beta1=[0]", "optim.beta2=[0,0,0,0]", "optim.eps=[1]", "optim.grad_clip=[1,null]"],
-        "optim.beta1=[0.0] (length 1), optim.eps=[1.0] (length 1), optim.grad_clip=[1.0,null] (length 2) must",
+        "optim.beta1=[0.0] (length 1), optim.eps=[1.0] (length 1), optim.grad_clip=[1.0,null] (length 2):",
     ),
     ([*PACKED, "optim=accum_adamw", "optim.weight_decay=[0,0,0]"], "topology.num_workers=4"),
     ([*SEPARATE, "runtime.seed=[1,2,3,4,5]"], "runtime.seed=[1,2,3,4,5] (length 5)"),
     (workers(5, "reciprocal_ring"), "topology.num_workers=4 or 6, or topology.name=one_peer_r"),
     (workers(6, "reciprocal_exponential"), "topology.num_workers=4 or 8, or topology.name=one"),
     (workers(1023, "reciprocal_exponential"), "topology.num_workers=512 or 1024"),
-    ([*PACKED, "topology.name=random_matching"], "set topology.matching_seed=NUMBER"),
+    ([*PACKED, "topology.name=random_matching"], "topology.matching_seed=NUMBER"),
     ([*PACKED, "topology.matching_seed=0"], "=null or topology.name=random_matching"),
-    ([*PACKED, "topology.name=matrix"], "set topology.matrix_file=FILE.json"),
+    ([*PACKED, "topology.name=matrix"], "topology.matrix_file=FILE.json"),
     (["topology=identity", "topology.matrix_file=w.json"], "=null or topology.name=matrix"),
     (
         ["topology=adaptive_consensus", "topology.name=identity"],
-        "set topology.adaptive_consensus=null or another topology.name",
+        "topology.adaptive_consensus=null or another topology.name",
     ),
     (["topology=identity", "evaluation.per_worker=false"], "leaves nothing to evaluate"),
-    (["evaluation.per_worker=true"], "set evaluation.per_worker=auto, or choose topology=packed"),
-    ([*PACKED, "dynamics=basic"], "set dynamics=off, or choose topology=sync"),
-    ([*PACKED, "dynamics.on_event=[line]"], "dynamics.line measure the updates of one model"),
+    (["evaluation.per_worker=true"], "evaluation.per_worker=auto"),
+    ([*PACKED, "dynamics=basic"], "dynamics=off"),
+    ([*PACKED, "dynamics.on_event=[line]"], "dynamics.line:"),
     (["data=tokens", "data.files=tokens", "data.longest_document=64"], "data.longest_document=null"),
-    (["dynamics=archive"], "set dynamics.token_losses=null, or data.fixed_tokens=NUMBER"),
+    (["dynamics=archive"], "dynamics.token_losses=null or data.fixed_tokens=NUMBER"),
     (["training.checkpoint_policy=explicit"], "training.checkpoint_epochs=[1,2]"),
     (
         ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[]"],
@@ -148,15 +147,15 @@ BREAKING: list[tuple[list[str], str]] = [
     (["training.extend=true"], "lr_schedule=wsd or constant"),
     (
         ["training.extend=true", "lr_schedule=wsd", "lr_schedule.warmup_steps=null", "lr_schedule.warmup_fraction=0.1"],
-        "set lr_schedule.warmup_steps=NUMBER",
+        "lr_schedule.warmup_steps=NUMBER",
     ),
     (["training.extend=true", "lr_schedule=constant", "loader=v1"], "loader=v2"),
     (
         ["training.extend=true", "lr_schedule=constant", "topology=adaptive_consensus"],
         "topology.adaptive_consensus=null",
     ),
-    (["training.extend=true", "lr_schedule=constant", "optim=speedrun"], "set optim.rescaled_from=null"),
-    (["run.name=.."], "set another"),
+    (["training.extend=true", "lr_schedule=constant", "optim=speedrun"], "optim.rescaled_from=null"),
+    (["run.name=.."], "run.name=..:"),
     (["run.name=" + "ü" * 101], "at most 200"),
     ([*DETERMINISTIC, "runtime.compile=true"], "runtime.compile=false or auto"),
     ([*DETERMINISTIC, "runtime.attention=math"], "runtime.attention=reference or auto"),
@@ -173,57 +172,57 @@ BREAKING: list[tuple[list[str], str]] = [
     (["runtime.precision=float64", "runtime.attention=efficient"], "runtime.precision=bfloat16"),
     (["runtime.compile=false", "runtime.compile_mode=max-autotune"], "runtime.compile_mode=default"),
     (["runtime.device=cpu", "runtime.compile_mode=max-autotune"], "runtime.compile=true"),
-    (["runtime.cuda_graph=true", "runtime.device=cpu"], "runtime.device=cpu has none"),
-    (["runtime.cuda_graph=true", "runtime.deterministic=true"], "the first are never recorded"),
-    (["runtime.cuda_graph=true", "runtime.processes=2"], "set runtime.cuda_graph=false"),
+    (["runtime.cuda_graph=true", "runtime.device=cpu"], "runtime.device=cpu"),
+    (["runtime.cuda_graph=true", "runtime.deterministic=true"], "runtime.deterministic=true"),
+    (["runtime.cuda_graph=true", "runtime.processes=2"], "runtime.cuda_graph=false"),
     ([*DETERMINISTIC, "runtime.compile_mode=max-autotune"], "runtime.compile_mode=default"),
     (["optim=accum_adamw", "runtime.optimizer_kernel=fused"], "auto, foreach or plain"),
     (["optim=muon", "runtime.optimizer_kernel=fused"], "auto, foreach or plain"),
-    ([*PACKED, "optim=muon"], "set topology=sync"),
-    (["topology=identity", "optim=anvil"], "set topology=sync"),
-    ([*PACKED, "runtime.processes=2"], "set runtime.processes=1, or topology=sync"),
-    (["optim=anvil", "optim.momentum_cooldown_start=900"], "set both, or both to null"),
-    (["optim=normuon", "optim.momentum_cooldown_steps=9"], "set both, or both to null"),
+    ([*PACKED, "optim=muon"], "topology=sync"),
+    (["topology=identity", "optim=anvil"], "topology=sync"),
+    ([*PACKED, "runtime.processes=2"], "runtime.processes=1"),
+    (["optim=anvil", "optim.momentum_cooldown_start=900"], "both to null"),
+    (["optim=normuon", "optim.momentum_cooldown_steps=9"], "both to null"),
     (
         ["optim=normuon", "optim.momentum_cooldown_start=299", "optim.momentum_cooldown_steps=50"],
         "optim.momentum_cooldown_start to at least 300",
     ),
-    (["data.loader=v1"], "choose the loader with loader=v1"),
+    (["data.loader=v1"], "with loader=v1"),
     (["data.shuffle_group_size=null"], "data.shuffle_group_size=NUMBER"),
     (["data.buffer_size_mib=64"], "data.buffer_size_mib=null"),
     (["loader=v1", "data.buffer_size_mib=null"], "data.buffer_size_mib=NUMBER"),
     (["loader=v1", "data.shuffle_group_size=2"], "data.shuffle_group_size=null"),
     (["loader=v1", "data.prefetch=true"], "data.prefetch=false"),
-    (["data.tokenizer=train", f"data.tokenizer_revision={'a' * 40}"], "not on the hub; leave it out"),
-    (["data=sample", "data.tokenizer_revision=main"], "not on the hub; leave it out"),
-    (["data.tokenizer_revision=null"], "set the commit"),
-    (["data.tokenizer_revision=main"], "set the commit"),
-    (["data=sample", f"data.tokenizer={HUB}"], "set the commit"),
-    (["data=sample", "data.tokenizer=tests"], "or data.tokenizer=tests/ for the folder of that name"),
-    (["data=c4_files"], "set data.files=FOLDER"),
-    (["data=files"], "set data.files=FOLDER"),
+    (["data.tokenizer=train", f"data.tokenizer_revision={'a' * 40}"], "Remove the revision"),
+    (["data=sample", "data.tokenizer_revision=main"], "Remove the revision"),
+    (["data.tokenizer_revision=null"], "commit hash"),
+    (["data.tokenizer_revision=main"], "commit hash"),
+    (["data=sample", f"data.tokenizer={HUB}"], "commit hash"),
+    (["data=sample", "data.tokenizer=tests"], "data.tokenizer=tests/"),
+    (["data=c4_files"], "data.files=FOLDER"),
+    (["data=files"], "data.files=FOLDER"),
     (["data=markov", "data.successors=32000"], "at most 31999"),
 ]
 
 
-@pytest.mark.parametrize(("overrides", "way_out"), BREAKING, ids=lambda x: str(x)[:50])
-def test_a_broken_rule_names_the_way_out(overrides: list[str], way_out: str) -> None:
+@pytest.mark.parametrize(("overrides", "expected"), VIOLATIONS, ids=lambda x: str(x)[:50])
+def test_violated_rule_suggests_a_fix(overrides: list[str], expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(overrides)
-    assert way_out in str(caught.value) and len(caught.value.faults) == 1
+    assert expected in str(caught.value) and len(caught.value.faults) == 1
 
 
-def test_every_message_has_a_configuration_that_brings_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     reached = set()
 
-    def lines_of(config: RunConfig, **_: object) -> list[str]:
+    def record_lines(config: RunConfig, **_: object) -> list[str]:
         for rule in (lambda config: exactly_one(config, ()), *rules.RULES):
             messages = rule(config)
             reached.update((messages.gi_code.co_filename, messages.gi_frame.f_lineno) for _ in messages)
         return ["broken"]
 
-    monkeypatch.setattr(validate, "check_rules", lines_of)
-    for overrides, _ in BREAKING:
+    monkeypatch.setattr(validate, "check_rules", record_lines)
+    for overrides, _ in VIOLATIONS:
         with pytest.raises(ConfigError):
             compose_config(overrides)
     for file in (rules.__file__, worker_rules.__file__):
@@ -231,7 +230,7 @@ def test_every_message_has_a_configuration_that_brings_it(monkeypatch: pytest.Mo
         assert [line for line in yields if (file, line) not in reached] == []
 
 
-SOUND = [
+VALID_AT_BOUNDARY = [
     ["training.tokens_per_parameter=null", "training.total_tokens=7"],
     ["lr_schedule.warmup_steps=0"],
     ["model.hidden_size=16", "model.num_heads=8"],
@@ -279,12 +278,12 @@ SOUND = [
 ]
 
 
-@pytest.mark.parametrize("overrides", SOUND, ids=lambda x: " ".join(x)[:60])
-def test_a_configuration_at_the_border_of_a_rule_is_sound(overrides: list[str]) -> None:
+@pytest.mark.parametrize("overrides", VALID_AT_BOUNDARY, ids=lambda x: " ".join(x)[:60])
+def test_config_at_a_rule_boundary_is_valid(overrides: list[str]) -> None:
     assert check_rules(compose_config(overrides)) == []
 
 
-def test_automatic_settings_give_way_to_deterministic_ones_without_a_word() -> None:
+def test_auto_settings_are_compatible_with_determinism() -> None:
     runtime = compose_config(DETERMINISTIC).runtime
     assert (runtime.compile, runtime.attention, runtime.optimizer_kernel) == ("auto", "auto", "auto")
 
@@ -301,5 +300,5 @@ def test_automatic_settings_give_way_to_deterministic_ones_without_a_word() -> N
         ("gpt2", False),
     ],
 )
-def test_a_path_is_told_from_a_name_on_the_hub(name: str, local: bool) -> None:
+def test_tokenizer_paths_are_distinguished_from_hub_names(name: str, local: bool) -> None:
     assert is_local_tokenizer(name) is local
