@@ -1,4 +1,4 @@
-"""A run so small that it takes a second: every path of the real thing, on a Markov chain."""
+"""Fixtures for the micro run: a one-second training run on a Markov chain that uses the production code paths."""
 
 from __future__ import annotations
 
@@ -44,33 +44,33 @@ BUDGET = [
 
 @pytest.fixture
 def micro(micro_cache: Path, tmp_path: Path) -> list[str]:
-    """Overrides of the micro run; its run folder is `tmp_path/runs/micro`."""
+    """Overrides of the micro run, whose run folder is `tmp_path/runs/micro`."""
     return micro_overrides(micro_cache, tmp_path / "runs")
 
 
 def micro_overrides(cache: Path, runs: Path) -> list[str]:
-    """The micro run on a cache, in a folder of runs."""
-    places = [f"data.cache_dir={cache}", f"run.output_dir={runs}", "run.name=micro"]
-    return [*SHAPE, *DATA, *BUDGET, *places, "runtime=cpu", "training.micro_batch_size=3", "runtime.threads=1"]
+    """Return the overrides of the micro run for a token cache and an output folder."""
+    paths = [f"data.cache_dir={cache}", f"run.output_dir={runs}", "run.name=micro"]
+    return [*SHAPE, *DATA, *BUDGET, *paths, "runtime=cpu", "training.micro_batch_size=3", "runtime.threads=1"]
 
 
 @pytest.fixture
 def texts(tmp_path: Path) -> list[str]:
-    """Overrides of a small corpus in `tmp_path/corpus` with its tokenizer, and of a micro run of five updates on it."""
+    """Overrides of a five-update micro run on a small text corpus and tokenizer in `tmp_path/corpus`."""
     return text_overrides(tmp_path / "corpus", tmp_path / "cache", tmp_path / "runs")
 
 
 def text_overrides(corpus: Path, cache: Path, runs: Path) -> list[str]:
-    """The same with places of one's own."""
+    """Write a small text corpus and return the overrides of a five-update micro run on it."""
     from tests.data.small_corpus import write_corpus
 
     data = write_corpus(corpus, documents=60)
     files = ["data=c4_files", f"data.files={data.files}", f"data.tokenizer={data.tokenizer}"]
     small = ["data.tokenizer_revision=null", "data.shard_tokens=512", "data.prepare_processes=1"]
     budget = ["training.total_tokens=560", "training.epoch_tokens=560", "logging.progress=off"]
-    places = [f"data.cache_dir={cache}", f"run.output_dir={runs}", "run.name=micro"]
+    paths = [f"data.cache_dir={cache}", f"run.output_dir={runs}", "run.name=micro"]
     model = [*SHAPE, "model.vocab_size=320"]
-    return [*model, *files, *small, *BUDGET, *budget, *places, "runtime=cpu", "training.micro_batch_size=3"]
+    return [*model, *files, *small, *BUDGET, *budget, *paths, "runtime=cpu", "training.micro_batch_size=3"]
 
 
 Command = Callable[..., "subprocess.CompletedProcess[str]"]
@@ -79,7 +79,7 @@ Start = Callable[..., Started]
 
 @pytest.fixture
 def start(warm: WarmStart) -> Start:
-    """`start(*overrides)` begins train.py as a user does, in a process of its own; for `pauses_at` see WarmStart."""
+    """`start(*overrides)` launches train.py in a separate process. See `WarmStart.start` for `pauses_at`."""
 
     def begin(*overrides: str, cwd: Path = ROOT, pauses_at: Path | None = None) -> Started:
         return warm.start(["train.py", *overrides], cwd=cwd, environment=quiet_environment(), pauses_at=pauses_at)
@@ -89,36 +89,36 @@ def start(warm: WarmStart) -> Start:
 
 @pytest.fixture
 def train(start: Start) -> Command:
-    """`train(*overrides)` runs train.py to its end and returns what it printed and its exit code."""
+    """`train(*overrides)` runs train.py to completion and returns its output and exit code."""
     return lambda *overrides, cwd=ROOT: start(*overrides, cwd=cwd).completed()
 
 
 @pytest.fixture
 def llama_c4(warm: WarmStart) -> Command:
-    """`llama_c4(*words)` runs the command line tool."""
+    """`llama_c4(*args)` runs the command line tool in a separate process."""
 
-    def run(*words: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
-        return warm.start(["llama-c4", *words], cwd=cwd, environment=quiet_environment()).completed()
+    def run(*args: str, cwd: Path = ROOT) -> subprocess.CompletedProcess[str]:
+        return warm.start(["llama-c4", *args], cwd=cwd, environment=quiet_environment()).completed()
 
     return run
 
 
 @pytest.fixture(scope="session")
 def demo_cache(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The text of the demo as its command prepares it: once for all processes of the tests, for it takes a while."""
-    is_one_of_several = "PYTEST_XDIST_WORKER" in os.environ
+    """The demo's token cache. Preparing it is slow, so all xdist workers share one copy."""
+    is_xdist_worker = "PYTEST_XDIST_WORKER" in os.environ
     base = tmp_path_factory.getbasetemp()
-    folder = (base.parent if is_one_of_several else base) / "demo"
+    folder = (base.parent if is_xdist_worker else base) / "demo"
     folder.mkdir(exist_ok=True)
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "cache").exists():
-            words = ["llama-c4", "prepare", "experiment=demo", f"data.cache_dir={folder / 'cache'}"]
-            done = warm.start(words, cwd=folder, environment=quiet_environment()).completed()
+            args = ["llama-c4", "prepare", "experiment=demo", f"data.cache_dir={folder / 'cache'}"]
+            done = warm.start(args, cwd=folder, environment=quiet_environment()).completed()
             assert done.returncode == 0, done.stderr
     return folder / "cache"
 
 
 def quiet_environment() -> dict[str, str]:
-    """One thread a process, no network, no terminal colours."""
+    """Return an environment with one thread per process, no Hub access and no terminal colors."""
     return {**os.environ, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "PYTHONPATH": str(ROOT), "NO_COLOR": "1"}

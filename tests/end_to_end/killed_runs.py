@@ -1,11 +1,10 @@
-"""One run, killed again and again, and its twin that is left alone.
+"""Train one run that is killed repeatedly, and an uninterrupted reference run.
 
     python -m tests.end_to_end.killed_runs KILLS OVERRIDE…
 
-All are forked from this process, which has trained before, so that a start costs no more than the run's own. The kernel
-sends SIGKILL once a process has computed for so long. One kill in five comes while a process starts. The others come
-while it trains, just after so many looks for a request to stop: a number that is drawn evenly, up to where all kills
-together leave the last part of the run to be done, whatever else the machine does.
+Every attempt is forked from this warmed-up process, so it pays no import cost. A CPU-time timer sends SIGKILL, which
+makes the kills independent of machine load. One kill in five hits startup. The others hit training, shortly after a
+uniformly drawn number of stop polls, bounded so that the last part of the run remains after all kills.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from llama_c4.run.train import run_training
 
 CPU_TIME_OF_PROCESS = 2  # CLOCK_PROCESS_CPUTIME_ID
 SHARE = 0.6
-"""Part of the run that is done between the kills; some of it is lost with each."""
+"""Expected fraction of the run that is trained between kills. Each kill loses some of that work."""
 
 
 class SignalEvent(ctypes.Structure):
@@ -39,7 +38,7 @@ class SignalEvent(ctypes.Structure):
 
 
 def die_after(seconds: float) -> None:
-    """Let the kernel kill this process when it has computed for so long."""
+    """Have the kernel kill this process after `seconds` of CPU time."""
     system, timer = ctypes.CDLL(None), ctypes.c_void_p()
     event = SignalEvent(None, signal.SIGKILL, 0)
     assert system.timer_create(CPU_TIME_OF_PROCESS, ctypes.byref(event), ctypes.byref(timer)) == 0
@@ -48,8 +47,8 @@ def die_after(seconds: float) -> None:
 
 
 @final
-class Questions:
-    """No request to stop, but a count of those who look for one: the last of so many has some seconds to live."""
+class PollCounter:
+    """A stop request that never fires. It counts polls, and poll number `last` starts a kill timer of `seconds`."""
 
     exit_code, reason = 0, None
 
@@ -64,28 +63,28 @@ class Questions:
         return False
 
 
-def computing(words: Sequence[str]) -> tuple[float, int]:
-    """Seconds that a whole run computes, here, and how often it looks for a request to stop."""
-    start, questions = time.process_time(), Questions()
-    assert run_training(compose_config(words), stop=questions) == 0
-    return time.process_time() - start, questions.asked
+def time_run(overrides: Sequence[str]) -> tuple[float, int]:
+    """Train a run in this process and return its CPU seconds and its number of stop polls."""
+    start, polls = time.process_time(), PollCounter()
+    assert run_training(compose_config(overrides), stop=polls) == 0
+    return time.process_time() - start, polls.asked
 
 
-def main(kills: int, words: Sequence[str]) -> None:
-    short = [*words, "training.total_updates=1", "training.epoch_updates=1"]
-    computing([*short, "run.name=first"])
-    start, _ = computing([*short, "run.name=second"])
-    seconds, questions = computing([*words, "run.name=whole"])
-    between = (seconds - start) / questions
-    chance, config = random.Random(kills), compose_config(words)
+def main(kills: int, overrides: Sequence[str]) -> None:
+    short = [*overrides, "training.total_updates=1", "training.epoch_updates=1"]
+    time_run([*short, "run.name=first"])
+    start, _ = time_run([*short, "run.name=second"])
+    seconds, polls = time_run([*overrides, "run.name=whole"])
+    seconds_per_poll = (seconds - start) / polls
+    rng, config = random.Random(kills), compose_config(overrides)
     for number in range(kills):
         is_starting = number % 5 == 0
-        moment = chance.uniform(0, start if is_starting else 2 * between)
-        death = None if is_starting else Questions(chance.randint(1, round(2 * SHARE * questions / kills)), moment)
+        moment = rng.uniform(0, start if is_starting else 2 * seconds_per_poll)
+        killer = None if is_starting else PollCounter(rng.randint(1, round(2 * SHARE * polls / kills)), moment)
         if (pid := os.fork()) == 0:
             if is_starting:
                 die_after(moment)
-            os._exit(run_training(config, stop=death))
+            os._exit(run_training(config, stop=killer))
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == -signal.SIGKILL
     assert run_training(config) == 0
 

@@ -1,4 +1,4 @@
-"""What two runs are compared by: every record but its times, and every tensor of the final state."""
+"""Helpers that stop runs and compare them by their records (without timings) and final checkpoint."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ MEMORY = ("peak_memory_bytes",)
 
 
 class StopAt:
-    """A request to stop that comes at the k-th time somebody asks: at every moment of a run, one after another."""
+    """A stop request that fires after `k` polls, or never if `k` is None. Varying `k` covers every stop point."""
 
     exit_code = 75
 
@@ -36,23 +36,23 @@ def records(run_dir: Path) -> list[dict[str, Any]]:
 
 
 def final_parts(run_dir: Path) -> dict[str, Any]:
-    """The parts of final.pt that must not depend on how often the run was stopped."""
+    """Load the parts of final.pt that must not depend on how often the run was stopped."""
     parts = torch.load(run_dir / "final.pt", weights_only=True)["parts"]
     return {name: parts[name] for name in ("engine", "progress", "loader", "rng")}
 
 
-def assert_same(a: Any, b: Any, place: str = "state") -> None:
-    """Bitwise equality of nested states."""
-    assert type(a) is type(b), place
+def assert_same(a: Any, b: Any, path: str = "state") -> None:
+    """Assert that two nested states are bitwise equal."""
+    assert type(a) is type(b), path
     if isinstance(a, torch.Tensor):
-        assert torch.equal(a, b), place
+        assert torch.equal(a, b), path
     elif isinstance(a, dict):
-        assert a.keys() == b.keys(), place
+        assert a.keys() == b.keys(), path
         for key in a:
-            assert_same(a[key], b[key], f"{place}.{key}")
+            assert_same(a[key], b[key], f"{path}.{key}")
     elif isinstance(a, list | tuple):
-        assert len(a) == len(b), place
+        assert len(a) == len(b), path
         for i, (x, y) in enumerate(zip(a, b, strict=True)):
-            assert_same(x, y, f"{place}[{i}]")
+            assert_same(x, y, f"{path}[{i}]")
     else:
-        assert a == b, place
+        assert a == b, path

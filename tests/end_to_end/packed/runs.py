@@ -1,4 +1,4 @@
-"""The micro run with packed workers: overrides for tests of the whole way."""
+"""Overrides and helpers for end-to-end tests of the micro run with packed workers."""
 
 from __future__ import annotations
 
@@ -17,36 +17,34 @@ IDENTITY = ["topology=identity"]
 SEPARATE = [*IDENTITY, "topology.num_workers=3", "topology.streams=separate", "runtime.seed=[42,5,42]"]
 
 
-def packed_overrides(cache: Path, runs: Path, topology: list[str], *, workers: int = 4) -> list[str]:
-    """The micro run with packed workers, in the folder `runs/micro`.
+def packed_overrides(cache: Path, runs: Path, topology: list[str], *, workers: int = 4, epochs: int = 4) -> list[str]:
+    """Return the overrides of the micro run with packed workers, in the folder `runs/micro`.
 
-    A worker has 2 blocks of every update. An epoch has 18 blocks for each, so that with split streams it ends with a
-    shortened update of 1 block for each where there are 4 workers: 20 updates in 4 epochs.
+    Each worker gets 2 blocks per update and 9 per epoch, so an epoch has 5 updates, the last with 1 block per worker.
     """
-    shares = 1 if "topology=identity" in topology else workers
-    size = (
-        [] if any(word.startswith("topology.num_workers") for word in topology) else [f"topology.num_workers={workers}"]
-    )
+    splits = 1 if "topology=identity" in topology else workers
+    has_size = any(override.startswith("topology.num_workers") for override in topology)
+    size = [] if has_size else [f"topology.num_workers={workers}"]
     budget = [
-        f"training.batch_tokens={32 * shares}",
+        f"training.batch_tokens={32 * splits}",
         "training.micro_batch_size=2",
-        f"training.epoch_tokens={144 * shares}",
-        f"training.total_tokens={576 * shares}",
-        "evaluation.batch_size=64",  # the whole split is one batch a model: a run that is stopped often gets it done
+        f"training.epoch_tokens={144 * splits}",
+        f"training.total_tokens={144 * splits * epochs}",
+        "evaluation.batch_size=64",  # one batch per model, so that a frequently stopped run can finish its evaluation
     ]
     return [*micro_overrides(cache, runs), *topology, *size, *budget, "logging.progress=off"]
 
 
 def run(overrides: list[str], *, stop_at: int | None = None) -> tuple[int, int]:
-    """Exit code, and how often the run asked whether to stop."""
+    """Train, stopping after `stop_at` polls. Return the exit code and the number of stop polls."""
     stop = StopAt(stop_at)
     return run_training(compose_config(overrides), stop=stop), stop.asked
 
 
 def rows(run_dir: Path, kind: str | None = None) -> list[dict[str, Any]]:
-    """The records of a run as they are written, of one kind or all."""
-    found = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
-    return [row for row in found if kind in (None, row["kind"])]
+    """Read a run's records, including timings, optionally of one kind only."""
+    parsed = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    return [row for row in parsed if kind in (None, row["kind"])]
 
 
 def result(run_dir: Path) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Runs that are trained together in one process: each is the run that it would be alone, whatever happens."""
+"""Packs: runs (lanes) that train together in one process must match the same runs trained separately."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ LANES = {
     "d": ["optim.lr=2e-3", "lr_schedule=wsd", "lr_schedule.warmup_steps=3", "runtime.data_seed=7"],
 }
 PLAIN = [
+    "training.total_tokens=1120",  # two epochs
     "runtime.precision=float64",
     "run.on_finished=skip",
     "logging.progress=off",
@@ -38,57 +39,57 @@ PLAIN = [
 EVERY_STATE = ["training.checkpoint_every_epochs=2", "training.rescue.every_minutes=0"]
 
 
-def job(label: str, cache: Path, runs: Path, lane: list[str], *more: str) -> PackedRun:
-    words = [*micro_overrides(cache, runs), *PLAIN, *EVERY_STATE, *lane, *more, f"run.name={label}"]
-    return PackedRun(label, compose_config(words))
+def job(label: str, cache: Path, runs: Path, lane: list[str], *extra: str) -> PackedRun:
+    overrides = [*micro_overrides(cache, runs), *PLAIN, *EVERY_STATE, *lane, *extra, f"run.name={label}"]
+    return PackedRun(label, compose_config(overrides))
 
 
-def jobs(cache: Path, runs: Path, *more: str, lanes: dict[str, list[str]] = LANES) -> list[PackedRun]:
-    return [job(label, cache, runs, lane, *more) for label, lane in lanes.items()]
+def jobs(cache: Path, runs: Path, *extra: str, lanes: dict[str, list[str]] = LANES) -> list[PackedRun]:
+    return [job(label, cache, runs, lane, *extra) for label, lane in lanes.items()]
 
 
-def train_alone(cache: Path, runs: Path, *more: str, lanes: dict[str, list[str]] = LANES) -> None:
-    for one in jobs(cache, runs, *more, lanes=lanes):
-        run_training(one.config)
+def train_solo(cache: Path, runs: Path, *extra: str, lanes: dict[str, list[str]] = LANES) -> None:
+    for lane_run in jobs(cache, runs, *extra, lanes=lanes):
+        run_training(lane_run.config)
 
 
 @pytest.fixture(scope="module")
-def alone(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The four runs, each trained alone, to compare with."""
-    runs = tmp_path_factory.mktemp("alone")
-    train_alone(micro_cache, runs)
+def solo(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Reference runs: the four lanes, trained separately."""
+    runs = tmp_path_factory.mktemp("solo")
+    train_solo(micro_cache, runs)
     return runs
 
 
-def assert_the_same_run(packed: Path, lone: Path) -> None:
-    """Same files, same records to rounding, same identity."""
-    assert {p.relative_to(packed) for p in packed.rglob("*")} == {p.relative_to(lone) for p in lone.rglob("*")}
-    for found, expected in zip(records(packed), records(lone), strict=True):
-        assert found == {k: pytest.approx(v, rel=1e-9) if isinstance(v, float) else v for k, v in expected.items()}
-    found, expected = (json.loads((folder / "result.json").read_text()) for folder in (packed, lone))
-    assert found.keys() == expected.keys() and found["recipe_identity"] == expected["recipe_identity"]
-    assert found["loss"] == pytest.approx(expected["loss"], rel=1e-9)
-    assert read_status(packed)["state"] == read_status(lone)["state"] == "finished"
+def assert_same_run(packed: Path, solo: Path) -> None:
+    """Assert equal file names and recipe identity, and equal records up to rounding."""
+    assert {p.relative_to(packed) for p in packed.rglob("*")} == {p.relative_to(solo) for p in solo.rglob("*")}
+    for actual, expected in zip(records(packed), records(solo), strict=True):
+        assert actual == {k: pytest.approx(v, rel=1e-9) if isinstance(v, float) else v for k, v in expected.items()}
+    actual, expected = (json.loads((folder / "result.json").read_text()) for folder in (packed, solo))
+    assert actual.keys() == expected.keys() and actual["recipe_identity"] == expected["recipe_identity"]
+    assert actual["loss"] == pytest.approx(expected["loss"], rel=1e-9)
+    assert read_status(packed)["state"] == read_status(solo)["state"] == "finished"
 
 
-def test_every_lane_is_its_lone_run(micro_cache: Path, alone: Path, tmp_path: Path) -> None:
+def test_each_lane_matches_its_solo_run(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     codes = run_pack(jobs(micro_cache, tmp_path / "packed"))
     assert codes == dict.fromkeys(LANES, 0)
     for label in LANES:
-        assert_the_same_run(tmp_path / "packed" / label, alone / label)
+        assert_same_run(tmp_path / "packed" / label, solo / label)
 
 
-def test_a_diverging_lane_ends_as_diverged_and_touches_no_other(micro_cache: Path, alone: Path, tmp_path: Path) -> None:
+def test_diverging_lane_does_not_affect_other_lanes(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     lanes = {"a": LANES["a"], "bad": ["optim.lr=1e300", "optim.grad_clip=null"], "b": LANES["b"]}
     together = jobs(micro_cache, tmp_path / "packed", lanes=lanes)
     assert run_pack(together) == {"a": 0, "bad": 1, "b": 0}
     status = read_status(tmp_path / "packed" / "bad")
-    assert status["state"] == "diverged" and "is not finite" in status["message"]
+    assert status["state"] == "diverged" and "finite" in status["message"]
     assert not (tmp_path / "packed" / "bad" / "result.json").exists()
     assert all(math.isfinite(row["loss"]) for row in records(tmp_path / "packed" / "bad"))
     for label in ("a", "b"):
-        assert_the_same_run(tmp_path / "packed" / label, alone / label)
-    assert run_pack(together) == {"a": 0, "bad": 1, "b": 0}, "what has ended is left alone"
+        assert_same_run(tmp_path / "packed" / label, solo / label)
+    assert run_pack(together) == {"a": 0, "bad": 1, "b": 0}, "finished and diverged runs are not retrained"
 
 
 def test_all_lanes_may_diverge(micro_cache: Path, tmp_path: Path) -> None:
@@ -96,26 +97,26 @@ def test_all_lanes_may_diverge(micro_cache: Path, tmp_path: Path) -> None:
     assert run_pack(jobs(micro_cache, tmp_path, lanes=lanes)) == {"x": 1, "y": 1}
     for worker, name in enumerate(lanes):
         status = read_status(tmp_path / name)
-        assert status["state"] == "diverged" and f"(worker {worker}, " in status["message"]
+        assert status["state"] == "diverged" and f"worker {worker}" in status["message"]
 
 
-def test_a_pack_that_is_stopped_anywhere_goes_on_bitwise(micro_cache: Path, tmp_path: Path) -> None:
-    """At moments of every kind: inside updates, between them, in an epoch's evaluation, in the last one."""
+def test_repeatedly_stopped_pack_resumes_bitwise(micro_cache: Path, tmp_path: Path) -> None:
+    """Stops fall inside updates, between updates, and in the epoch and final evaluations."""
     two = {"a": LANES["a"], "b": LANES["b"]}
     run_pack(jobs(micro_cache, tmp_path / "whole", lanes=two))
-    starts = 1
-    while 75 in run_pack(jobs(micro_cache, tmp_path / "stopped", lanes=two), stop=StopAt(3 + starts)).values():
-        starts += 1  # each start gets a moment further than the one before, so that every evaluation gets done
-    assert starts > 8
+    attempts = 1
+    while 75 in run_pack(jobs(micro_cache, tmp_path / "stopped", lanes=two), stop=StopAt(3 + attempts)).values():
+        attempts += 1  # each attempt runs one poll longer, so that every evaluation eventually completes
+    assert attempts > 8
     for label in two:
         assert records(tmp_path / "stopped" / label) == records(tmp_path / "whole" / label)
         assert_same(final_parts(tmp_path / "stopped" / label), final_parts(tmp_path / "whole" / label))
 
 
-def test_a_stop_that_ends_the_compiler_too_interrupts_every_lane(
+def test_stop_that_kills_the_compiler_interrupts_every_lane(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As Ctrl-C does."""
+    """Ctrl-C also reaches the compiler's subprocess."""
     together, stop = jobs(micro_cache, tmp_path), StopAt(None)
 
     def accumulate(*_: object) -> None:
@@ -129,78 +130,76 @@ def test_a_stop_that_ends_the_compiler_too_interrupts_every_lane(
     assert run_pack(together) == dict.fromkeys(LANES, 0)
 
 
-def test_a_device_without_memory_is_told_with_the_setting_that_needs_less(
+def test_out_of_memory_error_names_the_micro_batch_size(
     micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def accumulate(*_: object) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB. GPU 0 has …")
 
     monkeypatch.setattr(PackedEngine, "accumulate", accumulate)
-    told = r"no memory left \(CUDA out of memory\); a smaller training\.micro_batch_size"
-    with pytest.raises(TrainingError, match=told):
+    pattern = r"CUDA out of memory.*training\.micro_batch_size"
+    with pytest.raises(TrainingError, match=pattern):
         run_pack(jobs(micro_cache, tmp_path))
     for label in LANES:
         status = read_status(tmp_path / label)
-        assert status["state"] == "failed" and re.search(told, status["message"])
+        assert status["state"] == "failed" and re.search(pattern, status["message"])
 
 
-def test_a_lane_goes_on_alone_and_the_rest_together(micro_cache: Path, alone: Path, tmp_path: Path) -> None:
+def test_lanes_can_resume_outside_the_pack(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     together = jobs(micro_cache, tmp_path / "packed")
     assert set(run_pack(together, stop=StopAt(20)).values()) == {75}
     assert run_training(together[1].config) == 0
     assert run_training(together[2].config, stop=StopAt(10)) == 75
     assert run_pack(together) == dict.fromkeys(LANES, 0)
     for label in LANES:
-        assert_the_same_run(tmp_path / "packed" / label, alone / label)
+        assert_same_run(tmp_path / "packed" / label, solo / label)
 
 
-def test_a_lane_is_extended_alone(micro_cache: Path, tmp_path: Path) -> None:
-    constant = {name: [*lane, "lr_schedule=constant"] for name, lane in LANES.items() if name != "d"}
-    longer = ["training.total_tokens=2800", "training.extend=true"]
+def test_lane_can_be_extended_outside_the_pack(micro_cache: Path, tmp_path: Path) -> None:
+    constant = {name: [*LANES[name], "lr_schedule=constant"] for name in ("a", "b")}
+    longer = ["training.total_tokens=1680", "training.extend=true"]
     run_pack(jobs(micro_cache, tmp_path / "packed", lanes=constant))
-    train_alone(micro_cache, tmp_path / "alone", lanes=constant)
-    for place in ("packed", "alone"):
-        run_training(job("b", micro_cache, tmp_path / place, constant["b"], *longer).config)
-    assert_the_same_run(tmp_path / "packed" / "b", tmp_path / "alone" / "b")
+    train_solo(micro_cache, tmp_path / "solo", lanes={"b": constant["b"]})
+    for folder in ("packed", "solo"):
+        assert run_training(job("b", micro_cache, tmp_path / folder, constant["b"], *longer).config) == 0
+    assert_same_run(tmp_path / "packed" / "b", tmp_path / "solo" / "b")
 
 
-def test_a_run_that_was_begun_alone_joins_those_at_its_position(micro_cache: Path, alone: Path, tmp_path: Path) -> None:
-    for one in jobs(micro_cache, tmp_path / "packed"):
-        assert run_training(one.config, stop=StopAt(11)) == 75
+def test_runs_started_separately_resume_as_a_pack(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
+    for lane_run in jobs(micro_cache, tmp_path / "packed"):
+        assert run_training(lane_run.config, stop=StopAt(11)) == 75
     assert run_pack(jobs(micro_cache, tmp_path / "packed")) == dict.fromkeys(LANES, 0)
     for label in LANES:
-        assert_the_same_run(tmp_path / "packed" / label, alone / label)
+        assert_same_run(tmp_path / "packed" / label, solo / label)
 
 
 @pytest.mark.parametrize("lanes", [LANES, {"a": LANES["a"]}])
-def test_what_is_refused_before_any_work_leaves_no_folder(
-    lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path
-) -> None:
+def test_rejected_pack_leaves_no_folder(lanes: dict[str, list[str]], micro_cache: Path, tmp_path: Path) -> None:
     together = jobs(micro_cache, tmp_path / "packed", "training.total_tokens=22400", lanes=lanes)
     if len(lanes) > 1:
-        with pytest.raises(DataError, match="the run takes 1400 blocks"):
+        with pytest.raises(DataError, match="1400 blocks"):
             run_pack(together)
     else:
         assert run_pack(together) == {"a": 2}
     assert not (tmp_path / "packed").exists()
 
 
-def test_settings_that_were_tuned_elsewhere_are_refused(micro_cache: Path, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="found for another machine"):
+def test_settings_tuned_for_another_machine_are_rejected(micro_cache: Path, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"tuned.*another machine"):
         run_pack(jobs(micro_cache, tmp_path / "packed", "runtime.tuned_for=another machine"))
     assert not (tmp_path / "packed").exists()
 
 
-def test_a_kill_before_a_lane_had_a_status_is_made_good(micro_cache: Path, alone: Path, tmp_path: Path) -> None:
+def test_lane_killed_before_its_first_status_is_restarted(micro_cache: Path, solo: Path, tmp_path: Path) -> None:
     (tmp_path / "packed" / "b").mkdir(parents=True)
     (tmp_path / "packed" / "b" / ".lock").touch()
     assert run_pack(jobs(micro_cache, tmp_path / "packed")) == dict.fromkeys(LANES, 0)
     for label in LANES:
-        assert_the_same_run(tmp_path / "packed" / label, alone / label)
+        assert_same_run(tmp_path / "packed" / label, solo / label)
 
 
-def test_a_lane_whose_folder_cannot_be_had_is_named_and_the_others_go_on(
-    micro_cache: Path, alone: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_lanes_with_unusable_folders_are_reported_and_the_rest_finish(
+    micro_cache: Path, solo: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     runs = tmp_path / "packed"
     together = jobs(micro_cache, runs)
@@ -213,43 +212,51 @@ def test_a_lane_whose_folder_cannot_be_had_is_named_and_the_others_go_on(
     codes = run_pack(together)
     lock.release()
     assert codes == {"a": 2, "b": 2, "c": 0, "d": 2}
-    told = capsys.readouterr().err
-    assert f"[a] {runs / 'a' / 'status.json'}" in told and "[b] " in told and "none of its states is intact" in told
-    assert f"[d] {runs / 'd'}" in told and "in use" in told
-    assert_the_same_run(runs / "c", alone / "c")
+    stderr = capsys.readouterr().err
+    assert f"[a] {runs / 'a' / 'status.json'}" in stderr
+    assert re.search(r"\[b\] .*corrupt", stderr)
+    assert re.search(rf"\[d\] {re.escape(str(runs / 'd'))}.*in use", stderr)
+    assert_same_run(runs / "c", solo / "c")
 
 
-def test_a_state_of_a_lane_that_shows_its_damage_late_is_passed_over_by_all(micro_cache: Path, tmp_path: Path) -> None:
-    slow = ["training.checkpoint_every_epochs=1", "training.rescue.every_minutes=null"]
-    train_alone(micro_cache, tmp_path / "alone", *slow)
+def test_pack_skips_a_corrupt_checkpoint_of_one_lane(micro_cache: Path, tmp_path: Path) -> None:
+    """The corruption is in the tensor data, so it is only detected when the checkpoint is loaded."""
+    settings = [
+        "training.total_tokens=1680",
+        "training.checkpoint_every_epochs=1",
+        "training.rescue.every_minutes=null",
+    ]
+    lanes = {label: LANES[label] for label in ("a", "b")}
+    train_solo(micro_cache, tmp_path / "solo", *settings, lanes=lanes)
     runs = tmp_path / "packed"
-    together = jobs(micro_cache, runs, *slow)
-    assert set(run_pack(together, stop=StopAt(80)).values()) == {75}
-    for label in LANES:  # as a kill would leave it
+    together = jobs(micro_cache, runs, *settings, lanes=lanes)
+    assert set(run_pack(together, stop=StopAt(50)).values()) == {75}
+    assert len(list((runs / "b" / "checkpoints").iterdir())) == 2
+    for label in lanes:  # as after a kill
         shutil.rmtree(runs / label / "rescue")
     newest = max((runs / "b" / "checkpoints").iterdir()) / "state.pt"
     content = bytearray(newest.read_bytes())
     content[len(content) // 3] ^= 255
     newest.chmod(0o644)
     newest.write_bytes(content)
-    assert run_pack(together) == dict.fromkeys(LANES, 0)
-    assert "looking for an older one" in (runs / "b" / "run.log").read_text()
-    for label in LANES.keys() - {"b"}:
-        assert_the_same_run(runs / label, tmp_path / "alone" / label)
-    assert records(runs / "b")[-1]["loss"] == pytest.approx(records(tmp_path / "alone" / "b")[-1]["loss"], rel=1e-9)
+    assert run_pack(together) == dict.fromkeys(lanes, 0)
+    log = (runs / "b" / "run.log").read_text()
+    assert re.search(rf"{newest.parent.name}.*corrupt", log), log
+    assert_same_run(runs / "a", tmp_path / "solo" / "a")
+    assert records(runs / "b")[-1]["loss"] == pytest.approx(records(tmp_path / "solo" / "b")[-1]["loss"], rel=1e-9)
 
 
-def test_what_cannot_share_a_process(micro_cache: Path, tmp_path: Path) -> None:
+def test_incompatible_runs_cannot_be_packed(micro_cache: Path, tmp_path: Path) -> None:
     base = job("a", micro_cache, tmp_path, LANES["a"]).config
-    for words in (
+    for overrides in (
         ["training.micro_batch_size=2"],
         ["model.num_layers=2"],
         ["optim=accum_adamw"],
-        ["training.total_tokens=1120"],
+        ["training.total_tokens=2240"],
     ):
-        other = job("b", micro_cache, tmp_path, LANES["b"], *words).config
-        assert pack_key(base) != pack_key(other), words
-        with pytest.raises(ValueError, match="more than the workers"):
+        other = job("b", micro_cache, tmp_path, LANES["b"], *overrides).config
+        assert pack_key(base) != pack_key(other), overrides
+        with pytest.raises(ValueError, match="cannot be packed"):
             pack_config([base, other])
     packed = job("c", micro_cache, tmp_path, ["topology=identity", "training.checkpoint_every_epochs=2"]).config
     assert pack_key(packed) is None

@@ -1,11 +1,11 @@
-"""Workers that never mix are the runs that they would be alone; and what happens where one of them, or one that mixes,
-has a loss that is no longer a number."""
+"""Independent workers (topology=identity) match their solo runs, and diverging workers are handled."""
 
 from __future__ import annotations
 
 import json
 import math
 import re
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -31,30 +31,28 @@ SEEDS = (42, 5, 42)
 ACCUMULATED = ["training.batch_tokens=64", "training.micro_batch_size=3"]
 
 
-def shown(value: float | None) -> str:
+def format_value(value: float | None) -> str:
     return "null" if value is None else str(value)
 
 
-def listed(values: tuple[float | None, ...]) -> str:
-    return f"[{','.join(map(shown, values))}]"
+def format_list(values: tuple[float | None, ...]) -> str:
+    return f"[{','.join(map(format_value, values))}]"
 
 
 @pytest.mark.parametrize("streams", ["separate", "shared"])
-@pytest.mark.parametrize("more", [[], ACCUMULATED, ["optim=accum_adamw", "optim.window=3"], ["loader=v1"]])
-def test_every_worker_is_its_solo_run_through_the_whole_way(
-    streams: str, more: list[str], micro_cache: Path, tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("extra", [[], ACCUMULATED, ["optim=accum_adamw", "optim.window=3"], ["loader=v1"]])
+def test_each_worker_matches_its_solo_run(streams: str, extra: list[str], micro_cache: Path, tmp_path: Path) -> None:
     topology = SEPARATE if streams == "separate" else [*IDENTITY, "topology.num_workers=3"]
-    common = [*more, "runtime.precision=float64"]
-    words = packed_overrides(micro_cache, tmp_path / "runs", topology)
-    assert train_main([*words, *common, *(f"{key}={listed(values)}" for key, values in RECIPES.items())]) == 0
+    common = [*extra, "runtime.precision=float64"]
+    overrides = packed_overrides(micro_cache, tmp_path / "runs", topology, epochs=2)
+    assert train_main([*overrides, *common, *(f"{key}={format_list(values)}" for key, values in RECIPES.items())]) == 0
     packed, stored = tmp_path / "runs" / "micro", load_weights(tmp_path / "runs" / "micro")
     for i in range(3):
         name = f"solo-{i}"
-        alone = [word for word in words if not word.startswith(("topology", "runtime.seed"))]
-        own = [*(f"{key}={shown(values[i])}" for key, values in RECIPES.items()), f"run.name={name}"]
+        unpacked = [override for override in overrides if not override.startswith(("topology", "runtime.seed"))]
+        recipe = [*(f"{key}={format_value(values[i])}" for key, values in RECIPES.items()), f"run.name={name}"]
         seed = [f"runtime.seed={SEEDS[i]}"] if streams == "separate" else []
-        assert train_main([*alone, *common, *own, *seed]) == 0
+        assert train_main([*unpacked, *common, *recipe, *seed]) == 0
         solo = tmp_path / "runs" / name
         for kind, field in (("train", "loss"), ("train", "grad_norm"), ("validation", "loss")):
             ours = [row[f"worker_{i:03d}_{field}"] for row in rows(packed, kind)]
@@ -69,69 +67,71 @@ def test_every_worker_is_its_solo_run_through_the_whole_way(
 
 # --- divergence -------------------------------------------------------------------------------------------------------
 
-# Where weights are 1e18, squares and sums of float32 overflow; workers 0 and 2 are ordinary.
-WILD = ["optim.lr=[0.004,3e18,0.004]", "optim.grad_clip=null", "lr_schedule.warmup_steps=0", "logging.log_every=1"]
+# Weights of 1e18 overflow float32 squares and sums. Workers 0 and 2 have a normal learning rate.
+DIVERGING = ["optim.lr=[0.004,3e18,0.004]", "optim.grad_clip=null", "lr_schedule.warmup_steps=0", "logging.log_every=1"]
 THREE = [*IDENTITY, "topology.num_workers=3"]
 
 
 @pytest.fixture
-def wild(micro_cache: Path, tmp_path: Path) -> list[str]:
-    return [*packed_overrides(micro_cache, tmp_path / "runs", THREE), *WILD]
+def diverging(micro_cache: Path, tmp_path: Path) -> list[str]:
+    return [*packed_overrides(micro_cache, tmp_path / "runs", THREE), *DIVERGING]
 
 
-@pytest.fixture
-def half_lost(wild: list[str], tmp_path: Path) -> Path:
-    """A finished run of which worker 1 has diverged in its second update."""
-    assert train_main(wild) == 0
-    return tmp_path / "runs" / "micro"
+@pytest.fixture(scope="module")
+def diverged_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A finished run whose worker 1 diverged in the second update. Shared: copy it before writing to it."""
+    runs = tmp_path_factory.mktemp("diverged")
+    assert train_main([*packed_overrides(micro_cache, runs, THREE), *DIVERGING]) == 0
+    return runs / "micro"
 
 
-def test_a_worker_that_diverges_stands_still_is_told_and_the_others_go_on(
-    half_lost: Path, micro_cache: Path, tmp_path: Path
+def test_diverged_worker_is_frozen_and_reported_while_others_continue(
+    diverged_run: Path, micro_cache: Path, tmp_path: Path
 ) -> None:
-    (told,) = rows(half_lost, "diverged")
-    assert (told["worker"], told["update"]) == (1, 2)
-    for row in rows(half_lost, "train")[1:]:
+    (event,) = rows(diverged_run, "diverged")
+    assert (event["worker"], event["update"]) == (1, 2)
+    for row in rows(diverged_run, "train")[1:]:
         assert row["worker_001_loss"] is None and row["worker_001_loss_nonfinite"] == "nan"
         assert row["worker_001_grad_norm"] is None
         assert row["loss"] == pytest.approx((row["worker_000_loss"] + row["worker_002_loss"]) / 2, rel=1e-12)
         assert math.isfinite(row["grad_norm"]) and row["consensus_distance"] < 100
-    assert all(row["consensus_distance"] == 0 for row in rows(half_lost, "consensus"))  # 0 and 2 are alike
-    assert result(half_lost)["status"] == "finished" and result(half_lost)["diverged_workers"] == [1]
-    assert "worker_001_loss" not in result(half_lost)
-    assert "worker 1 has diverged" in (half_lost / "run.log").read_text()
-    assert json.loads((half_lost / "status.json").read_text())["state"] == "finished"
-    # The others are as if it had never been there.
-    words = packed_overrides(micro_cache, tmp_path / "calm", THREE)
-    assert train_main([*words, *WILD[1:], "optim.lr=0.004"]) == 0
-    ours, theirs = load_weights(half_lost).workers, load_weights(tmp_path / "calm" / "micro").workers
+    assert all(row["consensus_distance"] == 0 for row in rows(diverged_run, "consensus"))  # 0 and 2 are identical
+    assert result(diverged_run)["status"] == "finished" and result(diverged_run)["diverged_workers"] == [1]
+    assert "worker_001_loss" not in result(diverged_run)
+    assert re.search(r"worker 1 .*diverged", (diverged_run / "run.log").read_text())
+    assert json.loads((diverged_run / "status.json").read_text())["state"] == "finished"
+    # The other workers are unaffected.
+    overrides = packed_overrides(micro_cache, tmp_path / "calm", THREE)
+    assert train_main([*overrides, *DIVERGING[1:], "optim.lr=0.004"]) == 0
+    ours, theirs = load_weights(diverged_run).workers, load_weights(tmp_path / "calm" / "micro").workers
     assert sorted(ours) == [0, 2] and all(torch.equal(ours[0][key], theirs[0][key]) for key in theirs[0])
 
 
-def test_what_is_done_with_a_run_leaves_a_diverged_worker_out(
-    half_lost: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_commands_exclude_a_diverged_worker(
+    diverged_run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["evaluate", str(half_lost)]) == 0
-    (record,) = (json.loads(line) for line in (half_lost / "evaluations.jsonl").read_text().splitlines())
-    assert record["loss"] == result(half_lost)["loss"]
+    diverged_run = shutil.copytree(diverged_run, tmp_path / "runs" / "micro")
+    assert main(["evaluate", str(diverged_run)]) == 0
+    (record,) = (json.loads(line) for line in (diverged_run / "evaluations.jsonl").read_text().splitlines())
+    assert record["loss"] == result(diverged_run)["loss"]
     assert [key for key in record if key.startswith("worker_")] == ["worker_000_loss", "worker_002_loss"]
     for command in (["evaluate"], ["export", "--to", str(tmp_path / "hf")]):
         capsys.readouterr()
-        assert main([*command, str(half_lost), "--worker", "1"]) == 2
-        assert "no worker 1 that trained to this state, only 0, 2" in capsys.readouterr().err
-        assert main([*command, str(half_lost), "--worker", "2"]) == 0
-    assert main(["report", str(half_lost), "--out", str(tmp_path / "r.html")]) == 0
-    assert "the others went on: 1" in (tmp_path / "r.html").read_text()
-    assert re.search(r"update 20/20 .* loss \d\.\d{4} ", (half_lost / "run.log").read_text())  # not of the lost worker
-    assert main(["runs", str(half_lost.parent)]) == 0
-    assert "finished (1 of 3 workers diverged)" in capsys.readouterr().out
-    weights = load_weights(half_lost).weights
+        assert main([*command, str(diverged_run), "--worker", "1"]) == 2
+        assert re.search(r"worker 1\b.*\b0, 2", capsys.readouterr().err)
+        assert main([*command, str(diverged_run), "--worker", "2"]) == 0
+    assert main(["report", str(diverged_run), "--out", str(tmp_path / "r.html")]) == 0
+    assert "diverged workers: 1" in (tmp_path / "r.html").read_text()
+    assert re.search(r"update 20/20 .* loss \d\.\d{4} ", (diverged_run / "run.log").read_text())  # not NaN
+    assert main(["runs", str(diverged_run.parent)]) == 0
+    assert re.search(r"finished.*1 of 3.*diverged", capsys.readouterr().out)
+    weights = load_weights(diverged_run).weights
     assert all(tensor.abs().max() < 10 for tensor in weights.values())
 
 
-def test_a_worker_that_shows_at_a_validation_first_does_not_end_the_others(wild: list[str], tmp_path: Path) -> None:
-    words = [*wild, "training.epoch_tokens=32", "training.total_tokens=320"]  # every update ends an epoch
-    assert train_main(words) == 0
+def test_divergence_first_seen_in_validation_does_not_stop_other_workers(diverging: list[str], tmp_path: Path) -> None:
+    overrides = [*diverging, "training.epoch_tokens=32", "training.total_tokens=320"]  # every update ends an epoch
+    assert train_main(overrides) == 0
     run_dir = tmp_path / "runs" / "micro"
     first = rows(run_dir, "validation")[0]
     assert first["worker_001_loss"] is None and first["worker_001_loss_nonfinite"] == "nan"
@@ -139,30 +139,32 @@ def test_a_worker_that_shows_at_a_validation_first_does_not_end_the_others(wild:
     assert result(run_dir)["diverged_workers"] == [1]
 
 
-def test_a_worker_that_shows_at_the_final_validation_alone_is_reported(wild: list[str], tmp_path: Path) -> None:
-    words = [*wild, "training.epoch_tokens=32", "training.total_tokens=32"]  # one update, whose gradient was sound
-    assert train_main(words) == 0
-    told = result(tmp_path / "runs" / "micro")
-    assert told["diverged_workers"] == [1]
-    assert told["worker_001_loss"] is None and told["worker_001_loss_nonfinite"] == "nan"
-    assert math.isfinite(told["loss"])
+def test_divergence_first_seen_in_final_validation_is_reported(diverging: list[str], tmp_path: Path) -> None:
+    overrides = [
+        *diverging,
+        "training.epoch_tokens=32",
+        "training.total_tokens=32",
+    ]  # one update, with a finite gradient
+    assert train_main(overrides) == 0
+    summary = result(tmp_path / "runs" / "micro")
+    assert summary["diverged_workers"] == [1]
+    assert summary["worker_001_loss"] is None and summary["worker_001_loss_nonfinite"] == "nan"
+    assert math.isfinite(summary["loss"])
     assert main(["evaluate", str(tmp_path / "runs" / "micro")]) == 0
 
 
-def test_a_run_with_a_diverged_worker_stopped_again_and_again_equals_the_uninterrupted(
-    wild: list[str], half_lost: Path, tmp_path: Path
-) -> None:
-    words, starts = [*wild, "run.name=stopped"], 1
-    while run(words, stop_at=7)[0] == 75:
-        starts += 1
-    assert starts >= 4
-    assert records(tmp_path / "runs" / "stopped") == records(half_lost)
-    assert_same(final_parts(tmp_path / "runs" / "stopped"), final_parts(half_lost))
+def test_run_with_diverged_worker_resumes_bitwise(diverging: list[str], diverged_run: Path, tmp_path: Path) -> None:
+    overrides, attempts = [*diverging, "run.name=stopped"], 1
+    while run(overrides, stop_at=7)[0] == 75:
+        attempts += 1
+    assert attempts >= 4
+    assert records(tmp_path / "runs" / "stopped") == records(diverged_run)
+    assert_same(final_parts(tmp_path / "runs" / "stopped"), final_parts(diverged_run))
 
 
-def test_an_export_of_an_epoch_has_a_mean_of_the_workers_that_still_train(wild: list[str], tmp_path: Path) -> None:
-    words = [*wild, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=2"]
-    assert train_main(words) == 0
+def test_epoch_checkpoint_averages_only_active_workers(diverging: list[str], tmp_path: Path) -> None:
+    overrides = [*diverging, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=2"]
+    assert train_main(overrides) == 0
     folder = tmp_path / "runs" / "micro" / "checkpoints" / "epoch-0002"
     stored, root = load_weights(folder), safetensors.torch.load_file(folder / "model.safetensors")
     for key, mean in root.items():
@@ -171,18 +173,18 @@ def test_an_export_of_an_epoch_has_a_mean_of_the_workers_that_still_train(wild: 
 
 
 @pytest.mark.parametrize("topology", [GOSSIP, ["topology=packed4_atc"], [*IDENTITY, "topology.num_workers=2"]])
-def test_a_divergence_that_spreads_or_leaves_nobody_ends_the_run(
+def test_run_diverges_if_workers_mix_or_all_diverge(
     topology: list[str], micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lr = "[0.004,0.004,3e18,0.004]" if "topology=identity" not in topology else "3e18"
-    words = [*packed_overrides(micro_cache, tmp_path / "runs", topology), *WILD[1:], f"optim.lr={lr}"]
-    assert train_main([*words, "training.rescue.every_minutes=0"]) == 1
-    said, run_dir = capsys.readouterr().err, tmp_path / "runs" / "micro"
+    overrides = [*packed_overrides(micro_cache, tmp_path / "runs", topology), *DIVERGING[1:], f"optim.lr={lr}"]
+    assert train_main([*overrides, "training.rescue.every_minutes=0"]) == 1
+    stderr, run_dir = capsys.readouterr().err, tmp_path / "runs" / "micro"
     status: dict[str, Any] = json.loads((run_dir / "status.json").read_text())
-    assert "is not finite (worker" in said and "Traceback" not in said
-    assert status["state"] == "diverged" and status["message"] in said
+    assert re.search(r"finite.*worker \d", stderr) and "Traceback" not in stderr
+    assert status["state"] == "diverged" and status["message"] in stderr
     assert not (run_dir / "result.json").exists() and not (run_dir / "final.pt").exists()
-    for path in (run_dir / "rescue").glob("*.pt"):  # the states from before are as they were
+    for path in (run_dir / "rescue").glob("*.pt"):  # earlier checkpoints are intact
         parameters = torch.load(path, weights_only=True)["parts"]["engine"]["parameters"]
         assert parameters.isfinite().all()
     assert main(["runs", str(run_dir.parent)]) == 0

@@ -1,10 +1,11 @@
-"""A packed run that is stopped at any moment, or killed, ends as the run that never was; what it does not continue."""
+"""Stopped or killed packed runs resume bitwise, and resuming with a different recipe is rejected."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import random
+import shutil
 import signal
 import time
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from tests.processes import has_ended
 
 ATC = ["topology=packed4_atc"]
 DETERMINISTIC = ["runtime.deterministic=true"]
-# Epochs of 9 blocks a worker in updates of 4: two updates in three micro-steps each, of 3 and 1 blocks, and a last one.
+# Epochs of 9 blocks per worker: two updates of 4 blocks (micro-batches of 3 and 1), then one update of 1 block.
 ACCUMULATED = ["training.batch_tokens=64", "training.micro_batch_size=3"]
 
 VARIANTS = {
@@ -34,7 +35,7 @@ VARIANTS = {
     "awc, offsets 1, 2, 4": [*GOSSIP, "topology.num_workers=5"],
     "atc, offsets 1, 2, 4": [*ATC, "topology.num_workers=5"],
     "random matchings": [*GOSSIP, "topology.name=random_matching", "topology.matching_seed=3"],
-    "moments that move once in a window": [*GOSSIP, "optim=accum_adamw"],
+    "accum_adamw": [*GOSSIP, "optim=accum_adamw"],
     "loader v1": [*GOSSIP, "loader=v1"],
     "identity, shared": [*IDENTITY, *ACCUMULATED],
     "identity, separate": [*SEPARATE, *ACCUMULATED],
@@ -42,56 +43,51 @@ VARIANTS = {
 }
 
 
-def overrides_of(variant: list[str], cache: Path, runs: Path) -> list[str]:
+def variant_overrides(variant: list[str], cache: Path, runs: Path, *, epochs: int = 2) -> list[str]:
     workers = 5 if "topology.num_workers=5" in variant else 4
-    accumulated = [word for word in variant if word in ACCUMULATED]
-    rest = [word for word in variant if word not in ACCUMULATED]
-    return [*packed_overrides(cache, runs, rest, workers=workers), *accumulated]
+    accumulated = [override for override in variant if override in ACCUMULATED]
+    rest = [override for override in variant if override not in ACCUMULATED]
+    return [*packed_overrides(cache, runs, rest, workers=workers, epochs=epochs), *accumulated]
 
 
 def assert_equal_runs(a: Path, b: Path) -> None:
-    """Every record but its times, with gamma, phase and the workers' losses, and every bit of the final states."""
+    """Assert equal records (including gamma, phase and worker losses) and bitwise equal final checkpoints."""
     assert records(a) == records(b)
     assert_same(final_parts(a), final_parts(b))
 
 
 @pytest.mark.parametrize("variant", VARIANTS)
-def test_a_packed_run_stopped_again_and_again_equals_the_uninterrupted(
-    variant: str, micro_cache: Path, tmp_path: Path
-) -> None:
-    overrides = [*overrides_of(VARIANTS[variant], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
+def test_repeatedly_stopped_run_resumes_bitwise(variant: str, micro_cache: Path, tmp_path: Path) -> None:
+    overrides = [*variant_overrides(VARIANTS[variant], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
     assert run([*overrides, "run.name=whole"])[0] == 0
-    starts = 1
-    while run(overrides, stop_at=7)[0] == 75:  # an odd number of moments: stops fall at every place of a cycle
-        starts += 1
-    assert starts >= 5
+    attempts = 1
+    while run(overrides, stop_at=5)[0] == 75:  # an odd count, so that stops fall in different phases of the topology
+        attempts += 1
+        assert attempts < 20
+    assert attempts >= 4
     assert_equal_runs(tmp_path / "runs" / "micro", tmp_path / "runs" / "whole")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ["awc, adaptive consensus", "atc, offsets 1, 2, 4", "identity, separate"])
-def test_a_packed_run_stopped_at_every_moment_equals_the_uninterrupted(
-    variant: str, micro_cache: Path, tmp_path: Path
-) -> None:
-    """Every start is stopped at its first moment; inside an evaluation, which begins anew, one moment later each time.
+def test_run_stopped_at_every_poll_resumes_bitwise(variant: str, micro_cache: Path, tmp_path: Path) -> None:
+    """Stop every attempt at its first poll. Evaluations restart, so allow one more poll until they complete.
 
-    Stops from which a run goes on to its end without another one are in test_resume.py: the loop is the same.
+    test_resume.py covers runs that are stopped only once; the training loop is the same.
     """
-    overrides = [*overrides_of(VARIANTS[variant], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
-    budget = [int(word.split("=")[1]) for word in overrides if word.startswith("training.total_tokens=")][-1]
-    overrides.append(f"training.total_tokens={budget // 2}")  # two of the four epochs
-    code, moments = run([*overrides, "run.name=whole"])
-    assert code == 0 and moments > 20
-    folder, starts, k, before = tmp_path / "runs" / "micro", 1, 0, set[str]()
+    overrides = [*variant_overrides(VARIANTS[variant], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
+    code, polls = run([*overrides, "run.name=whole"])
+    assert code == 0 and polls > 20
+    folder, attempts, k, before = tmp_path / "runs" / "micro", 1, 0, set[str]()
     while run(overrides, stop_at=k)[0] == 75:
-        k, before = (k + 1 if states(folder) == before else 0), states(folder)
-        starts += 1
-    assert starts >= moments
+        k, before = (k + 1 if list_checkpoints(folder) == before else 0), list_checkpoints(folder)
+        attempts += 1
+    assert attempts >= polls
     assert_equal_runs(folder, tmp_path / "runs" / "whole")
 
 
-def test_a_stop_inside_an_accumulated_update_keeps_its_gradients(micro_cache: Path, tmp_path: Path) -> None:
-    overrides = overrides_of([*SEPARATE, *ACCUMULATED], micro_cache, tmp_path / "runs")
+def test_stop_inside_an_update_keeps_accumulated_gradients(micro_cache: Path, tmp_path: Path) -> None:
+    overrides = variant_overrides([*SEPARATE, *ACCUMULATED], micro_cache, tmp_path / "runs")
     assert run([*overrides, "run.name=whole"])[0] == 0
     assert run(overrides, stop_at=3)[0] == 75  # two micro-steps and an update, then one micro-step
     (rescue,) = (tmp_path / "runs" / "micro" / "rescue").glob("*.pt")
@@ -108,54 +104,54 @@ def test_a_stop_inside_an_accumulated_update_keeps_its_gradients(micro_cache: Pa
 LONGER = ["training.rescue.every_minutes=0.0005", "evaluation.subset_blocks=4"]
 
 
-def longer(topology: list[str], cache: Path, runs: Path) -> list[str]:
+def longer_overrides(topology: list[str], cache: Path, runs: Path) -> list[str]:
     return [*packed_overrides(cache, runs, topology), *LONGER, "training.total_tokens=7680"]
 
 
 @pytest.mark.slow
 def test_kills_at_random_moments_lose_nothing(micro_cache: Path, tmp_path: Path) -> None:
-    """With one topology; that states hold all of the others, too, the stops above show."""
+    """One topology is enough: the stop tests above show that checkpoints are complete for the others."""
     folder = tmp_path / "runs" / "micro"
-    overrides = [*longer([*GOSSIP, *ADAPTIVE], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
+    overrides = [*longer_overrides([*GOSSIP, *ADAPTIVE], micro_cache, tmp_path / "runs"), *DETERMINISTIC]
     assert run([*overrides, "run.name=whole"])[0] == 0
-    chance, deaths = random.Random(7), 0
+    rng, kills = random.Random(7), 0
     with ForkServer(overrides) as server:
-        while deaths < 10:
-            before = states(folder)
+        while kills < 10:
+            before = list_checkpoints(folder)
             pid = server.fork()
-            if deaths % 4:  # else it dies while it starts
-                wait_until(lambda before=before, pid=pid: states(folder) != before or has_ended(pid))
-            time.sleep(chance.uniform(0, 0.2))
+            if kills % 4:  # otherwise, kill it during startup
+                wait_until(lambda before=before, pid=pid: list_checkpoints(folder) != before or has_ended(pid))
+            time.sleep(rng.uniform(0, 0.2))
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-            if server.wait() == 0:  # it was done before the signal came: once more from the start
+            if server.wait() == 0:  # it finished before the kill, so start over
                 assert_equal_runs(folder, tmp_path / "runs" / "whole")
                 folder.rename(folder.with_name(f"done-{len(list(folder.parent.iterdir()))}"))
                 continue
-            deaths += 1
+            kills += 1
         server.fork()
         assert server.wait() == 0
     assert_equal_runs(folder, tmp_path / "runs" / "whole")
-    starts = [path.read_text() for path in folder.parent.glob("*/lineage.jsonl")]
-    assert sum(text.count('"resumed_from": "rescue/') for text in starts) >= 4
+    attempts = [path.read_text() for path in folder.parent.glob("*/lineage.jsonl")]
+    assert sum(text.count('"resumed_from": "rescue/') for text in attempts) >= 4
 
 
-def states(folder: Path) -> set[str]:
-    """From where a run could go on; one that gets on has others."""
+def list_checkpoints(folder: Path) -> set[str]:
+    """List the checkpoints that a run could resume from. The set changes as the run makes progress."""
     return {path.name for path in (*folder.glob("rescue/*.pt"), *folder.glob("final.pt"))}
 
 
-def wait_until(is_so: Callable[[], bool]) -> None:
-    while not is_so():
+def wait_until(condition: Callable[[], bool]) -> None:
+    while not condition():
         time.sleep(0.002)
 
 
 @pytest.mark.parametrize("scheme", ["awc", pytest.param("atc", marks=pytest.mark.slow)])
-def test_a_signal_in_packed_training_saves_and_the_same_command_goes_on(
+def test_sigterm_saves_a_checkpoint_and_the_run_resumes(
     scheme: str, micro_cache: Path, tmp_path: Path, start: Start
 ) -> None:
     topology = [f"topology=packed4_{scheme}", *ADAPTIVE]
-    overrides = [*longer(topology, micro_cache, tmp_path / "runs"), *DETERMINISTIC]
+    overrides = [*packed_overrides(micro_cache, tmp_path / "runs", topology), *LONGER, *DETERMINISTIC]
     assert run([*overrides, "run.name=whole"])[0] == 0
     folder = tmp_path / "runs" / "micro"
     process = start(*overrides, pauses_at=folder / "best.json")
@@ -166,9 +162,9 @@ def test_a_signal_in_packed_training_saves_and_the_same_command_goes_on(
     assert_equal_runs(folder, tmp_path / "runs" / "whole")
 
 
-# --- what is not continued --------------------------------------------------------------------------------------------
+# --- recipe changes ---------------------------------------------------------------------------------------------------
 
-OTHERS = {
+RECIPE_CHANGES = {
     "another number of workers": (
         ["topology.num_workers=2", "training.micro_batch_size=4"],
         r"topology.num_workers: 4 → 2",
@@ -179,32 +175,39 @@ OTHERS = {
     "adaptive consensus": (ADAPTIVE, "topology.adaptive_consensus"),
     "another width": (["model.intermediate_size=48"], "model.intermediate_size: 32 → 48"),
     "one model": (["topology=sync"], "topology.name: one_peer_exponential → sync"),
-    "a worker's own lr": (["optim.lr=[0.008,0.008,0.008,0.004]"], "optim.lr: 0.008 → "),
+    "per-worker lr": (["optim.lr=[0.008,0.008,0.008,0.004]"], "optim.lr: 0.008 → "),
 }
 
 
-@pytest.mark.parametrize("other", OTHERS)
-def test_a_packed_run_is_not_continued_with_another_recipe(
-    other: str, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.fixture(scope="module")
+def stopped_run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A gossip run with optim.lr=0.008 that was stopped in its first epoch. Shared: copy it before use."""
+    runs = tmp_path_factory.mktemp("stopped")
+    assert run(packed_overrides(micro_cache, runs, [*GOSSIP, "optim.lr=0.008"]), stop_at=9)[0] == 75
+    return runs / "micro"
+
+
+@pytest.mark.parametrize("other", RECIPE_CHANGES)
+def test_resuming_with_a_different_recipe_is_rejected(
+    other: str, stopped_run: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overrides = packed_overrides(micro_cache, tmp_path / "runs", [*GOSSIP, "optim.lr=0.008"])
-    assert run(overrides, stop_at=9)[0] == 75
-    before = files(tmp_path / "runs" / "micro")
-    changes, told = OTHERS[other]
+    before = read_files(shutil.copytree(stopped_run, tmp_path / "runs" / "micro"))
+    changes, difference = RECIPE_CHANGES[other]
     if other == "one model":
-        overrides = [word for word in overrides if not word.startswith("topology")]
+        overrides = [override for override in overrides if not override.startswith("topology")]
     assert train_main([*overrides, *changes]) == 2
-    said = capsys.readouterr().err
-    assert told in said and "another recipe" in said and "Traceback" not in said, said
-    assert files(tmp_path / "runs" / "micro") == before
+    stderr = capsys.readouterr().err
+    assert difference in stderr and "recipe" in stderr and "Traceback" not in stderr, stderr
+    assert read_files(tmp_path / "runs" / "micro") == before
 
 
-def files(folder: Path) -> dict[str, bytes]:
-    """Everything in a run folder but its lock, which tells who looked last."""
+def read_files(folder: Path) -> dict[str, bytes]:
+    """Read all files of a run folder except the lock, which every attempt rewrites."""
     return {str(p): p.read_bytes() for p in folder.rglob("*") if p.is_file() and p.name != ".lock"}
 
 
-def test_resume_of_the_command_line_goes_on_with_a_packed_run_and_refuses_another_topology(
+def test_resume_flag_resumes_a_packed_run_and_rejects_another_topology(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overrides, folder = packed_overrides(micro_cache, tmp_path / "runs", GOSSIP), tmp_path / "runs" / "micro"

@@ -1,4 +1,4 @@
-"""Packed runs by the real commands: what they leave behind, and what can be done with it."""
+"""The outputs of packed runs, and the evaluate, export, report and runs commands on them."""
 
 from __future__ import annotations
 
@@ -36,22 +36,20 @@ WORKERS = {"awc": 4, "atc": 4, "shared": 4, "separate": 3}
 
 @pytest.fixture(scope="module")
 def finished(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """The folders of finished runs, one a kind, with the exports of epochs 2 and 4; awc also evaluates each worker."""
+    """Finished runs by topology, with checkpoints of epochs 2 and 4. The awc run also evaluates each worker."""
     runs = tmp_path_factory.mktemp("finished") / "runs"
     for name, topology in TOPOLOGIES.items():
-        each = ["evaluation.per_worker=true"] if name == "awc" else []
-        words = [*packed_overrides(micro_cache, runs, topology), *EXPORTING, *each, f"run.name={name}"]
-        assert train_main(words) == 0
+        per_worker = ["evaluation.per_worker=true"] if name == "awc" else []
+        overrides = [*packed_overrides(micro_cache, runs, topology), *EXPORTING, *per_worker, f"run.name={name}"]
+        assert train_main(overrides) == 0
     return {name: runs / name for name in TOPOLOGIES}
 
 
-# --- what a run leaves behind -----------------------------------------------------------------------------------------
+# --- records ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_a_training_record_has_every_workers_loss_and_norm_and_how_far_they_are_apart(
-    name: str, finished: dict[str, Path]
-) -> None:
+def test_train_records_have_worker_losses_norms_and_consensus_distance(name: str, finished: dict[str, Path]) -> None:
     trained = rows(finished[name], "train")
     assert [row["update"] for row in trained] == list(range(2, 21, 2))
     for row in trained:
@@ -66,12 +64,12 @@ def test_a_training_record_has_every_workers_loss_and_norm_and_how_far_they_are_
     assert trained[0]["loss"] == pytest.approx(math.log(64), abs=0.1)
 
 
-def test_gamma_and_phase_of_the_records_are_those_of_their_update(finished: dict[str, Path]) -> None:
+def test_records_have_the_gamma_and_phase_of_their_update(finished: dict[str, Path]) -> None:
     adaptive, full = (rows(finished[name], "train") for name in ("awc", "atc"))
     assert [row["topology_phase"] for row in full] == [(row["update"] - 1) % 2 for row in full]
     assert {row["mixing_gamma"] for row in full} == {1.0}
     assert [row["mixing_gamma"] for row in adaptive if row["update"] <= 10] == [1.0] * 5
-    # From the eleventh update on, the learning rate as a part of that of the eleventh, the largest there.
+    # From update 11 on, gamma is the learning rate relative to that of update 11, the largest in that range.
     later = [row for row in adaptive if row["update"] > 10]
     shares = [row["mixing_gamma"] / row["lr"] for row in later]
     assert shares == pytest.approx([shares[0]] * len(later), rel=1e-12)
@@ -79,9 +77,7 @@ def test_gamma_and_phase_of_the_records_are_those_of_their_update(finished: dict
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_every_epoch_has_a_validation_and_a_consensus_record_whose_parts_make_the_whole(
-    name: str, finished: dict[str, Path]
-) -> None:
+def test_each_epoch_has_validation_and_per_tensor_consensus_records(name: str, finished: dict[str, Path]) -> None:
     run = finished[name]
     assert [row["epoch"] for row in rows(run, "validation")] == [1, 2, 3, 4]
     consensus, at = rows(run, "consensus"), {row["update"]: row for row in rows(run, "train")}
@@ -94,7 +90,7 @@ def test_every_epoch_has_a_validation_and_a_consensus_record_whose_parts_make_th
             assert row["consensus_distance"] == pytest.approx(at[row["update"]]["consensus_distance"], rel=1e-5)
 
 
-def test_gossip_holds_the_workers_closer_together_than_independent_seeds_are(finished: dict[str, Path]) -> None:
+def test_gossip_keeps_workers_closer_than_independent_seeds(finished: dict[str, Path]) -> None:
     distances = {name: rows(run, "consensus")[-1]["consensus_distance"] for name, run in finished.items()}
     assert distances["atc"] < distances["awc"] < 0.2 * distances["separate"]
     assert distances["shared"] > 0  # learning rates differ
@@ -102,23 +98,21 @@ def test_gossip_holds_the_workers_closer_together_than_independent_seeds_are(fin
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_the_result_repeats_the_final_validation(name: str, finished: dict[str, Path]) -> None:
-    (final,), told = rows(finished[name], "final_validation"), result(finished[name])
-    assert told["status"] == "finished" and told["update"] == 20 and "diverged_workers" not in told
+    (final,), summary = rows(finished[name], "final_validation"), result(finished[name])
+    assert summary["status"] == "finished" and summary["update"] == 20 and "diverged_workers" not in summary
     for key in ("loss", "perplexity", "num_targets"):
-        assert told[key] == final[key]
-    each = {key: value for key, value in final.items() if key.startswith("worker_")}
-    assert {key: value for key, value in told.items() if key.startswith("worker_")} == each
-    assert len(each) == (0 if name == "atc" else WORKERS[name])  # atc does not evaluate its workers
-    assert told["targets"] == told["total_targets"] == (576 if name in ("shared", "separate") else 2304)
+        assert summary[key] == final[key]
+    worker_losses = {key: value for key, value in final.items() if key.startswith("worker_")}
+    assert {key: value for key, value in summary.items() if key.startswith("worker_")} == worker_losses
+    assert len(worker_losses) == (0 if name == "atc" else WORKERS[name])  # atc does not evaluate its workers
+    assert summary["targets"] == summary["total_targets"] == (576 if name in ("shared", "separate") else 2304)
     if name in ("shared", "separate"):
-        assert told["loss"] == pytest.approx(sum(each.values()) / len(each), rel=1e-12)
+        assert summary["loss"] == pytest.approx(sum(worker_losses.values()) / len(worker_losses), rel=1e-12)
     else:
-        assert told["loss"] < rows(finished[name], "validation")[0]["loss"]
+        assert summary["loss"] < rows(finished[name], "validation")[0]["loss"]
 
 
-def test_the_same_command_gives_the_same_packed_run(
-    finished: dict[str, Path], micro_cache: Path, tmp_path: Path
-) -> None:
+def test_same_command_reproduces_the_run(finished: dict[str, Path], micro_cache: Path, tmp_path: Path) -> None:
     assert train_main(packed_overrides(micro_cache, tmp_path / "runs", TOPOLOGIES["atc"])) == 0
     again = tmp_path / "runs" / "micro"
     assert [row["loss"] for row in rows(again, "train")] == [row["loss"] for row in rows(finished["atc"], "train")]
@@ -127,71 +121,77 @@ def test_the_same_command_gives_the_same_packed_run(
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_every_field_that_a_packed_run_writes_is_documented(name: str, finished: dict[str, Path]) -> None:
-    named = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "runs.md").read_text(encoding="utf-8")))
+def test_every_recorded_field_is_documented(name: str, finished: dict[str, Path]) -> None:
+    documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "runs.md").read_text(encoding="utf-8")))
     evaluate(finished[name], "--worker", "0")
     lines = (finished[name] / "evaluations.jsonl").read_text().splitlines()
     written = [*rows(finished[name]), result(finished[name]), *map(json.loads, lines)]
     fields = {re.sub(r"worker_\d+_", "worker_NNN_", field) for record in written for field in record}
     fields = {re.sub("consensus_distance/.*", "consensus_distance/NAME", field) for field in fields}
-    assert fields - named - {"kind"} == set()
+    assert fields - documented - {"kind"} == set()
 
 
-# --- states and exports -----------------------------------------------------------------------------------------------
+# --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_an_export_has_every_worker_and_at_its_root_their_mean(name: str, finished: dict[str, Path]) -> None:
+def test_epoch_checkpoint_holds_each_worker_and_their_mean(name: str, finished: dict[str, Path]) -> None:
     run = finished[name]
     for epoch in (2, 4):
         folder = run / "checkpoints" / f"epoch-{epoch:04d}"
         workers = [f"worker-{i:03d}" for i in range(WORKERS[name])]
         assert sorted(p.name for p in folder.iterdir()) == ["config.yaml", "model.safetensors", "state.pt", *workers]
         root = safetensors.torch.load_file(folder / "model.safetensors")
-        each = [safetensors.torch.load_file(folder / worker / "model.safetensors") for worker in workers]
+        worker_weights = [safetensors.torch.load_file(folder / worker / "model.safetensors") for worker in workers]
         stored = load_weights(folder)
-        model_of(load_config(folder), runtime_of(folder)).load_state_dict(root)  # the ordinary format
+        model_of(load_config(folder), build_run_runtime(folder)).load_state_dict(root)  # the ordinary format
         for key, mean in root.items():
-            stacked = torch.stack([own[key] for own in each])
+            stacked = torch.stack([weights[key] for weights in worker_weights])
             assert mean.dtype == torch.float32
             torch.testing.assert_close(mean, stacked.double().mean(dim=0).float(), rtol=1e-6, atol=1e-7)
             assert torch.equal(stored.weights[key], mean)
-            for i, own in enumerate(each):
-                assert torch.equal(stored.workers[i][key], own[key])
+            for i, weights in enumerate(worker_weights):
+                assert torch.equal(stored.workers[i][key], weights[key])
 
 
-def runtime_of(run: Path) -> Any:
+def build_run_runtime(run: Path) -> Any:
     return build_runtime(load_config(run).runtime)
 
 
-def test_a_file_of_an_export_is_evaluated_as_what_it_is_and_an_altered_one_is_refused(
+def test_epoch_checkpoint_files_can_be_evaluated_unless_corrupt(
     finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = shutil.copytree(finished["awc"], tmp_path / "run") / "checkpoints" / "epoch-0002"
 
-    def told(path: Path, *words: str) -> str:
+    def evaluate_subset(path: Path, *args: str) -> str:
         capsys.readouterr()
-        assert main(["evaluate", str(path), "--subset", *words]) == 0
+        assert main(["evaluate", str(path), "--subset", *args]) == 0
         return capsys.readouterr().out.split("): ")[1]
 
     assert (
-        told(folder / "worker-001") == told(folder / "worker-001" / "model.safetensors") == told(folder, "--worker=1")
+        evaluate_subset(folder / "worker-001")
+        == evaluate_subset(folder / "worker-001" / "model.safetensors")
+        == evaluate_subset(folder, "--worker=1")
     )
-    assert told(folder / "model.safetensors") == told(folder) != told(folder, "--worker=1")
-    assert main(["export", str(folder / "worker-001"), "--to", str(tmp_path / "hf")]) == 2  # needs a whole state
-    assert f"name {folder} itself, with --worker K" in capsys.readouterr().err
+    assert (
+        evaluate_subset(folder / "model.safetensors")
+        == evaluate_subset(folder)
+        != evaluate_subset(folder, "--worker=1")
+    )
+    assert main(["export", str(folder / "worker-001"), "--to", str(tmp_path / "hf")]) == 2  # needs state.pt
+    assert re.search(rf"{re.escape(str(folder))} .*--worker", capsys.readouterr().err)
     weights = folder / "worker-002" / "model.safetensors"
     data = weights.read_bytes()
     weights.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
     assert main(["evaluate", str(folder)]) == 2
-    assert f"{weights}: sha256" in capsys.readouterr().err
+    assert re.search(rf"{re.escape(str(weights))}: .*sha256", capsys.readouterr().err)
     weights.unlink()
     assert main(["evaluate", str(folder), "--worker", "0"]) == 2
-    assert f"{weights}: is missing" in capsys.readouterr().err
+    assert re.search(rf"{re.escape(str(weights))}: .*missing", capsys.readouterr().err)
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_a_packed_state_holds_each_storage_once_and_its_padding_is_zero(name: str, finished: dict[str, Path]) -> None:
+def test_checkpoint_stores_each_storage_once_with_zero_padding(name: str, finished: dict[str, Path]) -> None:
     state = torch.load(finished[name] / "final.pt", weights_only=True)
     assert state["index"]["kind"] == "packed"
     engine = state["parts"]["engine"]
@@ -205,26 +205,26 @@ def test_a_packed_state_holds_each_storage_once_and_its_padding_is_zero(name: st
         is_padding[offset : offset + math.prod(shape)] = False
     assert all(not storage[:, is_padding].any() for storage in storages)
     size = (finished[name] / "final.pt").stat().st_size
-    assert size < 3 * 4 * workers * layout["width"] + 80_000  # float32, and nothing of that size beside them
+    assert size < 3 * 4 * workers * layout["width"] + 80_000  # three float32 storages and no other large tensor
 
 
 # --- evaluate ---------------------------------------------------------------------------------------------------------
 
 
-def evaluate(path: Path, *words: str) -> dict[str, Any]:
-    """The record that `llama-c4 evaluate` adds to the run."""
-    assert main(["evaluate", str(path), *words]) == 0
+def evaluate(path: Path, *args: str) -> dict[str, Any]:
+    """Run `llama-c4 evaluate` and return the record that it appends."""
+    assert main(["evaluate", str(path), *args]) == 0
     run = next(p for p in (path, *path.parents) if (p / "status.json").exists())
     return json.loads((run / "evaluations.jsonl").read_text().splitlines()[-1])
 
 
 @pytest.mark.parametrize("state", [".", "final.pt", "checkpoints/epoch-0004"])
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_evaluating_the_end_of_a_packed_run_gives_its_result(name: str, state: str, finished: dict[str, Path]) -> None:
-    record, told = evaluate(finished[name] / state), result(finished[name])
+def test_evaluating_the_final_weights_reproduces_the_result(name: str, state: str, finished: dict[str, Path]) -> None:
+    record, summary = evaluate(finished[name] / state), result(finished[name])
     keys = ["loss", "perplexity", "num_targets", "update", "cache_identity"]
-    keys += [key for key in told if key.startswith("worker_")]
-    assert {key: record[key] for key in keys} == {key: told[key] for key in keys}
+    keys += [key for key in summary if key.startswith("worker_")]
+    assert {key: record[key] for key in keys} == {key: summary[key] for key in keys}
 
 
 @pytest.mark.parametrize(("state", "epoch"), [("checkpoints/epoch-0002", 2), (".", 4)])
@@ -233,14 +233,14 @@ def test_evaluating_the_subset_gives_the_validation_record(
     name: str, state: str, epoch: int, finished: dict[str, Path]
 ) -> None:
     record = evaluate(finished[name] / state, "--subset")
-    logged = rows(finished[name], "validation")[epoch // 1 - 1]
+    logged = rows(finished[name], "validation")[epoch - 1]
     assert {key: record[key] for key in ("loss", "num_targets", "num_blocks", "update")} == {
         key: logged[key] for key in ("loss", "num_targets", "num_blocks", "update")
     }
 
 
 @pytest.mark.parametrize("name", ["awc", "shared", "separate"])
-def test_evaluating_one_worker_gives_its_loss_of_the_run(
+def test_evaluating_one_worker_reproduces_its_loss(
     name: str, finished: dict[str, Path], capsys: pytest.CaptureFixture[str]
 ) -> None:
     for worker in range(WORKERS[name]):
@@ -250,19 +250,19 @@ def test_evaluating_one_worker_gives_its_loss_of_the_run(
         assert f"worker {worker})" in capsys.readouterr().out
 
 
-def test_the_loss_of_a_gossip_run_is_that_of_the_mean_in_float32_and_not_the_mean_of_losses(
+def test_gossip_loss_is_the_loss_of_the_mean_weights(
     finished: dict[str, Path],
 ) -> None:
-    told, stored = result(finished["awc"]), load_weights(finished["awc"])
+    summary, stored = result(finished["awc"]), load_weights(finished["awc"])
     assert all(tensor.dtype == torch.float32 for tensor in stored.weights.values())
-    each = [told[f"worker_{i:03d}_loss"] for i in range(4)]
-    assert told["loss"] != pytest.approx(sum(each) / 4, rel=1e-9)
-    assert told["loss"] < sum(each) / 4  # the mean of workers around one minimum is nearer to it than they are
+    worker_losses = [summary[f"worker_{i:03d}_loss"] for i in range(4)]
+    assert summary["loss"] != pytest.approx(sum(worker_losses) / 4, rel=1e-9)
+    assert summary["loss"] < sum(worker_losses) / 4  # the mean is closer to the shared minimum than the workers are
     batch_sizes = [evaluate(finished["awc"], f"evaluation.batch_size={size}")["loss"] for size in (1, 7, 64)]
-    assert batch_sizes == pytest.approx([told["loss"]] * 3, rel=1e-6)
+    assert batch_sizes == pytest.approx([summary["loss"]] * 3, rel=1e-6)
 
 
-def test_the_mean_is_evaluated_at_the_evaluation_batch_in_an_ordinary_model(
+def test_mean_is_evaluated_as_a_plain_model_at_the_evaluation_batch_size(
     finished: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shapes: list[tuple[int, ...]] = []
@@ -274,23 +274,23 @@ def test_the_mean_is_evaluated_at_the_evaluation_batch_in_an_ordinary_model(
 
     monkeypatch.setattr(Llama, "loss_sum", seen)
     evaluate(finished["atc"], "evaluation.batch_size=25")
-    assert shapes == [(25, 16), (25, 16), (13, 16)]  # 63 blocks, the padded rest among them; no axis of workers
+    assert shapes == [(25, 16), (25, 16), (13, 16)]  # 63 blocks, including the padded last one; no worker axis
 
 
 # --- export to Hugging Face -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("worker", [None, 0, 2])
-def test_an_export_of_the_mean_and_of_a_worker_has_its_logits_in_transformers(
+def test_exported_mean_or_worker_has_the_same_logits_in_transformers(
     worker: int | None, finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     transformers = pytest.importorskip("transformers")
     transformers.utils.logging.disable_progress_bar()
-    run, words = finished["awc"], [] if worker is None else ["--worker", str(worker)]
-    assert main(["export", str(run), "--to", str(tmp_path / "hf"), *words]) == 0
-    assert ("mean of the workers" if worker is None else f"worker {worker}") in capsys.readouterr().out
+    run, args = finished["awc"], [] if worker is None else ["--worker", str(worker)]
+    assert main(["export", str(run), "--to", str(tmp_path / "hf"), *args]) == 0
+    assert ("mean" if worker is None else f"worker {worker}") in capsys.readouterr().out
     theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf")
-    ours = model_of(load_config(run), runtime_of(run))
+    ours = model_of(load_config(run), build_run_runtime(run))
     folder = run / "checkpoints" / "epoch-0004"
     file = folder / "model.safetensors" if worker is None else folder / f"worker-{worker:03d}" / "model.safetensors"
     ours.load_state_dict(safetensors.torch.load_file(file))
@@ -305,44 +305,44 @@ def test_the_mean_of_independent_runs_is_not_exported(
     finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["export", str(finished["separate"]), "--to", str(tmp_path / "hf")]) == 2
-    said = capsys.readouterr().err
-    assert "--worker" in said and "identity" in said and not (tmp_path / "hf").exists()
+    stderr = capsys.readouterr().err
+    assert "--worker" in stderr and "identity" in stderr and not (tmp_path / "hf").exists()
     assert main(["export", str(finished["separate"]), "--to", str(tmp_path / "hf"), "--worker", "1"]) == 0
 
 
 @pytest.mark.parametrize("command", ["evaluate", "export"])
 @pytest.mark.parametrize("worker", ["4", "-1", "99"])
-def test_a_worker_that_there_is_not_is_refused(
+def test_nonexistent_worker_is_rejected(
     worker: str, command: str, finished: dict[str, Path], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     to = ["--to", str(tmp_path / "hf")] if command == "export" else []
     assert main([command, str(finished["awc"]), *to, "--worker", worker]) == 2
-    said = capsys.readouterr().err
-    assert f"--worker={worker}" in said and "0 to 3" in said and "Traceback" not in said
+    stderr = capsys.readouterr().err
+    assert f"--worker={worker}" in stderr and "0 to 3" in stderr and "Traceback" not in stderr
     assert not (tmp_path / "hf").exists()
 
 
 # --- report and runs --------------------------------------------------------------------------------------------------
 
-ALWAYS = ["grad_norm", "loss", "loss_last_half", "lr", "rate"]
-WANTED = {
+COMMON_FIGURES = ["grad_norm", "loss", "loss_last_half", "lr", "rate"]
+EXTRA_FIGURES = {
     "awc": ["consensus_distance", "mixing_gamma", "worker_loss"],
     "atc": ["consensus_distance", "worker_loss"],  # it always mixes fully
     "separate": ["consensus_distance", "worker_loss"],
 }
 
 
-@pytest.mark.parametrize("name", WANTED)
-def test_the_report_of_a_packed_run_shows_its_workers(name: str, finished: dict[str, Path], tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", EXTRA_FIGURES)
+def test_report_shows_the_workers(name: str, finished: dict[str, Path], tmp_path: Path) -> None:
     assert main(["report", str(finished[name]), "--out", str(tmp_path / "r.html")]) == 0
     page = (tmp_path / "r.html").read_text()
     drawn = sorted(file.stem for file in (tmp_path / "r_figures").iterdir())
-    assert drawn == sorted([*ALWAYS, *WANTED[name]])
+    assert drawn == sorted([*COMMON_FIGURES, *EXTRA_FIGURES[name]])
     assert all(f'<figure id="{figure}"' in page for figure in drawn)
-    assert "of packed workers, losses" in page and "nan" not in page.split("<h2>Details")[0]
+    assert "packed; losses" in page and "nan" not in page.split("<h2>Details")[0]
 
 
-def test_a_report_of_one_model_beside_packed_runs_and_the_list_of_runs_hold_them_all(
+def test_report_and_run_list_mix_packed_and_single_model_runs(
     finished: dict[str, Path], micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert train_main([*micro, "logging.progress=off"]) == 0

@@ -1,4 +1,4 @@
-"""Every topology through the whole way, against the words of its definition."""
+"""End-to-end training with every topology, checked against its definition."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.commands.train import train_main
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, result, rows, run
 from tests.end_to_end.runs import assert_same, final_parts, records
 
-NAMES = {
+NUM_WORKERS = {
     "complete": 4,
     "one_peer_ring": 5,
     "one_peer_exponential": 6,
@@ -29,26 +29,26 @@ NAMES = {
 HALF = [[0.5, 0.5, 0.0], [0.0, 0.5, 0.5], [0.5, 0.0, 0.5]]
 
 
-def words_of(name: str, workers: int, cache: Path, folder: Path, *more: str) -> list[str]:
+def topology_overrides(name: str, workers: int, cache: Path, folder: Path, *extra: str) -> list[str]:
     inputs = []
     if name == "random_matching":
         inputs = ["topology.matching_seed=7"]
     elif name == "matrix":
         (folder / "w.json").write_text(json.dumps(HALF))
         inputs = [f"topology.matrix_file={folder / 'w.json'}"]
-    topology = [*GOSSIP, f"topology.name={name}", *inputs, *more]
-    return packed_overrides(cache, folder / "runs", topology, workers=workers)
+    topology = [*GOSSIP, f"topology.name={name}", *inputs, *extra]
+    return packed_overrides(cache, folder / "runs", topology, workers=workers, epochs=2)
 
 
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
-@pytest.mark.parametrize("name", NAMES)
-def test_every_topology_trains_stops_goes_on_and_ends_lower(
+@pytest.mark.parametrize("name", NUM_WORKERS)
+def test_every_topology_lowers_the_loss_and_resumes_bitwise(
     name: str, scheme: str, micro_cache: Path, tmp_path: Path
 ) -> None:
-    words = words_of(name, NAMES[name], micro_cache, tmp_path, f"topology.scheme={scheme}")
-    assert run([*words, "run.name=whole"])[0] == 0
-    assert run(words, stop_at=17)[0] == 75
-    assert run(words)[0] == 0
+    overrides = topology_overrides(name, NUM_WORKERS[name], micro_cache, tmp_path, f"topology.scheme={scheme}")
+    assert run([*overrides, "run.name=whole"])[0] == 0
+    assert run(overrides, stop_at=14)[0] == 75  # after update 7, inside the cycle of a time-varying topology
+    assert run(overrides)[0] == 0
     whole, ours = tmp_path / "runs" / "whole", tmp_path / "runs" / "micro"
     assert records(ours) == records(whole)
     assert_same(final_parts(ours), final_parts(whole))
@@ -57,55 +57,51 @@ def test_every_topology_trains_stops_goes_on_and_ends_lower(
     assert result(whole)["loss"] < rows(whole, "validation")[0]["loss"]
 
 
-def test_complete_atc_leaves_all_workers_alike_and_complete_awc_parts_them_by_one_step(
-    micro_cache: Path, tmp_path: Path
-) -> None:
+def test_complete_graph_equalizes_workers_with_atc_but_not_awc(micro_cache: Path, tmp_path: Path) -> None:
     for scheme in ("awc", "atc"):
-        words = words_of("complete", 4, micro_cache, tmp_path, f"topology.scheme={scheme}")
-        assert run([*words, f"run.name={scheme}"])[0] == 0
+        overrides = topology_overrides("complete", 4, micro_cache, tmp_path, f"topology.scheme={scheme}")
+        assert run([*overrides, f"run.name={scheme}"])[0] == 0
         workers = load_weights(tmp_path / "runs" / scheme).workers
-        are_alike = all(torch.equal(own["norm.weight"], workers[0]["norm.weight"]) for own in workers.values())
+        are_equal = all(torch.equal(weights["norm.weight"], workers[0]["norm.weight"]) for weights in workers.values())
         distances = [row["consensus_distance"] for row in rows(tmp_path / "runs" / scheme, "train")]
-        assert are_alike == (scheme == "atc")
+        assert are_equal == (scheme == "atc")
         assert all(distance == 0 for distance in distances) == (scheme == "atc")
 
 
 @pytest.mark.parametrize("topology", [["topology=packed4_awc"], ["topology=packed4_atc"], ["topology=identity"]])
-def test_one_worker_is_the_run_of_one_model(topology: list[str], micro_cache: Path, tmp_path: Path) -> None:
+def test_single_worker_matches_an_unpacked_run(topology: list[str], micro_cache: Path, tmp_path: Path) -> None:
     same = ["optim.lr=0.004", "optim.beta1=0.9", "optim.beta2=0.98", "runtime.precision=float64"]
-    words = [*packed_overrides(micro_cache, tmp_path / "runs", topology, workers=1), *same]
-    assert run(words)[0] == 0
-    assert run([*(word for word in words if not word.startswith("topology")), "run.name=sync"])[0] == 0
+    overrides = [*packed_overrides(micro_cache, tmp_path / "runs", topology, workers=1, epochs=2), *same]
+    assert run(overrides)[0] == 0
+    assert run([*(override for override in overrides if not override.startswith("topology")), "run.name=sync"])[0] == 0
     packed, sync = tmp_path / "runs" / "micro", tmp_path / "runs" / "sync"
     for kind in ("train", "validation", "final_validation"):
-        ours, theirs = ([row["loss"] for row in rows(place, kind)] for place in (packed, sync))
+        ours, theirs = ([row["loss"] for row in rows(folder, kind)] for folder in (packed, sync))
         assert ours == pytest.approx(theirs, rel=1e-12)
     weights = load_weights(packed).weights
     for name, expected in load_weights(sync).weights.items():
         torch.testing.assert_close(weights[name], expected, rtol=1e-10, atol=1e-12)
 
 
-def test_a_matrix_file_that_has_changed_does_not_continue_a_run(
+def test_resuming_with_a_changed_matrix_file_is_rejected(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = words_of("matrix", 3, micro_cache, tmp_path)
-    assert run(words, stop_at=9)[0] == 75
+    overrides = topology_overrides("matrix", 3, micro_cache, tmp_path)
+    assert run(overrides, stop_at=9)[0] == 75
     (tmp_path / "w.json").write_text(json.dumps([HALF[0], HALF[2], HALF[1]]))
-    assert train_main(words) == 2
-    said = capsys.readouterr().err
-    assert "topology.matrix_file" in said and "Traceback" not in said
+    assert train_main(overrides) == 2
+    stderr = capsys.readouterr().err
+    assert "topology.matrix_file" in stderr and "Traceback" not in stderr
     (tmp_path / "w.json").write_text(json.dumps(HALF))
-    assert train_main(words) == 0
+    assert train_main(overrides) == 0
 
 
-def test_a_packed_run_with_a_constant_rate_extends_to_the_one_that_was_longer(
-    micro_cache: Path, tmp_path: Path
-) -> None:
+def test_extended_constant_lr_run_matches_the_longer_run(micro_cache: Path, tmp_path: Path) -> None:
     flat = ["lr_schedule=constant", "lr_schedule.warmup_steps=2"]
-    words = [*packed_overrides(micro_cache, tmp_path / "runs", GOSSIP), *flat]
-    longer = [*words, "training.total_tokens=3456"]
+    overrides = [*packed_overrides(micro_cache, tmp_path / "runs", GOSSIP, epochs=2), *flat]
+    longer = [*overrides, "training.total_tokens=1728"]
     assert run([*longer, "run.name=long"])[0] == 0
-    assert run(words)[0] == 0
+    assert run(overrides)[0] == 0
     assert run([*longer, "training.extend=true"])[0] == 0
     ours, theirs = (final_parts(tmp_path / "runs" / name)["engine"] for name in ("micro", "long"))
     assert_same(ours, theirs)

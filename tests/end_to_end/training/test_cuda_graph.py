@@ -1,4 +1,4 @@
-"""A run that cannot have its CUDA graph."""
+"""Fallback when CUDA graph capture fails."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from llama_c4.trainer.cuda_graphs import GraphedSyncEngine
 from tests.end_to_end.runs import assert_same, final_parts, records
 
 
-def test_a_run_goes_on_without_its_graph_and_its_log_says_why(
+def test_failed_graph_capture_is_logged_and_training_continues(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(work: Callable[[], None], pool: Any) -> Callable[[], None]:
@@ -24,6 +24,6 @@ def test_a_run_goes_on_without_its_graph_and_its_log_says_why(
     monkeypatch.setattr("llama_c4.run.build.SyncEngine", partial(GraphedSyncEngine, record=fail))
     assert train_main(micro) == 0
     run, plain = tmp_path / "runs" / "micro", tmp_path / "runs" / "plain"
-    assert (run / "run.log").read_text().count("cannot be recorded (operation not permitted when stream") == 1
+    assert (run / "run.log").read_text().count("operation not permitted when stream") == 1
     assert records(run) == records(plain)
     assert_same(final_parts(run), final_parts(plain))

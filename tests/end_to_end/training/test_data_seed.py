@@ -1,4 +1,4 @@
-"""Weights and data order have one seed, or one each."""
+"""`runtime.data_seed` seeds the data order separately from the initial weights."""
 
 from pathlib import Path
 
@@ -13,10 +13,10 @@ from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import micro_overrides
 
 
-def test_the_data_order_can_have_a_seed_of_its_own(micro_cache: Path, tmp_path: Path) -> None:
-    def start(*words: str) -> tuple[torch.Tensor, torch.Tensor]:
-        """Initial weights and first batch."""
-        config = compose_config([*micro_overrides(micro_cache, tmp_path), *words])
+def test_data_order_can_have_a_separate_seed(micro_cache: Path, tmp_path: Path) -> None:
+    def start(*overrides: str) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the initial weights and the first batch."""
+        config = compose_config([*micro_overrides(micro_cache, tmp_path), *overrides])
         runtime = build_runtime(config.runtime)
         stream = stream_of(config, cache_of(config), plan_of(config), runtime)
         tokens = stream.batch(0, 4).tokens.clone()
@@ -29,8 +29,8 @@ def test_the_data_order_can_have_a_seed_of_its_own(micro_cache: Path, tmp_path: 
     assert torch.equal(mixed[0], weights) and torch.equal(mixed[1], other_tokens)
 
 
-def test_runs_without_it_keep_their_names(micro_cache: Path, tmp_path: Path) -> None:
-    words = [*micro_overrides(micro_cache, tmp_path), "runtime.seed=1"]
-    plain, apart = compose_config(words), compose_config([*words, "runtime.data_seed=2"])
-    assert "-s1-" in run_label(plain) and "-s1d2-" in run_label(apart)
-    assert recipe_identity(plain) != recipe_identity(apart)
+def test_data_seed_changes_label_and_identity_only_if_set(micro_cache: Path, tmp_path: Path) -> None:
+    overrides = [*micro_overrides(micro_cache, tmp_path), "runtime.seed=1"]
+    plain, separate = compose_config(overrides), compose_config([*overrides, "runtime.data_seed=2"])
+    assert "-s1-" in run_label(plain) and "-s1d2-" in run_label(separate)
+    assert recipe_identity(plain) != recipe_identity(separate)

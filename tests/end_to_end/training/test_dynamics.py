@@ -1,8 +1,9 @@
-"""Measured runs: the same training as without, the same rows and files however often it was stopped."""
+"""Recording dynamics does not change training, and stops do not change the recorded rows and files."""
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -47,12 +48,12 @@ def run(overrides: list[str], *, stop_at: int | None = None) -> int:
 
 
 def measured(run_dir: Path) -> dict[str, bytes]:
-    """Every file of the dynamics, byte for byte."""
+    """Read all dynamics files of a run, by relative path."""
     files = (path for folder in FOLDERS for path in (run_dir / folder).rglob("*") if path.is_file())
     return {str(path.relative_to(run_dir)): path.read_bytes() for path in files}
 
 
-def log_of(run_dir: Path) -> str:
+def read_log(run_dir: Path) -> str:
     return (run_dir / "run.log").read_text()
 
 
@@ -61,7 +62,7 @@ def without_times(run_dir: Path) -> list[dict[str, object]]:
 
 
 @pytest.mark.parametrize("batch", [WHOLE_SET, SMALL_BATCHES], ids=["full batch", "small batches"])
-def test_all_statistics_leave_the_training_as_it_is_and_survive_every_stop(
+def test_statistics_do_not_change_training_and_survive_stops(
     batch: list[str], micro: list[str], tmp_path: Path
 ) -> None:
     runs = tmp_path / "runs"
@@ -70,47 +71,45 @@ def test_all_statistics_leave_the_training_as_it_is_and_survive_every_stop(
     assert_same(final_parts(runs / "whole"), final_parts(runs / "plain"))
     assert without_times(runs / "whole") == records(runs / "plain")
 
-    starts = 0
+    attempts = 0
     while run([*micro, *batch, *EVERYTHING], stop_at=9) == 75:
-        starts += 1
-    assert starts >= 3
+        attempts += 1
+    assert attempts >= 3
     assert_same(final_parts(runs / "micro"), final_parts(runs / "plain"))
-    found, expected = measured(runs / "micro"), measured(runs / "whole")
-    assert found.keys() == expected.keys()
-    assert [name for name in found if found[name] != expected[name]] == []
-    assert "lacks measurements" not in log_of(runs / "micro"), "none is missing"
+    actual, expected = measured(runs / "micro"), measured(runs / "whole")
+    assert actual.keys() == expected.keys()
+    assert [name for name in actual if actual[name] != expected[name]] == []
+    assert "scalars.jsonl" not in read_log(runs / "micro"), "no warning about missing rows"
 
 
-def test_starts_shorter_than_a_search_for_eigenvalues_come_to_its_end(micro: list[str], tmp_path: Path) -> None:
-    """A search asks before every product, and a resumed run goes on inside of it."""
+def test_eigenvalue_search_resumes_across_short_attempts(micro: list[str], tmp_path: Path) -> None:
+    """The search polls for a stop before each HVP, and a resumed run continues it."""
     runs = tmp_path / "runs"
     assert run([*micro, *WHOLE_SET, *SHARPNESS, "run.name=whole"]) == 0
     assert run([*micro, *WHOLE_SET, *SHARPNESS], stop_at=20) == 75
     assert not (runs / "micro" / "dynamics" / "scalars.jsonl").exists()
-    starts = 1
+    attempts = 1
     while run([*micro, *WHOLE_SET, *SHARPNESS], stop_at=28) == 75:
-        starts += 1
-        assert starts < 12
-    assert starts > 2
+        attempts += 1
+        assert attempts < 12
+    assert attempts > 2
     assert measured(runs / "micro") == measured(runs / "whole")
     assert run([*micro, *WHOLE_SET, *SHARPNESS, "dynamics.sharpness=null", "run.name=plain"]) == 0
     assert_same(final_parts(runs / "micro"), final_parts(runs / "plain"))
 
 
-def test_rows_of_an_earlier_start_without_a_state_are_cut_by_one_that_measures_nothing(
-    micro: list[str], tmp_path: Path
-) -> None:
+def test_rows_without_a_checkpoint_are_truncated_even_with_dynamics_off(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "dynamics=basic"], stop_at=9) == 75
     for state in (tmp_path / "runs" / "micro" / "rescue").glob("*.pt"):
         state.unlink()
     assert measured(tmp_path / "runs" / "micro")["dynamics/scalars.jsonl"]
     assert run([*micro, *WHOLE_SET, "dynamics=off"]) == 0
-    found = measured(tmp_path / "runs" / "micro")
-    kept = {name for name in found if not name.startswith("dynamics/probe_set_")}
-    assert kept == {"dynamics/scalars.jsonl", "dynamics/units.json"} and not found["dynamics/scalars.jsonl"]
+    actual = measured(tmp_path / "runs" / "micro")
+    kept = {name for name in actual if not name.startswith("dynamics/probe_set_")}
+    assert kept == {"dynamics/scalars.jsonl", "dynamics/units.json"} and not actual["dynamics/scalars.jsonl"]
 
 
-def test_dynamics_may_be_turned_off_and_on_between_starts(micro: list[str], tmp_path: Path) -> None:
+def test_dynamics_can_be_toggled_between_attempts(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "run.name=plain"]) == 0
     plain = tmp_path / "runs" / "plain" / "final.pt"
     assert "observer.recorder" not in torch.load(plain, weights_only=True)["parts"], "nothing is measured"
@@ -120,29 +119,26 @@ def test_dynamics_may_be_turned_off_and_on_between_starts(micro: list[str], tmp_
     assert_same(final_parts(tmp_path / "runs" / "micro"), final_parts(plain.parent))
 
 
-def test_measurements_that_were_removed_are_missed_by_a_resumed_run_and_by_its_report(
-    micro: list[str], tmp_path: Path
-) -> None:
-    words, folder = [*micro, *WHOLE_SET, "dynamics.norms=1"], tmp_path / "runs" / "micro"
-    assert run(words, stop_at=9) == 75
+def test_deleted_measurements_are_reported_on_resume_and_in_the_report(micro: list[str], tmp_path: Path) -> None:
+    overrides, folder = [*micro, *WHOLE_SET, "dynamics.norms=1"], tmp_path / "runs" / "micro"
+    assert run(overrides, stop_at=9) == 75
     shutil.rmtree(folder / "dynamics")
-    assert run(words) == 0
-    told = "dynamics/scalars.jsonl lacks measurements made up to update 1 (rows there: 0 of 1)"
-    assert log_of(folder).count(told) == 1
+    assert run(overrides) == 0
+    assert len(re.findall(r"dynamics/scalars\.jsonl.*update 1\b.*\b0 of 1\b", read_log(folder))) == 1
     write_report([folder], tmp_path / "page.html")
-    assert "lacks measurements that the run has made (rows there: 2 of 3)" in (tmp_path / "page.html").read_text()
+    assert re.search(r"scalars\.jsonl[^<]*\b2 of 3\b", (tmp_path / "page.html").read_text())
 
 
-def test_files_leave_out_what_is_named(micro: list[str], tmp_path: Path) -> None:
-    words = [*micro, *WHOLE_SET, "dynamics.updates=1"]
-    with pytest.raises(ConfigError, match=r"dynamics.files_without=value_embeds: is no parameter.*embedding.weight"):
-        run([*words, "dynamics.files_without=[value_embeds]"])
-    assert run([*words, "dynamics.files_without=[embedding.weight]"]) == 0
-    found = load_file(tmp_path / "runs" / "micro" / "updates" / "update_00000002.safetensors")
-    assert "embedding.weight" not in found and "norm.weight" in found
+def test_files_without_omits_the_named_parameters(micro: list[str], tmp_path: Path) -> None:
+    overrides = [*micro, *WHOLE_SET, "dynamics.updates=1"]
+    with pytest.raises(ConfigError, match=r"dynamics.files_without=value_embeds.*embedding.weight"):
+        run([*overrides, "dynamics.files_without=[value_embeds]"])
+    assert run([*overrides, "dynamics.files_without=[embedding.weight]"]) == 0
+    actual = load_file(tmp_path / "runs" / "micro" / "updates" / "update_00000002.safetensors")
+    assert "embedding.weight" not in actual and "norm.weight" in actual
 
 
-def test_the_noise_of_a_full_batch_is_that_of_its_own_micro_batches(micro: list[str], tmp_path: Path) -> None:
+def test_full_batch_gradient_noise_comes_from_its_micro_batches(micro: list[str], tmp_path: Path) -> None:
     assert run([*micro, *WHOLE_SET, "dynamics.noise=1", "dynamics.norms=1"]) == 0
     folder = tmp_path / "runs" / "micro"
     rows = [from_line(line) for line in (folder / "dynamics" / "scalars.jsonl").read_bytes().splitlines()]
@@ -155,19 +151,19 @@ def test_the_noise_of_a_full_batch_is_that_of_its_own_micro_batches(micro: list[
     assert rows[2]["gns/trace"] == pytest.approx(trace, rel=1e-5)
     assert rows[2]["gns/b_simple_of_set"] == pytest.approx(trace / rows[2]["norm/grad"] ** 2, rel=1e-5)
     assert {"gns/anti_aligned", "secant/stability_ratio"} <= rows[1].keys() - rows[0].keys()
-    (place,) = (folder / "dynamics").glob("probe_set_*.safetensors")
-    probe_set = load_probe_set(place)
-    assert {row["probe_set"] for row in rows} == {f"{probe_set.name}:{place.stem.removeprefix('probe_set_')}"}
+    (path,) = (folder / "dynamics").glob("probe_set_*.safetensors")
+    probe_set = load_probe_set(path)
+    assert {row["probe_set"] for row in rows} == {f"{probe_set.name}:{path.stem.removeprefix('probe_set_')}"}
     units = json.loads((folder / "dynamics" / "units.json").read_text())
     unit = {key: units[max(filter(key.startswith, units), key=len)] for key in rows[1] if "/" in key}
     assert (units["loss"], unit["gns/b_simple"], unit["norm/grad"]) == ("nats/target", "targets", "nats/target")
 
 
-def test_a_death_right_after_a_row_leaves_that_row_once(
+def test_crash_right_after_a_row_does_not_duplicate_it(
     micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The row is there, and no state knows it yet."""
-    words = [*micro, *WHOLE_SET, "dynamics.norms=1", "dynamics.noise=1", "training.rescue.every_minutes=0"]
+    """The row is on disk, but no checkpoint includes it yet."""
+    overrides = [*micro, *WHOLE_SET, "dynamics.norms=1", "dynamics.noise=1", "training.rescue.every_minutes=0"]
     add_row = DynamicsFiles.add_row
 
     def die_after(self: DynamicsFiles, record: Any) -> None:
@@ -175,10 +171,10 @@ def test_a_death_right_after_a_row_leaves_that_row_once(
         if record["update"] == 2:
             raise KeyboardInterrupt
 
-    assert run([*words, "run.name=whole"]) == 0
+    assert run([*overrides, "run.name=whole"]) == 0
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
         patch.setattr(DynamicsFiles, "add_row", die_after)
-        run(words)
+        run(overrides)
     assert measured(tmp_path / "runs" / "micro")["dynamics/scalars.jsonl"].count(b"\n") == 2
-    assert run(words) == 0
+    assert run(overrides) == 0
     assert measured(tmp_path / "runs" / "micro") == measured(tmp_path / "runs" / "whole")

@@ -1,7 +1,8 @@
-"""Full batch: every update is the gradient of the mean loss over the fixed set, and nothing else."""
+"""Full-batch training: every update uses the exact gradient of the mean loss over the fixed set."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -42,15 +43,15 @@ QUIET = ["logging.progress=off"]
 
 
 def micro_batch_files(folder: Path) -> dict[str, list[list[float]]]:
-    """File → its arrays."""
-    found = {}
+    """Read the per-micro-batch loss sums and target counts, by file name."""
+    arrays_by_file = {}
     for path in sorted((folder / "micro_batches").iterdir()):
         with np.load(path) as arrays:
-            found[path.name] = [arrays["loss_sum"].tolist(), arrays["num_targets"].tolist()]
-    return found
+            arrays_by_file[path.name] = [arrays["loss_sum"].tolist(), arrays["num_targets"].tolist()]
+    return arrays_by_file
 
 
-def test_the_first_update_is_that_of_the_whole_set_in_one_piece(micro: list[str], tmp_path: Path) -> None:
+def test_first_update_matches_one_pass_over_the_whole_set(micro: list[str], tmp_path: Path) -> None:
     config = compose_config([*micro, *WHOLE, *EXACT])
     assert run_training(config) == 0
     folder = tmp_path / "runs" / "micro"
@@ -76,7 +77,7 @@ def test_the_first_update_is_that_of_the_whole_set_in_one_piece(micro: list[str]
     assert targets == [48] * 11 + [32] and sum(losses) / 560 == pytest.approx(loss.item(), rel=1e-12)
 
 
-def test_the_stochastic_trainer_with_the_set_as_its_batch_makes_the_same_run(micro: list[str], tmp_path: Path) -> None:
+def test_stochastic_trainer_with_the_whole_set_as_batch_matches(micro: list[str], tmp_path: Path) -> None:
     assert run_training(compose_config([*micro, *WHOLE, *EXACT, "run.name=full"])) == 0
     as_full = ["lr_schedule=full_batch", "evaluation.sampled_train_tokens=560", "logging.log_every=1"]
     stochastic = [*micro, *SET, *EXACT, *as_full]
@@ -85,75 +86,73 @@ def test_the_stochastic_trainer_with_the_set_as_its_batch_makes_the_same_run(mic
     assert [row["loss"] for row in full] == pytest.approx([row["loss"] for row in sync], rel=1e-14)
 
 
-def test_the_size_of_the_micro_batches_is_part_of_the_recipe_of_a_full_batch_alone(micro: list[str]) -> None:
-    def identity(*words: str) -> str:
-        return recipe_identity(compose_config([*micro, *words]))
+def test_micro_batch_size_is_part_of_the_recipe_only_for_full_batch(micro: list[str]) -> None:
+    def identity(*overrides: str) -> str:
+        return recipe_identity(compose_config([*micro, *overrides]))
 
     assert identity(*SET, "training.micro_batch_size=4") == identity(*SET)
     assert identity(*WHOLE, "training.micro_batch_size=4") != identity(*WHOLE)
 
 
-def test_an_epoch_that_ends_inside_a_pass_is_refused(micro: list[str]) -> None:
-    with pytest.raises(ConfigError, match=r"set training\.epoch_tokens and .* to multiples of 560"):
-        plan_of(compose_config([*micro, *SET, "training.epoch_tokens=1120", "training.total_tokens=2800"]))
+def test_epoch_that_ends_inside_a_pass_is_rejected(micro: list[str]) -> None:
+    plan_of(compose_config([*micro, *SET, "training.epoch_tokens=1120", "training.total_tokens=2800"]))
+    with pytest.raises(ConfigError, match=r"training\.epoch_tokens.*multiples of 560"):
         plan_of(compose_config([*micro, *SET, "training.epoch_tokens=320"]))
 
 
-def test_small_batches_of_the_set_see_every_block_once_a_pass(micro: list[str], tmp_path: Path) -> None:
+def test_minibatch_run_on_a_fixed_set_logs_its_passes(micro: list[str], tmp_path: Path) -> None:
     config = compose_config([*micro, "data.fixed_tokens=320", "logging.progress=off"])
     assert run_training(config) == 0
     text = (tmp_path / "runs" / "micro" / "run.log").read_text()
-    assert "training reads a fixed set, their first 320 targets, 7 times" in text
+    assert re.search(r"fixed set.*\b320 targets.*\b7 times", text)
     assert "micro-batches of 3 x 16, runtime.compile=false, loss=plain, allocator=" in text
 
 
 @pytest.mark.parametrize("accumulator", ["float32", "int64"])
-def test_stopped_again_and_again_it_ends_in_the_same_bits_with_every_row_once(
+def test_repeatedly_stopped_run_resumes_bitwise_without_duplicate_rows(
     accumulator: str, micro: list[str], tmp_path: Path
 ) -> None:
-    words = [*micro, *WHOLE, *QUIET, f"trainer.accumulator={accumulator}"]
-    assert run_training(compose_config([*words, "run.name=whole"])) == 0
-    starts = 1
-    while run_training(compose_config(words), stop=StopAt(12)) == 75:
-        starts += 1
-    assert starts >= 5
+    overrides = [*micro, *WHOLE, *QUIET, f"trainer.accumulator={accumulator}"]
+    assert run_training(compose_config([*overrides, "run.name=whole"])) == 0
+    attempts = 1
+    while run_training(compose_config(overrides), stop=StopAt(12)) == 75:
+        attempts += 1
+    assert attempts >= 5
     whole, stopped = tmp_path / "runs" / "whole", tmp_path / "runs" / "micro"
     assert_same(final_parts(stopped), final_parts(whole))
     assert records(stopped) == records(whole) and micro_batch_files(stopped) == micro_batch_files(whole)
     log = (stopped / "run.log").read_text()
-    assert "micro-batches are the recorded ones in every bit" in log and "differs in" not in log
+    assert "bitwise" in log and "differ" not in log
 
 
-def test_what_went_further_than_the_state_is_compared_and_done_again(micro: list[str], tmp_path: Path) -> None:
-    words = [*micro, *WHOLE, *QUIET, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1"]
-    assert run_training(compose_config(words), stop=StopAt(45)) == 75
+def test_updates_after_the_checkpoint_are_compared_and_repeated(micro: list[str], tmp_path: Path) -> None:
+    overrides = [*micro, *WHOLE, *QUIET, "training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1"]
+    assert run_training(compose_config(overrides), stop=StopAt(45)) == 75
     folder = tmp_path / "runs" / "micro"
     before = micro_batch_files(folder)
     assert len(before) >= 2
     shutil.rmtree(folder / "rescue")
     for state in sorted(folder.glob("checkpoints/epoch-*/state.pt"))[1:]:
         state.write_bytes(b"torn")
-    assert run_training(compose_config(words), stop=StopAt(3)) == 75  # while it compares
-    assert "are the recorded ones" not in (folder / "run.log").read_text()
-    assert run_training(compose_config(words)) == 0
+    assert run_training(compose_config(overrides), stop=StopAt(3)) == 75  # during the comparison
+    assert "bitwise" not in (folder / "run.log").read_text()
+    assert run_training(compose_config(overrides)) == 0
     log = (folder / "run.log").read_text()
-    assert "looking for an older one" in log and "the losses of 8 micro-batches are the recorded ones" in log
+    assert re.search(r"epoch-0002.*skipping", log) and re.search(r"\b8 micro-batches.*bitwise", log)
     assert before.items() <= micro_batch_files(folder).items()
 
 
-def test_a_loss_that_does_not_fit_the_record_is_told_before_anything_is_trained(
-    micro: list[str], tmp_path: Path
-) -> None:
-    words = [*micro, *WHOLE, *QUIET]
-    assert run_training(compose_config(words), stop=StopAt(18)) == 75  # inside the second update
+def test_loss_mismatch_with_the_record_is_rejected_before_training(micro: list[str], tmp_path: Path) -> None:
+    overrides = [*micro, *WHOLE, *QUIET]
+    assert run_training(compose_config(overrides), stop=StopAt(18)) == 75  # inside the second update
     folder = tmp_path / "runs" / "micro"
     np.savez(folder / "micro_batches/update_00000002.npz", loss_sum=np.full(12, 99.0), num_targets=np.full(12, 48))
-    with pytest.raises(CheckpointError, match=r"over 8 micro-batches of update 2 is .*, and 792 on record"):
-        run_training(compose_config(words))
-    assert run_training(compose_config([*words, "trainer.rechecked_micro_batches=0"])) == 0
+    with pytest.raises(CheckpointError, match=r"8 micro-batches.*update 2\b.*\b792\b"):
+        run_training(compose_config(overrides))
+    assert run_training(compose_config([*overrides, "trainer.rechecked_micro_batches=0"])) == 0
 
 
-def test_the_loss_of_a_state_is_computed_again_where_it_is_analysed(micro: list[str], tmp_path: Path) -> None:
+def test_analysis_recomputes_the_recorded_loss(micro: list[str], tmp_path: Path) -> None:
     exports = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[2]"]
     config = compose_config([*micro, *WHOLE, *QUIET, *exports, "trainer.rechecked_micro_batches=null"])
     assert run_training(config) == 0
@@ -161,38 +160,32 @@ def test_the_loss_of_a_state_is_computed_again_where_it_is_analysed(micro: list[
     stored, model = load_weights(folder / "checkpoints" / "epoch-0002"), model_of(config, runtime)
     model.load_state_dict(dict(stored.weights))
 
-    def told(update: int) -> str | None:
+    def compare(update: int) -> str | None:
         return compared_with_record(folder, update, config, cache_of(config), model, runtime)
 
     after = [row["loss"] for row in records(folder) if row["kind"] == "train" and row["update"] == 3]
-    assert told(2) == (
-        f"loss over 12 micro-batches of the set: {after[0]:.6f}, and {after[0]:.6f} on record at these weights"
-    )
-    last = load_weights(folder)  # no update has begun at these weights
+    assert re.fullmatch(rf"loss\D*12 micro-batches\D*{after[0]:.6f}\D*{after[0]:.6f}\D*", str(compare(2)))
+    last = load_weights(folder)  # no update starts from the final weights
     model.load_state_dict(dict(last.weights))
     sampled = [row["loss"] for row in records(folder) if row["kind"] == "training_sample"][-1]
-    assert told(4) == (
-        f"loss over 256 targets of the training sample: {sampled:.6f}, and {sampled:.6f} on record at these weights"
-    )
-    assert told(7) is None
+    assert re.fullmatch(rf"loss\D*256 targets\D*{sampled:.6f}\D*{sampled:.6f}\D*", str(compare(4)))
+    assert compare(7) is None
     with torch.no_grad():
         model.embedding.weight.mul_(2)
-    assert str(told(2)).startswith("warning: loss over 12 micro-batches")
+    assert re.match(r"warning: \D*12 micro-batches", str(compare(2)))
 
 
 @pytest.mark.slow
-def test_in_fixed_point_any_number_of_processes_makes_the_same_bits(
-    micro: list[str], tmp_path: Path, start: Start
-) -> None:
-    """Stopped in the middle with five, among whom twelve micro-batches do not divide, and gone on with two."""
-    words = [*micro, *WHOLE, *QUIET, "trainer.accumulator=int64"]
-    assert run_training(compose_config([*words, "run.name=alone"])) == 0
+def test_int64_accumulator_is_bitwise_independent_of_world_size(micro: list[str], tmp_path: Path, start: Start) -> None:
+    """Stop a run of five ranks, which do not divide the twelve micro-batches, and resume it with two."""
+    overrides = [*micro, *WHOLE, *QUIET, "trainer.accumulator=int64"]
+    assert run_training(compose_config([*overrides, "run.name=alone"])) == 0
     folder, alone = tmp_path / "runs" / "micro", tmp_path / "runs" / "alone"
-    first = start(*words, "runtime.processes=5", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
+    first = start(*overrides, "runtime.processes=5", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
     first.until_paused()
     first.send_signal(signal.SIGTERM)
     assert first.wait() == 75
-    assert start(*words, "runtime.processes=2").wait() == 0
+    assert start(*overrides, "runtime.processes=2").wait() == 0
     assert_same(final_parts(folder)["engine"], final_parts(alone)["engine"])
     assert micro_batch_files(folder) == micro_batch_files(alone)
     losses = [[row["loss"] for row in records(run) if row["kind"] == "train"] for run in (folder, alone)]
@@ -200,34 +193,34 @@ def test_in_fixed_point_any_number_of_processes_makes_the_same_bits(
 
 
 @pytest.mark.slow
-def test_the_embedded_corpus_lasts_for_the_controls_of_the_experiment(demo_cache: Path) -> None:
+def test_demo_corpus_is_large_enough_for_the_controls(demo_cache: Path) -> None:
     cache = TokenCache.open(demo_cache)
 
-    def fault(*words: str) -> str | None:
-        config = compose_config(["experiment=full_batch", *words])
+    def capacity_error(*overrides: str) -> str | None:
+        config = compose_config(["experiment=full_batch", *overrides])
         length = config.model.context_length
         return capacity_fault(cache, config.data, needed_blocks=plan_of(config).total_blocks, context_length=length)
 
-    assert [name for name in group_choices()["control"] if fault(f"control={name}")] == ["fresh_10x"]
-    assert fault("control=fresh_10x", "training.total_updates=30") is None
-    told = fault("control=fresh", "training.total_updates=100")
-    assert told is not None and "its corpus holds no more" in told
-    way_out = told.rsplit(" set ", 1)[1].split()
-    assert fault("control=fresh", *way_out) is None
+    assert [name for name in group_choices()["control"] if capacity_error(f"control={name}")] == ["fresh_10x"]
+    assert capacity_error("control=fresh_10x", "training.total_updates=30") is None
+    message = capacity_error("control=fresh", "training.total_updates=100")
+    assert message is not None and "data.passes=" in message
+    hint = message.rsplit(" set ", 1)[1].split()
+    assert capacity_error("control=fresh", *hint) is None
 
 
 @pytest.mark.parametrize("control", ["fresh", "fresh_10x"])
-def test_the_budget_that_a_control_is_told_fits_when_it_is_typed(
+def test_budget_suggested_for_a_control_fits_the_cache(
     control: str, demo_cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = [
+    overrides = [
         "experiment=full_batch",
         f"data.cache_dir={demo_cache}",
         f"control={control}",
         "training.total_updates=900",
     ]
-    assert train_main(words) == 2
-    way_out = capsys.readouterr().err.rsplit(" set ", 1)[1].split()
-    config = compose_config([*words, *way_out])
-    room = TokenCache.open(demo_cache).train.num_tokens
-    assert 0.9 * room < plan_of(config).total_targets < room
+    assert train_main(overrides) == 2
+    hint = capsys.readouterr().err.rsplit(" set ", 1)[1].split()
+    config = compose_config([*overrides, *hint])
+    capacity = TokenCache.open(demo_cache).train.num_tokens
+    assert 0.9 * capacity < plan_of(config).total_targets < capacity

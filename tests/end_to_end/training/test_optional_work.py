@@ -14,7 +14,7 @@ from tests.end_to_end.runs import assert_same, final_parts
 @pytest.mark.parametrize(
     ("error", "code"), [(Exception("invalid prefix"), 0), (BaseException("panic"), 0), (KeyboardInterrupt(), 130)]
 )
-def test_a_run_stays_finished_if_its_text_samples_fail(error, code, micro, tmp_path, monkeypatch):
+def test_run_stays_finished_if_text_samples_fail(error, code, micro, tmp_path, monkeypatch):
     monkeypatch.setattr("llama_c4.run.lifecycle.write_samples", Mock(side_effect=error))
     assert main(["train", *micro]) == code
     run = tmp_path / "runs/micro"
@@ -22,7 +22,7 @@ def test_a_run_stays_finished_if_its_text_samples_fail(error, code, micro, tmp_p
     assert str(error) in (run / "run.log").read_text()
 
 
-def test_a_failing_statistic_does_not_change_training(micro, tmp_path, monkeypatch):
+def test_failing_statistic_does_not_change_training(micro, tmp_path, monkeypatch):
     monkeypatch.setitem(STATISTICS, "singular_values", Mock(side_effect=torch.linalg.LinAlgError("no convergence")))
     assert main(["train", *micro, "run.name=plain"]) == 0
     assert main(["train", *micro, "dynamics=basic", "dynamics.singular_values=10"]) == 0

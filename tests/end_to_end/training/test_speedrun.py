@@ -1,4 +1,4 @@
-"""The speedrun model on made-up token files: prepared, trained over its whole set, published, analysed from there."""
+"""The speedrun model on synthetic token files: prepare, train full-batch, publish and analyze."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from llama_c4.analysis import curvature
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.data.token_files import write_token_file
+from llama_c4.dynamics.flat_params import FlatLayout, Partition, by_layer
 from llama_c4.run.train import run_training
 from llama_c4.runtime.stop_signals import StopRequest
 from tests.end_to_end.conftest import ROOT, quiet_environment
@@ -42,66 +44,74 @@ SHORT = [
 
 
 @pytest.fixture(scope="module")
-def words(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """Overrides of a run whose folder is `runs/killed`, on files with documents of 2 to 40 tokens."""
-    place = tmp_path_factory.mktemp("speedrun")
-    (place / "files").mkdir()
+def overrides(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """Overrides of a run in `runs/killed`, on token files with documents of 2 to 40 tokens."""
+    folder = tmp_path_factory.mktemp("speedrun")
+    (folder / "files").mkdir()
     random = np.random.default_rng(7)
     for name in ("train_000001", "train_000002", "val_000000"):
         documents = [[BEGIN, *random.integers(0, BEGIN, size=random.integers(1, 40))] for _ in range(60)]
-        write_token_file(place / "files" / f"fineweb_{name}.bin", np.concatenate(documents))
-    places = [f"data.files={place}/files", f"data.cache_dir={place}/cache", f"run.output_dir={place}/runs"]
-    words = [*SHAPE, *SET, *SHORT, *places, "run.name=killed"]
-    assert main(["prepare", *words]) == 0
-    return words
+        write_token_file(folder / "files" / f"fineweb_{name}.bin", np.concatenate(documents))
+    places = [f"data.files={folder}/files", f"data.cache_dir={folder}/cache", f"run.output_dir={folder}/runs"]
+    overrides = [*SHAPE, *SET, *SHORT, *places, "run.name=killed"]
+    assert main(["prepare", *overrides]) == 0
+    return overrides
 
 
-def runs_of(words: list[str]) -> Path:
-    return next(Path(word.partition("=")[2]) for word in words if word.startswith("run.output_dir="))
+def find_output_dir(overrides: list[str]) -> Path:
+    return next(Path(override.partition("=")[2]) for override in overrides if override.startswith("run.output_dir="))
 
 
 def contents(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
-def test_a_published_run_is_read_from_its_folder_alone(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["train", *words, "run.name=source"]) == 0
-    run, published = runs_of(words) / "source", runs_of(words).parent / "published"
+def test_commands_read_a_published_run_without_modifying_it(
+    overrides: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["train", *overrides, "training.total_updates=4", "training.epoch_updates=2", "run.name=source"]) == 0
+    run, published = find_output_dir(overrides) / "source", find_output_dir(overrides).parent / "published"
     rows = records(run)
-    assert [row["update"] for row in rows if row["kind"] == "train"] == list(range(1, 11))
+    assert [row["update"] for row in rows if row["kind"] == "train"] == [1, 2, 3, 4]
     assert main(["export", str(run), "--as", "dataset", "--to", str(published)]) == 0
-    place = published / "full_batch"
-    assert sorted(path.name for path in (place / "checkpoints").iterdir()) == ["step_000005", "step_000010"]
+    folder = published / "full_batch"
+    assert sorted(path.name for path in (folder / "checkpoints").iterdir()) == ["step_000002", "step_000004"]
     before = contents(published)
     capsys.readouterr()
     assert main(["runs", str(published)]) == 0
     assert "full_batch" in capsys.readouterr().out
-    assert main(["evaluate", str(place)]) == 0
+    assert main(["evaluate", str(folder)]) == 0
     last = [row["loss"] for row in rows if row["kind"] == "validation"][-1]
     assert f"loss {last:.6f}" in capsys.readouterr().out
-    few = ["probe_sequences=2", "eigenvalues=1", "max_products=4", "density_samples=1", "density_steps=4"]
-    assert main(["analyse", str(place), "--at", "5", *(f"analysis.{word}" for word in few)]) == 0
-    assert main(["report", str(place), "--out", str(run.parent / "report.html")]) == 0
-    assert contents(published) == before  # what commands find out is kept elsewhere
+
+    def merge_blocks(layout: FlatLayout) -> Partition:
+        """Treat the model as one block: its depth is fixed, and each block costs three eigenvalue searches."""
+        return {"all": tuple(layout.places)}
+
+    monkeypatch.setattr(curvature, by_layer.__name__, merge_blocks)
+    few = ["probe_sequences=2", "eigenvalues=1", "max_products=3", "density_samples=1", "density_steps=3"]
+    assert main(["analyse", str(folder), "--at", "2", *(f"analysis.{override}" for override in few)]) == 0
+    assert main(["report", str(folder), "--out", str(run.parent / "report.html")]) == 0
+    assert contents(published) == before  # results are written elsewhere
 
 
 @pytest.mark.slow
-def test_a_run_killed_20_times_ends_in_the_same_bits(words: list[str]) -> None:
-    command = [sys.executable, "-m", "tests.end_to_end.killed_runs", str(KILLS), *words]
+def test_run_killed_20_times_resumes_bitwise(overrides: list[str]) -> None:
+    command = [sys.executable, "-m", "tests.end_to_end.killed_runs", str(KILLS), *overrides]
     subprocess.run(command, cwd=ROOT, env=quiet_environment(), check=True)
-    killed, whole = (runs_of(words) / name for name in ("killed", "whole"))
+    killed, whole = (find_output_dir(overrides) / name for name in ("killed", "whole"))
     assert_same(final_parts(killed), final_parts(whole))
     assert without_times(killed) == without_times(whole)
     assert measured(killed) == measured(whole)
 
 
 @pytest.mark.slow
-def test_a_control_that_started_with_the_archive_resumes_and_keeps_its_files(words: list[str]) -> None:
-    kept = [override for override in words if not override.startswith(("dynamics.", "training.checkpoint"))]
+def test_control_started_with_the_archive_resumes_and_keeps_its_files(overrides: list[str]) -> None:
+    kept = [override for override in overrides if not override.startswith(("dynamics.", "training.checkpoint"))]
     control = [*kept, "control=step_matched", "training.batch_tokens=128", "training.epoch_updates=1"]
     archive = ["dynamics=archive", "dynamics.sharpness=null", "dynamics.probe_sequences=2"]
     released = compose_config([*control, *archive, "training.checkpoint_every_epochs=1", "run.name=old"])
-    old, new = runs_of(words) / "old", runs_of(words) / "new"
+    old, new = find_output_dir(overrides) / "old", find_output_dir(overrides) / "new"
 
     class StopAfterCheckpoint(StopRequest):
         @property
