@@ -1,1 +1,1 @@
-"""The Llama model, its attention and loss paths, and its accounting."""
+"""The Llama and NanoGPT speedrun models, their kernels, text generation, and FLOP and memory estimates."""

@@ -1,11 +1,9 @@
-"""The arena: the parameters of N packed workers in one matrix, and every named parameter a view of it.
+"""The arena: one flat [N, D] buffer for the parameters of N packed workers. Every named parameter is a view of it.
 
-A storage is [N, D]: row i holds all of worker i. A tensor of n elements takes the columns [offset, offset + n), and the
-next one begins at a multiple of 64 elements; what lies between is padding, which stays zero. Tensors that weight decay
-applies to (two or more dimensions) come first, so that an element-wise optimizer works on two runs of columns. The
-gradients lie in a second storage of the same layout; an optimizer keeps its moments in more of them.
-
-Letters: N workers, D columns.
+Row i holds all parameters of worker i. A tensor with n elements occupies the columns [offset, offset + n). Offsets are
+multiples of 64, and the padding between tensors stays zero. Tensors with weight decay (two or more dimensions) come
+first, so an element-wise optimizer needs only two contiguous column ranges. Gradients and optimizer moments are stored
+in further buffers ("storages") with the same layout.
 """
 
 from __future__ import annotations
@@ -25,30 +23,30 @@ from llama_c4.model.llama import Llama
 from llama_c4.runtime.process_state import remove_if_present, undo_after_call
 
 ALIGNMENT = 64
-"""Elements: 256 bytes of float32, a whole number of cache lines and of the widest loads of a GPU."""
+"""Alignment in elements: 256 bytes of float32, a multiple of the cache line size and of the widest GPU load."""
 
 
 @dataclass(frozen=True)
 class ParameterSlice:
-    """Where a tensor of one worker lies: its columns from `offset` on, and its shape."""
+    """The first column and the per-worker shape of a tensor in the arena."""
 
     offset: int
     shape: tuple[int, ...]
 
     @property
     def size(self) -> int:
-        """Elements, without padding."""
+        """Number of elements, excluding padding."""
         return math.prod(self.shape)
 
 
 @dataclass(frozen=True)
 class ArenaLayout:
-    """Columns of every tensor, the same for all storages and workers.
+    """The column ranges of all tensors, shared by all storages and workers.
 
     Attributes:
-        places: Name → place, decayed tensors first.
-        decayed: Columns of the decayed tensors, padding included: [0, decayed).
-        width: D, padding included.
+        slices: Column range of each parameter name, tensors with weight decay first.
+        decayed: Columns [0, decayed) hold the tensors with weight decay, including padding.
+        width: Total number of columns D, including padding.
     """
 
     places: Mapping[str, ParameterSlice]
@@ -57,78 +55,80 @@ class ArenaLayout:
 
     @classmethod
     def of(cls, shapes: Mapping[str, tuple[int, ...]]) -> ArenaLayout:
-        """Lay out tensors of one worker, in the given order but decayed ones first."""
+        """Lay out one worker's tensors in the given order, moving tensors with weight decay to the front."""
         in_order = sorted(shapes.items(), key=lambda item: len(item[1]) < 2)  # stable
-        places: dict[str, ParameterSlice] = {}
+        slices: dict[str, ParameterSlice] = {}
         end = decayed = 0
         for name, shape in in_order:
-            places[name] = ParameterSlice(end, tuple(shape))
-            end += -(-places[name].size // ALIGNMENT) * ALIGNMENT
+            slices[name] = ParameterSlice(end, tuple(shape))
+            end += -(-slices[name].size // ALIGNMENT) * ALIGNMENT
             if len(shape) >= 2:
                 decayed = end
-        return cls(places, decayed, end)
+        return cls(slices, decayed, end)
 
     def view(self, storage: Tensor, name: str) -> Tensor:
-        """The tensor of all workers: [N, *shape], no copy."""
-        place = self.places[name]
-        return storage[:, place.offset : place.offset + place.size].unflatten(1, place.shape)
+        """Return a view of the named tensor for all workers, [N, *shape]."""
+        columns = self.places[name]
+        return storage[:, columns.offset : columns.offset + columns.size].unflatten(1, columns.shape)
 
     def worker(self, storage: Tensor, index: int) -> dict[str, Tensor]:
-        """Name → tensor of one worker, no copies."""
+        """Return views of one worker's tensors, by name."""
         return {name: self.view(storage, name)[index] for name in self.places}
 
     def mean(self, storage: Tensor) -> dict[str, Tensor]:
-        """Name → arithmetic mean over the workers, in the storage's own precision."""
+        """Average each tensor over the workers, in the storage's dtype."""
         return {name: self.view(storage, name).mean(dim=0) for name in self.places}
 
     def to_json(self) -> dict[str, Any]:
-        """Plain values, for a checkpoint."""
+        """Convert the layout to plain values for a checkpoint."""
         return {
             "alignment": ALIGNMENT,
             "decayed": self.decayed,
             "width": self.width,
-            "places": {name: [place.offset, list(place.shape)] for name, place in self.places.items()},
+            "places": {name: [columns.offset, list(columns.shape)] for name, columns in self.places.items()},
         }
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> ArenaLayout:
-        """The layout that a checkpoint describes.
+        """Restore the layout from a checkpoint.
 
         Raises:
-            CheckpointError: it is not one that this version makes: other places than the rule gives.
+            CheckpointError: The layout is corrupt, or differs from what this version computes for the same shapes.
         """
         try:
             layout = cls.of({name: tuple(shape) for name, (_, shape) in value["places"].items()})
         except (KeyError, TypeError, ValueError) as error:
-            raise CheckpointError("the checkpoint's arena layout is damaged") from error
+            raise CheckpointError("the checkpoint's arena layout is corrupt") from error
         if layout.to_json() != dict(value):
-            raise CheckpointError("the checkpoint's arena has another layout than this version lays out")
+            raise CheckpointError("the checkpoint's arena layout is incompatible with this version of llama_c4")
         return layout
 
 
 class Arena:
-    """Parameters and gradients of a model with a worker axis, moved into two storages.
+    """Flat storage for the parameters and gradients of a model with a worker axis.
 
     Attributes:
-        layout: Where everything lies.
-        num_workers: N.
-        parameters, gradients: [N, D]; every parameter and its `.grad` is a view.
+        layout: Column range of each parameter.
+        num_workers: Number of workers, N.
+        parameters: [N, D]. Every parameter of the model is a view of it.
+        gradients: [N, D]. Every parameter's `.grad` is a view of it.
     """
 
     def __init__(self, model: Llama) -> None:
-        """Move the parameters of a model; it keeps its values, and cannot be moved or cast afterwards.
+        """Move the model's parameters into the arena, keeping their values. The model can then not be moved or cast.
 
         Raises:
-            ValueError: the model has no worker axis, or lies in an arena already.
+            ValueError: The model has no worker axis, or is already in an arena.
         """
         if model.num_workers is None or model.is_bound:
-            raise ValueError("an arena takes a model with a worker axis that lies in no arena yet")
+            raise ValueError("Arena expects a model that has a worker axis and is not already in an arena")
         _ignore_layout_warning()
         self.model, self.num_workers = model, model.num_workers
         self.layout = ArenaLayout.of({name: tuple(p.shape[1:]) for name, p in model.named_parameters()})
-        like = model.embedding.weight
+        embedding = model.embedding.weight
         self.parameters, self.gradients = (
-            torch.zeros(self.num_workers, self.layout.width, dtype=like.dtype, device=like.device) for _ in range(2)
+            torch.zeros(self.num_workers, self.layout.width, dtype=embedding.dtype, device=embedding.device)
+            for _ in range(2)
         )
         for name, p in list(model.named_parameters()):
             view = self.layout.view(self.parameters, name)
@@ -139,35 +139,36 @@ class Arena:
         model.is_bound = True
 
     def worker_models(self) -> list[Llama]:
-        """Every worker as an ordinary model, whose parameters and gradients are views of its row."""
+        """Return one model per worker, whose parameters and gradients are views of that worker's row."""
         return [self._worker_model(i) for i in range(self.num_workers)]
 
     def _worker_model(self, index: int) -> Llama:
-        shared = {id(part): part for part in (self.model.config, *self.model.buffers())}
+        memo = {id(shared): shared for shared in (self.model.config, *self.model.buffers())}
         rows, gradients = (self.layout.worker(s, index) for s in (self.parameters, self.gradients))
         for name, p in self.model.named_parameters():
-            shared[id(p)] = own = nn.Parameter(rows[name])
-            own.grad = gradients[name]
-        model = copy.deepcopy(self.model, shared)
+            memo[id(p)] = row_parameter = nn.Parameter(rows[name])
+            row_parameter.grad = gradients[name]
+        model = copy.deepcopy(self.model, memo)
         model.num_workers = None
         return model
 
     def check(self) -> None:
-        """Make sure that the parameters and gradients of the model are still those of the arena.
+        """Check that the model's parameters and gradients are still views of the arena.
 
         Raises:
-            RuntimeError: something took their place: an assigned state, a moved part, a gradient set to None.
+            RuntimeError: A tensor was replaced, e.g. by `load_state_dict(assign=True)`, by moving a submodule or by
+                setting a gradient to None.
         """
         for name, p in self.model.named_parameters():
-            own, grad = self.layout.view(self.parameters, name), self.layout.view(self.gradients, name)
-            if not (_same_memory(p, own) and p.grad is not None and _same_memory(p.grad, grad)):
+            view, grad = self.layout.view(self.parameters, name), self.layout.view(self.gradients, name)
+            if not (_is_same_view(p, view) and p.grad is not None and _is_same_view(p.grad, grad)):
                 raise RuntimeError(
-                    f"{name} no longer lies in its arena: the model was moved, cast or given other tensors; copy "
-                    "values into it instead (load_state_dict without assign)"
+                    f"{name} is no longer a view of its arena: the model was moved or cast, or its tensors were "
+                    "replaced. Copy values in place instead (load_state_dict without assign)."
                 )
 
     def clear_gradients(self) -> None:
-        """Zero all gradients, and attach them where they are not."""
+        """Zero all gradients, and reattach any `.grad` that is None."""
         self.gradients.zero_()
         for name, p in self.model.named_parameters():
             if p.grad is None:
@@ -179,7 +180,7 @@ def _replace(model: nn.Module, name: str, parameter: nn.Parameter) -> None:
     setattr(model.get_submodule(path), leaf, parameter)
 
 
-def _same_memory(a: Tensor, b: Tensor) -> bool:
+def _is_same_view(a: Tensor, b: Tensor) -> bool:
     return a.data_ptr() == b.data_ptr() and a.stride() == b.stride() and a.shape == b.shape and a.dtype == b.dtype
 
 

@@ -1,6 +1,6 @@
-"""The forms in which a model computes: what differs between training on a CPU, on an accelerator, and derivatives.
+"""Backends: interchangeable implementations of a layer's operations for CPU, GPU and higher-order derivatives.
 
-A form changes speed and memory, never values beyond rounding, and never the weights.
+A backend affects speed and memory. All backends use the same weights and agree up to rounding.
 """
 
 from __future__ import annotations
@@ -18,60 +18,65 @@ from llama_c4.model.ops.linear import product_dtype
 
 
 class Forms(NamedTuple):
-    """The operations of a layer that have more than one form."""
+    """Implementations of the layer operations that differ between backends."""
 
     attend: CausalAttention
-    """(queries, keys, values, mask) → outputs."""
+    """Causal attention: (queries, keys, values, mask) → outputs."""
     normalize: Callable[[Tensor, Tensor, float], Tensor]
-    """(x [..., C], scale [C] or [N, C], eps) → what products read: x / sqrt(mean(x²) + eps) · scale, without the scale
-    where `fold` gives it to their weights."""
+    """RMSNorm inside a layer: (x [..., C], scale [C] or [N, C], eps) → x / sqrt(mean(x²) + eps) · scale.
+
+    The scale is omitted if `fold` multiplies it into the weights of the next projection.
+    """
     normalize_last: Callable[[Tensor, Tensor, float], Tensor]
-    """The same behind the last layer, always with the scale."""
+    """The final RMSNorm, which always applies the scale."""
     fold: Callable[[Tensor, Tensor], Tensor]
-    """(weights [..., m, C], scale [..., 1, C]) → weights. (u · scale) Wᵀ is u (W · scale)ᵀ, which saves the passes over
-    u for the scale, and those over u and its gradient for that of the scale."""
+    """Folds the norm scale into a projection, or does nothing: (weights [..., m, C], scale [..., 1, C]) → weights.
+
+    (u · scale) Wᵀ equals u (W · scale)ᵀ. Folding saves the passes over the activations u that apply the scale and
+    compute its gradient.
+    """
     gate: Callable[[Tensor], Tensor]
-    """(gate, up) side by side, [..., 2F] → silu(gate) · up, [..., F]."""
+    """SwiGLU activation: concatenated (gate, up), [..., 2F] → silu(gate) · up, [..., F]."""
 
 
 def build_forms(
     attention: str, *, device: torch.device, dtype: torch.dtype, head_size: int, masked: bool = False
 ) -> Forms:
-    """Choose the forms for an attention path and a device.
+    """Choose the backend for an attention implementation and a device.
 
-    The reference path is written in operations that can be differentiated any number of times. A GPU has many vectors
-    for each weight, so scales go to the weights; a CPU takes too few vectors at once for that.
+    The reference backend can be differentiated any number of times. GPUs process many tokens per weight, so norm scales
+    are folded into the weights there. CPU micro-batches are too small for that to pay off.
     """
     attend = build_attention(attention, device=device, dtype=dtype, head_size=head_size, masked=masked)
     if attention == "reference":
-        return Forms(attend, rms_norm, rms_norm, _as_they_are, gate)
+        return Forms(attend, rms_norm, rms_norm, _no_fold, gate)
     if device.type == "cpu":
-        return Forms(attend, _rms_norm, _rms_norm, _as_they_are, _gate)
-    return Forms(attend, _unit, _rms_norm, torch.mul, _gate)
+        return Forms(attend, _fast_rms_norm, _fast_rms_norm, _no_fold, _fast_swiglu)
+    return Forms(attend, _unscaled_rms_norm, _fast_rms_norm, torch.mul, _fast_swiglu)
 
 
 def rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
-    """x / sqrt(mean(x²) + eps) · scale over the last dimension; a scale [N, C] belongs to the rows of x [N, ..., C]."""
+    """Compute x / sqrt(mean(x²) + eps) · scale over the last dimension. A scale [N, C] applies to x [N, ..., C]."""
     return x * torch.rsqrt(x.square().mean(dim=-1, keepdim=True) + eps) * broadcast_scale(scale, x)
 
 
-def _rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
+def _fast_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
     return (rms_norm if torch.compiler.is_compiling() else rms_norm_lean)(x, scale, eps)
 
 
-def _unit(x: Tensor, scale: Tensor, eps: float) -> Tensor:
+def _unscaled_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
     return unit_lean(x, eps, product_dtype(x.device, scale.dtype))
 
 
-def _as_they_are(weights: Tensor, scale: Tensor) -> Tensor:
+def _no_fold(weights: Tensor, scale: Tensor) -> Tensor:
     return weights
 
 
-def gate(joint: Tensor) -> Tensor:
-    """silu(gate) · up."""
-    gate, up = joint.chunk(2, dim=-1)
+def gate(gate_up: Tensor) -> Tensor:
+    """Compute silu(gate) · up from the concatenated gate and up projections."""
+    gate, up = gate_up.chunk(2, dim=-1)
     return F.silu(gate) * up
 
 
-def _gate(joint: Tensor) -> Tensor:
-    return gate(joint) if torch.compiler.is_compiling() else gate_lean(joint)
+def _fast_swiglu(gate_up: Tensor) -> Tensor:
+    return gate(gate_up) if torch.compiler.is_compiling() else gate_lean(gate_up)

@@ -1,4 +1,4 @@
-"""The training loss under torch.compile."""
+"""Compilation of the training loss with torch.compile."""
 
 from __future__ import annotations
 
@@ -12,24 +12,25 @@ from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
 
 def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) -> LossFunction:
-    """The sum of a model's target losses, compiled for one shape of tokens.
+    """Return the model's summed loss function, compiled for one token shape.
 
-    Of the chunked loss the compiler would unroll every slice. So it gets the model up to the hidden states, and on a
-    GPU what is done to the logits of one full slice, which becomes one kernel. On a CPU that stays as it is written: a
-    few rows at a time, which keep to the cache.
+    torch.compile would unroll the chunked loss, so the model is compiled only up to the final hidden states in that
+    case. On GPU, the softmax of one full chunk is compiled separately into a single kernel. On CPU it stays eager,
+    processing a few cache-sized rows at a time.
 
     Args:
-        model: Has `loss_sum(tokens, targets)`.
-        shape, mode: As for `compile_for_shape`; without a mode nothing is compiled.
+        model: Must have a method `loss_sum(tokens, targets)`.
+        shape: Token shape to compile; other shapes run eagerly.
+        mode: torch.compile mode; None disables compilation.
     """
-    whole: LossFunction = model.loss_sum  # type: ignore[assignment]
+    full_loss: LossFunction = model.loss_sum  # type: ignore[assignment]
     if mode is None:
-        return whole
+        return full_loss
     if not isinstance(model, LanguageModel):
-        return compile_for_shape(whole, shape=shape, mode=mode)
+        return compile_for_shape(full_loss, shape=shape, mode=mode)
     piece_shape = (*shape[:-1], model.piece_length(shape[-1]))
     if model.loss_form != "chunked" and piece_shape == shape:
-        return compile_for_shape(whole, shape=shape, mode=mode)
+        return compile_for_shape(full_loss, shape=shape, mode=mode)
     hidden = compile_for_shape(model.hidden, shape=piece_shape, mode=mode)
     device = model.output_head.device.type
     kernels = EAGER if device == "cpu" else compiled_kernels(SOFTMAX_ROWS[device], model.config.vocab_size)
@@ -41,7 +42,7 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
 
 
 def compiled_kernels(rows: int, vocab_size: int) -> SliceKernels:
-    """The kernels for slices of so many rows; others take the eager ones."""
+    """Compile the loss kernels for chunks of `rows` rows. Other sizes use the eager kernels."""
     return SliceKernels(
         *(
             compile_for_shape(fused, shape=(rows, vocab_size), mode="default", otherwise=eager)
@@ -50,7 +51,8 @@ def compiled_kernels(rows: int, vocab_size: int) -> SliceKernels:
     )
 
 
-# As in `loss`, but each number follows from the logits alone: what is kept in between would be written to memory.
+# Equivalents of the kernels in `ops.cross_entropy`. Every value is recomputed from the logits, because intermediate
+# results would be written to memory.
 
 
 def _row_losses(logits: Tensor, labels: Tensor) -> Tensor:
@@ -65,11 +67,11 @@ def _softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
 
 
 def _losses_and_probabilities(logits: Tensor, labels: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Of every row, [rows] and [rows, V], and whether a column is the label's, [rows, V]."""
-    wide = logits.to(torch.promote_types(logits.dtype, torch.float32))
+    """Return the losses [rows], the probabilities [rows, V] and the one-hot label mask [rows, V]."""
+    upcast = logits.to(torch.promote_types(logits.dtype, torch.float32))
     is_label = torch.arange(logits.shape[1], device=logits.device) == labels.unsqueeze(1)
-    largest = wide.amax(dim=1, keepdim=True)
-    sums = (wide - largest).exp().sum(dim=1, keepdim=True)
-    of_label = wide.masked_fill(~is_label, 0).sum(dim=1, keepdim=True)  # a gather would be a kernel of its own
-    losses = (sums.log() - (of_label - largest)).squeeze(1).masked_fill(labels == IGNORED, 0)
-    return losses, (wide - largest).exp() / sums, is_label
+    max_logit = upcast.amax(dim=1, keepdim=True)
+    sums = (upcast - max_logit).exp().sum(dim=1, keepdim=True)
+    label_logit = upcast.masked_fill(~is_label, 0).sum(dim=1, keepdim=True)  # gather would be a separate kernel
+    losses = (sums.log() - (label_logit - max_logit)).squeeze(1).masked_fill(labels == IGNORED, 0)
+    return losses, (upcast - max_logit).exp() / sums, is_label

@@ -1,6 +1,6 @@
-"""Tokens that a model writes, one after another. A Llama keeps keys and values of earlier tokens; others read anew.
+"""Autoregressive text generation. Llama uses a KV cache; other models recompute the whole sequence for each token.
 
-Letters: T context length, V vocabulary.
+Notation: T context length, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -21,42 +21,44 @@ from llama_c4.runtime.seeding import generator
 
 
 class Reader:
-    """A Llama whose weights stay, reading a sequence piece by piece; it says after each piece what may follow."""
+    """Incremental decoder for a Llama, with a KV cache. The weights must not change while it is in use."""
 
     def __init__(self, model: Llama) -> None:
         self._model = model
-        self._past = [KeyValues(model.config.context_length) for _ in model.layers]
+        self._caches = [KeyValues(model.config.context_length) for _ in model.layers]
         self._tokens: Tensor | None = None
         self._weights: list[LayerWeights] = []
 
     @property
     def num_read(self) -> int:
-        """Tokens of the sequence so far."""
+        """Number of tokens fed so far."""
         return 0 if self._tokens is None else self._tokens.shape[-1]
 
     def read(self, tokens: Tensor) -> Tensor:
-        """Read on.
+        """Append tokens to the sequence and predict the next token.
 
         Args:
-            tokens: [..., k], k >= 1, behind those that were read before.
+            tokens: New tokens, [..., k] with k >= 1.
+
         Returns:
-            Logits of the next token, [..., V]: those of a forward pass over the whole sequence.
+            Next-token logits [..., V], equal to the result of a forward pass over the whole sequence.
+
         Raises:
-            ValueError: More than T tokens in all.
+            ValueError: The sequence exceeds the context length.
         """
-        model, first = self._model, self.num_read
-        table = model.rotary(first + tokens.shape[-1])[first:]
+        model, start = self._model, self.num_read
+        rope = model.rotary(start + tokens.shape[-1])[start:]
         self._tokens = tokens if self._tokens is None else torch.cat((self._tokens, tokens), dim=-1)
-        masks = visible_masks(self._tokens, model.config, first=first)
+        masks = visible_masks(self._tokens, model.config, first_query=start)
         self._weights = self._weights or weights_of(model.layers)
         x = model.embedding(tokens)
-        for i, (layer, weights, past) in enumerate(zip(model.layers, self._weights, self._past, strict=True)):
-            x = layer(x, table, masks[i % len(masks)], weights, past)
+        for i, (layer, weights, cache) in enumerate(zip(model.layers, self._weights, self._caches, strict=True)):
+            x = layer(x, rope, masks[i % len(masks)], weights, cache)
         return model.logits(model.norm(x[..., -1:, :])).squeeze(-2)
 
 
-class WholeReader:
-    """The same for any other model, which computes the whole sequence for each piece."""
+class UncachedDecoder:
+    """Incremental decoder for any model, which recomputes the whole sequence on every call."""
 
     def __init__(self, model: LanguageModel) -> None:
         self._model = model
@@ -67,55 +69,56 @@ class WholeReader:
         return len(self._tokens)
 
     def read(self, tokens: Tensor) -> Tensor:
-        """As `Reader.read`, [k] → [V]."""
+        """Append tokens [k] and return the next-token logits [V]."""
         self._tokens = torch.cat((self._tokens, tokens))
         return self._model.logits(self._model.hidden(self._tokens)[-1])
 
 
-def _reader_of(model: LanguageModel) -> Reader | WholeReader:
-    return Reader(model) if isinstance(model, Llama) else WholeReader(model)
+def _build_decoder(model: LanguageModel) -> Reader | UncachedDecoder:
+    return Reader(model) if isinstance(model, Llama) else UncachedDecoder(model)
 
 
 def write_tokens(
-    model: LanguageModel, tokens: Sequence[int], sampling: Sampling, *, end: int, runtime: Runtime
+    model: LanguageModel, tokens: Sequence[int], sampling: Sampling, *, eos_id: int, runtime: Runtime
 ) -> Iterator[int]:
-    """Write on behind some tokens.
+    """Generate a continuation of `tokens`, one token at a time.
 
-    The model reads at most T tokens. Where the text becomes longer, it forgets the earlier part and goes on from the
-    last T/2, so that every token follows from T/2 to T tokens before it.
+    When the sequence exceeds the context length T, decoding restarts from its last T/2 tokens. From then on, every
+    token is conditioned on between T/2 and T previous tokens.
 
     Args:
-        tokens: At least one.
-        end: The token that ends a document, and the text; it is not given out.
+        tokens: The prompt, at least one token.
+        eos_id: End-of-document token. It stops generation and is not yielded.
+
     Raises:
-        DivergedError: The model has no finite logits.
+        DivergedError: The logits are not finite.
     """
-    length, random = model.config.context_length, generator(sampling.seed, "text")
-    text, new, reader = list(tokens), list(tokens), _reader_of(model)
+    context_length, rng = model.config.context_length, generator(sampling.seed, "text")
+    sequence, pending, decoder = list(tokens), list(tokens), _build_decoder(model)
     for _ in range(sampling.tokens):
-        if reader.num_read + len(new) > length:
-            new, reader = text[-max(1, length // 2) :], _reader_of(model)
-        with torch.no_grad(), runtime.autocast():  # never around `yield`: it would reach into the caller
-            logits = reader.read(torch.tensor(new, device=runtime.device))
-        token = choose(logits, sampling, random)
-        if token == end:
+        if decoder.num_read + len(pending) > context_length:
+            pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model)
+        with torch.no_grad(), runtime.autocast():  # must not enclose `yield`, or it would affect the caller
+            logits = decoder.read(torch.tensor(pending, device=runtime.device))
+        token = choose(logits, sampling, rng)
+        if token == eos_id:
             return
         yield token
-        text.append(token)
-        new = [token]
+        sequence.append(token)
+        pending = [token]
 
 
-def choose(logits: Tensor, sampling: Sampling, random: torch.Generator) -> int:
-    """A token by its logits, [V]; drawn on the CPU in float64, so that all devices draw alike.
+def choose(logits: Tensor, sampling: Sampling, rng: torch.Generator) -> int:
+    """Sample a token from logits [V]. Sampling uses float64 on CPU, so it does not depend on the device.
 
     Raises:
-        DivergedError: They are not finite.
+        DivergedError: The logits are not finite.
     """
     logits = logits.to("cpu", torch.float64)
     if not logits.isfinite().all():
-        raise DivergedError("the logits of the model are not finite numbers, so it writes no text")
+        raise DivergedError("cannot generate text: the model's logits are not finite")
     if sampling.temperature == 0:
         return int(logits.argmax())
-    best = logits.topk(min(sampling.top_k or len(logits), len(logits)))
-    chances = ((best.values - best.values[0]) / sampling.temperature).softmax(dim=-1)
-    return int(best.indices[torch.multinomial(chances, 1, generator=random)])
+    top = logits.topk(min(sampling.top_k or len(logits), len(logits)))
+    probabilities = ((top.values - top.values[0]) / sampling.temperature).softmax(dim=-1)
+    return int(top.indices[torch.multinomial(probabilities, 1, generator=rng)])

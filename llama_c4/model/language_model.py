@@ -1,9 +1,9 @@
-"""What every architecture offers to those who train and measure it.
+"""Base class of all architectures: the interface used by training, evaluation and analysis.
 
-A model turns tokens into final hidden states, [..., T] → [..., T, C]. Their product with the output head, [V, C], is
-the logits, which a cap may bound. All losses are sums over the targets that are not -100.
+A model maps tokens [..., T] to final hidden states [..., T, C]. Multiplying by the output head [V, C] gives the logits,
+which are optionally soft-capped. Losses are sums over all targets except -100.
 
-Letters: N workers, T tokens, C hidden size, V vocabulary.
+Notation: N workers, T sequence length, C hidden size, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -25,16 +25,17 @@ Result = TypeVar("Result")
 
 
 class LanguageModel(nn.Module, ABC):
-    """The common part of `Llama` and `Speedrun`.
+    """Base class of `Llama` and `Speedrun`.
 
     Attributes:
-        loss_form: Form of the cross-entropy of `loss_sum`.
-        num_workers: N of a model with a worker axis, or None.
-        is_bound: Whether the parameters lie in an arena (see `model.arena`), and so must stay where they are.
-        recompute: Keep what flows between layers alone, and compute what lies inside a layer again in backward.
-        cap: Bounds the logits; None leaves them.
-        banks: Name of each parameter that is a stack of matrices, [..., rows, columns] → what the published optimizer
-            multiplies the updates of each matrix with, over the leading axes in their order.
+        loss_impl: Cross-entropy implementation used by `loss_sum`.
+        num_workers: Size N of the worker axis, or None for a model without that axis.
+        is_in_arena: True if the parameters are views of an arena (see `model.arena`) and must not be moved or cast.
+        recompute: Enables activation checkpointing: only layer inputs are saved, and the rest is recomputed in
+            backward.
+        softcap: Optional soft cap on the logits.
+        banks: For each bank (a parameter that stacks matrices, [..., rows, columns]), the learning-rate multipliers
+            that the published optimizer applies to its matrices, in row-major order.
     """
 
     loss_form: AnyLossForm
@@ -47,16 +48,16 @@ class LanguageModel(nn.Module, ABC):
     @property
     @abstractmethod
     def config(self) -> ModelConfig:
-        """Sizes and settings."""
+        """The model's configuration."""
 
     @property
     @abstractmethod
     def output_head(self) -> Tensor:
-        """[V, C], or [N, V, C]."""
+        """Weight of the output projection, [V, C] or [N, V, C]."""
 
     @abstractmethod
     def hidden(self, tokens: Tensor) -> Tensor:
-        """Normalized final hidden states: [..., T] → [..., T, C]."""
+        """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
 
     def piece_length(self, length: int) -> int:
         """Return the row length that `hidden_in_pieces` passes to `hidden` for rows of this length."""
@@ -66,56 +67,58 @@ class LanguageModel(nn.Module, ABC):
         """Apply `hidden`, possibly compiled. Models with a bounded receptive field split long rows to save memory."""
         return hidden(tokens)
 
-    def run_part(self, part: Callable[..., Result], *arguments: object) -> Result:
-        """A part of `hidden`, computed again in backward where that is wanted."""
+    def run_part(self, function: Callable[..., Result], *args: object) -> Result:
+        """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled."""
         if not (self.recompute and torch.is_grad_enabled()):
-            return part(*arguments)
-        # A compiler takes contexts for a choice of what to keep, and makes no second derivatives anyway.
-        contexts: dict[str, Any] = {} if torch.compiler.is_compiling() else {"context_fn": contexts_of_recomputation}
-        result: Result = checkpoint(part, *arguments, use_reentrant=False, preserve_rng_state=False, **contexts)
+            return function(*args)
+        # torch.compile would treat context_fn as a selective checkpointing policy, and has no double backward anyway.
+        kwargs: dict[str, Any] = {} if torch.compiler.is_compiling() else {"context_fn": contexts_of_recomputation}
+        result: Result = checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False, **kwargs)
         return result
 
     def logits(self, hidden: Tensor) -> Tensor:
-        """Logits of final hidden states: [..., T, C] → [..., T, V]."""
+        """Project final hidden states to logits: [..., T, C] → [..., T, V]."""
         logits = linear(hidden, self.output_head)
         return logits if self.cap is None else self.cap(logits.to(torch.promote_types(logits.dtype, torch.float32)))
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """Logits: [..., T] → [..., T, V]."""
+        """Compute logits: [..., T] → [..., T, V]."""
         return self.logits(self.hidden(tokens))
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        """Sum of the cross-entropy over the targets that are not -100, in float32 (float64 in float64 models).
+        """Sum the cross-entropy over all targets except -100, in float32 (float64 for float64 models).
 
         Args:
-            tokens: [..., T], or [N, ..., T].
-            targets: [..., T], or [N, ..., T].
+            tokens: Input ids, [..., T] or [N, ..., T].
+            targets: Next-token labels of the same shape.
+
         Returns:
-            Scalar, or the sum of every worker, [N]; 0 with zero gradients where no target counts.
+            A scalar, or one sum per worker, [N]. If all targets are ignored, the loss and its gradients are 0.
         """
         return self.loss_of(self.hidden_in_pieces(tokens, self.hidden), targets)
 
     def loss_of(self, hidden: Tensor, targets: Tensor, *, kernels: SliceKernels = EAGER) -> Tensor:
-        """`loss_sum` from the final hidden states, [..., T, C]."""
+        """Compute `loss_sum` from the final hidden states, [..., T, C]."""
         return cross_entropy_sum(hidden, self.output_head, targets, form=self.loss_form, kernels=kernels, cap=self.cap)
 
     def token_losses(self, tokens: Tensor, targets: Tensor) -> Tensor:
-        """The cross-entropy of every target by itself, without gradients; of an ordinary model.
+        """Compute the per-token cross-entropy without gradients. The model must not have a worker axis.
 
         Args:
-            tokens: [..., T].
-            targets: [..., T].
+            tokens: Input ids, [..., T].
+            targets: Next-token labels, [..., T].
+
         Returns:
-            [..., T]; NaN where the target is -100. The others add up to `loss_sum`.
+            Losses [..., T], with NaN where the target is -100. The other entries add up to `loss_sum`.
         """
         with torch.no_grad():
             return target_losses(self.hidden_in_pieces(tokens, self.hidden), self.output_head, targets, cap=self.cap)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
-        # Module.to, .half, .cuda, … all come here; parameters that moved would no longer be those of the arena.
+        # Module.to, .half, .cuda etc. all call _apply, which would detach the parameters from the arena.
         if self.is_bound:
             raise RuntimeError(
-                "the parameters of this model lie in an arena and cannot be moved or cast; build the model on its "
-                "device and in its dtype"
+                "cannot move or cast a model whose parameters are in an arena. Build the model with the desired "
+                "device and dtype instead."
             )
         return super()._apply(fn, recurse)

@@ -1,7 +1,7 @@
-"""RMSNorm, self-attention, SwiGLU and the pre-norm layer of Llama.
+"""Llama building blocks: RMSNorm, self-attention with RoPE, the SwiGLU feed-forward network and the pre-norm layer.
 
-Letters: N workers, T tokens, C hidden size, F intermediate size, H heads, K head size. With packed
-workers, parameters and activations have a leading axis N.
+Notation: N workers, L layers, T sequence length, C hidden size, F intermediate size, H heads, K head size. With packed
+workers, parameters and activations have an extra leading axis N.
 """
 
 from __future__ import annotations
@@ -20,152 +20,172 @@ from llama_c4.model.rope import interleave_halves, rotate
 
 
 class RMSNorm(nn.Module):
-    """x / sqrt(mean(x²) + eps) · scale, with statistics in float32, or float64 for float64 inputs."""
+    """RMSNorm, x / sqrt(mean(x²) + eps) · scale. Statistics are float32, or float64 for float64 inputs."""
 
     def __init__(
-        self, size: int, new: NewParameter, *, eps: float, normalize: Callable[[Tensor, Tensor, float], Tensor]
+        self,
+        size: int,
+        new_parameter: NewParameter,
+        *,
+        eps: float,
+        normalize: Callable[[Tensor, Tensor, float], Tensor],
     ) -> None:
         super().__init__()
         self.eps, self.normalize = eps, normalize
-        self.weight = new(size)
+        self.weight = new_parameter(size)
 
     def forward(self, x: Tensor) -> Tensor:
-        """[..., C] → [..., C]; without the scale where the form leaves it to the weights."""
+        """Normalize x [..., C]. The scale is omitted if the backend folds it into the next projection."""
         return self.normalize(x.to(torch.promote_types(x.dtype, torch.float32)), self.weight, self.eps)
 
 
 class KeyValues:
-    """Keys and values of the positions that a layer has seen, for those that follow."""
+    """KV cache of one layer, for generation."""
 
     def __init__(self, length: int) -> None:
         self._length, self._end = length, 0
-        self._kept: tuple[Tensor, Tensor] | None = None
+        self._buffers: tuple[Tensor, Tensor] | None = None
 
     def extend(self, k: Tensor, v: Tensor) -> tuple[Tensor, Tensor]:
-        """Add keys and values of the next positions, [..., H, T, K]; returns those of all."""
-        if self._kept is None:
+        """Append keys and values [..., H, T, K], and return the keys and values of all positions so far."""
+        if self._buffers is None:
             shape = (*k.shape[:-2], self._length, k.shape[-1])
-            self._kept = k.new_empty(shape), v.new_empty(shape)
-        begin, self._end = self._end, self._end + k.shape[-2]
-        for kept, new in zip(self._kept, (k, v), strict=True):
-            kept[..., begin : self._end, :] = new
-        return self._kept[0][..., : self._end, :], self._kept[1][..., : self._end, :]
+            self._buffers = k.new_empty(shape), v.new_empty(shape)
+        start, self._end = self._end, self._end + k.shape[-2]
+        for buffer, values in zip(self._buffers, (k, v), strict=True):
+            buffer[..., start : self._end, :] = values
+        return self._buffers[0][..., : self._end, :], self._buffers[1][..., : self._end, :]
 
 
 class SelfAttention(nn.Module):
-    """Projections, rotation and causal attention of one layer."""
+    """Causal multi-head self-attention with RoPE."""
 
-    def __init__(self, config: LlamaConfig, new: NewParameter, *, forms: Forms) -> None:
+    def __init__(self, config: LlamaConfig, new_parameter: NewParameter, *, forms: Forms) -> None:
         super().__init__()
-        size = config.hidden_size
-        self.num_heads, self.head_size, self.attend = config.num_heads, size // config.num_heads, forms.attend
-        self.wq, self.wk, self.wv, self.wo = (Projection(size, size, new) for _ in range(4))
+        hidden_size = config.hidden_size
+        self.num_heads, self.head_size, self.attend = config.num_heads, hidden_size // config.num_heads, forms.attend
+        self.wq, self.wk, self.wv, self.wo = (Projection(hidden_size, hidden_size, new_parameter) for _ in range(4))
 
     def forward(
-        self, x: Tensor, weights: LayerWeights, table: Tensor, visible: Mask, past: KeyValues | None = None
+        self, x: Tensor, weights: LayerWeights, rope: Tensor, mask: Mask, cache: KeyValues | None = None
     ) -> Tensor:
-        """[..., T, C] → [..., T, C], with the rotary table of T positions and the mask of `CausalAttention`; `past` has
-        the positions before them, and gets these."""
-        joint = linear(x, weights.heads).unflatten(-1, (-1, self.head_size))  # [..., T, 3H, K]
+        """Apply attention to x [..., T, C].
+
+        Args:
+            weights: The layer's fused weights.
+            rope: RoPE table for these T positions.
+            mask: Attention mask; see `CausalAttention`.
+            cache: KV cache of the preceding positions. It is extended with these positions.
+        """
+        qkv = linear(x, weights.heads).unflatten(-1, (-1, self.head_size))  # [..., T, 3H, K]
         if torch.compiler.is_compiling():
-            q, k, v = joint.chunk(3, dim=-2)
-            q, k = (rotate(heads.to(table.dtype), table).to(v.dtype) for heads in (q, k))
-            v = v.clone()  # a view would keep the joint product for backward
+            q, k, v = qkv.chunk(3, dim=-2)
+            q, k = (rotate(heads.to(rope.dtype), rope).to(v.dtype) for heads in (q, k))
+            v = v.clone()  # a view would keep all of qkv alive for backward
         else:
-            rotated, v = joint.split((2 * self.num_heads, self.num_heads), dim=-2)
-            q, k = rotate(rotated.to(table.dtype), table).to(v.dtype).chunk(2, dim=-2)
+            qk, v = qkv.split((2 * self.num_heads, self.num_heads), dim=-2)
+            q, k = rotate(qk.to(rope.dtype), rope).to(v.dtype).chunk(2, dim=-2)
         q, k, v = (heads.transpose(-3, -2) for heads in (q, k, v))  # [..., H, T, K]
-        if past is not None:
-            k, v = past.extend(k, v)
-        mixed = self.attend(q, k, v, visible)
-        return linear(mixed.transpose(-3, -2).flatten(-2), weights.mixed)
+        if cache is not None:
+            k, v = cache.extend(k, v)
+        output = self.attend(q, k, v, mask)
+        return linear(output.transpose(-3, -2).flatten(-2), weights.mixed)
 
 
 class SwiGLU(nn.Module):
-    """(silu(x W_gateᵀ) · x W_upᵀ) W_downᵀ."""
+    """SwiGLU feed-forward network, (silu(x W_gateᵀ) · x W_upᵀ) W_downᵀ."""
 
-    def __init__(self, size: int, inner: int, new: NewParameter, *, forms: Forms) -> None:
+    def __init__(self, hidden_size: int, intermediate_size: int, new_parameter: NewParameter, *, forms: Forms) -> None:
         super().__init__()
         self.gate = forms.gate
-        self.w_gate = Projection(size, inner, new)
-        self.w_up = Projection(size, inner, new)
-        self.w_down = Projection(inner, size, new)
+        self.w_gate = Projection(hidden_size, intermediate_size, new_parameter)
+        self.w_up = Projection(hidden_size, intermediate_size, new_parameter)
+        self.w_down = Projection(intermediate_size, hidden_size, new_parameter)
 
     def forward(self, x: Tensor, weights: LayerWeights) -> Tensor:
-        """[..., C] → [..., C]."""
-        return linear(self.gate(linear(x, weights.inner)), weights.down)  # [..., 2F] and [..., F] inside
+        """Apply the network to x [..., C]."""
+        return linear(self.gate(linear(x, weights.inner)), weights.down)  # C → 2F → F → C
 
 
 class TransformerLayer(nn.Module):
-    """x + attention(norm(x)), then x + ffn(norm(x))."""
+    """Pre-norm transformer layer: x + attention(norm(x)), followed by x + ffn(norm(x))."""
 
-    def __init__(self, config: LlamaConfig, new: NewParameter, *, forms: Forms) -> None:
+    def __init__(self, config: LlamaConfig, new_parameter: NewParameter, *, forms: Forms) -> None:
         super().__init__()
-        size, inner, eps = config.hidden_size, config.intermediate_size, config.norm_eps
-        self.attention_norm = RMSNorm(size, new, eps=eps, normalize=forms.normalize)
-        self.attention = SelfAttention(config, new, forms=forms)
-        self.ffn_norm = RMSNorm(size, new, eps=eps, normalize=forms.normalize)
-        self.ffn, self.fold = SwiGLU(size, inner, new, forms=forms), forms.fold
+        hidden_size, intermediate_size, eps = config.hidden_size, config.intermediate_size, config.norm_eps
+        self.attention_norm = RMSNorm(hidden_size, new_parameter, eps=eps, normalize=forms.normalize)
+        self.attention = SelfAttention(config, new_parameter, forms=forms)
+        self.ffn_norm = RMSNorm(hidden_size, new_parameter, eps=eps, normalize=forms.normalize)
+        self.ffn, self.fold = SwiGLU(hidden_size, intermediate_size, new_parameter, forms=forms), forms.fold
 
     def forward(
         self,
         x: Tensor,
-        table: Tensor,
-        visible: Mask,
+        rope: Tensor,
+        mask: Mask,
         weights: LayerWeights | None = None,
-        past: KeyValues | None = None,
+        cache: KeyValues | None = None,
     ) -> Tensor:
-        """[..., T, C] → [..., T, C], with the arguments of `SelfAttention`; its own weights where none are given."""
-        weights = weights or self._own_weights()
-        x = x + self.attention(self.attention_norm(x), weights, table, visible, past)
+        """Apply the layer to x [..., T, C]; see `SelfAttention.forward`. If `weights` is None, they are fused here."""
+        weights = weights or self._fuse_weights()
+        x = x + self.attention(self.attention_norm(x), weights, rope, mask, cache)
         return x + self.ffn(self.ffn_norm(x), weights)
 
-    def _own_weights(self) -> LayerWeights:
-        """As `weights_of` makes them, with fewer copies: for a CPU."""
-        a, f = self.attention, self.ffn
-        q, k = (interleave_halves(projection.weight, a.head_size) for projection in (a.wq, a.wk))
-        heads, inner = torch.cat((q, k, a.wv.weight), dim=-2), torch.cat((f.w_gate.weight, f.w_up.weight), dim=-2)
-        heads = self.fold(heads, self.attention_norm.weight.unsqueeze(-2))
-        inner = self.fold(inner, self.ffn_norm.weight.unsqueeze(-2))
-        return LayerWeights(heads, a.wo.weight, inner, f.w_down.weight)
+    def _fuse_weights(self) -> LayerWeights:
+        """Fuse this layer's weights. Used on CPU, where it makes fewer copies than `weights_of`."""
+        attention, ffn = self.attention, self.ffn
+        q, k = (
+            interleave_halves(projection.weight, attention.head_size) for projection in (attention.wq, attention.wk)
+        )
+        qkv, gate_up = (
+            torch.cat((q, k, attention.wv.weight), dim=-2),
+            torch.cat((ffn.w_gate.weight, ffn.w_up.weight), dim=-2),
+        )
+        qkv = self.fold(qkv, self.attention_norm.weight.unsqueeze(-2))
+        gate_up = self.fold(gate_up, self.ffn_norm.weight.unsqueeze(-2))
+        return LayerWeights(qkv, attention.wo.weight, gate_up, ffn.w_down.weight)
 
 
 class LayerWeights(NamedTuple):
-    """The matrices of a layer as its products take them. Those that read the same vectors are one, which a CPU
-    multiplies a fifth faster than three of a third of its width."""
+    """A layer's weight matrices, with projections of the same input concatenated.
+
+    On CPU, one fused QKV matmul is about 20% faster than three separate matmuls.
+    """
 
     heads: Tensor
-    """Queries, keys and values, [3C, C]; the rows of the first two as `interleave_halves` has them."""
+    """Query, key and value projections, [3C, C]. Query and key rows are reordered by `interleave_halves`."""
     mixed: Tensor
-    """[C, C]."""
+    """Attention output projection, [C, C]."""
     inner: Tensor
-    """Gate and up, [2F, C]."""
+    """Gate and up projections, [2F, C]."""
     down: Tensor
-    """[C, F]."""
+    """Down projection, [C, F]."""
 
 
 def weights_of(layers: Iterable[nn.Module]) -> list[LayerWeights]:
-    """The weights of all layers, made together: a GPU takes a few kernels instead of a dozen for each layer."""
-    own = cast(list[TransformerLayer], list(layers))
-    attention, ffn, fold = [layer.attention for layer in own], [layer.ffn for layer in own], own[0].fold
-    heads = _joint((a.wq, a.wk, a.wv) for a in attention)
-    rotated, values = heads.split((heads.shape[-2] // 3 * 2, heads.shape[-2] // 3), dim=-2)
-    heads = torch.cat((interleave_halves(rotated, attention[0].head_size), values), dim=-2)
-    together = (
-        fold(heads, _scales(layer.attention_norm for layer in own)),
-        _joint((a.wo,) for a in attention),
-        fold(_joint((f.w_gate, f.w_up) for f in ffn), _scales(layer.ffn_norm for layer in own)),
-        _joint((f.w_down,) for f in ffn),
+    """Fuse the weights of all layers at once. On GPU, this takes a few kernels instead of a dozen per layer."""
+    blocks = cast(list[TransformerLayer], list(layers))
+    attention, ffn, fold = [layer.attention for layer in blocks], [layer.ffn for layer in blocks], blocks[0].fold
+    qkv = _stack_projections((a.wq, a.wk, a.wv) for a in attention)
+    qk, values = qkv.split((qkv.shape[-2] // 3 * 2, qkv.shape[-2] // 3), dim=-2)
+    qkv = torch.cat((interleave_halves(qk, attention[0].head_size), values), dim=-2)
+    stacked = (
+        fold(qkv, _stack_norm_scales(layer.attention_norm for layer in blocks)),
+        _stack_projections((a.wo,) for a in attention),
+        fold(
+            _stack_projections((f.w_gate, f.w_up) for f in ffn), _stack_norm_scales(layer.ffn_norm for layer in blocks)
+        ),
+        _stack_projections((f.w_down,) for f in ffn),
     )
-    return [LayerWeights(*weights) for weights in zip(*(rounded(w).unbind(-3) for w in together), strict=True)]
+    return [LayerWeights(*weights) for weights in zip(*(rounded(w).unbind(-3) for w in stacked), strict=True)]
 
 
-def _joint(projections: Iterable[Sequence[Projection]]) -> Tensor:
-    """The matrices of each layer below one another, [L, m, C]."""
-    weights = [[projection.weight for projection in of_layer] for of_layer in projections]
-    return torch.cat([weight for of_layer in weights for weight in of_layer], dim=-2).unflatten(-2, (len(weights), -1))
+def _stack_projections(projections: Iterable[Sequence[Projection]]) -> Tensor:
+    """Concatenate each layer's projections and stack the layers, [L, out_features, in_features]."""
+    weights = [[projection.weight for projection in layer] for layer in projections]
+    return torch.cat([weight for layer in weights for weight in layer], dim=-2).unflatten(-2, (len(weights), -1))
 
 
-def _scales(norms: Iterable[RMSNorm]) -> Tensor:
-    """[L, 1, C]."""
+def _stack_norm_scales(norms: Iterable[RMSNorm]) -> Tensor:
+    """Stack the scales of one norm per layer, [L, 1, C]."""
     return torch.stack([norm.weight for norm in norms], dim=-2).unsqueeze(-2)

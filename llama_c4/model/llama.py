@@ -1,12 +1,18 @@
-"""Llama: token embedding, pre-norm layers with rotary attention and SwiGLU, final norm, tied output head.
+"""Llama: token embedding, pre-norm transformer layers with RoPE and SwiGLU, a final RMSNorm and a tied output head.
 
-Functions of this package act on leading axes [..., T, C]. With a worker axis the model is N models of one shape: every
-parameter has the leading axis N, tokens are [N, B, T], and row i of everything belongs to worker i alone. Names in the
-state, the same with and without workers:
-embedding.weight, layers.{i}.attention_norm.weight, layers.{i}.attention.{wq,wk,wv,wo}.weight,
-layers.{i}.ffn_norm.weight, layers.{i}.ffn.{w_gate,w_up,w_down}.weight, norm.weight.
+The model accepts any leading batch dimensions. With `num_workers=N` it holds N independent models of the same shape:
+every parameter gains a leading axis N, tokens are [N, B, T], and index i along that axis belongs to worker i.
 
-Letters: N workers, B micro-batch, T tokens, C hidden size, V vocabulary.
+The state dict has the same keys with and without workers:
+
+    embedding.weight
+    layers.{i}.attention_norm.weight
+    layers.{i}.attention.{wq,wk,wv,wo}.weight
+    layers.{i}.ffn_norm.weight
+    layers.{i}.ffn.{w_gate,w_up,w_down}.weight
+    norm.weight
+
+Notation: N workers, B micro-batch size, T sequence length, C hidden size, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -29,21 +35,22 @@ from llama_c4.model.rope import RotaryTable
 from llama_c4.runtime.seeding import generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
-"""Matrices whose output is added to the residual stream; initialized smaller by sqrt(2 num_layers)."""
+"""Projections that write to the residual stream. Their initial std is divided by sqrt(2 · num_layers)."""
 
 
 class Llama(LanguageModel):
-    """The model; parameters are left uninitialized (see `build_model`).
+    """Llama language model. The constructor leaves parameters uninitialized; use `build_model` to initialize them.
 
     Args:
-        attention: What `runtime.attention` may be: auto, flex, flash, cudnn, efficient, math, reference.
-        loss: Form of the cross-entropy of `loss_sum`.
-        dtype: Of the parameters, float32 or float64.
-        products: What autocast will round operands to; a forced attention kernel is tried in it. None is `dtype`.
-        num_workers: N, for a model with a worker axis; None is an ordinary model without one.
+        attention: Attention implementation: auto, flex, flash, cudnn, efficient, math or reference.
+        loss: Cross-entropy implementation used by `loss_sum`: plain or chunked.
+        dtype: Parameter dtype, float32 or float64.
+        products: Matmul dtype under autocast, used to test a forced attention kernel. Defaults to `dtype`.
+        num_workers: Number of packed workers, or None for a model without a worker axis.
+
     Raises:
-        ConfigError: a forced attention kernel that cannot run here.
-        ValueError: parameters in half precision, or heads that do not divide the hidden size into even parts.
+        ConfigError: The forced attention kernel cannot run on this device.
+        ValueError: `dtype` is half precision, or hidden_size / num_heads is not an even integer.
     """
 
     def __init__(
@@ -60,19 +67,23 @@ class Llama(LanguageModel):
         super().__init__()
         device = torch.device(device)
         _check(config, dtype)
-        self._config, self.loss_form, self.num_workers = config, loss, num_workers
-        workers = () if num_workers is None else (num_workers,)
+        self._config = config
+        self.loss_form = loss
+        self.num_workers = num_workers
+        worker_axis = () if num_workers is None else (num_workers,)
 
-        def new(*shape: int) -> nn.Parameter:
-            return nn.Parameter(torch.empty(*workers, *shape, device=device, dtype=dtype))
+        def new_parameter(*shape: int) -> nn.Parameter:
+            return nn.Parameter(torch.empty(*worker_axis, *shape, device=device, dtype=dtype))
 
         head_size = config.hidden_size // config.num_heads
-        masked = not sees_whole_past(config)
-        forms = build_forms(attention, device=device, dtype=products or dtype, head_size=head_size, masked=masked)
+        needs_mask = not sees_whole_past(config)
+        backend = build_forms(attention, device=device, dtype=products or dtype, head_size=head_size, masked=needs_mask)
         self.in_blocks = attention == "flex"
-        self.embedding = Embedding(config.vocab_size, config.hidden_size, new)
-        self.layers = nn.ModuleList(TransformerLayer(config, new, forms=forms) for _ in range(config.num_layers))
-        self.norm = RMSNorm(config.hidden_size, new, eps=config.norm_eps, normalize=forms.normalize_last)
+        self.embedding = Embedding(config.vocab_size, config.hidden_size, new_parameter)
+        self.layers = nn.ModuleList(
+            TransformerLayer(config, new_parameter, forms=backend) for _ in range(config.num_layers)
+        )
+        self.norm = RMSNorm(config.hidden_size, new_parameter, eps=config.norm_eps, normalize=backend.normalize_last)
         self.rotary = RotaryTable(
             length=config.context_length, head_size=head_size, theta=config.rope_theta, device=device, dtype=dtype
         )
@@ -86,27 +97,30 @@ class Llama(LanguageModel):
         return self.embedding.weight
 
     def hidden(self, tokens: Tensor) -> Tensor:
-        in_blocks = self.in_blocks and torch.compiler.is_compiling()
-        table, masks = self.rotary(tokens.shape[-1]), visible_masks(tokens, self.config, in_blocks=in_blocks)
-        x = self.embedding(tokens)
-        joint = weights_of(self.layers) if x.is_cuda else [None] * len(self.layers)  # a CPU has them one by one
-        for i, (layer, weights) in enumerate(zip(self.layers, joint, strict=True)):
-            x = self.run_part(layer, x, table, masks[i % len(masks)], weights)
+        """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
+        use_block_mask = self.in_blocks and torch.compiler.is_compiling()
+        rope = self.rotary(tokens.shape[-1])
+        masks = visible_masks(tokens, self.config, use_block_mask=use_block_mask)
+        x = self.embedding(tokens)  # [..., T, C]
+        # On GPU, fuse the weights of all layers at once to save kernel launches. On CPU, each layer fuses its weights.
+        fused_weights = weights_of(self.layers) if x.is_cuda else [None] * len(self.layers)
+        for i, (layer, weights) in enumerate(zip(self.layers, fused_weights, strict=True)):
+            x = self.run_part(layer, x, rope, masks[i % len(masks)], weights)
         return self.norm(x)
 
 
 class Embedding(nn.Module):
-    """Rows of a matrix [V, C], or [N, V, C], which is the output head as well."""
+    """Token embedding with a weight [V, C] or [N, V, C], which is tied to the output head."""
 
-    def __init__(self, entries: int, size: int, new: NewParameter) -> None:
+    def __init__(self, vocab_size: int, hidden_size: int, new_parameter: NewParameter) -> None:
         super().__init__()
-        self.weight = new(entries, size)
+        self.weight = new_parameter(vocab_size, hidden_size)
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """[..., T] → [..., T, C]; with workers [N, ..., T] → [N, ..., T, C], rows by (worker, id)."""
+        """Look up tokens: [..., T] → [..., T, C]. With workers, tokens[i] is looked up in worker i's table."""
         if self.weight.dim() == 2:
             return F.embedding(tokens, self.weight)
-        # In an arena the matrices of two workers do not follow one another, so this is no lookup in a longer matrix.
+        # The workers' tables are not adjacent in an arena, so they cannot be flattened for a single F.embedding call.
         worker = torch.arange(len(self.weight), device=tokens.device)
         return self.weight[worker.view(-1, *(1,) * (tokens.dim() - 1)), tokens]
 
@@ -122,17 +136,16 @@ def build_model(
     products: torch.dtype | None = None,
     num_workers: int | None = None,
 ) -> Llama:
-    """Make a model with the initial weights of a seed; the global generators are not touched.
+    """Build a Llama and initialize it from a seed, without touching the global RNG state.
 
-    Every matrix is normal with standard deviation init_std, the two residual projections of a layer with
-    init_std / sqrt(2 num_layers); norm scales are 1. Weights are drawn in float32 on the CPU, one parameter after
-    another, so all devices and dtypes start equal, and every worker starts as the ordinary model of its seed does.
+    Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
+    residual projections. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do
+    not depend on device or dtype, and a packed worker starts from the same weights as a single model with its seed.
+
+    See `Llama` for the other arguments and the errors.
 
     Args:
-        config, device, dtype, attention, loss, products, num_workers: As for `Llama`.
-        seed: One for all workers, or one for each.
-    Raises:
-        ValueError: as for `Llama`.
+        seed: One seed for all workers, or one seed per worker.
     """
     model = Llama(
         config,
@@ -149,41 +162,43 @@ def build_model(
 
 @torch.no_grad()
 def initialize(model: Llama, *, seed: int | Sequence[int]) -> None:
-    """Set all parameters to the initial weights of a seed, in place; all workers alike, or each to those of its own.
+    """Initialize all parameters in place, from one shared seed or from one seed per worker.
 
     Raises:
-        ValueError: a list of seeds for another number of workers.
+        ValueError: The number of seeds differs from the number of workers.
     """
     if isinstance(seed, int):
-        _initialize(dict(model.named_parameters()), model.config, workers=model.num_workers is not None, seed=seed)
+        parameters: dict[str, Tensor] = dict(model.named_parameters())
+        _init_from_seed(parameters, model.config, has_worker_axis=model.num_workers is not None, seed=seed)
         return
     if len(seed) != model.num_workers:
-        raise ValueError(f"{len(seed)} seeds for {model.num_workers} workers")
-    for worker, own in enumerate(seed):
-        rows = {name: p[worker] for name, p in model.named_parameters()}
-        _initialize(rows, model.config, workers=False, seed=own)
+        raise ValueError(f"got {len(seed)} seeds for {model.num_workers} workers; expected one seed per worker")
+    for worker, worker_seed in enumerate(seed):
+        parameters = {name: p[worker] for name, p in model.named_parameters()}
+        _init_from_seed(parameters, model.config, has_worker_axis=False, seed=worker_seed)
 
 
-def _initialize(parameters: dict[str, Tensor], config: LlamaConfig, *, workers: bool, seed: int) -> None:
-    """Draw the weights of one ordinary model; a leading worker axis gets copies of them."""
-    random = generator(seed, "initial weights")
+def _init_from_seed(parameters: dict[str, Tensor], config: LlamaConfig, *, has_worker_axis: bool, seed: int) -> None:
+    """Draw the weights of a single model, and broadcast them along the worker axis if there is one."""
+    rng = generator(seed, "initial weights")
     for name, parameter in parameters.items():
-        shape = parameter.shape[1:] if workers else parameter.shape
+        shape = parameter.shape[1:] if has_worker_axis else parameter.shape
         if len(shape) < 2:
             parameter.fill_(1.0)
             continue
-        shrink = math.sqrt(2 * config.num_layers) if name.endswith(RESIDUAL_PROJECTIONS) else 1.0
-        draw = torch.empty(shape, dtype=torch.float32).normal_(0.0, config.init_std / shrink, generator=random)
-        parameter.copy_(draw)
+        depth_scale = math.sqrt(2 * config.num_layers) if name.endswith(RESIDUAL_PROJECTIONS) else 1.0
+        values = torch.empty(shape, dtype=torch.float32).normal_(0.0, config.init_std / depth_scale, generator=rng)
+        parameter.copy_(values)
 
 
 def _check(config: LlamaConfig, dtype: torch.dtype) -> None:
     if dtype not in (torch.float32, torch.float64):
         raise ValueError(
-            f"parameters in {str(dtype).removeprefix('torch.')} lose small updates; they are float32 (or float64), "
-            "and runtime.precision=bfloat16 computes their products in bfloat16"
+            f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small updates "
+            "would be lost. For mixed precision, set runtime.precision=bfloat16."
         )
     if config.hidden_size % (2 * config.num_heads):
         raise ValueError(
-            f"model.num_heads={config.num_heads} does not divide model.hidden_size={config.hidden_size} into even heads"
+            f"model.num_heads={config.num_heads}: must divide model.hidden_size={config.hidden_size} into heads of "
+            "even size"
         )

@@ -1,4 +1,4 @@
-"""How a text is written: its length, and the choice of its tokens. No torch."""
+"""Sampling settings for text generation. Does not import torch."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from llama_c4.config.errors import ConfigError
 
 @dataclass(frozen=True, kw_only=True)
 class Sampling:
-    """Attributes:
-        tokens: How many are written at most.
-        temperature: Divides the logits: below 1 the likely tokens gain; 0 takes the likeliest.
-        top_k: Only the k likeliest can be chosen; None allows all.
-        seed: Equal seeds choose equally.
+    """Settings for text generation.
+
+    Attributes:
+        tokens: Maximum number of tokens to generate.
+        temperature: Divides the logits. Values below 1 favour likely tokens, and 0 is greedy decoding.
+        top_k: Sample only from the k most likely tokens; None allows all tokens.
+        seed: Seed of the sampling RNG.
+
     Raises:
-        ConfigError: A value that means nothing.
+        ConfigError: A value is out of range.
     """
 
     tokens: int = 100
@@ -25,12 +28,12 @@ class Sampling:
     seed: int = 0
 
     def __post_init__(self) -> None:
-        faults = []
+        errors = []
         if self.tokens < 0:
-            faults.append(f"tokens={self.tokens}: cannot be written; 0 or more can")
+            errors.append(f"tokens={self.tokens}: expected an integer >= 0.")
         if not 0 <= self.temperature < math.inf:
-            faults.append(f"temperature={self.temperature}: is 0 (always the likeliest token) or above, such as 0.8")
+            errors.append(f"temperature={self.temperature}: expected a finite number >= 0, e.g. 0.8 (0 is greedy).")
         if self.top_k is not None and self.top_k < 1:
-            faults.append(f"top_k={self.top_k}: leaves no token to choose from; 1 or more do")
-        if faults:
-            raise ConfigError(*faults)
+            errors.append(f"top_k={self.top_k}: expected an integer >= 1.")
+        if errors:
+            raise ConfigError(*errors)

@@ -1,6 +1,6 @@
-"""The speedrun model in numbers: its parameters, its layers, and what is computed for each token. No torch.
+"""Shapes, layer layout and per-token costs of the NanoGPT speedrun model. Does not import torch.
 
-Letters: C width of the residual stream, D head size (C/6), F MLP width, V vocabulary.
+Notation: C hidden size, D head size (C/6), F MLP width, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from typing import Literal, NamedTuple
 from llama_c4.config.schema import SpeedrunConfig
 
 HEADS, LAYERS, GROUPS, GATE_CHANNELS = 6, 11, 12, 12
-"""Heads of an attention layer; layers; groups of channels in the last mix; channels that a simple gate reads."""
+"""Attention heads, layers, channel groups in the final mixing, and input channels of the small gates."""
 PLANES = 4
-"""Value embeddings of a token."""
+"""Number of value embedding tables ("planes")."""
 REMOVED_MLP = 7
-"""Place in `mlp_bank` that no layer reads; layer 8 reads 8 and 11."""
+"""Unused index of `mlp_bank`: layer 7 has no MLP, and layer 8 uses indices 8 and 11."""
 
 
 ACTIVATIONS = {
@@ -24,18 +24,20 @@ ACTIVATIONS = {
     (True, False): (123.0, 12.5),
     (True, True): (48.0, 2.6),
 }
-"""(Whether products are in bfloat16, whether layers are computed again in backward) → float32 numbers that training
-holds for each token at its peak, as multiples of C and of F; as torch counted."""
+"""Peak activation memory per token in float32 values, as multiples of (C, F), measured with torch's allocator.
+
+Keyed by (bfloat16 autocast, activation checkpointing).
+"""
 
 
 class AttentionLayer(NamedTuple):
-    """What differs between the layers that have attention.
+    """Configuration of one attention layer.
 
     Attributes:
-        slot: Place in `qk_bank` and `vo_bank`.
-        kind: narrow has queries, keys and values of D/2; wide of D, and sees farther; paired has queries and keys of
-            D/2 and values of D, and lets pairs of heads share their keys.
-        plane: Value embedding that is added to the values; None adds none.
+        slot: Index into `qk_bank` and `vo_bank`.
+        kind: "narrow" has head size D/2. "wide" has head size D and the long window. "paired" has queries and keys of
+            size D/2 and values of size D, and pairs of heads share their keys.
+        plane: Index of the value embedding that is added to the values, or None.
     """
 
     slot: int
@@ -52,16 +54,21 @@ ATTENTION = {
     8: AttentionLayer(4, "narrow", 2),
     10: AttentionLayer(6, "wide", 3),
 }
-"""Layer → its attention; the others have none."""
+"""Attention configuration by layer index. The other layers have no attention."""
 
 
 def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
-    """Name → shape of every parameter, in the order in which initial weights are drawn."""
-    size, inner, gate, vocabulary = config.hidden_size, config.intermediate_size, config.gate_size, config.vocab_size
+    """Return the shape of each named parameter, in initialization order."""
+    size, intermediate, gate, vocabulary = (
+        config.hidden_size,
+        config.intermediate_size,
+        config.gate_size,
+        config.vocab_size,
+    )
     return {
         "qk_bank": (6 * len(ATTENTION), size // 3, size),
         "vo_bank": (2 * len(ATTENTION), size, size),
-        "mlp_bank": (LAYERS + 1, 2, inner, size),
+        "mlp_bank": (LAYERS + 1, 2, intermediate, size),
         "lm_head": (size, vocabulary),
         "value_embeds": (PLANES * vocabulary, size),
         "smear_gate": (1, GATE_CHANNELS),
@@ -81,8 +88,8 @@ def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
 
 
 def multipliers() -> dict[str, tuple[float, ...]]:
-    """Bank → the published multiplier of each matrix: 2 for down-projections, 0 for the MLP that no layer reads."""
-    mlp = [(0.0, 0.0) if place == REMOVED_MLP else (1.0, 2.0) for place in range(LAYERS + 1)]
+    """Return the published learning-rate multiplier of each matrix: 2 for down projections, 0 for the unused MLP."""
+    mlp = [(0.0, 0.0) if index == REMOVED_MLP else (1.0, 2.0) for index in range(LAYERS + 1)]
     return {
         "qk_bank": (1.0,) * 6 * len(ATTENTION),
         "vo_bank": (1.0,) * 2 * len(ATTENTION),
@@ -91,48 +98,48 @@ def multipliers() -> dict[str, tuple[float, ...]]:
 
 
 def num_parameters(config: SpeedrunConfig) -> int:
-    """All elements that the banks and tables have, read or not."""
+    """Count all elements of the banks and tables, including unused elements."""
     return sum(map(math.prod, parameter_shapes(config).values()))
 
 
 def num_tables(config: SpeedrunConfig) -> int:
-    """Elements of the embeddings: the output head, which is the input's too, and the value embeddings."""
+    """Count the elements of the tied token embedding and of the value embeddings."""
     shapes = parameter_shapes(config)
     return math.prod(shapes["lm_head"]) + math.prod(shapes["value_embeds"])
 
 
 def head_sizes(config: SpeedrunConfig, layer: int) -> tuple[int, int]:
-    """Widths of a head's queries and keys, and of its values."""
-    whole, kind = config.hidden_size // HEADS, ATTENTION[layer].kind
-    return (whole if kind == "wide" else whole // 2), (whole // 2 if kind == "narrow" else whole)
+    """Return a layer's (query and key head size, value head size)."""
+    head_size, kind = config.hidden_size // HEADS, ATTENTION[layer].kind
+    return (head_size if kind == "wide" else head_size // 2), (head_size // 2 if kind == "narrow" else head_size)
 
 
 def products_per_token(config: SpeedrunConfig) -> int:
-    """Multiplications of a forward pass in products with weights, for one token."""
+    """Count the multiply-accumulates with weights in the forward pass of one token."""
     size, gate = config.hidden_size, config.gate_size
     attention = sum(2 * HEADS * size * sum(head_sizes(config, layer)) for layer in ATTENTION)
     mlp = 2 * LAYERS * config.intermediate_size * size
-    mixing = gate * (4 * size + 13 + 10 + 10 * GROUPS + 21 + 10)  # of 14, 14, 14, 23 and 23 rows those that are read
+    mixing = gate * (4 * size + 13 + 10 + 10 * GROUPS + 21 + 10)  # rows in use, out of 14, 14, 14, 23 and 23
     return attention + mlp + size * config.vocab_size + mixing
 
 
 def scores_per_token(config: SpeedrunConfig) -> int:
-    """Multiplications of a forward pass in attention, for a token that sees its whole windows."""
+    """Count the attention multiply-accumulates in the forward pass of one token whose windows are full."""
     windows = {"wide": config.long_window.positions}
-    seen = {layer: windows.get(a.kind, config.short_window.positions) + 1 for layer, a in ATTENTION.items()}
-    return sum(HEADS * keys * sum(head_sizes(config, layer)) for layer, keys in seen.items())
+    num_keys = {layer: windows.get(a.kind, config.short_window.positions) + 1 for layer, a in ATTENTION.items()}
+    return sum(HEADS * keys * sum(head_sizes(config, layer)) for layer, keys in num_keys.items())
 
 
 def activations_per_token(config: SpeedrunConfig, *, narrow: bool, recompute: bool) -> float:
-    """Float32 numbers that training holds for each token at its peak.
+    """Estimate the peak activation memory per token during training, in float32 values.
 
-    Fused attention takes masks as numbers and keeps them: two windows of columns a query, and twice as many rows where
-    heads are paired.
+    Fused attention converts masks to floats and saves them: two windows of columns per query, and twice as many rows in
+    paired layers.
     """
-    of_size, of_inner = ACTIVATIONS[narrow, recompute]
+    hidden_multiple, intermediate_multiple = ACTIVATIONS[narrow, recompute]
     short, long = config.short_window.positions, config.long_window.positions
     masks = (6 * short + 2 * long) / 4 + 2 * long if recompute else 16 * short + 4 * long
-    return of_size * config.hidden_size + of_inner * config.intermediate_size + masks
+    return hidden_multiple * config.hidden_size + intermediate_multiple * config.intermediate_size + masks
 
 
 def receptive_field(config: SpeedrunConfig) -> int:

@@ -1,4 +1,4 @@
-"""Counts: the published sizes, a model on the meta device, and measured memory."""
+"""Parameter counts, FLOPs and memory estimates, against published sizes and measured allocations."""
 
 from __future__ import annotations
 
@@ -45,42 +45,42 @@ def test_presets_have_their_published_parameter_counts(name: str, counts: tuple[
 
 
 @pytest.mark.parametrize("name", PRESETS)
-def test_a_model_on_the_meta_device_has_the_counted_parameters(name: str) -> None:
+def test_meta_model_has_the_counted_parameters(name: str) -> None:
     model = Llama(preset(name), attention="auto", loss="plain", device="meta")
     assert all(p.is_meta for p in model.parameters())
     assert sum(p.numel() for p in model.parameters()) == PRESETS[name][0]
     assert sum(t.numel() for t in model.state_dict().values()) == PRESETS[name][0]
 
 
-def test_a_target_of_the_20m_preset_takes_154_million_operations() -> None:
+def test_20m_preset_needs_154_mflops_per_target() -> None:
     assert accounting.flops_per_target(preset("20m")) == 6 * 20_403_520 + 12 * 8 * 1024 * 320
     assert round(accounting.flops_per_target(preset("20m")) / 1e6) == 154
 
 
-def test_the_chunked_loss_is_chosen_where_whole_logits_are_large() -> None:
+def test_chunked_loss_is_chosen_for_large_logits() -> None:
     def chosen(device: str, batch: int, context: int, vocabulary: int) -> str:
         return accounting.choose_loss(
             device_type=device, micro_batch_size=batch, context_length=context, vocab_size=vocabulary
         )
 
     assert chosen("cpu", 4, 1024, 32_000) == "chunked"
-    assert chosen("cpu", 2, 128, 32_000) == "plain"  # one slice
+    assert chosen("cpu", 2, 128, 32_000) == "plain"  # a single chunk
     assert chosen("cuda", 128, 1024, 32_000) == "chunked"
     assert chosen("cuda", 4, 1024, 32_000) == "plain"  # 0.5 GB
 
 
-def peak_of(work: Callable[[], None]) -> int:
-    """Bytes that torch's allocator held at most: the same in every run."""
+def measure_peak_bytes(work: Callable[[], None]) -> int:
+    """Measure the peak bytes held by torch's allocator. The result is deterministic."""
     with torch.autograd.profiler.profile(profile_memory=True) as profile:
         work()
     changes = (event.nbytes() for event in profile.kineto_results.events() if event.name() == "[memory]")
     return max(accumulate(changes))
 
 
-def peak_of_tensors(
+def measure_training_peak(
     config: ModelConfig, *, micro_batch_size: int, precision: str, loss: str, recompute: bool = False
 ) -> int:
-    """That of two updates of two micro-steps."""
+    """Measure the peak bytes of two updates with two micro-steps each."""
     tokens = torch.randint(0, config.vocab_size, (micro_batch_size, config.context_length))
 
     def train() -> None:
@@ -97,16 +97,16 @@ def peak_of_tensors(
             optimizer.step()
             optimizer.zero_grad()
 
-    return peak_of(train)
+    return measure_peak_bytes(train)
 
 
 @pytest.mark.parametrize("loss", ["plain", "chunked"])
-@pytest.mark.parametrize("precision", ["float32", "bfloat16", "bfloat16 without instructions for it", "float64"])
+@pytest.mark.parametrize("precision", ["float32", "bfloat16", "emulated bfloat16", "float64"])
 @pytest.mark.parametrize("vocabulary, layers", [(2048, 1), (64, 4)], ids=["mostly head", "mostly layers"])
-def test_the_memory_estimate_is_within_a_sixth_of_what_torch_allocates(
+def test_memory_estimate_is_within_a_sixth_of_the_allocation(
     vocabulary: int, layers: int, precision: str, loss: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if precision.endswith("for it"):
+    if precision == "emulated bfloat16":
         precision = "bfloat16"
         monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", False)
     config = LlamaConfig(
@@ -114,15 +114,25 @@ def test_the_memory_estimate_is_within_a_sixth_of_what_torch_allocates(
         intermediate_size=192, rope_theta=1e4, norm_eps=1e-5, init_std=0.02,
         document_end=None, segment_cap=None, window_blocks=None,
     )  # fmt: skip
-    measured = peak_of_tensors(config, micro_batch_size=8, precision=precision, loss=loss)
+    measured = measure_training_peak(config, micro_batch_size=8, precision=precision, loss=loss)
     estimate = accounting.estimate_memory_bytes(config, micro_batch_size=8, precision=precision, loss=loss)
     assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
 
 
 @pytest.mark.parametrize("recompute", [False, True])
-@pytest.mark.parametrize("precision", ["float32", "bfloat16"])
+@pytest.mark.parametrize("precision", ["float32", "bfloat16", "emulated bfloat16"])
 @pytest.mark.parametrize("architecture", ["llama", "speedrun"])
-def test_the_estimate_knows_layers_that_are_computed_again(architecture: str, precision: str, recompute: bool) -> None:
+def test_memory_estimate_accounts_for_activation_checkpointing(
+    architecture: str, precision: str, recompute: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    upper_bound = 7 / 6
+    if precision == "emulated bfloat16":
+        precision = "bfloat16"
+        monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", False)
+    elif precision == "bfloat16" and architecture == "speedrun" and linear.cpu_multiplies_bfloat16():
+        # The estimate does not know the CPU, and must cover emulated bfloat16, which runs attention in float32.
+        # Native kernels allocate up to 14% less than that.
+        upper_bound = 6 / 5
     config: ModelConfig = llama_config(
         vocab_size=64, context_length=1024, num_layers=8, hidden_size=64, intermediate_size=192
     )
@@ -133,13 +143,13 @@ def test_the_estimate_knows_layers_that_are_computed_again(architecture: str, pr
         }
         config = speedrun_config(hidden_size=96, intermediate_size=352, context_length=1024, segment_cap=512, **windows)
     shape: Any = {"micro_batch_size": 1, "precision": precision, "loss": "chunked", "recompute": recompute}
-    measured = peak_of_tensors(config, **shape)
+    measured = measure_training_peak(config, **shape)
     estimate = accounting.estimate_memory_bytes(config, **shape)
-    assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
+    assert 5 / 6 < estimate / measured < upper_bound, (estimate, measured)
 
 
 @pytest.mark.parametrize("batch_workers", [True, False])
-def test_the_estimate_of_packed_workers_has_the_activations_of_all_or_of_the_one_whose_turn_it_is(
+def test_packed_memory_estimate_covers_batched_and_sequential_workers(
     batch_workers: bool,
 ) -> None:
     config = llama_config(vocab_size=2048, context_length=128, hidden_size=64, intermediate_size=192)
@@ -159,20 +169,20 @@ def test_the_estimate_of_packed_workers_has_the_activations_of_all_or_of_the_one
     estimate = accounting.estimate_memory_bytes(
         config, micro_batch_size=8, precision="float32", loss="plain", num_workers=4, batch_workers=batch_workers
     )
-    measured = peak_of(train)
+    measured = measure_peak_bytes(train)
     assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
 
 
 @pytest.mark.parametrize("precision", ["float32", "bfloat16", "float64"])
-def test_the_estimate_counts_the_masks_that_part_documents(precision: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_estimate_includes_document_masks(precision: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", True)
     config = llama_config(vocab_size=64, context_length=256, num_layers=4, hidden_size=16, document_end=0)
-    measured = peak_of_tensors(config, micro_batch_size=8, precision=precision, loss="plain")
+    measured = measure_training_peak(config, micro_batch_size=8, precision=precision, loss="plain")
     estimate = accounting.estimate_memory_bytes(config, micro_batch_size=8, precision=precision, loss="plain")
     assert 5 / 6 < estimate / measured < 7 / 6, (estimate, measured)
 
 
-def test_the_estimate_of_a_run_has_the_sums_of_a_full_batch_and_the_vectors_of_its_dynamics() -> None:
+def test_run_estimate_includes_accumulators_and_dynamics_vectors() -> None:
     def vectors(*overrides: str) -> float:
         config = compose_config(["model=20m", *overrides])
         return memory_bytes(config, "cpu") / (4 * accounting.num_parameters(config.model))
@@ -186,30 +196,32 @@ def test_the_estimate_of_a_run_has_the_sums_of_a_full_batch_and_the_vectors_of_i
     assert vectors("dynamics.on_event=[sharpness]") - vectors() == pytest.approx(55)
 
 
-def test_the_estimate_of_a_run_has_no_more_sequences_than_an_update() -> None:
-    one = ["model=20m", "training.batch_tokens=1024"]
-    needed = {memory_bytes(compose_config([*one, f"training.micro_batch_size={size}"]), "cpu") for size in (1, 128)}
+def test_run_estimate_caps_micro_batch_at_the_batch_size() -> None:
+    overrides = ["model=20m", "training.batch_tokens=1024"]
+    needed = {
+        memory_bytes(compose_config([*overrides, f"training.micro_batch_size={size}"]), "cpu") for size in (1, 128)
+    }
     assert len(needed) == 1
 
 
 @pytest.mark.parametrize("name", ACCUMULATORS)
-def test_sums_have_the_bytes_that_the_estimate_assumes(name: str) -> None:
+def test_accumulator_sizes_match_the_estimate(name: str) -> None:
     state = ACCUMULATORS[name]([torch.zeros(1000)], 1).state_dict()
     sums = [tensor for key in ("sums", "lost") for tensor in state.get(key, [])]
     assert sum(tensor.nbytes for tensor in sums) == 1000 * accounting.SUM_BYTES[name]
 
 
-def test_a_search_for_eigenvalues_has_the_vectors_that_the_estimate_assumes() -> None:
+def test_lanczos_vector_count_matches_the_estimate() -> None:
     assert second_order.MAX_PRODUCTS + 1 == accounting.LANCZOS_VECTORS
     assert set(accounting.DYNAMICS_COPIES) == set(get_args(DynamicsName))
 
 
-def test_accounting_needs_no_torch() -> None:
+def test_accounting_does_not_import_torch() -> None:
     code = "import sys, llama_c4.model.accounting; sys.exit('torch' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_the_loss_walks_in_the_slices_that_the_estimate_assumes() -> None:
+def test_loss_chunk_size_matches_the_estimate() -> None:
     from llama_c4.model.ops import cross_entropy as loss
 
     assert loss.CHUNK_ROWS is accounting.CHUNK_ROWS

@@ -19,33 +19,33 @@ from tests.tiny_llama import tiny_llama
 pytestmark = pytest.mark.slow
 
 
-def test_the_compiler_sees_nothing_of_the_slices_of_a_chunked_loss(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unrolled, they made compiling the 20m preset take minutes."""
+def test_compiled_graph_size_is_independent_of_the_number_of_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unrolling the chunks would make the 20m preset take minutes to compile."""
     sizes = list[int]()
 
-    def seen(graph: torch.fx.GraphModule, inputs: object) -> Callable[..., Any]:
+    def count_nodes(graph: torch.fx.GraphModule, inputs: object) -> Callable[..., Any]:
         sizes.append(sum(len(part.graph.nodes) for part in graph.modules() if isinstance(part, torch.fx.GraphModule)))
         return graph.forward
 
-    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=seen))
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend=count_nodes))
     torch._dynamo.reset()
     chunked, plain = tiny_llama(loss="chunked"), tiny_llama(loss="plain")
-    for slices in (1, 3):
-        shape = (slices * CHUNK_ROWS["cpu"] // 4, 4)
-        tokens, targets = torch.randint(0, 17, (2, *shape), generator=torch.Generator().manual_seed(slices))
+    for num_chunks in (1, 3):
+        shape = (num_chunks * CHUNK_ROWS["cpu"] // 4, 4)
+        tokens, targets = torch.randint(0, 17, (2, *shape), generator=torch.Generator().manual_seed(num_chunks))
         compiled = compile_loss(chunked, shape=shape, mode="default")(tokens, targets)
         expected = plain.loss_sum(tokens, targets)
         torch.testing.assert_close(compiled, expected, rtol=1e-12, atol=0)
-        found, wanted = (
+        actual, reference = (
             torch.autograd.grad(loss, list(m.parameters())) for loss, m in ((compiled, chunked), (expected, plain))
         )
-        torch.testing.assert_close(found, wanted, rtol=1e-9, atol=1e-9)
+        torch.testing.assert_close(actual, reference, rtol=1e-9, atol=1e-9)
     assert len(sizes) == 2 and sizes[0] == sizes[1]
 
 
 @needs_compiler
-def test_the_kernels_for_a_gpu_give_the_losses_and_gradients_of_the_definition() -> None:
-    """A slice of 8 rows takes them, and the 3 rows that are left over the eager ones."""
+def test_compiled_chunk_kernels_match_the_definition() -> None:
+    """The chunk of 8 rows uses the compiled kernels, and the remaining 3 rows use the eager kernels."""
     torch._dynamo.reset()
     random = torch.Generator().manual_seed(0)
     hidden, weight = (torch.randn(n, 12, generator=random, dtype=torch.float64).requires_grad_() for n in (11, 50))
@@ -54,8 +54,8 @@ def test_the_kernels_for_a_gpu_give_the_losses_and_gradients_of_the_definition()
     total = chunked_cross_entropy_sum(hidden, weight, labels, chunk_rows=8, kernels=kernels)
     expected = F.cross_entropy(hidden @ weight.mT, labels, reduction="sum")
     torch.testing.assert_close(total, expected, rtol=1e-13, atol=0)
-    found, wanted = (torch.autograd.grad(loss, (hidden, weight)) for loss in (total, expected))
-    torch.testing.assert_close(found, wanted, rtol=1e-11, atol=1e-13)
+    actual, reference = (torch.autograd.grad(loss, (hidden, weight)) for loss in (total, expected))
+    torch.testing.assert_close(actual, reference, rtol=1e-11, atol=1e-13)
     with torch.no_grad():
-        alone = chunked_cross_entropy_sum(hidden, weight, labels, chunk_rows=8, kernels=kernels)
-    torch.testing.assert_close(alone, expected.detach(), rtol=1e-13, atol=0)
+        without_grad = chunked_cross_entropy_sum(hidden, weight, labels, chunk_rows=8, kernels=kernels)
+    torch.testing.assert_close(without_grad, expected.detach(), rtol=1e-13, atol=0)

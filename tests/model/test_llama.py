@@ -1,4 +1,4 @@
-"""The model as a whole: names, initial weights, causality, limits."""
+"""The Llama model: state dict keys, initialization, causality and input validation."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ def built(seed: int = 42, **changes: object) -> Llama:
     return build_model(config, seed=seed, device="cpu", dtype=torch.float32, attention="auto", loss="chunked")
 
 
-def test_the_state_has_exactly_the_documented_names_and_the_embedding_once() -> None:
+def test_state_dict_has_the_documented_keys() -> None:
     model = built(num_layers=2)
     expected = ["embedding.weight", *(f"layers.{i}.{name}" for i in range(2) for name in LAYER), "norm.weight"]
     assert list(model.state_dict()) == expected
     assert [name for name, _ in model.named_parameters()] == expected
 
 
-def test_building_a_model_leaves_every_global_generator_alone() -> None:
+def test_building_a_model_does_not_touch_global_rngs() -> None:
     before = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state()  # noqa: NPY002
     built()
     assert random.getstate() == before[0]
@@ -45,7 +45,7 @@ def test_building_a_model_leaves_every_global_generator_alone() -> None:
     assert torch.equal(torch.get_rng_state(), before[2])
 
 
-def test_initial_weights_have_the_documented_spread() -> None:
+def test_initial_weights_have_the_documented_std() -> None:
     config = {"num_layers": 8, "hidden_size": 64, "intermediate_size": 160, "vocab_size": 2000, "init_std": 0.02}
     for name, parameter in built(**config).named_parameters():
         if parameter.dim() == 1:
@@ -57,21 +57,21 @@ def test_initial_weights_have_the_documented_spread() -> None:
         assert abs(parameter.mean().item()) < 5 * std / parameter.numel() ** 0.5, name
 
 
-def test_a_seed_decides_the_weights_in_every_dtype() -> None:
-    wide = tiny_llama(dtype=torch.float64).state_dict()
-    narrow = tiny_llama(dtype=torch.float32).state_dict()
-    assert all(torch.equal(wide[name], narrow[name].double()) for name in wide)
+def test_seed_determines_the_weights_regardless_of_dtype() -> None:
+    float64 = tiny_llama(dtype=torch.float64).state_dict()
+    float32 = tiny_llama(dtype=torch.float32).state_dict()
+    assert all(torch.equal(float64[name], float32[name].double()) for name in float64)
     assert not torch.equal(built(seed=1).embedding.weight, built(seed=2).embedding.weight)
 
 
-def test_no_two_matrices_start_alike() -> None:
+def test_matrices_are_initialized_independently() -> None:
     model = built(num_layers=3)
     queries = [layer.attention.wq.weight for layer in model.layers]
     assert not any(torch.equal(queries[0], other) for other in [*queries[1:], model.layers[0].attention.wk.weight])
 
 
 @pytest.mark.parametrize("attention", ["auto", "reference", "math", "flash"])
-def test_a_later_token_changes_no_earlier_logit(attention: str) -> None:
+def test_logits_are_causal(attention: str) -> None:
     model = tiny_llama(attention=attention)
     first = tokens(2, 4)
     for position in range(4):
@@ -82,13 +82,13 @@ def test_a_later_token_changes_no_earlier_logit(attention: str) -> None:
         assert torch.all(difference[position:] > 1e-9)
 
 
-def test_leading_axes_are_only_batches() -> None:
+def test_leading_dimensions_are_batch_dimensions() -> None:
     model = tiny_llama()
     batch = tokens(3, 2, 4)
     torch.testing.assert_close(model(batch), torch.stack([model(part) for part in batch]), rtol=0, atol=1e-14)
 
 
-def test_a_shorter_sequence_gives_the_first_logits_of_a_longer_one() -> None:
+def test_prefix_gives_the_first_logits_of_the_full_sequence() -> None:
     model = tiny_llama()
     batch = tokens(2, 4)
     torch.testing.assert_close(model(batch[:, :2]), model(batch)[:, :2], rtol=0, atol=1e-14)
@@ -104,7 +104,7 @@ def test_a_fully_padded_batch_has_no_loss_and_zero_gradients(loss: str) -> None:
 
 
 @pytest.mark.parametrize("loss", ["plain", "chunked"])
-def test_the_model_learns_a_tiny_batch_by_heart(loss: str) -> None:
+def test_model_overfits_a_tiny_batch(loss: str) -> None:
     model = tiny_llama(loss=loss, attention="auto", dtype=torch.float32)
     batch, targets = tokens(2, 4), tokens(2, 4, seed=1)
     optimizer = torch.optim.Adam(model.parameters(), lr=0.02)
@@ -117,20 +117,20 @@ def test_the_model_learns_a_tiny_batch_by_heart(loss: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_parameters_in_half_precision_are_refused(dtype: torch.dtype) -> None:
-    with pytest.raises(ValueError, match=r"lose small updates.*runtime\.precision=bfloat16"):
+def test_half_precision_parameters_are_rejected(dtype: torch.dtype) -> None:
+    with pytest.raises(ValueError, match=r"float32 or float64.*runtime\.precision=bfloat16"):
         build_model(llama_config(), seed=0, device="cpu", dtype=dtype, attention="auto", loss="plain")
 
 
-def test_heads_that_do_not_divide_the_width_into_even_parts_are_refused() -> None:
-    with pytest.raises(ValueError, match=r"model\.num_heads=3 does not divide model\.hidden_size=8"):
+def test_head_size_must_be_an_even_integer() -> None:
+    with pytest.raises(ValueError, match=r"model\.num_heads=3.*model\.hidden_size=8"):
         built(num_heads=3)
     with pytest.raises(ValueError, match=r"model\.num_heads=8"):
         built(num_heads=8)
 
 
-def test_more_tokens_than_the_context_are_refused() -> None:
-    with pytest.raises(ValueError, match="5 tokens are more than the context length of the model, 4"):
+def test_sequence_longer_than_the_context_is_rejected() -> None:
+    with pytest.raises(ValueError, match=r"5 tokens .*context length.* 4"):
         tiny_llama()(tokens(1, 5))
 
 
@@ -147,18 +147,18 @@ def test_small_updates_move_norm_scales() -> None:
 
 def test_a_copy_is_independent_and_equal() -> None:
     model = built()
-    twin = copy.deepcopy(model)
+    clone = copy.deepcopy(model)
     with torch.no_grad():
-        twin.embedding.weight.add_(1)
-    assert not torch.equal(model(tokens(1, 4)), twin(tokens(1, 4)))
-    twin.load_state_dict(model.state_dict())
-    assert torch.equal(model(tokens(1, 4)), twin(tokens(1, 4)))
+        clone.embedding.weight.add_(1)
+    assert not torch.equal(model(tokens(1, 4)), clone(tokens(1, 4)))
+    clone.load_state_dict(model.state_dict())
+    assert torch.equal(model(tokens(1, 4)), clone(tokens(1, 4)))
 
 
 @needs_compiler
 @pytest.mark.slow
-def test_compiled_loss_equals_the_eager_one_and_leaves_the_names_alone() -> None:
-    """The chunked one; tests/equivalence/test_kernels.py has the plain one, in float64."""
+def test_compiled_loss_matches_eager_and_keeps_state_dict_keys() -> None:
+    """Covers the chunked loss. tests/equivalence/test_kernels.py covers the plain loss in float64."""
     model = tiny_llama(loss="chunked", attention="auto", dtype=torch.float32)
     names = list(model.state_dict())
     batch, targets = tokens(2, 4), tokens(2, 4, seed=1)

@@ -1,4 +1,4 @@
-"""The speedrun model against numbers of an independent program in float64, and against itself."""
+"""The speedrun model against an independent float64 implementation, and its variants against each other."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from torch import Tensor
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
-from llama_c4.model import accounting, speedrun, speedrun_layout
+from llama_c4.model import accounting, speedrun_layers, speedrun_layout
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.ops.attention import reference_attention
 from llama_c4.model.ops.attention_masks import earliest_visible
 from llama_c4.model.ops.sliced_attention import sliced_attention, sliced_masks
-from llama_c4.model.speedrun import Speedrun, frequencies_and_scale
+from llama_c4.model.speedrun import Speedrun
+from llama_c4.model.speedrun_layers import compute_frequencies_and_scale
 from tests.tiny_speedrun import BEGIN, tiny_speedrun
 
 TOKENS = torch.tensor([63, 11, 35, 10, 62, 2, 63, 50, 32, 28, 38, 62, 37, 26, 29, 46, 63])
 CONSTANT = ("scalars", "post_lambdas", "resid_lambdas", "mudd_b2", "mudd_gate_b2")
-"""Parameters whose initial values are no draws."""
+"""Parameters that are initialized to constants."""
 LOSSES = (
     4.605910557, 3.386377441, 4.474979588, 4.114793126, 4.486515987, 4.988913568, 5.241232309, 4.536418443,
     5.602447650, 4.527557413, 3.967557430, 4.791214297, 4.546010915, 5.133491061, 3.257457543, 4.183837703,
@@ -35,7 +36,7 @@ GRADIENT_NORMS = {
 
 
 def golden_model(**changes: Any) -> Speedrun:
-    """Element n of parameter p, both counted in order, is its constant part and 0.2 sin((n + p)² mod 1009)."""
+    """Build a model whose element n of parameter p is its constant part plus 0.2 sin((n + p)² mod 1009)."""
     model = tiny_speedrun(**changes)
     with torch.no_grad():
         for number, (name, p) in enumerate(model.named_parameters(), 1):
@@ -57,20 +58,20 @@ def curvature_along_gradient(model: Speedrun) -> float:
     return float(sum((a * b).sum() for a, b in zip(along, fixed, strict=True)) / sum(x.square().sum() for x in fixed))
 
 
-def test_the_golden_model_has_the_losses_and_derivatives_of_the_independent_program() -> None:
+def test_losses_and_derivatives_match_the_independent_implementation() -> None:
     model = golden_model()
     losses = model.token_losses(TOKENS[:-1], TOKENS[1:])
     torch.testing.assert_close(losses, torch.tensor(LOSSES, dtype=torch.float64), rtol=0, atol=6e-10)
     assert float(losses.sum()) == pytest.approx(71.8447150327, abs=1e-10)
-    found = dict(zip(dict(model.named_parameters()), gradients(model), strict=True))
-    assert float(sum(g.square().sum() for g in found.values())) == pytest.approx(6727.694264, abs=1e-6)
-    assert {name: pytest.approx(float(found[name].norm()), abs=1e-6) for name in GRADIENT_NORMS} == GRADIENT_NORMS
+    grads = dict(zip(dict(model.named_parameters()), gradients(model), strict=True))
+    assert float(sum(g.square().sum() for g in grads.values())) == pytest.approx(6727.694264, abs=1e-6)
+    assert {name: pytest.approx(float(grads[name].norm()), abs=1e-6) for name in GRADIENT_NORMS} == GRADIENT_NORMS
     assert curvature_along_gradient(model) == pytest.approx(300.544544, abs=1e-6)
 
 
 @pytest.mark.parametrize("form", ["chunked", "recomputed", "fused attention", "rows of a batch"])
-def test_every_form_gives_the_same_gradients(form: str) -> None:
-    wanted = gradients(golden_model())
+def test_all_implementations_give_the_same_gradients(form: str) -> None:
+    expected = gradients(golden_model())
     model = golden_model(
         loss="chunked" if form == "chunked" else "plain", attention="auto" if form == "fused attention" else "reference"
     )
@@ -78,34 +79,34 @@ def test_every_form_gives_the_same_gradients(form: str) -> None:
     if form == "rows of a batch":
         rows = TOKENS.repeat(2, 1)
         loss = model.loss_sum(rows[:, :-1], rows[:, 1:]) / 2
-        found = torch.autograd.grad(loss, list(model.parameters()))
+        grads = torch.autograd.grad(loss, list(model.parameters()))
     else:
-        found = gradients(model)
-    torch.testing.assert_close(found, wanted, rtol=1e-10, atol=1e-12)
+        grads = gradients(model)
+    torch.testing.assert_close(grads, expected, rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.parametrize("recompute", [False, True])
-def test_its_twice_differentiable_forms_have_the_same_curvature(recompute: bool) -> None:
+def test_double_backward_backend_gives_the_same_curvature(recompute: bool) -> None:
     model = golden_model(attention="auto", loss="chunked")
     model.recompute = recompute
     with twice_differentiable(model):
         assert curvature_along_gradient(model) == pytest.approx(300.544544, abs=1e-6)
 
 
-def test_at_the_initial_weights_the_stream_and_the_loss_are_those_computed_by_hand(
+def test_initial_residual_stream_and_loss_match_worked_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     model = tiny_speedrun(vocab_size=48, document_begin=47)
     factors = []
-    for name in ("_layer", "_last_layer", "_mixed"):
-        own = getattr(model, name)
+    for name in ("_layer", "_last_layer", "_final_mix"):
+        method = getattr(model, name)
 
-        def keep(*arguments: Any, own: Any = own) -> Any:
-            result = own(*arguments)
+        def keep(*arguments: Any, method: Any = method) -> Any:
+            result = method(*arguments)
             stream = result if isinstance(result, Tensor) else result[0]
-            kept = next(a for a in arguments if isinstance(a, dict))
-            factors.append(float(stream.sum() / kept["x0"].sum()))
-            torch.testing.assert_close(stream, factors[-1] * kept["x0"])
+            saved = next(a for a in arguments if isinstance(a, dict))
+            factors.append(float(stream.sum() / saved["x0"].sum()))
+            torch.testing.assert_close(stream, factors[-1] * saved["x0"])
             return result
 
         monkeypatch.setattr(model, name, keep)
@@ -113,22 +114,22 @@ def test_at_the_initial_weights_the_stream_and_the_loss_are_those_computed_by_ha
         model.vo_bank[1::2] = 0
         model.lm_head.copy_(0.7 * torch.eye(48))
         losses = model.token_losses(torch.tensor([5, 5]), torch.tensor([6, 5]))
-    wanted = [1.1, 1.21, 1.331, 1.4641, 1.61051, 1.771561, 1.998091615, 2.197900776]
-    assert factors[:8] == pytest.approx(wanted, abs=1e-9)
+    expected = [1.1, 1.21, 1.331, 1.4641, 1.61051, 1.771561, 1.998091615, 2.197900776]
+    assert factors[:8] == pytest.approx(expected, abs=1e-9)
     assert factors[-2:] == pytest.approx([2.925405933, 1.826455545], abs=1e-9)
     assert losses.tolist() == pytest.approx([4.1849758, 1.2568850], abs=5e-8)
 
 
-def test_some_gradients_are_zero_at_the_start() -> None:
+def test_some_gradients_are_zero_at_initialization() -> None:
     model = tiny_speedrun()
-    found = dict(zip(dict(model.named_parameters()), gradients(model), strict=True))
-    assert not any(found[name].any() for name in ("mudd_w1", "mudd_gate_w1", "smear_gate"))
-    up, down = found["mlp_bank"].unbind(1)
+    grads = dict(zip(dict(model.named_parameters()), gradients(model), strict=True))
+    assert not any(grads[name].any() for name in ("mudd_w1", "mudd_gate_w1", "smear_gate"))
+    up, down = grads["mlp_bank"].unbind(1)
     assert not up.any()
-    assert [bool(place.any()) for place in down] == [place != speedrun_layout.REMOVED_MLP for place in range(12)]
+    assert [bool(entry.any()) for entry in down] == [entry != speedrun_layout.REMOVED_MLP for entry in range(12)]
 
 
-def test_a_changed_token_leaves_the_losses_before_it_bit_by_bit() -> None:
+def test_changing_a_token_leaves_earlier_losses_bitwise_unchanged() -> None:
     model, changed = golden_model(), TOKENS.clone()
     changed[9] = 3
     a, b = (model.token_losses(tokens[:-1], TOKENS[1:]) for tokens in (TOKENS, changed))
@@ -136,52 +137,52 @@ def test_a_changed_token_leaves_the_losses_before_it_bit_by_bit() -> None:
     assert not torch.equal(a[9:], b[9:])
 
 
-def test_a_row_has_the_losses_of_its_documents_but_for_two_looks_one_position_back(
+def test_documents_are_independent_except_for_smearing_and_key_shift(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def own_at_begin(k: Tensor) -> Tensor:
+    def shift_within_documents(k: Tensor) -> Tensor:
         shifted = torch.cat((k[:1], k[:-1]))
         return torch.where((tokens == BEGIN).view(-1, 1, 1), k, shifted)
 
     model = golden_model(segment_cap=None)
     with torch.no_grad():
         model.scalars[22] = 0
-    monkeypatch.setattr(speedrun, "_one_back", own_at_begin)
+    monkeypatch.setattr(speedrun_layers, "_shift_keys", shift_within_documents)
     tokens = TOKENS[:-1]
-    whole, parts = model.token_losses(tokens, TOKENS[1:]), []
+    unsplit, parts = model.token_losses(tokens, TOKENS[1:]), []
     for part in (slice(0, 6), slice(6, 16)):
         tokens = TOKENS[part]
         parts.append(model.token_losses(tokens, TOKENS[part.start + 1 : part.stop + 1]))
-    torch.testing.assert_close(whole, torch.cat(parts), rtol=0, atol=1e-13)
+    torch.testing.assert_close(unsplit, torch.cat(parts), rtol=0, atol=1e-13)
 
 
-def test_longer_rows_are_texts_whose_documents_are_not_cut() -> None:
-    model, uncut = golden_model(segment_cap=2), golden_model(segment_cap=None)
+def test_segment_cap_is_ignored_beyond_the_context_length() -> None:
+    model, uncapped = golden_model(segment_cap=2), golden_model(segment_cap=None)
     row = torch.cat((TOKENS[:-1], TOKENS))  # more than the context length
     torch.testing.assert_close(
-        model.token_losses(row[:-1], row[1:]), uncut.token_losses(row[:-1], row[1:]), rtol=0, atol=0
+        model.token_losses(row[:-1], row[1:]), uncapped.token_losses(row[:-1], row[1:]), rtol=0, atol=0
     )
-    assert not torch.equal(model.token_losses(TOKENS[:-1], TOKENS[1:]), uncut.token_losses(TOKENS[:-1], TOKENS[1:]))
+    assert not torch.equal(model.token_losses(TOKENS[:-1], TOKENS[1:]), uncapped.token_losses(TOKENS[:-1], TOKENS[1:]))
 
 
 @pytest.mark.parametrize(("length", "window"), [(40, 5), (700, 130), (1000, 300)])
-def test_sliced_attention_is_attention_with_a_whole_mask(length: int, window: int) -> None:
+def test_sliced_attention_matches_dense_mask(length: int, window: int) -> None:
     random = torch.Generator().manual_seed(1)
     q, k, v = (torch.randn(2, length, 3, size, generator=random, dtype=torch.float64) for size in (8, 8, 4))
-    begins = torch.tensor([0, length // 3])[:, None] * (torch.arange(length) >= length // 3)
+    starts = torch.tensor([0, length // 3])[:, None] * (torch.arange(length) >= length // 3)
     t = torch.arange(length)
-    visible = (t[:, None] - t <= window) & (t <= t[:, None]) & (t >= begins[..., None])
-    whole = reference_attention(*(x.transpose(1, 2) for x in (q, k, v)), visible[:, None]).transpose(1, 2)
-    masks = sliced_masks(earliest_visible(begins, window=window), window=window)
+    mask = (t[:, None] - t <= window) & (t <= t[:, None]) & (t >= starts[..., None])
+    unsplit = reference_attention(*(x.transpose(1, 2) for x in (q, k, v)), mask[:, None]).transpose(1, 2)
+    masks = sliced_masks(earliest_visible(starts, window=window), window=window)
     assert masks.numel() <= 2 * (length + max(window, 128)) * 2 * max(window, 128)
-    torch.testing.assert_close(sliced_attention(q, k, v, masks, attend=reference_attention), whole)
+    torch.testing.assert_close(sliced_attention(q, k, v, masks, attend=reference_attention), unsplit)
 
 
-def test_windows_that_grew_have_the_published_frequencies_and_scales() -> None:
+def test_grown_windows_have_the_published_frequencies_and_scales() -> None:
     config = compose_config(["model=speedrun"]).model
     assert isinstance(config, SpeedrunConfig)
-    places = (0, 4, 8, 12, 16, 24, 31)
-    for window, scale, wanted in (
+    indices = (0, 4, 8, 12, 16, 24, 31)
+    for window, scale, expected in (
         (
             config.short_window,
             0.174763622,
@@ -193,12 +194,12 @@ def test_windows_that_grew_have_the_published_frequencies_and_scales() -> None:
             (1, 0.356010507, 0.0792314602, 0.0226511367, 0.00796325768, 1.27401272e-3, 2.66335227e-4),
         ),
     ):
-        frequencies, found = frequencies_and_scale(window, 32)
-        assert found == pytest.approx(scale, rel=3e-9)
-        assert [float(frequencies[j]) for j in places] == pytest.approx(wanted, rel=4e-9)
+        frequencies, actual_scale = compute_frequencies_and_scale(window, 32)
+        assert actual_scale == pytest.approx(scale, rel=3e-9)
+        assert [float(frequencies[j]) for j in indices] == pytest.approx(expected, rel=4e-9)
 
 
-def test_the_published_size_has_its_counts() -> None:
+def test_published_config_has_the_published_counts() -> None:
     config = compose_config(["model=speedrun"]).model
     assert isinstance(config, SpeedrunConfig)
     sizes = {name: math.prod(shape) for name, shape in speedrun_layout.parameter_shapes(config).items()}
@@ -213,7 +214,7 @@ def test_the_published_size_has_its_counts() -> None:
     }
 
 
-def test_the_initial_loss_is_near_that_of_equal_chances() -> None:
+def test_initial_loss_is_close_to_uniform() -> None:
     model = tiny_speedrun(vocab_size=1000, document_begin=999)
     tokens = torch.randint(0, 999, (17,), generator=torch.Generator().manual_seed(2))
     loss = float(model.token_losses(tokens[:-1], tokens[1:]).mean())
@@ -230,8 +231,8 @@ def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
     tokens = torch.randint(BEGIN, (2, length), generator=torch.Generator().manual_seed(0))
     tokens[1, ::37] = BEGIN  # the other row is one document
     hidden, lengths = model.hidden, []
-    whole = hidden(tokens)
-    torch.testing.assert_close(model.hidden_in_pieces(tokens, hidden), whole, rtol=0, atol=1e-11)
+    unsplit = hidden(tokens)
+    torch.testing.assert_close(model.hidden_in_pieces(tokens, hidden), unsplit, rtol=0, atol=1e-11)
 
     def traced(piece: Tensor) -> Tensor:
         lengths.append(piece.shape[-1])
@@ -239,5 +240,5 @@ def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
 
     monkeypatch.setattr(*((torch, "compile", lambda f, **_: traced) if mode else (model, "hidden", traced)))
     loss = compile_loss(model, shape=(2, length), mode=mode)(tokens, tokens)
-    torch.testing.assert_close(loss, model.loss_of(whole, tokens), rtol=1e-12, atol=0)
+    torch.testing.assert_close(loss, model.loss_of(unsplit, tokens), rtol=1e-12, atol=0)
     assert len(lengths) == 3 and max(lengths) < length / 2

@@ -1,20 +1,20 @@
-"""Causal attention with both derivatives in closed form.
+"""Causal attention with closed-form backward and double backward.
 
-With s = 1/sqrt(K), P = softmax(s q k' + mask) and o = P v, the gradient g of o gives, with G = g v',
+With s = 1/sqrt(K), P = softmax(s q k' + mask), output o = P v, output gradient g and G = g v', the backward pass is
 
     D = P · (G - rowsum(P · G)),   dq = s D k,   dk = s D'q,   dv = P'g.
 
-Changes a, b, e of (dq, dk, dv) are carried back to (g, q, k, v) by
+The double backward maps the cotangents (a, b, e) of (dq, dk, dv) to the gradients of (g, q, k, v):
 
     X = s (a k' + q b'),   Y = P · (X - n),   n = rowsum(P · X),
     Z = X · (G - rowsum(P · G)) - n G + g e',   S = P · (Z - rowsum(P · Z)),
 
     g: Y v + P e,   q: s (D b + S k),   k: s (D'a + S'q),   v: Y'g.
 
-Queries are taken in slices, each with the keys up to its last position: less than the full square, and temporaries that
-stay in the cache.
+Queries are processed in slices, each with only the keys up to its last position. This skips part of the score matrix
+and keeps temporaries in cache.
 
-Letters: H heads, T tokens, K head size.
+Notation: H heads, T sequence length, K head size; ' is the transpose and · the element-wise product.
 """
 
 from __future__ import annotations
@@ -29,65 +29,65 @@ from torch import Tensor
 from llama_c4.model.ops.linear import refuse_second_derivative
 
 QUERIES = {"cpu": 128, "cuda": 4096}
-"""Positions of a slice, for each kind of device."""
+"""Query positions per slice, by device type."""
 
 
-def double_backward_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None = None, /) -> Tensor:
-    """`attention.reference_attention`, twice differentiable and not three times; [..., H, T, K]."""
-    # Heads come as views of [..., T, H, K], which every product would copy again.
-    return _Attention.apply(q.contiguous(), k.contiguous(), v.contiguous(), visible)
+def double_backward_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
+    """Compute `reference_attention` on [..., H, T, K] tensors. Differentiable exactly twice."""
+    # The inputs are transposed views of [..., T, H, K], which every matmul would copy again.
+    return _Attention.apply(q.contiguous(), k.contiguous(), v.contiguous(), mask)
 
 
 class _Attention(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None) -> Tensor:
-        mixed, weights = v.new_empty(*q.shape[:-1], v.shape[-1]), []
-        for rows, keys in _slices(q, k):
-            weights.append(_weights(q[..., rows, :], k[..., keys, :], visible, rows, keys))
-            mixed[..., rows, :] = weights[-1] @ v[..., keys, :]
-        ctx.save_for_backward(q, k, v, *weights)
-        ctx.save_for_forward(q, k, v, *weights)
-        return mixed
+    def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
+        output, probabilities = v.new_empty(*q.shape[:-1], v.shape[-1]), []
+        for rows, keys in _iter_slices(q, k):
+            probabilities.append(_attention_probabilities(q[..., rows, :], k[..., keys, :], mask, rows, keys))
+            output[..., rows, :] = probabilities[-1] @ v[..., keys, :]
+        ctx.save_for_backward(q, k, v, *probabilities)
+        ctx.save_for_forward(q, k, v, *probabilities)
+        return output
 
     @staticmethod
-    def jvp(ctx: Any, q_change: Tensor, k_change: Tensor, v_change: Tensor, _: None) -> Tensor:
-        q, k, v, *weights = ctx.saved_tensors
+    def jvp(ctx: Any, q_tangent: Tensor, k_tangent: Tensor, v_tangent: Tensor, _: None) -> Tensor:
+        q, k, v, *probabilities = ctx.saved_tensors
         scale = 1 / math.sqrt(q.shape[-1])
-        change = v.new_empty(*q.shape[:-1], v.shape[-1])
-        for (rows, keys), p in zip(_slices(q, k), weights, strict=True):
-            scores = q_change[..., rows, :] @ k[..., keys, :].mT + q[..., rows, :] @ k_change[..., keys, :].mT
-            moved = _softmax_backward(p, scores.mul_(scale))
-            change[..., rows, :] = moved @ v[..., keys, :] + p @ v_change[..., keys, :]
-        return change
+        output_tangent = v.new_empty(*q.shape[:-1], v.shape[-1])
+        for (rows, keys), p in zip(_iter_slices(q, k), probabilities, strict=True):
+            scores = q_tangent[..., rows, :] @ k[..., keys, :].mT + q[..., rows, :] @ k_tangent[..., keys, :].mT
+            p_tangent = _softmax_backward(p, scores.mul_(scale))
+            output_tangent[..., rows, :] = p_tangent @ v[..., keys, :] + p @ v_tangent[..., keys, :]
+        return output_tangent
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        return *_Gradients.apply(grad.contiguous(), *ctx.saved_tensors), None
+        return *_AttentionBackward.apply(grad.contiguous(), *ctx.saved_tensors), None
 
 
-class _Gradients(torch.autograd.Function):
+class _AttentionBackward(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, grad: Tensor, q: Tensor, k: Tensor, v: Tensor, *weights: Tensor) -> tuple[Tensor, ...]:
-        ctx.save_for_backward(grad, q, k, v, *weights)
+    def forward(ctx: Any, grad: Tensor, q: Tensor, k: Tensor, v: Tensor, *probabilities: Tensor) -> tuple[Tensor, ...]:
+        ctx.save_for_backward(grad, q, k, v, *probabilities)
         scale = 1 / math.sqrt(q.shape[-1])
-        of_q, of_k, of_v = torch.empty_like(q), torch.zeros_like(k), torch.zeros_like(v)
-        for (rows, keys), p in zip(_slices(q, k), weights, strict=True):
+        dq, dk, dv = torch.empty_like(q), torch.zeros_like(k), torch.zeros_like(v)
+        for (rows, keys), p in zip(_iter_slices(q, k), probabilities, strict=True):
             g = grad[..., rows, :]
             d = _softmax_backward(p, g @ v[..., keys, :].mT)
-            of_q[..., rows, :] = d @ k[..., keys, :]
-            of_k[..., keys, :] += d.mT @ q[..., rows, :]
-            of_v[..., keys, :] += p.mT @ g
-        return of_q.mul_(scale), of_k.mul_(scale), of_v
+            dq[..., rows, :] = d @ k[..., keys, :]
+            dk[..., keys, :] += d.mT @ q[..., rows, :]
+            dv[..., keys, :] += p.mT @ g
+        return dq.mul_(scale), dk.mul_(scale), dv
 
     @staticmethod
-    def backward(ctx: Any, q_change: Tensor, k_change: Tensor, v_change: Tensor) -> tuple[Tensor | None, ...]:
+    def backward(ctx: Any, grad_dq: Tensor, grad_dk: Tensor, grad_dv: Tensor) -> tuple[Tensor | None, ...]:
         refuse_second_derivative("the second derivative of attention")
-        grad, q, k, v, *weights = ctx.saved_tensors
+        grad, q, k, v, *probabilities = ctx.saved_tensors
         scale = 1 / math.sqrt(q.shape[-1])
-        of_grad, of_q = torch.empty_like(grad), torch.empty_like(q)
-        of_k, of_v = torch.zeros_like(k), torch.zeros_like(v)
-        a_all, b_all, e_all = (q_change * scale).contiguous(), (k_change * scale).contiguous(), v_change.contiguous()
-        for (rows, keys), p in zip(_slices(q, k), weights, strict=True):
+        grad_g, grad_q = torch.empty_like(grad), torch.empty_like(q)
+        grad_k, grad_v = torch.zeros_like(k), torch.zeros_like(v)
+        a_all, b_all, e_all = (grad_dq * scale).contiguous(), (grad_dk * scale).contiguous(), grad_dv.contiguous()
+        for (rows, keys), p in zip(_iter_slices(q, k), probabilities, strict=True):
             g, qs, a = grad[..., rows, :], q[..., rows, :], a_all[..., rows, :]
             ks, vs, b, e = k[..., keys, :], v[..., keys, :], b_all[..., keys, :], e_all[..., keys, :]
             gv = g @ vs.mT
@@ -97,31 +97,31 @@ class _Gradients(torch.autograd.Function):
             z = (x * centred).add_(g @ e.mT).addcmul_(gv, n, value=-1)
             y, d = x.sub_(n).mul_(p), centred.mul_(p)
             s = _softmax_backward(p, z)
-            of_grad[..., rows, :] = (y @ vs).add_(p @ e)
-            of_q[..., rows, :] = (s @ ks).mul_(scale).add_(d @ b)
-            of_k[..., keys, :] += (s.mT @ qs).mul_(scale).add_(d.mT @ a)
-            of_v[..., keys, :] += y.mT @ g
-        return of_grad, of_q, of_k, of_v, *(None for _ in weights)
+            grad_g[..., rows, :] = (y @ vs).add_(p @ e)
+            grad_q[..., rows, :] = (s @ ks).mul_(scale).add_(d @ b)
+            grad_k[..., keys, :] += (s.mT @ qs).mul_(scale).add_(d.mT @ a)
+            grad_v[..., keys, :] += y.mT @ g
+        return grad_g, grad_q, grad_k, grad_v, *(None for _ in probabilities)
 
 
-def _slices(q: Tensor, k: Tensor) -> Iterator[tuple[slice, slice]]:
-    """(Queries, the keys that they may see); the queries are the last positions of the keys."""
+def _iter_slices(q: Tensor, k: Tensor) -> Iterator[tuple[slice, slice]]:
+    """Yield (query slice, slice of the keys it may attend to). Queries align with the last key positions."""
     length, size = q.shape[-2], QUERIES[q.device.type]
     for start in range(0, length, size):
         end = min(start + size, length)
         yield slice(start, end), slice(0, k.shape[-2] - length + end)
 
 
-def _weights(q: Tensor, k: Tensor, visible: Tensor | None, rows: slice, keys: slice) -> Tensor:
-    """P of a slice."""
+def _attention_probabilities(q: Tensor, k: Tensor, mask: Tensor | None, rows: slice, keys: slice) -> Tensor:
+    """Compute the attention probabilities P of one slice."""
     scores = (q @ k.mT).mul_(1 / math.sqrt(q.shape[-1]))
-    if visible is None:
-        hidden = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).triu_(1 + rows.start)
+    if mask is None:
+        masked = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).triu_(1 + rows.start)
     else:
-        hidden = ~visible[..., rows, keys]
-    return torch.softmax(scores.masked_fill_(hidden, -math.inf), dim=-1)
+        masked = ~mask[..., rows, keys]
+    return torch.softmax(scores.masked_fill_(masked, -math.inf), dim=-1)
 
 
-def _softmax_backward(p: Tensor, change: Tensor) -> Tensor:
-    """P · (change - rowsum(P · change)), in place of the change."""
-    return change.sub_((p * change).sum(dim=-1, keepdim=True)).mul_(p)
+def _softmax_backward(p: Tensor, grad: Tensor) -> Tensor:
+    """Compute P · (grad - rowsum(P · grad)), overwriting `grad`."""
+    return grad.sub_((p * grad).sum(dim=-1, keepdim=True)).mul_(p)

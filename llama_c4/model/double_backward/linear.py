@@ -1,10 +1,8 @@
-"""Projections and look-ups whose weight gradient is a graph without a value, for Hessian-vector products.
+"""Linear layers and embeddings that skip computing the weight gradient, for Hessian-vector products (HVPs).
 
-H v = ∇ <∇L, v> needs the graph of the gradient and never its value. So inside `graph_alone` the gradient of a weight,
-g'x, is a placeholder that can only be differentiated: a ninth of the arithmetic of H v is saved. A weight must be
-linear in the parameters; a derivative that does read the placeholder is NaN.
-
-Letters: n inputs, m outputs.
+H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside `graph_alone`, the weight gradient
+g'x is therefore a differentiable NaN placeholder, which saves one ninth of an HVP's FLOPs. Weights must be linear in
+the parameters. Any derivative that does read the placeholder becomes NaN.
 """
 
 from __future__ import annotations
@@ -21,48 +19,48 @@ from torch.overrides import TorchFunctionMode
 
 from llama_c4.model.ops.linear import refuse_second_derivative
 
-_IS_GRAPH_ALONE = ContextVar("graph_alone", default=False)
+_GRAPH_ONLY = ContextVar("graph_only", default=False)
 
 
 @contextmanager
 def graph_alone() -> Iterator[None]:
-    """Gradients of what is computed inside have the right graph; those of weights hold NaN instead of their values."""
-    token = _IS_GRAPH_ALONE.set(True)
+    """Make weight gradients of the enclosed forward pass NaN placeholders with the correct autograd graph."""
+    token = _GRAPH_ONLY.set(True)
     try:
-        with _UnreadProducts():
+        with _GraphOnlyMode():
             yield
     finally:
-        _IS_GRAPH_ALONE.reset(token)
+        _GRAPH_ONLY.reset(token)
 
 
 def is_graph_alone() -> bool:
-    """Whether `graph_alone` is in force; to be asked in a forward pass, as backward may run in another thread."""
-    return _IS_GRAPH_ALONE.get()
+    """Check whether `graph_alone` is active. Call it in forward: backward may run in another thread."""
+    return _GRAPH_ONLY.get()
 
 
 def contexts_of_recomputation() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
-    """For `torch.utils.checkpoint`: what is computed again in backward has the graph that it had at first."""
+    """Return the `context_fn` contexts that make activation checkpointing rebuild the same autograd graph."""
     return nullcontext(), graph_alone() if is_graph_alone() else nullcontext()
 
 
 def placeholder(weight: Tensor) -> Tensor:
-    """NaN in the shape of a weight, without its memory."""
+    """Return a NaN tensor of the weight's shape that is backed by a single element."""
     return weight.new_full((), torch.nan).expand(weight.shape)
 
 
-class _UnreadProducts(TorchFunctionMode):
-    """Takes over look-ups, and products with a plain matrix, without a bias and outside of autocast, which casts."""
+class _GraphOnlyMode(TorchFunctionMode):
+    """Intercepts `F.embedding` and bias-free `F.linear` calls with a 2-D weight, unless autocast is enabled."""
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        own = {F.linear: _Product, F.embedding: _Lookup}.get(func)
-        if own is None or len(args) != 2 or kwargs or args[1].dim() != 2:
+        replacement = {F.linear: _Linear, F.embedding: _Embedding}.get(func)
+        if replacement is None or len(args) != 2 or kwargs or args[1].dim() != 2:
             return func(*args, **(kwargs or {}))
-        return func(*args) if torch.is_autocast_enabled(args[0].device.type) else own.apply(*args)
+        return func(*args) if torch.is_autocast_enabled(args[0].device.type) else replacement.apply(*args)
 
 
-class _Product(torch.autograd.Function):
+class _Linear(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
         ctx.save_for_backward(x, weight)
@@ -73,11 +71,11 @@ class _Product(torch.autograd.Function):
         x, weight = ctx.saved_tensors
         if torch.is_grad_enabled():
             return _Gradients.apply(grad, x, weight)
-        return grad @ weight, grad.flatten(0, -2).mT @ x.flatten(0, -2)  # the second walk, whose values are H v
+        return grad @ weight, grad.flatten(0, -2).mT @ x.flatten(0, -2)  # second backward pass: H v
 
 
 class _Gradients(torch.autograd.Function):
-    """(g · weight, a placeholder of g'x)."""
+    """The backward pass as a differentiable function: (g · weight, a placeholder for g'x)."""
 
     @staticmethod
     def forward(ctx: Any, grad: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
@@ -85,16 +83,16 @@ class _Gradients(torch.autograd.Function):
         return grad @ weight, placeholder(weight)
 
     @staticmethod
-    def backward(ctx: Any, x_change: Tensor, weight_change: Tensor) -> tuple[Tensor, ...]:
-        refuse_second_derivative("the second derivative of a product")
+    def backward(ctx: Any, x_cotangent: Tensor, weight_cotangent: Tensor) -> tuple[Tensor, ...]:
+        refuse_second_derivative("the second derivative of a linear layer")
         grad, x, weight = ctx.saved_tensors
-        g, rows, dx = grad.flatten(0, -2), x.flatten(0, -2), x_change.flatten(0, -2)
-        of_grad = torch.mm(dx, weight.mT).addmm_(rows, weight_change.mT)
-        return of_grad.view_as(grad), torch.mm(g, weight_change).view_as(x), g.mT @ dx
+        g, rows, dx = grad.flatten(0, -2), x.flatten(0, -2), x_cotangent.flatten(0, -2)
+        grad_g = torch.mm(dx, weight.mT).addmm_(rows, weight_cotangent.mT)
+        return grad_g.view_as(grad), torch.mm(g, weight_cotangent).view_as(x), g.mT @ dx
 
 
-class _Lookup(torch.autograd.Function):
-    """Rows of a matrix."""
+class _Embedding(torch.autograd.Function):
+    """Embedding lookup with a placeholder weight gradient."""
 
     @staticmethod
     def forward(ctx: Any, ids: Tensor, weight: Tensor) -> Tensor:
@@ -105,12 +103,12 @@ class _Lookup(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[None, Tensor]:
         ids, weight = ctx.saved_tensors
         if torch.is_grad_enabled():
-            return None, _LookupGradient.apply(grad, ids, weight)
+            return None, _EmbeddingBackward.apply(grad, ids, weight)
         return None, torch.ops.aten.embedding_dense_backward(grad, ids, len(weight), -1, False)
 
 
-class _LookupGradient(torch.autograd.Function):
-    """A placeholder of the gradient, which is linear in `grad`."""
+class _EmbeddingBackward(torch.autograd.Function):
+    """A placeholder for the embedding gradient, which is linear in `grad`."""
 
     @staticmethod
     def forward(ctx: Any, grad: Tensor, ids: Tensor, weight: Tensor) -> Tensor:
@@ -118,6 +116,6 @@ class _LookupGradient(torch.autograd.Function):
         return placeholder(weight)
 
     @staticmethod
-    def backward(ctx: Any, weight_change: Tensor) -> tuple[Tensor, None, None]:
-        refuse_second_derivative("the second derivative of a look-up")
-        return F.embedding(ctx.saved_tensors[0], weight_change), None, None
+    def backward(ctx: Any, weight_cotangent: Tensor) -> tuple[Tensor, None, None]:
+        refuse_second_derivative("the second derivative of an embedding")
+        return F.embedding(ctx.saved_tensors[0], weight_cotangent), None, None

@@ -1,8 +1,6 @@
-"""silu(gate) · up with both derivatives in closed form, in few passes over memory.
+"""The SwiGLU activation silu(gate) · up with closed-form backward and double backward, in few memory passes.
 
 With s = sigmoid(x) and f = silu(x) = x s:   f' = s + f (1 - s),   f'' = (1 - s) (2 f' - f).
-
-Letters: F intermediate size.
 """
 
 from __future__ import annotations
@@ -17,11 +15,11 @@ from llama_c4.model.ops.linear import refuse_second_derivative
 
 
 def double_backward_gate(gate: Tensor, up: Tensor) -> Tensor:
-    """silu(gate) · up, [..., F]; twice differentiable, not three times."""
-    return _Gate.apply(gate, up)
+    """Compute silu(gate) · up. Differentiable exactly twice."""
+    return _SwiGLU.apply(gate, up)
 
 
-class _Gate(torch.autograd.Function):
+class _SwiGLU(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, gate: Tensor, up: Tensor) -> Tensor:
         ctx.save_for_backward(gate, up)
@@ -29,17 +27,17 @@ class _Gate(torch.autograd.Function):
         return F.silu(gate).mul_(up)
 
     @staticmethod
-    def jvp(ctx: Any, gate_change: Tensor, up_change: Tensor) -> Tensor:
+    def jvp(ctx: Any, gate_tangent: Tensor, up_tangent: Tensor) -> Tensor:
         gate, up = ctx.saved_tensors
-        return torch.ops.aten.silu_backward(gate_change * up, gate) + F.silu(gate) * up_change
+        return torch.ops.aten.silu_backward(gate_tangent * up, gate) + F.silu(gate) * up_tangent
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor]:
-        return _Gradients.apply(grad, *ctx.saved_tensors)
+        return _SwiGLUBackward.apply(grad, *ctx.saved_tensors)
 
 
-class _Gradients(torch.autograd.Function):
-    """(grad · up · f', grad · f)."""
+class _SwiGLUBackward(torch.autograd.Function):
+    """The backward pass as a differentiable function: (grad · up · f', grad · f)."""
 
     @staticmethod
     def forward(ctx: Any, grad: Tensor, gate: Tensor, up: Tensor) -> tuple[Tensor, Tensor]:
@@ -47,14 +45,14 @@ class _Gradients(torch.autograd.Function):
         return torch.ops.aten.silu_backward(grad * up, gate), F.silu(gate).mul_(grad)
 
     @staticmethod
-    def backward(ctx: Any, gate_change: Tensor, up_change: Tensor) -> tuple[Tensor, ...]:
+    def backward(ctx: Any, gate_cotangent: Tensor, up_cotangent: Tensor) -> tuple[Tensor, ...]:
         refuse_second_derivative("the second derivative of the SwiGLU gate")
         grad, gate, up = ctx.saved_tensors
         s = torch.sigmoid(gate)
-        f, rest = gate * s, 1 - s
-        slope = s.addcmul_(f, rest)  # f'
-        half_bend = torch.sub(slope, f, alpha=0.5).mul_(rest)  # f'' / 2
-        of_grad = (gate_change * up).mul_(slope).addcmul_(up_change, f)
-        of_up = gate_change * grad
-        of_gate = (up_change * grad).mul_(slope).addcmul_(of_up * up, half_bend, value=2)
-        return of_grad, of_gate, of_up.mul_(slope)
+        f, one_minus_s = gate * s, 1 - s
+        slope = s.addcmul_(f, one_minus_s)  # f'
+        half_curvature = torch.sub(slope, f, alpha=0.5).mul_(one_minus_s)  # f'' / 2
+        grad_g = (gate_cotangent * up).mul_(slope).addcmul_(up_cotangent, f)
+        grad_up = gate_cotangent * grad
+        grad_gate = (up_cotangent * grad).mul_(slope).addcmul_(grad_up * up, half_curvature, value=2)
+        return grad_g, grad_gate, grad_up.mul_(slope)

@@ -1,10 +1,10 @@
-"""Causal self-attention: fused kernels for training, an explicit form for derivatives of any order.
+"""Causal self-attention: fused kernels for training, and a reference implementation for higher-order derivatives.
 
-softmax(Q Kᵀ / sqrt(K) + causal mask) V for every head. The fused form is torch's scaled dot product attention, which
-picks its kernel itself or is held to one; the reference form writes the four operations out and can be differentiated
-twice. Both use the same weights.
+All implementations compute softmax(q kᵀ / sqrt(K) + mask) v per head. The fused implementation is torch's
+scaled_dot_product_attention (SDPA), with an automatically chosen or a forced kernel. The reference implementation uses
+basic tensor operations and can be differentiated any number of times.
 
-Letters: T tokens, H heads, K head size.
+Notation: T sequence length, H heads, K head size.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from llama_c4.runtime.compilation import compile_static
 
 
 class CausalAttention(Protocol):
-    """A form of attention."""
+    """An attention implementation."""
 
-    def __call__(self, q: Tensor, k: Tensor, v: Tensor, visible: Any = None, /) -> Tensor:
-        """(queries, keys, values) → outputs, all [..., H, T, K].
+    def __call__(self, q: Tensor, k: Tensor, v: Tensor, mask: Any = None, /) -> Tensor:
+        """Compute attention. Queries, keys, values and the output are [..., H, T, K].
 
-        `visible` says which keys a query sees, itself among them and none behind it, bool [..., 1, T, T] or [T, T];
-        None is the whole past. With a mask there may be fewer queries, [..., H, Q, K], which has Q rows then. Only flex
-        takes a BlockMask as well.
+        `mask` is True where a query may attend to a key, bool [..., 1, T, T] or [T, T]. It must be causal and include
+        the diagonal; None means plain causal attention. With a mask there may be Q < T queries, and the mask then has Q
+        rows. Only the flex implementation also accepts a BlockMask.
         """
 
 
@@ -42,111 +42,113 @@ BACKENDS = {
     "efficient": SDPBackend.EFFICIENT_ATTENTION,
     "math": SDPBackend.MATH,
 }
-"""Kernels that `runtime.attention` can force."""
-CHOICE_WITH_MASK = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
-"""What torch chooses from where there is a mask: cuDNN's gradients of queries are NaN then for some lengths."""
+"""SDPA kernels that `runtime.attention` can force."""
+BACKENDS_WITH_MASK = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH]
+"""SDPA kernels allowed with a mask. cuDNN is excluded: its query gradients are NaN for some sequence lengths."""
 
 
 def build_attention(
     name: str, *, device: torch.device, dtype: torch.dtype, head_size: int, masked: bool = False
 ) -> CausalAttention:
-    """Choose the form of attention that `runtime.attention` names.
+    """Return the attention implementation named by `runtime.attention`.
 
-    A forced kernel is for training, with products in one precision. Measurements compute in full precision too, which
-    the kernels of CUDA for bfloat16 lack, and text is written with fewer queries than keys: torch chooses then.
+    A forced kernel applies only to training-style calls: inputs of `dtype`, with as many queries as keys. Otherwise
+    torch chooses the kernel, because measurements also run in full precision, which CUDA's bfloat16 kernels do not
+    support, and generation has fewer queries than keys.
 
     Args:
-        name: auto, reference, flex, or one of BACKENDS.
-        dtype: Of its products.
-        head_size: K.
-        masked: Whether it will be called with masks, which not every kernel takes.
+        name: auto, reference, flex, or a key of `BACKENDS`.
+        dtype: Matmul dtype during training.
+        masked: True if attention will be called with a mask, which some kernels do not support.
+
     Raises:
-        ConfigError: the forced kernel cannot run forward and backward here; found by a call on a few tokens.
+        ConfigError: The forced kernel fails a forward and backward pass on a small input.
     """
     if name == "reference":
         return reference_attention
     if name == "auto":
         return fused_attention
     if name == "flex":
-        compiled = compile_static(_causal_in_blocks)
+        compiled = compile_static(_causal_flex_attention)
         _probe(compiled, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
-        return flexible_attention
+        return flex_or_fused_attention
     backend = BACKENDS[name]
 
-    def forced_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None = None, /) -> Tensor:
+    def forced_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
         if q.dtype != dtype or q.shape[-2] != k.shape[-2]:
-            return fused_attention(q, k, v, visible)
+            return fused_attention(q, k, v, mask)
         with sdpa_kernel(backend):
-            return _fused(q, k, v, visible)
+            return _batched_sdpa(q, k, v, mask)
 
     _probe(forced_attention, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
     return forced_attention
 
 
-def fused_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None = None, /) -> Tensor:
-    """torch's scaled dot product attention, causal or with a mask, by the kernel that torch chooses."""
-    if visible is None:
-        return _fused(q, k, v, None)
-    with sdpa_kernel(CHOICE_WITH_MASK):
-        return _fused(q, k, v, visible)
+def fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
+    """Run SDPA, causal or masked, with the kernel that torch chooses."""
+    if mask is None:
+        return _batched_sdpa(q, k, v, None)
+    with sdpa_kernel(BACKENDS_WITH_MASK):
+        return _batched_sdpa(q, k, v, mask)
 
 
-def flexible_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | BlockMask | None = None, /) -> Tensor:
-    """FlexAttention for a block mask, which a compiled model makes; else as `fused_attention`."""
-    if isinstance(visible, BlockMask):
-        return attend_in_blocks(q, k, v, visible)
-    return fused_attention(q, k, v, visible)
+def flex_or_fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | BlockMask | None = None, /) -> Tensor:
+    """Run FlexAttention if given a BlockMask, which only compiled models create. Otherwise run `fused_attention`."""
+    if isinstance(mask, BlockMask):
+        return attend_in_blocks(q, k, v, mask)
+    return fused_attention(q, k, v, mask)
 
 
-def _causal_in_blocks(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None = None, /) -> Tensor:
+def _causal_flex_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
     return attend_in_blocks(q, k, v, block_mask(torch.zeros(q.shape[-2], dtype=torch.int64, device=q.device)))
 
 
-def _fused(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None) -> Tensor:
-    """Its kernels know one leading axis, so workers are folded into the batch: a batch row attends to itself alone."""
+def _batched_sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
+    """Run SDPA with all leading dimensions, including workers, folded into its single batch dimension."""
     if q.dim() == 3:
-        return _fused(q.unsqueeze(0), k.unsqueeze(0), v.unsqueeze(0), visible).squeeze(0)
+        return _batched_sdpa(q.unsqueeze(0), k.unsqueeze(0), v.unsqueeze(0), mask).squeeze(0)
     leading = q.shape[:-3]
     if len(leading) > 1:
-        if visible is not None and visible.dim() > 4:
-            visible = visible.flatten(0, -4)
-        return _fused(q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), visible).unflatten(0, leading)
-    if emulates_bfloat16(q.device):  # operands are rounded already; its bfloat16 kernel is slow here
+        if mask is not None and mask.dim() > 4:
+            mask = mask.flatten(0, -4)
+        return _batched_sdpa(q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), mask).unflatten(0, leading)
+    if emulates_bfloat16(q.device):  # inputs are already rounded, and the bfloat16 kernel is slow on this CPU
         with torch.autocast("cpu", enabled=False):
-            return _torch_attention(q.float(), k.float(), v.float(), visible)
-    return _torch_attention(q, k, v, visible)
+            return _sdpa(q.float(), k.float(), v.float(), mask)
+    return _sdpa(q, k, v, mask)
 
 
-def _torch_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None) -> Tensor:
-    return F.scaled_dot_product_attention(q, k, v, attn_mask=visible, is_causal=visible is None)
+def _sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
+    return F.scaled_dot_product_attention(q, k, v, attn_mask=mask, is_causal=mask is None)
 
 
-def reference_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor | None = None, /) -> Tensor:
-    """The definition in float32, or float64 for float64 operands, outside autocast; twice differentiable."""
+def reference_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
+    """Compute attention with basic operations, without autocast, in float32 (float64 for float64 inputs)."""
     with torch.autocast(q.device.type, enabled=False):
-        wide = torch.float64 if q.dtype == torch.float64 else torch.float32
-        q, k, v = q.to(wide), k.to(wide), v.to(wide)
+        compute_dtype = torch.float64 if q.dtype == torch.float64 else torch.float32
+        q, k, v = q.to(compute_dtype), k.to(compute_dtype), v.to(compute_dtype)
         scores = q @ k.mT / math.sqrt(q.shape[-1])  # [..., H, T, T]
-        if visible is None:
-            visible = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).tril()
-        return scores.masked_fill(~visible, -math.inf).softmax(dim=-1) @ v
+        if mask is None:
+            mask = torch.ones(scores.shape[-2:], dtype=torch.bool, device=q.device).tril()
+        return scores.masked_fill(~mask, -math.inf).softmax(dim=-1) @ v
 
 
 def _probe(
     attend: CausalAttention, name: str, *, device: torch.device, dtype: torch.dtype, head_size: int, masked: bool
 ) -> None:
+    """Raise ConfigError if a forward and backward pass of `attend` fails on a small input."""
     if device.type == "meta":
         return
     length = 128
     q, k, v = (torch.zeros(1, 1, length, head_size, device=device, dtype=dtype, requires_grad=True) for _ in range(3))
-    visible = torch.ones(length, length, dtype=torch.bool, device=device).tril() if masked else None
+    mask = torch.ones(length, length, dtype=torch.bool, device=device).tril() if masked else None
     try:
-        with torch.enable_grad():  # whoever builds the model, and where
-            attend(q, k, v, visible).sum().backward()
+        with torch.enable_grad():  # the model may be built under no_grad
+            attend(q, k, v, mask).sum().backward()
     except RuntimeError as error:
         reason = str(error).strip().splitlines()[0]
         precision = str(dtype).removeprefix("torch.")
         raise ConfigError(
-            f"runtime.attention={name} cannot run on {device.type} in {precision} with heads of {head_size} "
-            f"({reason}); set runtime.attention=auto"
+            f"runtime.attention={name}: cannot run on {device.type} in {precision} with head size {head_size} "
+            f"({reason}). Set runtime.attention=auto."
         ) from error

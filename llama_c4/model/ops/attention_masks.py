@@ -1,15 +1,15 @@
-"""Which positions a query sees: its own and earlier ones, inside its document, inside a window.
+"""Attention masks: causal, document masking and sliding windows.
 
-A document ends with its end token, so segments follow from the tokens alone and every caller of the model has them
-right without knowing. Position i sees j with
+Document boundaries are derived from the end-of-document token, so callers of the model never pass masks. Position i
+attends to position j if
 
     max(begin(i), i - 128 w) <= j <= i,
 
-where begin(i) is the first position of the segment of i, and w the window of the layer in units of 128: itself and the
-128 w positions before it, as the kernels of the speedrun records count. Rotary angles are those of the whole sequence;
-inner products depend on distances alone, so a document computes what it would compute by itself.
+where begin(i) is the first position of i's segment, and w is the layer's window in units of 128. A window covers the
+query and the 128 w positions before it, as in the kernels of the NanoGPT speedrun. RoPE positions are not reset at
+document boundaries. Scores depend only on relative positions, so a document gives the same outputs as in isolation.
 
-Letters: B micro-batch, T tokens, H heads.
+Notation: T sequence length.
 """
 
 from __future__ import annotations
@@ -23,74 +23,76 @@ from llama_c4.config.schema import LlamaConfig
 from llama_c4.model.ops.flex_attention import block_mask
 
 Mask = Tensor | BlockMask | None
-"""What a form of attention takes for what is visible; None is the whole past."""
+"""An attention mask; None means plain causal attention."""
 
 WINDOW_UNIT = 128
-"""Positions of one unit of a window."""
+"""Positions per unit of `model.window_blocks`."""
 
 
 def sees_whole_past(config: LlamaConfig) -> bool:
-    """Whether every position sees all positions before it, so that no mask is needed."""
+    """Check whether the model uses neither document masking nor sliding windows, and so needs no mask."""
     return config.document_end is None and config.window_blocks is None
 
 
-def visible_masks(tokens: Tensor, config: LlamaConfig, *, first: int = 0, in_blocks: bool = False) -> tuple[Mask, ...]:
-    """The masks of the layers: layer i has entry i modulo their number.
+def visible_masks(
+    tokens: Tensor, config: LlamaConfig, *, first_query: int = 0, use_block_mask: bool = False
+) -> tuple[Mask, ...]:
+    """Build the attention masks. Layer i uses `masks[i % len(masks)]`.
 
     Args:
-        tokens: [..., T].
-        config: Says where segments end and how far the windows reach.
-        first: Position of the first query; the Q = T - first positions from there on are queries, all are keys.
-        in_blocks: Block masks are wanted, and all positions are queries.
+        tokens: Input ids, [..., T].
+        config: Provides the document-end token, the segment cap and the window sizes.
+        first_query: Only the Q = T - first_query positions from this index on are queries. All positions are keys.
+        use_block_mask: Return FlexAttention block masks. Requires `first_query` to be 0.
+
     Returns:
-        True where a query (row) sees a key (column), [..., 1, Q, T], or [Q, T] where no document matters; None where
-        all positions are queries and see the whole past.
+        Masks that are True where a query (row) attends to a key (column): [..., 1, Q, T], or [Q, T] without document
+        masking. A mask is None for plain causal attention with Q = T.
     """
-    if sees_whole_past(config) and not first and not in_blocks:
+    if sees_whole_past(config) and not first_query and not use_block_mask:
         return (None,)
-    begins = torch.zeros_like(tokens[(0,) * (tokens.dim() - 1)])
+    starts = torch.zeros_like(tokens[(0,) * (tokens.dim() - 1)])
     if config.document_end is not None:
-        begins = segment_begins(follows(tokens, config.document_end), cap=config.segment_cap)
+        starts = segment_begins(follows(tokens, config.document_end), cap=config.segment_cap)
     windows = config.window_blocks or (None,)
     masks = {}
     for blocks in dict.fromkeys(windows):
-        earliest = earliest_visible(begins, window=None if blocks is None else WINDOW_UNIT * blocks)
-        masks[blocks] = block_mask(earliest) if in_blocks else _dense_mask(earliest, first=first)
+        earliest = earliest_visible(starts, window=None if blocks is None else WINDOW_UNIT * blocks)
+        masks[blocks] = block_mask(earliest) if use_block_mask else _dense_mask(earliest, first_query=first_query)
     return tuple(masks[blocks] for blocks in windows)
 
 
-def earliest_visible(begins: Tensor, *, window: int | None) -> Tensor:
-    """The first key that each position sees, from which all masks follow; it sees the others up to itself.
+def earliest_visible(starts: Tensor, *, window: int | None) -> Tensor:
+    """Return the first key that each position attends to. It attends to all keys from there up to itself.
 
     Args:
-        begins: First position of the segment that each position lies in, [..., T].
-        window: Positions that it sees before itself; None is all.
+        starts: First position of each position's segment, [..., T].
+        window: Number of earlier positions in the sliding window; None is unlimited.
     """
     if window is None:
-        return begins
-    return torch.maximum(begins, torch.arange(begins.shape[-1], device=begins.device) - window)
+        return starts
+    return torch.maximum(starts, torch.arange(starts.shape[-1], device=starts.device) - window)
 
 
-def _dense_mask(earliest: Tensor, *, first: int) -> Tensor:
+def _dense_mask(earliest: Tensor, *, first_query: int) -> Tensor:
     key = torch.arange(earliest.shape[-1], device=earliest.device)
-    visible = (key <= key[first:].unsqueeze(-1)) & (key >= earliest[..., first:].unsqueeze(-1))
+    visible = (key <= key[first_query:].unsqueeze(-1)) & (key >= earliest[..., first_query:].unsqueeze(-1))
     return visible if visible.dim() == 2 else visible.unsqueeze(-3)
 
 
 def follows(tokens: Tensor, document_end: int) -> Tensor:
-    """Which positions stand behind the last token of a document, bool [..., T]."""
+    """Mark the positions that directly follow an end-of-document token, bool [..., T]."""
     return F.pad(tokens[..., :-1] == document_end, (1, 0))
 
 
-def segment_begins(is_begin: Tensor, *, cap: int | None) -> Tensor:
-    """First position of the segment that every position lies in.
+def segment_begins(is_start: Tensor, *, cap: int | None) -> Tensor:
+    """Return the first position of each position's segment, int64 [..., T].
 
     Args:
-        is_begin: Where documents begin, bool [..., T]; one begins at position 0 in any case.
-        cap: Longest segment; a longer document is cut into pieces of this length, from its begin. None cuts nothing.
-    Returns:
-        int64 [..., T].
+        is_start: True where a document starts, bool [..., T]. Position 0 is always a start.
+        cap: Maximum segment length. Longer documents are split into segments of this length, counted from their start.
+            None disables splitting.
     """
-    position = torch.arange(is_begin.shape[-1], device=is_begin.device)
-    begin = torch.where(is_begin, position, 0).cummax(dim=-1).values
-    return begin if cap is None else begin + (position - begin) // cap * cap
+    position = torch.arange(is_start.shape[-1], device=is_start.device)
+    start = torch.where(is_start, position, 0).cummax(dim=-1).values
+    return start if cap is None else start + (position - start) // cap * cap

@@ -1,20 +1,21 @@
-"""Cross-entropy of the tied output head, summed over the targets that count.
+"""Output head and cross-entropy, summed over the non-ignored targets.
 
-sum over targets y ≠ -100 of (logsumexp(z) - z_y) with logits z = E h and E the output head, in float32 (float64 for
-float64 models).
+The loss is the sum of logsumexp(z) - z_y over targets y ≠ -100, with logits z = E h and output head E. It is computed
+in float32 (float64 for float64 models). Three implementations give the same values and gradients:
 
-Three forms with equal values and gradients. *plain* computes the logits of all rows, [rows, V], and lets autograd
-differentiate: any order of derivative. *chunked* walks over slices of rows with one buffer, and computes the gradients
-of hidden states and weight in the same walk, so the whole logits never exist and backward only scales what is there:
+* *plain* materializes all logits, [rows, V], and uses autograd. It can be differentiated any number of times.
+* *chunked* fuses the output head with the loss. It processes chunks of rows in one reused buffer and computes the
+  gradients in the forward pass, so the full logits are never materialized and backward only rescales. It has no double
+  backward.
 
-    dz = softmax(z) - onehot(y),   dh = dz E,   dE = sum over slices of dzᵀ h.
+      dz = softmax(z) - onehot(y),   dh = dz E,   dE = sum over chunks of dzᵀ h
 
-It has a first derivative only. *double_backward* is for Hessian-vector products and has two in closed form (see
-`double_backward_loss`); it knows no workers. With capped logits it is the plain form.
+* *double_backward* has closed-form first and second derivatives, for Hessian-vector products (see
+  `double_backward.cross_entropy`). It does not support workers, and falls back to *plain* for soft-capped logits.
 
-With a worker axis (hidden [N, ..., T, C], weight [N, V, C]) the sum is taken for every worker alone, [N].
+With a worker axis (hidden [N, ..., T, C], weight [N, V, C]), the result is one sum per worker, [N].
 
-Letters: N workers, T tokens, C hidden size, V vocabulary.
+Notation: N workers, T sequence length, C hidden size, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -32,28 +33,30 @@ from llama_c4.model.double_backward.cross_entropy import IGNORED, double_backwar
 from llama_c4.model.ops.linear import cpu_multiplies_bfloat16, linear, product_dtype, refuse_second_derivative
 
 LossForm = Literal["plain", "chunked"]
-"""Of training."""
+"""The implementations available for training."""
 AnyLossForm = LossForm | Literal["double_backward"]
 
 
 def row_losses_(logits: Tensor, labels: Tensor) -> Tensor:
-    """The cross-entropy of every row of logits [rows, V]; 0 where the label does not count. Overwrites the logits."""
-    return _exponentiate(_widened(logits), labels)[0]
+    """Compute the cross-entropy of each row of logits [rows, V], 0 for ignored labels. May overwrite the logits."""
+    return _exponentiate_(_upcast(logits), labels)[0]
 
 
 def softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
-    """The same, and the logits become softmax(z) - onehot(y), or 0 where the label does not count."""
-    wide = _widened(logits)
-    losses, sums = _exponentiate(wide, labels)
+    """Compute the row losses, and overwrite the logits with softmax(z) - onehot(y), or 0 for ignored labels."""
+    upcast = _upcast(logits)
+    losses, sums = _exponentiate_(upcast, labels)
     ignored = (labels == IGNORED).unsqueeze(1)
-    wide.div_(sums.masked_fill_(ignored, math.inf)).scatter_add_(1, _index(labels), ignored.to(wide.dtype) - 1)
-    if wide is not logits:
-        logits.copy_(wide)
+    upcast.div_(sums.masked_fill_(ignored, math.inf)).scatter_add_(
+        1, _label_index(labels), ignored.to(upcast.dtype) - 1
+    )
+    if upcast is not logits:
+        logits.copy_(upcast)
     return losses
 
 
 class SliceKernels(NamedTuple):
-    """`row_losses_` and `softmax_gradient_`, or others in their place: (logits [rows, V], labels) → losses [rows]."""
+    """Implementations of `row_losses_` and `softmax_gradient_`: (logits [rows, V], labels) → losses [rows]."""
 
     losses: Callable[[Tensor, Tensor], Tensor] = row_losses_
     gradient: Callable[[Tensor, Tensor], Tensor] = softmax_gradient_
@@ -63,28 +66,28 @@ EAGER = SliceKernels()
 
 
 class Softcap(NamedTuple):
-    """A bound for logits l: z = height · sigmoid((l + shift) / width), dz/dl = z (height - z) / (height · width)."""
+    """Logit soft-capping: z = height · sigmoid((l + shift) / width), dz/dl = z (height - z) / (height · width)."""
 
     height: float
     shift: float
     width: float
 
     def __call__(self, logits: Tensor) -> Tensor:
-        """z, differentiable any number of times."""
+        """Cap the logits. Differentiable any number of times."""
         return self.height * torch.sigmoid((logits + self.shift) / self.width)
 
     def apply_(self, logits: Tensor) -> Tensor:
-        """Replace logits by z."""
+        """Cap the logits in place."""
         return logits.add_(self.shift).div_(self.width).sigmoid_().mul_(self.height)
 
     def over(self, kernels: SliceKernels) -> SliceKernels:
-        """The kernels for logits that are still to be capped."""
+        """Wrap the kernels so that they cap the logits first."""
 
         def losses(logits: Tensor, labels: Tensor) -> Tensor:
-            return kernels.losses(self.apply_(_widened(logits)), labels)
+            return kernels.losses(self.apply_(_upcast(logits)), labels)
 
         def gradient(logits: Tensor, labels: Tensor) -> Tensor:
-            z = self.apply_(_widened(logits))
+            z = self.apply_(_upcast(logits))
             slope = (self.height - z).mul_(z).div_(self.height * self.width)
             losses = kernels.gradient(z, labels)
             torch.mul(z, slope, out=z)
@@ -104,55 +107,60 @@ def cross_entropy_sum(
     kernels: SliceKernels = EAGER,
     cap: Softcap | None = None,
 ) -> Tensor:
-    """Sum of the cross-entropy over all targets that count.
+    """Sum the cross-entropy over all non-ignored targets.
 
     Args:
         hidden: Final hidden states, [..., T, C].
         weight: Output head, [V, C]; or [N, V, C] for hidden [N, ..., T, C].
         targets: Labels in [0, V) or -100, [..., T].
-        cap: Bounds the logits.
+        cap: Optional soft cap on the logits.
+
     Returns:
-        Scalar, or [N]; float32 (float64 for float64 operands); 0 with zero gradients where no target counts.
+        A scalar or [N], in float32 (float64 for float64 inputs). If all targets are ignored, the loss and its gradients
+        are 0.
     """
-    workers = weight.shape[:-2]
-    rows, labels = hidden.flatten(len(workers), -2), targets.flatten(len(workers))
+    worker_axis = weight.shape[:-2]
+    rows, labels = hidden.flatten(len(worker_axis), -2), targets.flatten(len(worker_axis))
     if form == "chunked":
-        own = kernels if cap is None else cap.over(kernels)
-        return chunked_cross_entropy_sum(rows, weight, labels, chunk_rows=CHUNK_ROWS[hidden.device.type], kernels=own)
+        chunk_kernels = kernels if cap is None else cap.over(kernels)
+        return chunked_cross_entropy_sum(
+            rows, weight, labels, chunk_rows=CHUNK_ROWS[hidden.device.type], kernels=chunk_kernels
+        )
     if form == "double_backward" and cap is None:
         return double_backward_cross_entropy_sum(rows, weight, labels)
     logits = linear(rows, weight)
-    wide = _widened(logits)
+    upcast = _upcast(logits)
     if cap is not None:
-        wide = cap(wide)
-    if not workers:
-        return F.cross_entropy(wide, labels, ignore_index=IGNORED, reduction="sum")
-    losses = F.cross_entropy(wide.flatten(0, 1), labels.flatten(), ignore_index=IGNORED, reduction="none")
-    return losses.view(*workers, -1).sum(dim=-1)
+        upcast = cap(upcast)
+    if not worker_axis:
+        return F.cross_entropy(upcast, labels, ignore_index=IGNORED, reduction="sum")
+    losses = F.cross_entropy(upcast.flatten(0, 1), labels.flatten(), ignore_index=IGNORED, reduction="none")
+    return losses.view(*worker_axis, -1).sum(dim=-1)
 
 
 def chunked_cross_entropy_sum(
     hidden: Tensor, weight: Tensor, labels: Tensor, *, chunk_rows: int, kernels: SliceKernels = EAGER
 ) -> Tensor:
-    """The chunked form.
+    """Sum the cross-entropy without materializing the full logits.
 
     Args:
-        hidden: [rows, C], or [N, rows, C].
-        weight: [V, C], or [N, V, C].
-        labels: [rows], or [N, rows].
-        chunk_rows: Rows whose logits exist at once; workers take turns.
+        hidden: Final hidden states, [rows, C] or [N, rows, C].
+        weight: Output head, [V, C] or [N, V, C].
+        labels: Target ids, [rows] or [N, rows].
+        chunk_rows: Rows of logits to materialize at a time. Workers are processed sequentially.
+
     Raises:
-        RuntimeError: in backward, when a second derivative is asked for or the graph is walked twice.
+        RuntimeError: In backward, if `create_graph` is set or backward is called twice.
     """
     dtype = product_dtype(hidden.device, weight.dtype)
     with torch.autocast(hidden.device.type, enabled=False):
         if torch.is_grad_enabled() and (hidden.requires_grad or weight.requires_grad):
             return _ChunkedCrossEntropy.apply(hidden, weight, labels, chunk_rows, dtype, kernels)
-        return _sum_alone(hidden, weight, labels, chunk_rows, dtype, kernels)
+        return _sum_without_gradients(hidden, weight, labels, chunk_rows, dtype, kernels)
 
 
 class _ChunkedCrossEntropy(torch.autograd.Function):
-    """Sum and gradients in one walk; backward scales the gradients in place and hands them over."""
+    """Computes the loss and its gradients in forward. Backward scales the gradients in place and returns them."""
 
     @staticmethod
     def forward(
@@ -189,52 +197,53 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
         refuse_second_derivative("the chunked cross-entropy")
         if ctx.gradients is None:
-            raise RuntimeError("the chunked cross-entropy keeps its gradients for one backward; it was called twice")
+            raise RuntimeError("the chunked cross-entropy supports a single backward pass; backward was called twice")
         gradients, ctx.gradients = ctx.gradients, None
-        factor = grad.view(*grad.shape, 1, 1)  # of every worker
+        factor = grad.view(*grad.shape, 1, 1)  # one factor per worker
         return *(None if g is None else g.mul_(factor) for g in gradients), None, None, None, None
 
 
-def _sum_alone(
+def _sum_without_gradients(
     hidden: Tensor, weight: Tensor, labels: Tensor, chunk_rows: int, dtype: torch.dtype, kernels: SliceKernels
 ) -> Tensor:
-    """The sum without gradients, for evaluation."""
+    """Sum the loss without computing gradients, for evaluation."""
     if weight.dim() == 3:
         workers = zip(hidden, weight, labels, strict=True)
-        return torch.stack([_sum_alone(*worker, chunk_rows, dtype, kernels) for worker in workers])
-    return torch.cat(list(_losses_in_slices(hidden, weight, labels, chunk_rows, dtype, kernels))).sum()
+        return torch.stack([_sum_without_gradients(*worker, chunk_rows, dtype, kernels) for worker in workers])
+    return torch.cat(list(_iter_row_losses(hidden, weight, labels, chunk_rows, dtype, kernels))).sum()
 
 
 @torch.no_grad()
 def target_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap: Softcap | None = None) -> Tensor:
-    """The cross-entropy of every target by itself, without gradients and without the whole logits.
+    """Compute the per-token cross-entropy, without gradients and without materializing the full logits.
 
     Args:
         hidden: Final hidden states, [..., T, C].
-        weight: Output head of one model, [V, C].
+        weight: Output head of a single model, [V, C].
         targets: Labels in [0, V) or -100, [..., T].
-        cap: Bounds the logits.
+        cap: Optional soft cap on the logits.
+
     Returns:
-        [..., T], float32 (float64 for float64 operands); NaN where no target counts.
+        Losses [..., T] in float32 (float64 for float64 inputs), with NaN for ignored targets.
     """
     dtype = product_dtype(hidden.device, weight.dtype)
     with torch.autocast(hidden.device.type, enabled=False):
         rows, labels, size = hidden.flatten(0, -2), targets.flatten(), CHUNK_ROWS[hidden.device.type]
         kernels = EAGER if cap is None else cap.over(EAGER)
-        losses = torch.cat(list(_losses_in_slices(rows, weight, labels, size, dtype, kernels)))
+        losses = torch.cat(list(_iter_row_losses(rows, weight, labels, size, dtype, kernels)))
     return losses.masked_fill_(labels == IGNORED, torch.nan).view(targets.shape)
 
 
-def _losses_in_slices(
+def _iter_row_losses(
     hidden: Tensor, weight: Tensor, labels: Tensor, chunk_rows: int, dtype: torch.dtype, kernels: SliceKernels
 ) -> Iterator[Tensor]:
-    """The cross-entropy of one row after another, 0 where the label does not count; each time a few rows, [r]."""
-    states, head = _operands(hidden, weight, dtype)
+    """Yield the row losses in order, a few rows at a time. Ignored labels give 0."""
+    states, head = _cast_operands(hidden, weight, dtype)
     logits = states.new_empty(min(chunk_rows, len(states)), len(head))
     for rows, targets in zip(states.split(chunk_rows), labels.split(chunk_rows), strict=True):
         z = torch.mm(rows, head.mT, out=logits[: len(rows)])
-        few = SOFTMAX_ROWS[z.device.type]
-        for part, label in zip(z.split(few), targets.split(few), strict=True):
+        softmax_rows = SOFTMAX_ROWS[z.device.type]
+        for part, label in zip(z.split(softmax_rows), targets.split(softmax_rows), strict=True):
             yield kernels.losses(part, label)
 
 
@@ -248,61 +257,61 @@ def _sum_and_gradients(
     grad_hidden: Tensor | None,
     grad_weight: Tensor | None,
 ) -> Tensor:
-    """The sum of one model; fills the gradients of hidden [rows, C] and weight [V, C] where they are wanted."""
-    states, head = _operands(hidden, weight, dtype)
+    """Return one model's loss sum, and fill `grad_hidden` [rows, C] and `grad_weight` [V, C] unless None."""
+    states, head = _cast_operands(hidden, weight, dtype)
     logits = states.new_empty(min(chunk_rows, len(states)), len(head))
     losses: list[Tensor] = []
     for start in range(0, len(hidden), chunk_rows):
         rows = slice(start, start + chunk_rows)
-        own = states[rows]
-        dz = torch.mm(own, head.mT, out=logits[: len(own)])
-        few = SOFTMAX_ROWS[dz.device.type]
-        losses += map(kernels.gradient, dz.split(few), labels[rows].split(few))
+        chunk = states[rows]
+        dz = torch.mm(chunk, head.mT, out=logits[: len(chunk)])
+        softmax_rows = SOFTMAX_ROWS[dz.device.type]
+        losses += map(kernels.gradient, dz.split(softmax_rows), labels[rows].split(softmax_rows))
         if grad_hidden is not None:
-            _add_product(grad_hidden[rows], dz, head, first=True)
+            _accumulate_matmul(grad_hidden[rows], dz, head, overwrite=True)
         if grad_weight is not None:
-            _add_product(grad_weight, dz.mT, own, first=start == 0)
+            _accumulate_matmul(grad_weight, dz.mT, chunk, overwrite=start == 0)
     return torch.cat(losses).sum()
 
 
-def _operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Hidden states and head as the products take them; emulated bfloat16 is rounded and widened again."""
+def _cast_operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
+    """Cast hidden states and head to the matmul dtype. Emulated bfloat16 is rounded, then upcast to float32."""
     states, head = hidden.to(dtype), weight.to(dtype)
     if dtype == torch.bfloat16 and hidden.device.type == "cpu" and not cpu_multiplies_bfloat16():
         return states.float(), head.float()
     return states, head
 
 
-def _widened(logits: Tensor) -> Tensor:
-    """In float32 at least; the same tensor where it is that already."""
+def _upcast(logits: Tensor) -> Tensor:
+    """Cast to at least float32. Returns the same tensor if no cast is needed."""
     return logits.to(torch.promote_types(logits.dtype, torch.float32))
 
 
-def _exponentiate(z: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
-    """Replace logits [rows, V] by exp(z - max z).
+def _exponentiate_(z: Tensor, labels: Tensor) -> tuple[Tensor, Tensor]:
+    """Overwrite logits [rows, V] with exp(z - max z).
 
     Returns:
-        The losses log(sum) - (z_y - max z), [rows], 0 where the label does not count; and the sums, [rows, 1].
+        The losses log(sum) - (z_y - max z), [rows], with 0 for ignored labels, and the row sums, [rows, 1].
     """
-    of_label, largest = z.gather(1, _index(labels)), z.amax(dim=1, keepdim=True)
-    sums = z.sub_(largest).exp_().sum(dim=1, keepdim=True)
-    losses = sums.log() - (of_label - largest)  # in this order large logits take no digits from small losses
+    label_logit, max_logit = z.gather(1, _label_index(labels)), z.amax(dim=1, keepdim=True)
+    sums = z.sub_(max_logit).exp_().sum(dim=1, keepdim=True)
+    losses = sums.log() - (label_logit - max_logit)  # this order keeps small losses precise for large logits
     return losses.squeeze(1).masked_fill_(labels == IGNORED, 0), sums
 
 
-def _index(labels: Tensor) -> Tensor:
-    """Columns of the labels, [rows, 1]; any column for one that does not count."""
+def _label_index(labels: Tensor) -> Tensor:
+    """Return the labels as a gather index, [rows, 1]. Ignored labels map to column 0."""
     return labels.clamp_min(0).unsqueeze(1)
 
 
-def _add_product(total: Tensor, a: Tensor, b: Tensor, *, first: bool) -> None:
-    """total += a b, or total = a b for the first."""
-    beta = 0.0 if first else 1.0
+def _accumulate_matmul(total: Tensor, a: Tensor, b: Tensor, *, overwrite: bool) -> None:
+    """Add a @ b to `total`, or overwrite `total` with it."""
+    beta = 0.0 if overwrite else 1.0
     if total.dtype == a.dtype:
         torch.addmm(total, a, b, beta=beta, out=total)
-    elif a.is_cuda:  # its kernels write the sum wider than their operands
+    elif a.is_cuda:  # CUDA can accumulate into a wider dtype than its inputs
         torch.addmm(total, a, b, out_dtype=total.dtype, beta=beta, out=total)
-    elif first:
+    elif overwrite:
         total.copy_(torch.mm(a, b))
     else:
         total.add_(torch.mm(a, b))

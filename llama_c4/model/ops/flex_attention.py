@@ -1,9 +1,9 @@
-"""FlexAttention: a compiled kernel that reads only those blocks of keys that a block of queries sees.
+"""FlexAttention: a compiled block-sparse kernel that skips fully masked blocks of keys.
 
-torch has its first derivative on CUDA alone. The mask is never written out: a row of T tokens has T first keys and
-(T/128)² blocks.
+torch implements its backward pass only on CUDA. The dense mask is never materialized: a sequence of T tokens needs T
+earliest-key indices and (T/128)² block flags.
 
-Letters: B sequences, T tokens, H heads, K head size.
+Notation: B batch size, T sequence length, H heads, K head size.
 """
 
 from __future__ import annotations
@@ -15,54 +15,54 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.nn.attention.flex_attention import BlockMask, flex_attention
 
-BLOCK = 128
-"""Tokens of a block."""
+BLOCK_SIZE = 128
+"""Tokens per block."""
 MIN_HEAD_SIZE = 16
 """Smallest head size that the Triton kernel accepts."""
 
 
 def block_mask(earliest: Tensor) -> BlockMask:
-    """The mask in which position i sees the keys from `earliest[i]` to i.
+    """Build the block mask in which position i attends to the keys from `earliest[i]` to i.
 
-    As `earliest` never falls, the first query of a block sees the farthest back, and the last one the least far.
+    `earliest` is non-decreasing, so the first and last query of a block bound the keys that the block attends to.
 
     Args:
-        earliest: [..., T], or [T] for all sequences; at most the own position.
+        earliest: [..., T], or [T] if shared by all sequences. `earliest[i]` must not exceed i.
     """
     length = earliest.shape[-1]
     earliest = earliest.to(torch.int32)
     if earliest.dim() > 1:
         earliest = earliest.flatten(0, -2)
 
-    def sees(sequence: Tensor, head: Tensor, query: Tensor, key: Tensor) -> Tensor:
+    def mask_mod(sequence: Tensor, head: Tensor, query: Tensor, key: Tensor) -> Tensor:
         return (key <= query) & (key >= (earliest[query] if earliest.dim() == 1 else earliest[sequence, query]))
 
-    rows = F.pad(earliest.view(-1, length), (0, -length % BLOCK), value=length).unflatten(-1, (-1, BLOCK))
+    rows = F.pad(earliest.view(-1, length), (0, -length % BLOCK_SIZE), value=length).unflatten(-1, (-1, BLOCK_SIZE))
     keys = torch.arange(rows.shape[1], device=earliest.device)
     queries = keys.unsqueeze(-1)
-    is_seen = (keys <= queries) & ((keys + 1) * BLOCK > rows[..., :1])  # [B, blocks, blocks]
-    is_whole = (keys < queries) & (keys * BLOCK >= rows[..., -1:])
+    is_active = (keys <= queries) & ((keys + 1) * BLOCK_SIZE > rows[..., :1])  # [B, blocks, blocks]
+    is_full = (keys < queries) & (keys * BLOCK_SIZE >= rows[..., -1:])
     return BlockMask.from_kv_blocks(
-        *_listed(is_seen & ~is_whole),
-        *_listed(is_whole),
-        BLOCK_SIZE=BLOCK,
-        mask_mod=sees,
+        *_to_counts_and_indices(is_active & ~is_full),
+        *_to_counts_and_indices(is_full),
+        BLOCK_SIZE=BLOCK_SIZE,
+        mask_mod=mask_mod,
         seq_lengths=(length, length),
     )
 
 
-def _listed(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    """How many blocks of keys each block of queries has, [B, 1, blocks], and their numbers, which come first."""
+def _to_counts_and_indices(blocks: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the number of selected key blocks per query block, [B, 1, blocks], and indices that list them first."""
     blocks = blocks.unsqueeze(1).to(torch.int32)
     return blocks.sum(-1, dtype=torch.int32), blocks.argsort(dim=-1, descending=True, stable=True).to(torch.int32)
 
 
-def attend_in_blocks(q: Tensor, k: Tensor, v: Tensor, visible: BlockMask) -> Tensor:
-    """(queries, keys, values) → outputs, all [..., H, T, K]; workers are folded into the sequences."""
+def attend_in_blocks(q: Tensor, k: Tensor, v: Tensor, mask: BlockMask) -> Tensor:
+    """Run FlexAttention on [..., H, T, K] tensors, folding workers into the batch dimension."""
     key_size, value_size = q.shape[-1], v.shape[-1]
     # Zero channels change neither the scores nor the other output channels.
     q, k, v = (F.pad(x, (0, MIN_HEAD_SIZE - x.shape[-1])) if x.shape[-1] < MIN_HEAD_SIZE else x for x in (q, k, v))
-    folded = flex_attention(
-        q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), block_mask=visible, scale=1 / math.sqrt(key_size)
+    output = flex_attention(
+        q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), block_mask=mask, scale=1 / math.sqrt(key_size)
     )
-    return folded[..., :value_size].unflatten(0, q.shape[:-3])
+    return output[..., :value_size].unflatten(0, q.shape[:-3])

@@ -1,15 +1,13 @@
-"""Matrix products of the model in the precision of the surrounding autocast.
+"""Linear projections with mixed precision (autocast) and an optional worker axis.
 
-Under bfloat16 autocast a product has both operands rounded to bfloat16, sums in float32 and rounds its result to
-bfloat16. A CPU with bfloat16 instructions does that in its kernels. On a CPU without them torch falls back to loops
-that are 4 to 70 times slower than its float32 product, so the same arithmetic is done by the float32 kernel here:
-operands are rounded, widened and multiplied, and the result is rounded. Gradients of weights are not, and neither are
-logits and their gradient in the chunked loss.
+Under bfloat16 autocast, a matmul rounds both inputs to bfloat16, accumulates in float32 and rounds the result to
+bfloat16. On CPUs without bfloat16 instructions, torch's fallback is 4 to 70 times slower than float32. This module
+therefore emulates bfloat16 there: it rounds the inputs, multiplies them in float32 and rounds the result. The emulation
+does not round weight gradients, nor the logits and their gradient in the chunked loss.
 
-A weight may have a leading worker axis, [N, m, n]: row i of the operand, [N, ..., n], then meets the matrix of worker i
-in one batched product.
+A weight may have a leading worker axis, [N, m, n]. A batched matmul then applies worker i's matrix to x[i].
 
-Letters: N workers, n inputs, m outputs of a projection.
+Notation: N workers, n input features, m output features.
 """
 
 from __future__ import annotations
@@ -23,11 +21,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 CPUINFO = Path("/proc/cpuinfo")
-_VERY_NARROW = "float16 is not a precision of this project: its range needs a loss scaler; use bfloat16 or float32"
+_FLOAT16_ERROR = "float16 is not supported, because it needs loss scaling. Use bfloat16 or float32."
 
 
 def _has_instructions() -> bool:
-    if not torch.backends.mkldnn.is_available():  # a build for some ARM machines, which lacks the question below too
+    if not torch.backends.mkldnn.is_available():  # some ARM builds, which also lack the query below
         return False
     try:
         # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
@@ -38,62 +36,63 @@ def _has_instructions() -> bool:
         return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(flags)
 
 
-# Asked once, at import: a compiler takes it for the constant that it is.
+# Evaluated once at import, so that torch.compile treats it as a constant.
 _CPU_MULTIPLIES_BFLOAT16 = _has_instructions()
 
 
 NewParameter = Callable[..., nn.Parameter]
-"""Shape in an ordinary model → a parameter without values, behind an axis of workers where there are some."""
+"""Creates an uninitialized parameter of the given shape, prepending the worker axis if the model has one."""
 
 
 class Projection(nn.Module):
-    """The matrix of x ↦ x Wᵀ, [m, n]; a product may take several at once."""
+    """Holds the weight [m, n] of a bias-free projection. It has no forward, because layers fuse several weights."""
 
-    def __init__(self, inputs: int, outputs: int, new: NewParameter) -> None:
+    def __init__(self, in_features: int, out_features: int, new_parameter: NewParameter) -> None:
         super().__init__()
-        self.weight = new(outputs, inputs)
+        self.weight = new_parameter(out_features, in_features)
 
 
 def linear(x: Tensor, weight: Tensor) -> Tensor:
-    """x Wᵀ, in the precision of the surrounding autocast.
+    """Compute x Wᵀ, respecting autocast.
 
     Args:
         x: [..., n], or [N, ..., n].
         weight: [m, n], or [N, m, n].
+
     Returns:
         [..., m], or [N, ..., m].
     """
     if emulates_bfloat16(x.device):
-        return _RoundedLinear.apply(x, weight)
-    return _product(x, weight)
+        return _EmulatedBFloat16Linear.apply(x, weight)
+    return _matmul(x, weight)
 
 
-def _product(x: Tensor, weight: Tensor) -> Tensor:
+def _matmul(x: Tensor, weight: Tensor) -> Tensor:
     if weight.dim() == 2:
         return F.linear(x, weight)
     return torch.bmm(x.flatten(1, -2), weight.mT).unflatten(1, x.shape[1:-1])
 
 
-def product_dtype(device: torch.device, parameters: torch.dtype) -> torch.dtype:
-    """What the operands of a product are rounded to here: autocast's dtype, else that of the parameters."""
-    if not torch.is_autocast_enabled(device.type) or parameters == torch.float64:
-        return parameters
+def product_dtype(device: torch.device, parameter_dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype of matmul inputs: the autocast dtype if autocast applies, else the parameter dtype."""
+    if not torch.is_autocast_enabled(device.type) or parameter_dtype == torch.float64:
+        return parameter_dtype
     dtype = torch.get_autocast_dtype(device.type)
     if dtype == torch.float16:
-        raise ValueError(_VERY_NARROW)
+        raise ValueError(_FLOAT16_ERROR)
     return dtype
 
 
 def rounded(weight: Tensor) -> Tensor:
-    """A weight as `linear` would round it, which takes one kernel for several in one tensor.
+    """Cast a weight to the matmul dtype in advance, so that several stacked weights share one cast kernel.
 
-    In emulated bfloat16 it stays as it is: the gradients of weights are float32 there.
+    With emulated bfloat16 the weight is returned unchanged, to keep its gradient in float32.
     """
     return weight if emulates_bfloat16(weight.device) else weight.to(product_dtype(weight.device, weight.dtype))
 
 
 def emulates_bfloat16(device: torch.device) -> bool:
-    """Whether autocast asks for bfloat16 products on a CPU that has no instructions for them."""
+    """Check whether bfloat16 autocast is active on a CPU without bfloat16 instructions."""
     return (
         device.type == "cpu"
         and torch.is_autocast_enabled("cpu")
@@ -103,46 +102,46 @@ def emulates_bfloat16(device: torch.device) -> bool:
 
 
 def cpu_multiplies_bfloat16() -> bool:
-    """Whether this CPU has instructions for bfloat16 products (AVX-512 BF16, AMX, or their like elsewhere)."""
+    """Check whether this CPU has bfloat16 matmul instructions (AVX-512 BF16, AMX or an equivalent)."""
     return _CPU_MULTIPLIES_BFLOAT16
 
 
-class _RoundedLinear(torch.autograd.Function):
-    """A bfloat16 product by float32 kernels; keeps its input in bfloat16. Gradients of weights stay float32."""
+class _EmulatedBFloat16Linear(torch.autograd.Function):
+    """Emulates a bfloat16 matmul with float32 kernels. Saves its input in bfloat16; weight gradients are float32."""
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor) -> Tensor:
-        narrow = x.bfloat16()
-        ctx.save_for_backward(narrow, weight)
+        x_bf16 = x.bfloat16()
+        ctx.save_for_backward(x_bf16, weight)
         ctx.input_dtype = x.dtype
-        return _product(narrow.float(), weight.bfloat16().float()).bfloat16()
+        return _matmul(x_bf16.float(), weight.bfloat16().float()).bfloat16()
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, Tensor | None]:
-        refuse_second_derivative("a product in emulated bfloat16")
-        narrow, weight = ctx.saved_tensors
-        wide = grad.float()
+        refuse_second_derivative("the emulated bfloat16 matmul")
+        x_bf16, weight = ctx.saved_tensors
+        grad_fp32 = grad.float()
         grad_x = grad_weight = None
         if ctx.needs_input_grad[0]:
-            grad_x = _product(wide, weight.bfloat16().float().mT).to(ctx.input_dtype)
+            grad_x = _matmul(grad_fp32, weight.bfloat16().float().mT).to(ctx.input_dtype)
         if ctx.needs_input_grad[1]:
-            rows = weight.dim() - 2  # the axes behind the workers, if any, are rows of one product
-            grad_weight = wide.flatten(rows, -2).mT @ narrow.float().flatten(rows, -2)
+            row_dim = weight.dim() - 2  # flatten all batch dimensions after the worker axis, if any
+            grad_weight = grad_fp32.flatten(row_dim, -2).mT @ x_bf16.float().flatten(row_dim, -2)
         return grad_x, grad_weight
 
 
-def refuse_second_derivative(what: str) -> None:
-    """To be called in a hand-written backward that autograd must not differentiate again.
+def refuse_second_derivative(operation: str) -> None:
+    """Raise an error if a hand-written backward pass is being differentiated. Call it at the start of `backward`.
 
-    Autograd walks backward with gradients enabled only when a graph of it is asked for. torch's own
-    `once_differentiable` is not enough: its error is raised only where the second walk meets that node, and a walk to
-    chosen inputs goes around it and leaves the term out.
+    Gradients are enabled during backward only with `create_graph=True`. torch's `once_differentiable` is not
+    sufficient: it raises only if the second backward pass reaches that node, and `autograd.grad` with explicit inputs
+    can bypass the node and silently drop the term.
 
     Raises:
-        RuntimeError: a graph of the backward pass is asked for.
+        RuntimeError: Backward was called with `create_graph=True`.
     """
     if torch.is_grad_enabled():
         raise RuntimeError(
-            f"{what} has a first derivative only; for second derivatives build the model with attention=reference and "
-            "loss=plain (runtime.attention, runtime.loss) and load the same weights"
+            f"{operation} does not support double backward. For second derivatives, build the model with "
+            "attention=reference and loss=plain (runtime.attention, runtime.loss) and load the same weights."
         )

@@ -1,10 +1,10 @@
-"""Attention inside segments and a window, for rows too long for a mask of all positions with all.
+"""Sliding-window attention with document masking, for sequences that are too long for a dense T × T mask.
 
-Queries are taken in slices as long as the window, each with the keys of its own slice and the one before: no query sees
-farther. So a row of T positions has masks of 2 T w entries instead of T². Any form of attention serves, and with one
-that is twice differentiable so is this.
+Queries are processed in slices of the window length. Each slice attends to its keys and to the keys of the previous
+slice, which covers the window. The masks therefore have 2 T w entries instead of T². Any attention implementation can
+be used per slice, and the result is twice differentiable if that implementation is.
 
-Letters: T positions, w positions that a query sees before itself, S slices of Q positions, H heads, K head size.
+Notation: T sequence length, w window size, S slices of Q positions, H heads, K head size.
 """
 
 from __future__ import annotations
@@ -15,55 +15,60 @@ from torch import Tensor
 
 from llama_c4.model.ops.attention import CausalAttention
 
-SHORTEST_SLICE = 128
-"""Positions; smaller products do not fill a processor."""
+MIN_SLICE_LENGTH = 128
+"""Shorter slices would give matmuls that are too small to be efficient."""
 
 
 def sliced_masks(earliest: Tensor, *, window: int) -> Tensor:
-    """Which keys the queries see: those from the earliest one to their own position.
+    """Build the per-slice masks in which position i attends to the keys from `earliest[i]` to i.
 
     Args:
-        earliest: As `earliest_visible` gives it, [..., T].
-        window: w.
+        earliest: Result of `find_earliest_keys`, [..., T].
+        window: Window size w.
+
     Returns:
-        bool [..., S, 1, Q, 2Q], columns for the slice before and the own one; [..., 1, 1, T, T] for short rows.
+        bool [..., S, 1, Q, 2Q], with columns for the previous and the current slice. For short sequences, a single
+        dense mask [..., 1, 1, T, T].
     """
-    length, size = earliest.shape[-1], max(window, SHORTEST_SLICE)
+    length, size = earliest.shape[-1], max(window, MIN_SLICE_LENGTH)
     if length <= 2 * size:
-        size, before = length, 0
+        size, lookback = length, 0
     else:
-        before = size
+        lookback = size
     earliest = F.pad(earliest, (0, -length % size)).unflatten(-1, (-1, size))  # [..., S, Q]
     start = torch.arange(earliest.shape[-2], device=earliest.device).mul_(size).view(-1, 1, 1)
     query = start + torch.arange(size, device=earliest.device).view(-1, 1)  # [S, Q, 1]
-    key = start + torch.arange(-before, size, device=earliest.device)  # [S, 1, Q or 2Q]
+    key = start + torch.arange(-lookback, size, device=earliest.device)  # [S, 1, Q or 2Q]
     return ((key <= query) & (key >= earliest.unsqueeze(-1))).unsqueeze(-3)
 
 
-def sliced_attention(q: Tensor, k: Tensor, v: Tensor, visible: Tensor, *, attend: CausalAttention) -> Tensor:
-    """Attention of whole rows.
+def sliced_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor, *, attend: CausalAttention) -> Tensor:
+    """Compute sliding-window attention slice by slice.
 
     Args:
-        q, k, v: [..., T, H, K]; values may have another head size.
-        visible: As `sliced_masks` gives it.
-        attend: Does it for a slice.
+        q: Queries, [..., T, H, K].
+        k: Keys, [..., T, H, K].
+        v: Values, [..., T, H, K_v].
+        mask: Result of `sliced_masks`.
+        attend: Attention implementation to apply to the slices.
+
     Returns:
-        [..., T, H, K of the values].
+        [..., T, H, K_v].
     """
-    length, (size, keys) = q.shape[-3], visible.shape[-2:]
-    q, k, v = (_cut(x, size) for x in (q, k, v))
-    if keys > size:
-        k, v = (torch.cat((_earlier(x), x), dim=-2) for x in (k, v))
-    mixed = attend(q, k, v, visible)
-    return mixed.transpose(-3, -2).flatten(-4, -3)[..., :length, :, :]
+    length, (size, num_keys) = q.shape[-3], mask.shape[-2:]
+    q, k, v = (_split_into_slices(x, size) for x in (q, k, v))
+    if num_keys > size:
+        k, v = (torch.cat((_previous_slices(x), x), dim=-2) for x in (k, v))
+    output = attend(q, k, v, mask)
+    return output.transpose(-3, -2).flatten(-4, -3)[..., :length, :, :]
 
 
-def _cut(x: Tensor, size: int) -> Tensor:
-    """[..., T, H, K] → [..., S, H, Q, K]; zeros behind the last position, which no real query sees."""
+def _split_into_slices(x: Tensor, size: int) -> Tensor:
+    """Reshape [..., T, H, K] → [..., S, H, Q, K], zero-padding the end. No real query attends to the padding."""
     padded = F.pad(x, (0, 0, 0, 0, 0, -x.shape[-3] % size))
     return padded.unflatten(-3, (-1, size)).transpose(-3, -2)
 
 
-def _earlier(slices: Tensor) -> Tensor:
-    """The slice before each one; zeros before the first."""
+def _previous_slices(slices: Tensor) -> Tensor:
+    """Return each slice's predecessor, with zeros for the first slice."""
     return F.pad(slices[..., :-1, :, :, :], (0, 0, 0, 0, 0, 0, 1, 0))

@@ -1,4 +1,4 @@
-"""Forms for Hessian-vector products: values, both derivatives, and what they refuse."""
+"""Closed-form double backward for Hessian-vector products: values, derivatives and errors."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ def draw(*shape: int, seed: int = 0) -> Tensor:
 
 
 @pytest.mark.parametrize("masked", [False, True])
-def test_attention_has_the_value_and_both_derivatives(masked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_attention_value_and_derivatives_are_correct(masked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(attention.QUERIES, "cpu", 2)
     q, k, v = (draw(2, 2, 5, 3, seed=seed) for seed in range(3))
-    visible = torch.ones(5, 5, dtype=torch.bool).tril() if masked else None
-    if visible is not None:
-        visible[3:, :2] = False  # a second document
+    mask = torch.ones(5, 5, dtype=torch.bool).tril() if masked else None
+    if mask is not None:
+        mask[3:, :2] = False  # a second document
 
     def attend(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        return attention.double_backward_attention(q, k, v, visible)
+        return attention.double_backward_attention(q, k, v, mask)
 
-    torch.testing.assert_close(attend(q, k, v), reference_attention(q, k, v, visible), rtol=0, atol=1e-14)
+    torch.testing.assert_close(attend(q, k, v), reference_attention(q, k, v, mask), rtol=0, atol=1e-14)
     assert gradcheck(attend, (q, k, v), check_forward_ad=True)
     assert gradgradcheck(attend, (q, k, v))
 
 
-def test_gate_has_the_value_and_both_derivatives() -> None:
+def test_swiglu_value_and_derivatives_are_correct() -> None:
     gate, up = draw(3, 5), draw(3, 5, seed=1)
     torch.testing.assert_close(double_backward_gate(gate, up), F.silu(gate) * up, rtol=1e-14, atol=0)
     assert gradcheck(double_backward_gate, (gate, up), check_forward_ad=True) and gradgradcheck(
@@ -44,7 +44,7 @@ def test_gate_has_the_value_and_both_derivatives() -> None:
     )
 
 
-def test_loss_has_the_value_and_both_derivatives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loss_value_and_derivatives_are_correct(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(loss.CHUNK_ROWS, "cpu", 3)
     hidden, weight = draw(7, 4), draw(6, 4, seed=1)
     labels = torch.tensor([0, 5, -100, 2, 2, 1, -100])
@@ -57,24 +57,24 @@ def test_loss_has_the_value_and_both_derivatives(monkeypatch: pytest.MonkeyPatch
     assert gradcheck(squared, (hidden, weight)) and gradgradcheck(squared, (hidden, weight))
 
 
-def test_a_graph_alone_gives_second_derivatives_and_no_gradient_of_weights() -> None:
-    x, weight, changes = draw(2, 3, 4), draw(5, 4, seed=1), (draw(2, 3, 4, seed=2), draw(5, 4, seed=3))
+def test_graph_only_mode_gives_second_derivatives_and_nan_weight_gradients() -> None:
+    x, weight, cotangents = draw(2, 3, 4), draw(5, 4, seed=1), (draw(2, 3, 4, seed=2), draw(5, 4, seed=3))
 
-    def second(create: object) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
-        with create:  # type: ignore[attr-defined]
+    def second(context: object) -> tuple[tuple[Tensor, ...], tuple[Tensor, ...]]:
+        with context:  # type: ignore[attr-defined]
             value = F.linear(x, weight).sin().sum()
             first = torch.autograd.grad(value, (x, weight), create_graph=True)
-        return first, torch.autograd.grad(first, (x, weight), changes)
+        return first, torch.autograd.grad(first, (x, weight), cotangents)
 
-    (of_x, of_weight), found = second(graph_alone())
+    (grad_x, grad_weight), actual = second(graph_alone())
     (expected_x, _), expected = second(torch.enable_grad())
-    torch.testing.assert_close(of_x, expected_x)
-    assert of_weight.isnan().all(), "a value that nobody may read must not look like one"
-    for own, other in zip(found, expected, strict=True):
-        torch.testing.assert_close(own, other, rtol=1e-12, atol=1e-13)
+    torch.testing.assert_close(grad_x, expected_x)
+    assert grad_weight.isnan().all(), "the placeholder must not look like a valid gradient"
+    for gradient, reference in zip(actual, expected, strict=True):
+        torch.testing.assert_close(gradient, reference, rtol=1e-12, atol=1e-13)
 
 
-def test_a_graph_alone_leaves_products_under_autocast_to_torch() -> None:
+def test_graph_only_mode_is_inactive_under_autocast() -> None:
     x, weight = (tensor.float().detach().requires_grad_() for tensor in (draw(3, 4), draw(5, 4, seed=1)))
     with torch.autocast("cpu", dtype=torch.bfloat16), graph_alone():
         (first,) = torch.autograd.grad(F.linear(x, weight).float().square().sum(), weight, create_graph=True)
@@ -83,7 +83,7 @@ def test_a_graph_alone_leaves_products_under_autocast_to_torch() -> None:
     torch.testing.assert_close(second, expected.expand(5, 4), rtol=0.05, atol=0.05)
 
 
-def test_a_third_derivative_is_refused() -> None:
+def test_third_derivative_is_rejected() -> None:
     hidden, weight, labels = draw(3, 4), draw(6, 4, seed=1), torch.tensor([0, 1, 2])
     value = loss.double_backward_cross_entropy_sum(hidden, weight, labels)
     (first,) = torch.autograd.grad(value, hidden, create_graph=True)

@@ -1,4 +1,4 @@
-"""Masks in blocks: against torch's own, made from all pairs, and whole models against dense masks."""
+"""Block masks against torch's `create_block_mask`, and FlexAttention models against dense masks."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn.attention import flex_attention
 from torch.nn.attention.flex_attention import BlockMask, create_block_mask, create_mask
 
-from llama_c4.model import speedrun
+from llama_c4.model import speedrun_layers
 from llama_c4.model.llama import build_model
 from llama_c4.model.ops import attention
 from llama_c4.model.ops.attention_masks import visible_masks
@@ -22,21 +22,21 @@ END = 0
 
 
 def documents(*shape: int) -> Tensor:
-    """Tokens with an end in about a hundred of them."""
+    """Draw tokens in which about 1% are end-of-document tokens."""
     random = torch.Generator().manual_seed(4)
     return torch.randint(0, 17, shape, generator=random) + (torch.rand(shape, generator=random) > 0.15).long()
 
 
 @pytest.fixture
 def _differentiable_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
-    """torch has FlexAttention's derivative as plain operations too, and keeps it from CPUs."""
+    """Enable FlexAttention's unfused backward pass, which torch otherwise disables on CPU."""
     monkeypatch.setattr(flex_attention, "_validate_device", lambda *operands: None)
     monkeypatch.setattr(attention, "_probe", lambda *arguments, **options: None)
 
 
 @pytest.mark.parametrize("length", [100, 512, 700])
 @pytest.mark.parametrize(
-    "sight",
+    "masking",
     [
         {"document_end": None},
         {"document_end": None, "window_blocks": (1, 2)},
@@ -44,24 +44,24 @@ def _differentiable_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
         {"segment_cap": 300, "window_blocks": (2,)},
     ],
 )
-def test_block_masks_are_the_dense_ones_and_name_the_blocks_of_torch(length: int, sight: dict[str, Any]) -> None:
-    tokens, config = documents(2, length), llama_config(**({"document_end": END, "context_length": length} | sight))
-    masks = visible_masks(tokens, config, in_blocks=True)
+def test_block_masks_match_dense_masks_and_torch_block_tables(length: int, masking: dict[str, Any]) -> None:
+    tokens, config = documents(2, length), llama_config(**({"document_end": END, "context_length": length} | masking))
+    masks = visible_masks(tokens, config, use_block_mask=True)
     for mask, dense in zip(masks, visible_masks(tokens, config), strict=True):
         assert isinstance(mask, BlockMask)
         sequences = len(mask.kv_num_blocks)
-        whole = create_mask(mask.mask_mod, sequences, 1, length, length, device="cpu")
+        materialized = create_mask(mask.mask_mod, sequences, 1, length, length, device="cpu")
         if dense is None:
             dense = torch.ones(length, length, dtype=torch.bool).tril()
-        assert torch.equal(whole, dense.expand_as(whole))
-        wanted = create_block_mask(mask.mask_mod, sequences, 1, length, length, device="cpu")
+        assert torch.equal(materialized, dense.expand_as(materialized))
+        expected = create_block_mask(mask.mask_mod, sequences, 1, length, length, device="cpu")
         for name in ("kv", "full_kv", "q", "full_q"):
-            numbers = [listed(m, name) for m in (mask, wanted)]
+            numbers = [block_indices(m, name) for m in (mask, expected)]
             assert numbers[0] == numbers[1]
 
 
-def listed(mask: BlockMask, name: str) -> list[list[int]]:
-    """The blocks that each row of a table names."""
+def block_indices(mask: BlockMask, name: str) -> list[list[int]]:
+    """Return the block indices that each row of a BlockMask table lists."""
     counts, indices = (getattr(mask, f"{name}_{part}").flatten(0, 2) for part in ("num_blocks", "indices"))
     return [row[:count].tolist() for count, row in zip(counts.tolist(), indices, strict=True)]
 
@@ -72,7 +72,7 @@ def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
     config = llama_config(
         context_length=300, num_layers=2, hidden_size=16, document_end=END, segment_cap=140, window_blocks=(1, 2)
     )
-    tokens, found = documents(*(() if workers is None else (workers,)), 2, 300) % 17, {}
+    tokens, results = documents(*(() if workers is None else (workers,)), 2, 300) % 17, {}
     for name in ("flex", "reference"):
         options: Any = {"seed": 1, "device": "cpu", "dtype": torch.float64, "loss": "plain", "num_workers": workers}
         model = build_model(config, attention=name, **options)
@@ -80,18 +80,18 @@ def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
         if name == "flex":
             loss_sum = torch.compile(loss_sum, backend="aot_eager", fullgraph=True, dynamic=False)
         loss = loss_sum(tokens, tokens.roll(-1)).sum()
-        found[name] = (loss.detach(), torch.autograd.grad(loss, list(model.parameters())))
-    torch.testing.assert_close(found["flex"], found["reference"], rtol=1e-12, atol=1e-12)
+        results[name] = (loss.detach(), torch.autograd.grad(loss, list(model.parameters())))
+    torch.testing.assert_close(results["flex"], results["reference"], rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.usefixtures("_differentiable_on_a_cpu")
 def test_the_speedrun_model_equals_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
-    tokens, found = documents(1, 300), {}
-    monkeypatch.setattr(speedrun, "block_mask", Mock(side_effect=speedrun.block_mask))
+    tokens, results = documents(1, 300), {}
+    monkeypatch.setattr(speedrun_layers, "block_mask", Mock(side_effect=speedrun_layers.block_mask))
     for name in ("reference", "flex"):
         model = tiny_speedrun(attention=name, document_begin=END, context_length=300, segment_cap=140)
         monkeypatch.setattr(torch.compiler, "is_compiling", lambda name=name: name == "flex")
         loss = model.loss_sum(tokens, tokens.roll(-1))
-        found[name] = (loss.detach(), torch.autograd.grad(loss, list(model.parameters())))
-    assert speedrun.block_mask.call_count == 3  # for each kind of layer
-    torch.testing.assert_close(found["flex"], found["reference"], rtol=1e-11, atol=1e-11)
+        results[name] = (loss.detach(), torch.autograd.grad(loss, list(model.parameters())))
+    assert speedrun_layers.block_mask.call_count == 3  # once per kind of layer
+    torch.testing.assert_close(results["flex"], results["reference"], rtol=1e-11, atol=1e-11)

@@ -1,4 +1,4 @@
-"""The hand-written gradients against autograd's, and the norm against its formula."""
+"""Hand-written backward passes against autograd, and RMSNorm against its formula."""
 
 from __future__ import annotations
 
@@ -20,34 +20,34 @@ def unit_and_scale(x: torch.Tensor, scale: torch.Tensor, eps: float) -> torch.Te
     return unit_lean(x, eps, x.dtype) * scale
 
 
-@pytest.mark.parametrize("lean_norm", [rms_norm_lean, unit_and_scale])
-def test_lean_norm_equals_the_plain_one_in_value_and_gradients(lean_norm: object) -> None:
+@pytest.mark.parametrize("fused_norm", [rms_norm_lean, unit_and_scale])
+def test_fused_norm_matches_plain_norm(fused_norm: object) -> None:
     x, scale, upstream = normal(3, 5, 16), normal(16, seed=1), normal(3, 5, 16, seed=2).detach()
-    plain, lean = backends.rms_norm(x, scale, 1e-3), lean_norm(x, scale, 1e-3)
-    torch.testing.assert_close(lean, plain, rtol=1e-13, atol=1e-13)
+    plain, fused = backends.rms_norm(x, scale, 1e-3), fused_norm(x, scale, 1e-3)
+    torch.testing.assert_close(fused, plain, rtol=1e-13, atol=1e-13)
     expected = torch.autograd.grad(plain, (x, scale), upstream)
-    torch.testing.assert_close(torch.autograd.grad(lean, (x, scale), upstream), expected, rtol=1e-12, atol=1e-12)
+    torch.testing.assert_close(torch.autograd.grad(fused, (x, scale), upstream), expected, rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize("workers", [(), (3,)])
-@pytest.mark.parametrize("place", ["cpu", "cuda"])
-def test_a_scale_folded_into_the_weights_changes_no_product_and_no_gradient(place: str, workers: tuple[int]) -> None:
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_folding_the_norm_scale_preserves_outputs_and_gradients(device: str, workers: tuple[int]) -> None:
     x, scale, upstream = normal(*workers, 2, 5, 16), normal(*workers, 16, seed=1), normal(*workers, 2, 5, 12, seed=2)
     weight = normal(*workers, 12, 16, seed=3)
-    chosen = backends.build_forms("auto", device=torch.device(place), dtype=x.dtype, head_size=4)
-    found = linear(chosen.normalize(x, scale, 1e-3), chosen.fold(weight, scale.unsqueeze(-2)))
+    backend = backends.build_forms("auto", device=torch.device(device), dtype=x.dtype, head_size=4)
+    actual = linear(backend.normalize(x, scale, 1e-3), backend.fold(weight, scale.unsqueeze(-2)))
     expected = linear(backends.rms_norm(x, scale, 1e-3), weight)
-    torch.testing.assert_close(found, expected, rtol=1e-12, atol=1e-12)
-    gradients = [torch.autograd.grad(value, (x, scale, weight), upstream.detach()) for value in (found, expected)]
+    torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
+    gradients = [torch.autograd.grad(value, (x, scale, weight), upstream.detach()) for value in (actual, expected)]
     torch.testing.assert_close(*gradients, rtol=1e-11, atol=1e-11)
 
 
-def test_lean_gate_equals_the_plain_one_in_value_and_gradients() -> None:
-    joint, upstream = normal(3, 5, 32), normal(3, 5, 16, seed=2).detach()
-    plain, lean = backends.gate(joint), gate_lean(joint)
-    torch.testing.assert_close(lean, plain, rtol=1e-13, atol=1e-13)
-    expected = torch.autograd.grad(plain, joint, upstream)
-    torch.testing.assert_close(torch.autograd.grad(lean, joint, upstream), expected, rtol=1e-12, atol=1e-12)
+def test_fused_swiglu_matches_plain_swiglu() -> None:
+    gate_up, upstream = normal(3, 5, 32), normal(3, 5, 16, seed=2).detach()
+    plain, fused = backends.gate(gate_up), gate_lean(gate_up)
+    torch.testing.assert_close(fused, plain, rtol=1e-13, atol=1e-13)
+    expected = torch.autograd.grad(plain, gate_up, upstream)
+    torch.testing.assert_close(torch.autograd.grad(fused, gate_up, upstream), expected, rtol=1e-12, atol=1e-12)
 
 
 @pytest.mark.parametrize("form", [backends.rms_norm, rms_norm_lean, unit_and_scale])
@@ -68,50 +68,50 @@ def test_both_gates_pass_gradcheck(form: object) -> None:
         lambda x: gate_lean(x).repeat(1, 2),
     ],
 )
-def test_a_second_derivative_of_a_lean_form_is_an_error_and_not_a_wrong_number(form: object) -> None:
+def test_double_backward_of_fused_ops_raises_an_error(form: object) -> None:
     x = normal(2, 4)
-    with pytest.raises(RuntimeError, match=r"first derivative only.*attention=reference and loss=plain"):
+    with pytest.raises(RuntimeError, match=r"double backward.*attention=reference and loss=plain"):
         torch.autograd.grad((form(x) + x).square().sum(), x, create_graph=True)
 
 
 @pytest.mark.parametrize("attention", ["auto", "reference"])
 def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) -> None:
     cpu = torch.device("cpu")
-    chosen = backends.build_forms(attention, device=cpu, dtype=torch.float32, head_size=4)
-    norm = RMSNorm(512, lambda size: torch.nn.Parameter(torch.ones(size)), eps=1e-5, normalize=chosen.normalize)
+    backend = backends.build_forms(attention, device=cpu, dtype=torch.float32, head_size=4)
+    norm = RMSNorm(512, lambda size: torch.nn.Parameter(torch.ones(size)), eps=1e-5, normalize=backend.normalize)
     x = (normal(2, 512).detach() * 300).bfloat16()
     exact = x.double() / (x.double().square().mean(-1, keepdim=True) + 1e-5).sqrt()
     assert norm(x).dtype == torch.float32
     assert (norm(x).double() - exact).abs().max() < 1e-6
 
 
-def test_the_epsilon_is_inside_the_root() -> None:
+def test_epsilon_is_inside_the_square_root() -> None:
     x, scale = torch.full((1, 4), 1e-3, dtype=torch.float64), torch.ones(4, dtype=torch.float64)
     expected = torch.full((1, 4), 1e-3 / (1e-6 + 3e-6) ** 0.5, dtype=torch.float64)
     for form in (backends.rms_norm, rms_norm_lean, unit_and_scale):
         torch.testing.assert_close(form(x, scale, 3e-6), expected, rtol=1e-12, atol=0)
 
 
-def test_in_bfloat16_scales_of_weights_are_as_exact_as_scales_of_vectors(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Gradients against float64; the forms of a GPU, with products that the CPU may emulate."""
+def test_folded_scales_are_as_accurate_in_bfloat16_as_unfolded_scales(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Compare gradients with float64. The GPU backend runs on CPU here, possibly with emulated bfloat16."""
     config = llama_config(context_length=64, hidden_size=64, intermediate_size=160, num_layers=3, init_std=0.1)
     tokens = torch.randint(0, 17, (8, 65), generator=torch.Generator().manual_seed(1))
     build_forms = backends.build_forms
 
-    def gradients(place: str, dtype: torch.dtype, *, narrow: bool) -> dict[str, torch.Tensor]:
-        chosen = build_forms("auto", device=torch.device(place), dtype=dtype, head_size=32)
-        monkeypatch.setattr(llama, "build_forms", lambda *_, **__: chosen)
+    def gradients(device: str, dtype: torch.dtype, *, autocast: bool) -> dict[str, torch.Tensor]:
+        backend = build_forms("auto", device=torch.device(device), dtype=dtype, head_size=32)
+        monkeypatch.setattr(llama, "build_forms", lambda *_, **__: backend)
         model = llama.build_model(config, seed=1, device="cpu", dtype=dtype, attention="auto", loss="plain")
         for p in model.parameters():
             p.data *= torch.linspace(0.5, 1.5, p.shape[-1]) if p.dim() == 1 else 1
-        with torch.autocast("cpu", torch.bfloat16, enabled=narrow):
+        with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
             model.loss_sum(tokens[:, :-1], tokens[:, 1:]).backward()
         return {name: p.grad.double() for name, p in model.named_parameters()}
 
-    exact = gradients("cpu", torch.float64, narrow=False)
-    of_vectors, of_weights = (gradients(place, torch.float32, narrow=True) for place in ("cpu", "cuda"))
+    exact = gradients("cpu", torch.float64, autocast=False)
+    unfolded, folded = (gradients(device, torch.float32, autocast=True) for device in ("cpu", "cuda"))
     for part in ("_norm.", "attention.w", "ffn.w", "embedding"):
         names = [name for name in exact if part in name]
-        right, *found = (torch.cat([g[n].flatten() for n in names]) for g in (exact, of_vectors, of_weights))
-        errors = [float((g - right).norm() / right.norm()) for g in found]
+        reference, *approximations = (torch.cat([g[n].flatten() for n in names]) for g in (exact, unfolded, folded))
+        errors = [float((g - reference).norm() / reference.norm()) for g in approximations]
         assert errors[0] < 0.03 and errors[1] < 1.5 * errors[0], (part, errors)

@@ -1,4 +1,4 @@
-"""Products under bfloat16 autocast: the emulated ones against exact arithmetic on rounded operands."""
+"""Matmuls under bfloat16 autocast: the emulation against exact arithmetic on rounded inputs."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from torch import Tensor
 from llama_c4.model.ops import linear as products
 from llama_c4.model.ops.linear import linear
 
-EMULATED = pytest.mark.skipif(products.cpu_multiplies_bfloat16(), reason="this CPU multiplies bfloat16 itself")
+EMULATED = pytest.mark.skipif(products.cpu_multiplies_bfloat16(), reason="this CPU has bfloat16 instructions")
 
 
-@pytest.mark.skipif(platform.machine() != "x86_64" or sys.platform != "linux", reason="reads Linux's list of x86")
-def test_bfloat16_is_emulated_where_the_processor_lists_no_instructions_for_it() -> None:
-    """AVX-512 alone has none, though oneDNN takes it for enough."""
-    listed = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    assert listed is not None
-    has_instructions = not {"avx512_bf16", "amx_bf16", "avx_ne_convert"}.isdisjoint(listed[1].split())
+@pytest.mark.skipif(platform.machine() != "x86_64" or sys.platform != "linux", reason="needs Linux x86 CPU flags")
+def test_bfloat16_support_matches_the_cpu_flags() -> None:
+    """Plain AVX-512 has no bfloat16 instructions, although oneDNN reports support."""
+    flags = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    assert flags is not None
+    has_instructions = not {"avx512_bf16", "amx_bf16", "avx_ne_convert"}.isdisjoint(flags[1].split())
     assert products.cpu_multiplies_bfloat16() == has_instructions
 
 
@@ -41,12 +41,12 @@ def autocast() -> torch.autocast:
     return torch.autocast("cpu", dtype=torch.bfloat16)
 
 
-def distance(a: Tensor, b: Tensor) -> float:
+def relative_error(a: Tensor, b: Tensor) -> float:
     return ((a.double() - b.double()).norm() / b.double().norm()).item()
 
 
 @EMULATED
-def test_an_emulated_product_is_the_rounded_exact_product_of_rounded_operands() -> None:
+def test_emulated_matmul_rounds_inputs_and_exact_result() -> None:
     x, weight, _ = operands()
     with autocast():
         result = linear(x, weight)
@@ -57,7 +57,7 @@ def test_an_emulated_product_is_the_rounded_exact_product_of_rounded_operands() 
 
 
 @EMULATED
-def test_emulated_gradients_are_no_further_from_the_truth_than_those_of_torch() -> None:
+def test_emulated_gradients_are_as_accurate_as_torch() -> None:
     x, weight, upstream = operands()
     with autocast():
         ours, theirs = linear(x, weight), F.linear(x, weight)
@@ -66,43 +66,43 @@ def test_emulated_gradients_are_no_further_from_the_truth_than_those_of_torch() 
     their_gradients = torch.autograd.grad(theirs, (x, weight), upstream)
     for our, their, exact in zip(our_gradients, their_gradients, truth, strict=True):
         assert our.dtype == torch.float32
-        assert distance(our, exact) < 1.05 * distance(their, exact) + 1e-6
+        assert relative_error(our, exact) < 1.05 * relative_error(their, exact) + 1e-6
 
 
 @EMULATED
-def test_an_emulated_product_keeps_half_the_bytes_for_backward() -> None:
+def test_emulated_matmul_saves_its_input_in_bfloat16() -> None:
     x, weight, _ = operands()
-    kept: list[Tensor] = []
-    with torch.autograd.graph.saved_tensors_hooks(lambda t: (kept.append(t), t)[1], lambda t: t), autocast():
+    saved: list[Tensor] = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda t: (saved.append(t), t)[1], lambda t: t), autocast():
         linear(x, weight)
-    assert sorted(t.dtype for t in kept if t.shape != weight.shape) == [torch.bfloat16]
+    assert sorted(t.dtype for t in saved if t.shape != weight.shape) == [torch.bfloat16]
 
 
-def test_without_autocast_a_product_is_the_plain_one() -> None:
+def test_linear_matches_torch_without_autocast() -> None:
     x, weight, _ = operands()
     assert torch.equal(linear(x, weight), F.linear(x, weight))
 
 
-def test_a_cpu_with_bfloat16_instructions_takes_its_own_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cpu_with_bfloat16_instructions_uses_native_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     x, weight, _ = operands()
     monkeypatch.setattr(products, "cpu_multiplies_bfloat16", lambda: True)
     with autocast():
         assert torch.equal(linear(x, weight), F.linear(x, weight))
 
 
-def test_float64_operands_are_refused_by_nobody_and_stay_float64_outside_autocast() -> None:
+def test_float64_stays_float64_without_autocast() -> None:
     x, weight, _ = operands()
     assert linear(x.double(), weight.double()).dtype == torch.float64
 
 
-def test_float16_autocast_is_refused() -> None:
-    with torch.autocast("cpu", dtype=torch.float16), pytest.raises(ValueError, match="float16 is not a precision"):
+def test_float16_autocast_is_rejected() -> None:
+    with torch.autocast("cpu", dtype=torch.float16), pytest.raises(ValueError, match=r"^float16"):
         products.product_dtype(torch.device("cpu"), torch.float32)
 
 
-def test_a_torch_without_onednn_multiplies_no_bfloat16_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_torch_without_onednn_reports_no_bfloat16_support(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
-    monkeypatch.setattr(torch.ops, "mkldnn", object())  # it has no operators there, not even the question
+    monkeypatch.setattr(torch.ops, "mkldnn", object())  # such builds have no mkldnn operators at all
     assert not products._has_instructions()
 
 
