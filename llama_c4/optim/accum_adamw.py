@@ -1,12 +1,12 @@
-"""AccumAdamW: AdamW whose persistent moments move once in a window of s updates.
+"""AccumAdamW: an AdamW variant whose stored moments are updated once per window of s updates.
 
-The moments m, v and a buffer b start at 0. Update t (from 0), with k = floor(t/s) + 1 and gradient g:
+The moments m, v and a buffer b start at 0. Zero-based update t, with k = floor(t/s) + 1 and gradient g, computes
 
     m' = β1 m + (1−β1) g                v' = β2 v + (1−β2) g²
     x ← (1 − lr·wd) x − lr (m' / (1−β1^k)) / (sqrt(v' / (1−β2^k)) + eps)
     b ← b + g/s
 
-and at the window's end m ← β1 m + (1−β1) b, v ← β2 v + (1−β2) b², b ← 0. s = 1 is AdamW.
+At the end of a window, m ← β1 m + (1−β1) b, v ← β2 v + (1−β2) b² and b ← 0. With s = 1, this is AdamW.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.optim.base import batches, check_saved
 
 SEMANTICS = "accum_adamw/1"
-"""Name and version of the rule above; a state saved under another one is refused."""
-TENSORS = ("exp_avg", "exp_avg_sq", "window_mean")
-"""Of a parameter's state, each of its shape."""
+"""Name and version of the update rule. State saved under a different value is rejected."""
+STATE_KEYS = ("exp_avg", "exp_avg_sq", "window_mean")
+"""Per-parameter state tensors, each of the parameter's shape."""
 
 
 class AccumAdamW(torch.optim.Optimizer):
-    """The optimizer of the module's text.
+    """AccumAdamW; see the module docstring for the update rule.
 
-    State of a parameter: `step` (int, updates done; parameters without a gradient are skipped and keep their own
-    count), `exp_avg` (m), `exp_avg_sq` (v), `window_mean` (b).
+    Per-parameter state: `step` (int), `exp_avg` (m), `exp_avg_sq` (v) and `window_mean` (b). Parameters without a
+    gradient are skipped, and their `step` does not advance.
     """
 
     def __init__(
@@ -45,15 +45,16 @@ class AccumAdamW(torch.optim.Optimizer):
         window: int,
         foreach: bool = False,
     ) -> None:
-        """
+        """Create the optimizer.
+
         Args:
-            params: Parameters or groups, as torch takes them.
-            lr: Learning rate, a float; changed in the groups before a step.
+            params: Parameters or parameter groups.
+            lr: Learning rate, a float. The schedule overwrites it in the groups before each step.
             betas: β1, β2 in [0, 1).
-            eps: Added outside of the root, after bias correction.
-            weight_decay: Decoupled decay.
-            window: s.
-            foreach: Work on lists of tensors (fewer launches, more temporaries) instead of one tensor at a time.
+            eps: Added to the denominator, outside the square root and after bias correction.
+            weight_decay: Decoupled weight decay.
+            window: Window length s, in updates.
+            foreach: Use multi-tensor operations, which launch fewer kernels but need more temporary memory.
         """
         defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "window": window}
         super().__init__(params, defaults | {"foreach": foreach, "semantics": SEMANTICS})
@@ -62,19 +63,19 @@ class AccumAdamW(torch.optim.Optimizer):
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Apply one update to every parameter that has a gradient."""
         for group in self.param_groups:
-            for together in batches(group, self.state, TENSORS):
-                self._update(together, group)
+            for params in batches(group, self.state, STATE_KEYS):
+                self._update(params, group)
 
     def _update(self, params: list[Tensor], group: dict[str, Any]) -> None:
-        """One update of parameters that share device, dtype and count; operations in the order of torch's AdamW."""
+        """Update parameters that share device, dtype and step. The order of operations matches torch's AdamW."""
         states = [self.state[p] for p in params]
-        means, squares, buffers = ([state[key] for state in states] for key in TENSORS)
+        exp_avgs, exp_avg_sqs, window_means = ([state[key] for state in states] for key in STATE_KEYS)
         grads = [p.grad for p in params if p.grad is not None]
         (beta1, beta2), window, step = group["betas"], group["window"], states[0]["step"]
         k = step // window + 1
 
-        m = torch._foreach_lerp(means, grads, 1 - beta1)
-        denominators = torch._foreach_mul(squares, beta2)
+        m = torch._foreach_lerp(exp_avgs, grads, 1 - beta1)
+        denominators = torch._foreach_mul(exp_avg_sqs, beta2)
         torch._foreach_addcmul_(denominators, grads, grads, value=1 - beta2)
         torch._foreach_sqrt_(denominators)
         torch._foreach_div_(denominators, math.sqrt(1 - beta2**k))
@@ -82,31 +83,31 @@ class AccumAdamW(torch.optim.Optimizer):
         torch._foreach_mul_(params, 1 - group["lr"] * group["weight_decay"])
         torch._foreach_addcdiv_(params, m, denominators, value=-group["lr"] / (1 - beta1**k))
 
-        torch._foreach_add_(buffers, grads, alpha=1 / window)
+        torch._foreach_add_(window_means, grads, alpha=1 / window)
         if (step + 1) % window == 0:
-            torch._foreach_lerp_(means, buffers, 1 - beta1)
-            torch._foreach_mul_(squares, beta2)
-            torch._foreach_addcmul_(squares, buffers, buffers, value=1 - beta2)
-            torch._foreach_zero_(buffers)
+            torch._foreach_lerp_(exp_avgs, window_means, 1 - beta1)
+            torch._foreach_mul_(exp_avg_sqs, beta2)
+            torch._foreach_addcmul_(exp_avg_sqs, window_means, window_means, value=1 - beta2)
+            torch._foreach_zero_(window_means)
         for state in states:
             state["step"] = step + 1
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over a saved state, after it has been checked whole; a refused one changes nothing."""
-        _check_saved(state_dict, self.param_groups)
+        """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
+        _check_state_dict(state_dict, self.param_groups)
         super().load_state_dict(state_dict)
 
 
-def _check_saved(saved: dict[str, Any], groups: list[dict[str, Any]]) -> None:
-    """Every reason to refuse a saved state, before anything is touched."""
-    check_saved(saved, groups, lambda live: dict.fromkeys(TENSORS, tuple(live.parameter.shape)))
-    for found, group in zip(saved["param_groups"], groups, strict=True):
-        window = found.get("window")
+def _check_state_dict(saved: dict[str, Any], groups: list[dict[str, Any]]) -> None:
+    """Raise CheckpointError if the saved state is inconsistent or does not match this optimizer."""
+    check_saved(saved, groups, lambda live: dict.fromkeys(STATE_KEYS, tuple(live.parameter.shape)))
+    for saved_group, group in zip(saved["param_groups"], groups, strict=True):
+        window = saved_group.get("window")
         if type(window) is not int or window != group["window"]:
-            raise CheckpointError(f"the saved optimizer has window={window!r}, and this run {group['window']!r}")
-        for index in set(found["params"]) & set(saved["state"]):
-            where, state = f"optimizer state of parameter {index}", saved["state"][index]
+            raise CheckpointError(f"the saved optimizer has window={window!r}, expected {group['window']!r}")
+        for index in set(saved_group["params"]) & set(saved["state"]):
+            label, state = f"optimizer state of parameter {index}", saved["state"][index]
             if (state["exp_avg_sq"] < 0).any():
-                raise CheckpointError(f"{where}: exp_avg_sq is negative")
+                raise CheckpointError(f"{label}: exp_avg_sq is negative")
             if state["step"] % window == 0 and state["window_mean"].any():
-                raise CheckpointError(f"{where}: window_mean is not empty at a window's end (step {state['step']})")
+                raise CheckpointError(f"{label}: window_mean must be 0 at a window's end (step {state['step']})")

@@ -1,4 +1,4 @@
-"""What optimizers of this package have in common: lists that are updated in one go, and the check of a saved state."""
+"""Helpers shared by the built-in optimizers: grouping for foreach operations, and validation of saved state."""
 
 from __future__ import annotations
 
@@ -14,69 +14,73 @@ from llama_c4.config.errors import CheckpointError
 
 @dataclass(frozen=True)
 class Live:
-    """A parameter of this run, with the group it is in."""
+    """A parameter and its parameter group."""
 
     parameter: Tensor
     group: Mapping[str, Any]
 
 
-Shapes = Callable[[Live], Mapping[str, tuple[int, ...]]]
-"""Parameter → key of its state, without `step`, → shape."""
+StateShapes = Callable[[Live], Mapping[str, tuple[int, ...]]]
+"""Maps a parameter to the shapes of its state tensors, by key and excluding `step`."""
 
 
 def batches(
     group: Mapping[str, Any], states: MutableMapping[Tensor, Any], keys: Sequence[str]
 ) -> Iterable[list[Tensor]]:
-    """Parameters with a gradient that are updated in one go: singly, or all that share device, dtype and count.
+    """Group the parameters that have a gradient into lists that can be updated together.
+
+    With `foreach`, a list holds all parameters of the same device, dtype and step. Otherwise each list has one
+    parameter.
 
     Args:
-        states: Of the optimizer; a parameter that has none yet gets one here.
-        keys: Of its tensors, which start at 0.
+        states: The optimizer's `state`. Missing entries are created.
+        keys: Names of the state tensors, which are initialized to zero.
     """
-    alike: dict[Any, list[Tensor]] = {}
+    buckets: dict[Any, list[Tensor]] = {}
     for p in group["params"]:
         if p.grad is not None:
             if not states[p]:
                 states[p] = {"step": 0} | {key: torch.zeros_like(p) for key in keys}
-            alike.setdefault((p.device, p.dtype, states[p]["step"]) if group["foreach"] else p, []).append(p)
-    return alike.values()
+            buckets.setdefault((p.device, p.dtype, states[p]["step"]) if group["foreach"] else p, []).append(p)
+    return buckets.values()
 
 
-def check_saved(saved: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], shapes: Shapes) -> None:
-    """Every reason to refuse a saved state, before anything is touched.
+def check_saved(saved: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], shapes: StateShapes) -> None:
+    """Validate a saved optimizer state without modifying anything.
 
     Args:
-        saved: As `torch.optim.Optimizer.state_dict` makes it.
-        groups: Those of the optimizer that shall take it; every group has its rule in `semantics`.
-        shapes: Of this optimizer.
+        saved: Result of `torch.optim.Optimizer.state_dict`.
+        groups: Parameter groups of the loading optimizer. Each names its update rule in `semantics`.
+        shapes: Returns the expected state shapes of a parameter.
+
     Raises:
-        CheckpointError: another rule, other parameters or shapes, a count or tensor that cannot be.
+        CheckpointError: The update rule, parameters or shapes differ, or a step count or tensor is invalid.
     """
-    found_sizes = [len(group["params"]) for group in saved["param_groups"]]
-    if found_sizes != (sizes := [len(group["params"]) for group in groups]):
-        raise CheckpointError(f"the saved optimizer has groups of {found_sizes} parameters, and this run of {sizes}")
-    live: dict[int, Live] = {}
-    for found, group in zip(saved["param_groups"], groups, strict=True):
-        if found.get("semantics") != group["semantics"]:
+    saved_sizes = [len(group["params"]) for group in saved["param_groups"]]
+    if saved_sizes != (sizes := [len(group["params"]) for group in groups]):
+        raise CheckpointError(f"the saved optimizer has groups of {saved_sizes} parameters, expected {sizes}")
+    parameters: dict[int, Live] = {}
+    for saved_group, group in zip(saved["param_groups"], groups, strict=True):
+        if saved_group.get("semantics") != group["semantics"]:
             raise CheckpointError(
-                f"the saved optimizer has semantics={found.get('semantics')!r}, and this run {group['semantics']!r}"
+                f"the saved optimizer has semantics={saved_group.get('semantics')!r}, expected {group['semantics']!r}"
             )
-        live |= {index: Live(p, group) for index, p in zip(found["params"], group["params"], strict=True)}
-    if unknown := set(saved["state"]) - set(live):
-        raise CheckpointError(f"the saved optimizer has states of unknown parameters {sorted(unknown)}")
+        parameters |= {index: Live(p, group) for index, p in zip(saved_group["params"], group["params"], strict=True)}
+    if unknown := set(saved["state"]) - set(parameters):
+        raise CheckpointError(f"the saved optimizer has state for unknown parameters {sorted(unknown)}")
     for index, state in saved["state"].items():
-        _check_state(f"optimizer state of parameter {index}", state, shapes(live[index]))
+        _check_parameter_state(f"optimizer state of parameter {index}", state, shapes(parameters[index]))
 
 
-def _check_state(where: str, state: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> None:
+def _check_parameter_state(label: str, state: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> None:
     if set(state) != {"step", *shapes}:
-        raise CheckpointError(f"{where}: keys {sorted(state)} are not {sorted({'step', *shapes})}")
+        raise CheckpointError(f"{label}: has keys {sorted(state)}, expected {sorted({'step', *shapes})}")
     step = float(state["step"])
     if step < 0 or step != int(step):
-        raise CheckpointError(f"{where}: step={state['step']!r} is no count of updates")
+        raise CheckpointError(f"{label}: step={state['step']!r} is not a non-negative integer")
     for key, shape in shapes.items():
         value = state[key]
         if not isinstance(value, Tensor) or tuple(value.shape) != shape or not value.dtype.is_floating_point:
-            raise CheckpointError(f"{where}: {key} is not of the shape {shape}")
+            raise CheckpointError(f"{label}: {key} must be a floating-point tensor of shape {shape}")
         if not torch.isfinite(value).all():
-            raise CheckpointError(f"{where}: {key} is not finite")
+            raise CheckpointError(f"{label}: {key} is not finite")

@@ -1,4 +1,4 @@
-"""From configuration to optimizer: the table, and the choice of a kernel."""
+"""Optimizer construction from the config, including the choice of kernel (fused, foreach or plain)."""
 
 from __future__ import annotations
 
@@ -34,27 +34,28 @@ from llama_c4.optim.param_groups import matrix_groups, param_groups
 from llama_c4.optim.sgd import Descent
 
 Groups = list[dict[str, Any]]
-"""Parameters with their weight decay, as torch's optimizers take them."""
+"""Parameter groups in the format of `torch.optim`."""
 
 
 def build_optimizer(
     optim: OptimConfig, model: nn.Module, *, kernel: str, num_updates: int | None = None
 ) -> torch.optim.Optimizer:
-    """Make the optimizer over all of the model's parameters, each in one group.
+    """Build the optimizer for all parameters of the model.
 
     Args:
-        optim: Hyperparameters; the learning rate in the groups is the peak until `set_lr` changes it.
-        model: Parameters in float32 or float64. In bfloat16 an update smaller than half an ulp would be lost: refused.
-        kernel: `auto` (the fastest that there is), `foreach`, `plain` or, for AdamW alone, `fused`.
-        num_updates: Length of the run, to which `optim.rescaled_from` rescales; None takes counts as they are.
+        optim: Hyperparameters. The groups start with the peak learning rate, until `set_lr` is called.
+        model: Its parameters must be float32 or float64. In bfloat16, updates below half an ulp would be lost.
+        kernel: `auto` (the fastest available), `foreach`, `plain`, or `fused` (AdamW only).
+        num_updates: Length of the run, for `optim.rescaled_from`. None disables rescaling.
+
     Raises:
-        ConfigError: the parameters are rounded too coarsely.
+        ConfigError: A parameter is not float32 or float64.
     """
     for name, p in model.named_parameters():
         if p.dtype not in (torch.float32, torch.float64):
             raise ConfigError(
-                f"parameter {name} is {p.dtype}: small updates would be lost; keep parameters in float32 and "
-                "set runtime.precision=bfloat16 for bfloat16 arithmetic"
+                f"parameter {name} is {p.dtype}, so small updates would be lost. Keep parameters in float32 and "
+                "set runtime.precision=bfloat16 for mixed precision."
             )
     if isinstance(optim, MatrixConfig):
         optim = rescaled(optim, num_updates)
@@ -65,16 +66,17 @@ def build_optimizer(
 
 
 def set_lr(optimizer: torch.optim.Optimizer, lr: float | Tensor) -> None:
-    """Set the learning rate of every group; a plain float, read anew by each step, so nothing is compiled again.
+    """Set the learning rate of every group.
 
-    A step that is recorded in a CUDA graph reads it from a tensor, float32 [] on the device.
+    Normally `lr` is a float that each step reads again, so changing it causes no recompilation. A step captured in a
+    CUDA graph needs a float32 scalar tensor on the device instead.
     """
     for group in optimizer.param_groups:
         group["lr"] = lr
 
 
 def build_adamw(groups: Groups, optim: AdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
-    """torch's AdamW. Its fused kernel passes over parameters, gradients and moments once; it exists on CPU and CUDA."""
+    """Build torch's AdamW. `auto` selects the fused kernel, which makes one pass over memory on CPU and CUDA."""
     kernel = "fused" if kernel == "auto" else kernel
     return torch.optim.AdamW(
         groups,
@@ -87,7 +89,7 @@ def build_adamw(groups: Groups, optim: AdamWConfig, kernel: str, is_on_cuda: boo
 
 
 def build_accum_adamw(groups: Groups, optim: AccumAdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
-    """Lists of tensors on CUDA, where launches cost; one tensor at a time on CPU, where temporaries do."""
+    """Build AccumAdamW. `auto` uses foreach on CUDA to save launches, and a loop on CPU to avoid temporaries."""
     return AccumAdamW(
         groups,
         lr=single(optim.lr),
@@ -102,7 +104,7 @@ def build_accum_adamw(groups: Groups, optim: AccumAdamWConfig, kernel: str, is_o
 def build_descent(
     groups: Groups, optim: SGDConfig | MomentumConfig, kernel: str, is_on_cuda: bool
 ) -> torch.optim.Optimizer:
-    """Lists of tensors on CUDA, one tensor at a time on CPU."""
+    """Build SGD or a momentum variant. `auto` uses foreach on CUDA and a per-tensor loop on CPU."""
     return Descent(
         groups,
         form=optim.name,
@@ -114,9 +116,10 @@ def build_descent(
 
 
 def build_matrix_optimizer(groups: Groups, optim: MatrixConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
-    """All matrices of a shape at once, and torch's fused AdamW beside them; `foreach` changes the latter alone.
+    """Build a Muon-style optimizer.
 
-    `plain` takes one matrix after another and torch's AdamW of single tensors.
+    `auto` batches matrices of equal shape and uses fused AdamW for the other parameters. `foreach` changes only the
+    AdamW kernel. `plain` updates one matrix at a time and uses single-tensor AdamW.
     """
     return MatrixOptimizer(
         groups,
@@ -129,36 +132,39 @@ def build_matrix_optimizer(groups: Groups, optim: MatrixConfig, kernel: str, is_
 
 
 def build_custom(groups: Groups, optim: CustomOptimConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
-    """`foreach` and `plain` mean something to the classes of torch; others never look at that setting of a group."""
-    own = {} if kernel == "auto" else {"foreach": kernel == "foreach"}
-    return checked_custom(optim)([{**group, **own} for group in groups], lr=optim.lr)
+    """Build a custom optimizer. The kernel is passed as the group option `foreach`, which torch's classes honour."""
+    kernel_options = {} if kernel == "auto" else {"foreach": kernel == "foreach"}
+    return checked_custom(optim)([{**group, **kernel_options} for group in groups], lr=optim.lr)
 
 
 def checked_custom(optim: CustomOptimConfig) -> Callable[..., torch.optim.Optimizer]:
-    """The class with its arguments, after it has made an update of a matrix and a vector.
+    """Import the custom optimizer class, bind its arguments, and test one step on a matrix and a vector.
 
     Raises:
-        ConfigError: As `custom_class`, or it cannot do that: it needs a closure, say, or sparse gradients.
+        ConfigError: `custom_class` rejects the class, or the step fails, e.g. because it needs a closure or sparse
+            gradients.
     """
-    given = {"params": "the model", "lr": "optim.lr", "weight_decay": "optim.weight_decay"}
-    make = custom_class(optim, torch.optim.Optimizer, given=given)
+    reserved = {"params": "the model", "lr": "optim.lr", "weight_decay": "optim.weight_decay"}
+    factory = custom_class(optim, torch.optim.Optimizer, given=reserved)
     parameters = [torch.ones(shape, requires_grad=True) for shape in ([2, 2], [2])]
     try:
-        optimizer = make([{"params": [p], "weight_decay": 0.0} for p in parameters], lr=optim.lr)
+        optimizer = factory([{"params": [p], "weight_decay": 0.0} for p in parameters], lr=optim.lr)
         for p in parameters:
             p.grad = torch.ones_like(p)
         optimizer.step()
-    except Exception as error:  # whatever is wrong in it
-        place = traceback.extract_tb(error.__traceback__)[-1]
+    except Exception as error:  # user code may raise anything
+        frame = traceback.extract_tb(error.__traceback__)[-1]
         raise ConfigError(
-            f"optim.class_path={optim.class_path} cannot make an update: {type(error).__name__}: {error} "
-            f"({Path(place.filename).name}, line {place.lineno}); mend it or optim.init_args, or name another class"
+            f"optim.class_path={optim.class_path}: a test step failed with {type(error).__name__}: {error} "
+            f"({Path(frame.filename).name}, line {frame.lineno}). Fix the class or optim.init_args, or choose another "
+            "class."
         ) from error
     if optim.weight_decay and "weight_decay" not in optimizer.defaults:
         raise ConfigError(
-            f"optim.weight_decay={optim.weight_decay:g}: {optim.class_path} has none; set optim.weight_decay=0"
+            f"optim.weight_decay={optim.weight_decay:g}: {optim.class_path} does not support weight decay. "
+            "Set optim.weight_decay=0."
         )
-    return make
+    return factory
 
 
 OPTIMIZERS: dict[type, Callable[..., torch.optim.Optimizer]] = {

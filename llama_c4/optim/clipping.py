@@ -1,6 +1,6 @@
-"""The global gradient norm, the factor that clips it, and the step that takes the factor along.
+"""Gradient clipping by global norm, folded into the optimizer step where possible.
 
-The gradients of packed workers lie in the rows of one matrix; each worker has its norm and is clipped by its own.
+Packed workers store their gradients in the rows of one matrix, and each worker is clipped by its row's norm.
 """
 
 from __future__ import annotations
@@ -10,80 +10,80 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-ROW = 2**12
-LAUNCH_CHUNK = 2**16
+CPU_CHUNK = 2**12
+CUDA_CHUNK = 2**16
 CLIP_EPS = 1e-6
 
 
 def gradient_norm(gradients: Sequence[Tensor]) -> Tensor:
-    """Euclidean norm over all gradients together, sqrt(Σ g²).
+    """Compute the global L2 norm of the gradients, sqrt(Σ g²).
 
-    Norms of short stretches in the gradients' dtype, combined in float64: a float32 sum over ten million squares, which
-    the total norm of torch 2.13 takes on a CPU, is off by 2e-4; this is off by 2e-7 and reads the memory once.
+    Norms of short chunks are computed in the gradients' dtype and combined in float64. For ten million elements, the
+    error is 2e-7 in a single pass over memory. torch 2.13's total norm sums in float32 on CPU and has an error of 2e-4.
 
     Args:
-        gradients: Contiguous tensors of any shapes on one device.
+        gradients: Contiguous tensors of any shape, on one device.
+
     Returns:
-        Scalar float64 on their device; no host sync.
+        A float64 scalar on the same device, without host synchronization.
     """
-    if gradients[0].is_cuda:  # one launch for hundreds of stretches
-        chunks = [chunk for g in gradients for chunk in g.view(-1).split(LAUNCH_CHUNK)]
+    if gradients[0].is_cuda:  # one kernel launch covers hundreds of chunks
+        chunks = [chunk for g in gradients for chunk in g.view(-1).split(CUDA_CHUNK)]
         norms = torch.stack(torch._foreach_norm(chunks))
-    else:  # one call for all stretches of a tensor
-        norms = torch.cat([part for g in gradients for part in _norms_of_rows(g.view(-1))])
+    else:  # one call covers all chunks of a tensor
+        norms = torch.cat([part for g in gradients for part in _chunk_norms(g.view(-1))])
     return torch.linalg.vector_norm(norms.double())
 
 
 def gradient_norms(gradients: Tensor) -> Tensor:
-    """Euclidean norm of every worker's gradients, [N, D] → float64 [N]; summed as in `gradient_norm`."""
-    return torch.stack([torch.linalg.vector_norm(torch.cat(_norms_of_rows(row)).double()) for row in gradients])
+    """Compute each worker's gradient norm as in `gradient_norm`: [N, D] → float64 [N]."""
+    return torch.stack([torch.linalg.vector_norm(torch.cat(_chunk_norms(row)).double()) for row in gradients])
 
 
-def _norms_of_rows(flat: Tensor) -> list[Tensor]:
-    """Norms of stretches of 4,096 elements, and of what is left over."""
-    rest = flat.numel() % ROW
-    rows, tail = flat.split((flat.numel() - rest, rest))
-    parts = [rows.view(-1, ROW)] if rows.numel() else []
-    if rest:
+def _chunk_norms(flat: Tensor) -> list[Tensor]:
+    """Compute the norms of consecutive 4,096-element chunks and of the remainder."""
+    remainder = flat.numel() % CPU_CHUNK
+    rows, tail = flat.split((flat.numel() - remainder, remainder))
+    parts = [rows.view(-1, CPU_CHUNK)] if rows.numel() else []
+    if remainder:
         parts.append(tail.view(1, -1))
     return [torch.linalg.vector_norm(part, dim=1) for part in parts]
 
 
 def clip_scale(norm: Tensor, threshold: float | Tensor) -> Tensor:
-    """min(1, threshold / (norm + 1e-6)), of the norm's shape; a threshold of inf clips nothing."""
+    """Compute the clipping factor min(1, threshold / (norm + 1e-6)). An infinite threshold disables clipping."""
     return (threshold / (norm + CLIP_EPS)).clamp(max=1.0)
 
 
 def was_clipped(norm: Tensor, threshold: float | Tensor) -> Tensor:
-    """Whether a norm is above the threshold, of the norm's shape."""
+    """Return, element-wise, whether the norm exceeds the threshold."""
     return norm + CLIP_EPS > threshold
 
 
 def is_fused_adamw(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether it is torch's fused AdamW, which can scale gradients and leave a step out on the device."""
+    """Check for torch's fused AdamW, which can scale gradients and skip a step on the device."""
     return isinstance(optimizer, torch.optim.AdamW) and bool(optimizer.param_groups[0]["fused"])
 
 
 def step_scaled(
     optimizer: torch.optim.Optimizer, gradients: list[Tensor], scale: Tensor, *, skip: Tensor | None = None
 ) -> None:
-    """Step as if every gradient had been multiplied by `scale`.
+    """Step the optimizer as if every gradient had been multiplied by `scale`.
 
-    torch's fused AdamW does that in the pass that it makes anyway. Its factor has float32, so float64 gradients are
-    multiplied before, as they are for every other optimizer. Afterwards the gradients may be scaled or not.
+    torch's fused AdamW applies the scale inside its kernel, but only in float32. For float64 gradients and for other
+    optimizers, the gradients are multiplied first. Do not rely on the gradients' values afterwards.
 
     Args:
-        optimizer: Over parameters whose `.grad` are `gradients`.
-        gradients: On one device, of one dtype.
-        scale: Positive, [] on their device; no host sync.
-        skip: float32 [] on their device, 1 where the step is to be left out; for torch's fused AdamW only.
+        gradients: The `.grad` tensors of the optimizer's parameters, of one device and dtype.
+        scale: A positive scalar on the same device. It causes no host synchronization.
+        skip: A float32 scalar on the same device; 1 skips the step. Supported only by torch's fused AdamW.
     """
-    factor = None
+    grad_scale = None
     if is_fused_adamw(optimizer) and gradients[0].dtype == torch.float32:
-        factor = scale.reciprocal().float()
+        grad_scale = scale.reciprocal().float()
     else:
         torch._foreach_mul_(gradients, scale.to(gradients[0].dtype))
-    # The names that torch's GradScaler uses; the kernel divides by the factor.
-    optimizer.grad_scale, optimizer.found_inf = factor, skip  # type: ignore[attr-defined]
+    # These are the attributes that torch's GradScaler sets. The kernel divides the gradients by grad_scale.
+    optimizer.grad_scale, optimizer.found_inf = grad_scale, skip  # type: ignore[attr-defined]
     optimizer.step()
     del optimizer.grad_scale, optimizer.found_inf  # type: ignore[attr-defined]

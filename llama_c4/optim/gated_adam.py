@@ -1,6 +1,6 @@
-"""Adam of the speedrun record, whose decay holds the learning rate twice and acts where the update shrinks an element.
+"""The Adam variant of the NanoGPT speedrun, with cautious weight decay that is proportional to lr².
 
-After n updates, this one included:
+Weight decay applies only to elements that the update moves towards zero. For one-based update n:
 
     m ← β1 m + (1 − β1) g;   v ← β2 v + (1 − β2) g²
     u = lr · sqrt(1 − β2ⁿ) / (1 − β1ⁿ) · m / (sqrt(v) + eps)
@@ -27,7 +27,7 @@ def gated_adam_(
     eps: float,
     weight_decay: float,
 ) -> None:
-    """One update of a parameter x of any shape and of its averages m and v, in place."""
+    """Update the parameter x and its moments m and v in place."""
     beta1, beta2 = betas
     m.lerp_(g, 1 - beta1)
     v.mul_(beta2).addcmul_(g, g, value=1 - beta2)

@@ -1,12 +1,12 @@
-"""Matrix optimizers: a rule of `matrix_rules` for the matrices of the layers, and AdamW or `gated_adam` for the rest.
+"""Muon-style optimizers: orthogonalized updates for layer matrices, and AdamW or `gated_adam` for the rest.
 
-An update of a matrix [rows, columns] is
+`muon_variants` computes the update direction and the weight decay mask. A matrix [rows, columns] is then updated by
 
-    x ← x − lr · gate · wd · x − η · direction                Muon
-    x ← x − η · (lr · gate · wd · x + direction)              NorMuon, ANVIL
+    x ← x − lr · mask · wd · x − η · direction                Muon
+    x ← x − η · (lr · mask · wd · x + direction)              NorMuon, ANVIL
 
-with η = lr · m · r, where r is sqrt(max(1, rows/columns)) (original) or 0.2 sqrt(max(rows, columns))
-(match_rms_adamw), and m the ratio of the matrix. A matrix with m = 0 never moves.
+with the step size η = lr · m · r. m is the matrix's `lr_ratio`, and m = 0 freezes it. The shape factor r is
+sqrt(max(1, rows/columns)) for `adjust_lr=original`, or 0.2 sqrt(max(rows, columns)) for `match_rms_adamw`.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ MOMENTS = ("exp_avg", "exp_avg_sq")
 
 
 class MatrixOptimizer(torch.optim.Optimizer):
-    """The optimizer of the module's text.
+    """Muon-style optimizer; see the module docstring for the update rule.
 
-    State of a matrix or bank: `step` (int, updates done) and what the rule keeps. State of any other parameter: `step`
-    (tensor), `exp_avg` and `exp_avg_sq`, as torch's AdamW keeps them. A parameter without a gradient is skipped.
+    The state of a matrix or bank is `step` (int) plus the rule's tensors. Other parameters have the state of torch's
+    AdamW: `step` (tensor), `exp_avg` and `exp_avg_sq`. Parameters without a gradient are skipped.
     """
 
     def __init__(
@@ -43,37 +43,38 @@ class MatrixOptimizer(torch.optim.Optimizer):
         is_batched: bool,
         adamw_kernel: str,
     ) -> None:
-        """
+        """Create the optimizer.
+
         Args:
-            rule: For the groups whose role is matrix.
-            adjust_lr: original or match_rms_adamw.
-            lr: Learning rate of the matrices; changed in the groups before a step.
-            is_batched: Work on all matrices of one shape at once, instead of one by one.
-            adamw_kernel: fused, foreach or plain, for the groups of AdamW.
+            rule: Update rule for the groups with `role="matrix"`.
+            adjust_lr: Shape factor, "original" or "match_rms_adamw".
+            lr: Learning rate of the matrices. The schedule overwrites it in the groups before each step.
+            is_batched: Orthogonalize all matrices of the same shape together.
+            adamw_kernel: "fused", "foreach" or "plain", for the AdamW groups.
         """
         self._rule, self._adjust_lr, self._is_batched = rule, adjust_lr, is_batched
         flags = {"fused": adamw_kernel == "fused", "foreach": adamw_kernel == "foreach"}
-        has_kernels = {"embedding", "norm"}
-        own = [
-            group | {"semantics": rule.semantics} | (flags if group["role"] in has_kernels else {"fused": False})
+        adamw_roles = {"embedding", "norm"}
+        annotated_groups = [
+            group | {"semantics": rule.semantics} | (flags if group["role"] in adamw_roles else {"fused": False})
             for group in groups
         ]
-        super().__init__(own, {"lr": lr})
+        super().__init__(annotated_groups, {"lr": lr})
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Apply one update to every parameter that has a gradient."""
-        for matrices in self._matrices():
-            self._update(matrices)
+        for matrices in self._group_matrices():
+            self._update_matrices(matrices)
         for group in self.param_groups:
             if group["role"] == "adam":
-                self._adam(group)
+                self._step_gated_adam(group)
             elif group["role"] != "matrix":
-                self._adamw(group)
+                self._step_adamw(group)
 
-    def _matrices(self) -> list[list[Live]]:
-        """Matrices and banks to be updated in one go: singly, or all of a shape, turned or not, and of one count."""
-        alike: dict[Any, list[Live]] = {}
+    def _group_matrices(self) -> list[list[Live]]:
+        """Group matrices and banks by shape (up to transposition) and step if batched, else return them one by one."""
+        buckets: dict[Any, list[Live]] = {}
         for group in self.param_groups:
             for p in group["params"] if group["role"] == "matrix" else ():
                 if p.grad is None:
@@ -83,55 +84,55 @@ class MatrixOptimizer(torch.optim.Optimizer):
                     self.state[p] = {"step": 0} | {key: p.new_zeros(shape) for key, shape in shapes.items()}
                 shape = oriented(p, p).shape[-2:]
                 key = (shape, self.state[p]["step"], p.device, p.dtype) if self._is_batched else p
-                alike.setdefault(key, []).append(Live(p, group))
-        return list(alike.values())
+                buckets.setdefault(key, []).append(Live(p, group))
+        return list(buckets.values())
 
-    def _update(self, matrices: list[Live]) -> None:
-        params = [live.parameter for live in matrices]
+    def _update_matrices(self, matrices: list[Live]) -> None:
+        params = [entry.parameter for entry in matrices]
         states = [self.state[p] for p in params]
         grads = [p.grad for p in params if p.grad is not None]
         directions = self._rule.directions(states[0]["step"], grads, states)
-        for live, state, direction in zip(matrices, states, directions, strict=True):
-            p, group = live.parameter, live.group
+        for entry, state, direction in zip(matrices, states, directions, strict=True):
+            p, group = entry.parameter, entry.group
             lr, m = group["lr"], group["lr_ratio"]
-            eta = lr * m * self._multiplier(p)
-            gate = self._rule.gate(p, direction, state)
+            eta = lr * m * self._shape_factor(p)
+            mask = self._rule.gate(p, direction, state)
             decay = lr * group["weight_decay"]
             if self._rule.decays_by_length:
                 decay = decay * eta
             elif isinstance(m, Tensor):
                 decay = decay * m.sign()
-            if gate is None:
+            if mask is None:
                 p.mul_(1 - decay)
             else:
-                _subtract(p, p * gate, decay)
+                _subtract(p, p * mask, decay)
             _subtract(p, direction, eta)
             state["step"] += 1
 
     def update_lengths(self) -> dict[Tensor, float | Tensor]:
-        """Matrix → largest singular value of its update by Muon for lr = 1; of a bank those of all its matrices."""
+        """Return η / lr for each matrix, the spectral norm of a Muon update at lr = 1. A bank has one per matrix."""
         groups = [group for group in self.param_groups if group["role"] == "matrix"]
-        return {p: group["lr_ratio"] * self._multiplier(p) for group in groups for p in group["params"]}
+        return {p: group["lr_ratio"] * self._shape_factor(p) for group in groups for p in group["params"]}
 
-    def _multiplier(self, p: Tensor) -> float:
+    def _shape_factor(self, p: Tensor) -> float:
         rows, columns = p.shape[-2:]
         if self._adjust_lr == "original":
             return math.sqrt(max(1.0, rows / columns))
         return 0.2 * math.sqrt(max(rows, columns))
 
-    def _begun(self, group: dict[str, Any]) -> list[Tensor]:
-        """The parameters of a group that have a gradient, with moments for each."""
+    def _init_adam_state(self, group: dict[str, Any]) -> list[Tensor]:
+        """Return the group's parameters that have a gradient, creating their Adam state if needed."""
         params = [p for p in group["params"] if p.grad is not None]
         for p in params:
             if not self.state[p]:
-                place = p.device if group["fused"] else torch.device("cpu")
-                step = torch.zeros((), dtype=torch.float32, device=place)
+                step_device = p.device if group["fused"] else torch.device("cpu")
+                step = torch.zeros((), dtype=torch.float32, device=step_device)
                 self.state[p] = {"step": step} | {key: torch.zeros_like(p) for key in MOMENTS}
         return params
 
-    def _adam(self, group: dict[str, Any]) -> None:
+    def _step_gated_adam(self, group: dict[str, Any]) -> None:
         settings = {key: group[key] for key in ("betas", "eps", "weight_decay")}
-        for p in self._begun(group):
+        for p in self._init_adam_state(group):
             state = self.state[p]
             state["step"] += 1
             gated_adam_(
@@ -141,14 +142,14 @@ class MatrixOptimizer(torch.optim.Optimizer):
                 **settings,
             )
 
-    def _adamw(self, group: dict[str, Any]) -> None:
-        params = self._begun(group)
-        means, squares, steps = ([self.state[p][key] for p in params] for key in (*MOMENTS, "step"))
+    def _step_adamw(self, group: dict[str, Any]) -> None:
+        params = self._init_adam_state(group)
+        exp_avgs, exp_avg_sqs, steps = ([self.state[p][key] for p in params] for key in (*MOMENTS, "step"))
         adamw(
             params,
             [p.grad for p in params if p.grad is not None],
-            means,
-            squares,
+            exp_avgs,
+            exp_avg_sqs,
             [],
             steps,
             foreach=group["foreach"],
@@ -163,18 +164,18 @@ class MatrixOptimizer(torch.optim.Optimizer):
         )
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over a saved state, after it has been checked whole; a refused one changes nothing."""
-        check_saved(state_dict, self.param_groups, self._shapes)
+        """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
+        check_saved(state_dict, self.param_groups, self._state_shapes)
         super().load_state_dict(state_dict)
 
-    def _shapes(self, live: Live) -> dict[str, tuple[int, ...]]:
-        if live.group["role"] == "matrix":
-            return self._rule.shapes(live.parameter)
-        return dict.fromkeys(MOMENTS, tuple(live.parameter.shape))
+    def _state_shapes(self, entry: Live) -> dict[str, tuple[int, ...]]:
+        if entry.group["role"] == "matrix":
+            return self._rule.shapes(entry.parameter)
+        return dict.fromkeys(MOMENTS, tuple(entry.parameter.shape))
 
 
 def _subtract(p: Tensor, x: Tensor, factor: float | Tensor) -> None:
-    """p ← p − factor · x, with one factor or one for each matrix of a bank."""
+    """Compute p ← p − factor · x in place. For a bank, `factor` may have one entry per matrix."""
     if isinstance(factor, Tensor):
         p.addcmul_(x, factor, value=-1)
     else:

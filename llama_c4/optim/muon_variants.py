@@ -1,9 +1,9 @@
-"""What matrix optimizers do with a matrix: Muon, NorMuon and ANVIL as directions of equally shaped matrices.
+"""Update directions of Muon, NorMuon and ANVIL.
 
-A rule takes gradients g of matrices of one shape, or of banks of such, [..., rows, columns], updates their states in
-place and gives the directions. The update itself is the same for all; see `matrix`.
+A rule takes the gradients g of equally shaped matrices or banks, [..., rows, columns], updates their state in place and
+returns the directions. `matrix_optimizer` applies the update.
 
-Letters: k matrices, s their shorter side, l the longer one.
+Notation: k matrices, each with a shorter side s and a longer side l.
 """
 
 from __future__ import annotations
@@ -28,40 +28,40 @@ from llama_c4.optim.orthogonalization import (
 )
 
 MatrixState = dict[str, Any]
-ENERGY_FLOOR = 1e-10
+MIN_SECOND_MOMENT = 1e-10
 ANVIL_MARGINS = {"float32": 1.05, "bfloat16": 1.06}
-"""The maps diverge above σ = 1 / 1.05, which a matrix of rank one reaches; rounded to bfloat16 it would pass beyond."""
+"""Norm margins. The iteration diverges above σ = 1/1.05, which a rank-one matrix reaches; bfloat16 needs more room."""
 
 
 class MatrixRule(Protocol):
-    """One of the rules.
+    """A rule that computes update directions for matrices.
 
     Attributes:
-        semantics: Name and version; a state saved under another one is refused.
-        decays_by_length: Whether decay is lr · η · wd, with η the length of the update, instead of lr · wd.
+        semantics: Name and version of the rule. State saved under a different value is rejected.
+        scales_decay_by_step_size: If True, weight decay is lr · η · wd with step size η, instead of lr · wd.
     """
 
     semantics: str
     decays_by_length: bool
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
-        """Key of the state → its shape."""
+        """Return the shape of each state tensor of a parameter, by key."""
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        """The direction of each matrix, after `step` updates; states change, gradients do not.
+        """Compute the update direction of each matrix. Updates `states` in place and leaves `grads` unchanged.
 
         Args:
-            step: Updates done before this one.
-            grads: Matrices whose shapes are equal, or equal when transposed.
-            states: Of each, with the keys of `shapes`.
+            step: Number of completed updates.
+            grads: Gradients whose shapes are equal up to transposition.
+            states: State of each matrix, with the keys of `shapes`.
         """
 
     def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
-        """1 where an element decays and 0 where not; None where all do."""
+        """Return a mask of the elements that weight decay applies to, or None if it applies to all."""
 
 
 class Muon:
-    """Newton-Schulz of v / ‖v‖ with m ← μm + (1−μ)g and v = (1−μ)g + μm.
+    """Muon: Newton-Schulz orthogonalization of v / ‖v‖, with m ← μm + (1−μ)g and Nesterov momentum v = (1−μ)g + μm.
 
     Source: Jordan et al. 2024; torch.optim.Muon.
     """
@@ -71,26 +71,27 @@ class Muon:
 
     def __init__(self, config: MuonConfig) -> None:
         self._momentum, self._dtype = config.momentum, config.orthogonalize_in
-        self._maps = (NEWTON_SCHULZ,) * config.ns_steps
+        self._coefficients = (NEWTON_SCHULZ,) * config.ns_steps
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape)}
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        ahead = _lookahead(grads, [state["momentum"] for state in states], self._momentum)
-        x = _stack(ahead)
+        nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], self._momentum)
+        x = _stack(nesterov)
         x = x / frobenius(x).clamp(min=1e-7)
-        return _unstack(orthogonalize(x, self._maps, dtype=_dtype(self._dtype, x)), grads)
+        return _unstack(orthogonalize(x, self._coefficients, dtype=_resolve_dtype(self._dtype, x)), grads)
 
     def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return None
 
 
 class NorMuon:
-    """Muon's v by Polar Express, then rows of a tall matrix, columns of a wide one brought to equal energy.
+    """NorMuon: Muon with Polar Express, followed by second-moment normalization along the longer side.
 
-    An element decays where the direction agrees with it in sign. Source: Li et al. 2025 (arXiv 2510.05491), in the form
-    of the speedrun record.
+    The rows of a tall matrix, or the columns of a wide matrix, are normalized. Weight decay is cautious: it applies
+    only to elements whose sign agrees with the direction. Source: Li et al. 2025 (arXiv 2510.05491), in the variant of
+    the NanoGPT speedrun.
     """
 
     def __init__(self, config: NorMuonConfig) -> None:
@@ -99,12 +100,12 @@ class NorMuon:
         self.decays_by_length = config.decay_version == 2
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
-        return {"momentum": tuple(p.shape), "lane_energy": _lanes(p, longer=True)}
+        return {"momentum": tuple(p.shape), "lane_energy": _second_moment_shape(p, longer=True)}
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        ahead = _lookahead(grads, [state["momentum"] for state in states], momentum_at(step, self._config))
-        x = unit_norm(_stack(ahead), margin=1.02, eps=1e-6)
-        u = orthogonalize(x, POLAR_EXPRESS, dtype=_dtype(self._config.orthogonalize_in, x))
+        nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], momentum_at(step, self._config))
+        x = unit_norm(_stack(nesterov), margin=1.02, eps=1e-6)
+        u = orthogonalize(x, POLAR_EXPRESS, dtype=_resolve_dtype(self._config.orthogonalize_in, x))
         return _unstack(equalize(u, states, grads, dim=-2, beta=self._config.beta2), grads)
 
     def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
@@ -112,36 +113,36 @@ class NorMuon:
 
 
 class Anvil:
-    """Six maps of two blended averages, then rows of a tall matrix, columns of a wide one brought to equal energy.
+    """ANVIL: six orthogonalization steps on a blend of two momenta, followed by NorMuon's normalization.
 
-    v = (1−μ)g + μ(w · fast + (1−w) slow), where fast ← β fast + (1−β)g and slow likewise with its own β. Until
-    `engage_step` w is 1 and the β of `fast` is μ. An element decays where `slow` agrees with it in sign. Source: the
-    speedrun record #360. Version 2 has the energies of the other side.
+    v = (1−μ)g + μ(w · fast + (1−w) slow), where `fast` and `slow` are exponential moving averages of g with separate β.
+    Before `engage_step`, w = 1 and `fast` uses β = μ. Weight decay applies only to elements whose sign agrees with
+    `slow`. Version 2 keeps its second moments along the shorter side. Source: NanoGPT speedrun record #360.
     """
 
     def __init__(self, config: AnvilConfig | SpeedrunOptimConfig) -> None:
         self._config = config
         version = config.version if isinstance(config, AnvilConfig) else 3
         self.semantics = f"anvil/{version}" if isinstance(config, AnvilConfig) else "speedrun/1"
-        self.decays_by_length = self._has_longer_lanes = version == 3
+        self.decays_by_length = self._normalizes_longer_side = version == 3
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
-        lanes = _lanes(p, longer=self._has_longer_lanes)
-        return {"fast": tuple(p.shape), "slow": tuple(p.shape), "lane_energy": lanes}
+        moment_shape = _second_moment_shape(p, longer=self._normalizes_longer_side)
+        return {"fast": tuple(p.shape), "slow": tuple(p.shape), "lane_energy": moment_shape}
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
-        c, mu = self._config, momentum_at(step, self._config)
-        is_engaged = c.engage_step is not None and step >= c.engage_step
-        weight, fast_beta = (c.fast_weight, c.fast_beta) if is_engaged else (1.0, mu)
+        config, mu = self._config, momentum_at(step, self._config)
+        is_engaged = config.engage_step is not None and step >= config.engage_step
+        weight, fast_beta = (config.fast_weight, config.fast_beta) if is_engaged else (1.0, mu)
         fast, slow = ([state[key] for state in states] for key in ("fast", "slow"))
         torch._foreach_lerp_(fast, list(grads), 1 - fast_beta)
-        torch._foreach_lerp_(slow, list(grads), 1 - c.slow_beta)
-        ahead = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, weight), mu)
-        margin = ANVIL_MARGINS[c.orthogonalize_in]
-        x = unit_norm(_stack(ahead), margin=margin, eps=1e-6)
-        u = orthogonalize(x, ANVIL, dtype=_dtype(c.orthogonalize_in, x))
-        dim = -2 if self._has_longer_lanes else -1
-        return _unstack(equalize(u, states, grads, dim=dim, beta=c.beta2), grads)
+        torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
+        nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, weight), mu)
+        margin = ANVIL_MARGINS[config.orthogonalize_in]
+        x = unit_norm(_stack(nesterov), margin=margin, eps=1e-6)
+        u = orthogonalize(x, ANVIL, dtype=_resolve_dtype(config.orthogonalize_in, x))
+        dim = -2 if self._normalizes_longer_side else -1
+        return _unstack(equalize(u, states, grads, dim=dim, beta=config.beta2), grads)
 
     def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return state["slow"] * x >= 0
@@ -151,59 +152,62 @@ RULES: dict[type, Any] = {MuonConfig: Muon, NorMuonConfig: NorMuon, AnvilConfig:
 
 
 def build_rule(config: MatrixConfig) -> MatrixRule:
-    """The rule of a configuration."""
+    """Build the update rule for a config."""
     rule: MatrixRule = RULES[type(config)](config)
     return rule
 
 
-def equalize(u: Tensor, states: Sequence[MatrixState], like: Sequence[Tensor], *, dim: int, beta: float) -> Tensor:
-    """Divide the rows or columns of every matrix by the root of their energy, and keep its Frobenius norm.
+def equalize(u: Tensor, states: Sequence[MatrixState], matrices: Sequence[Tensor], *, dim: int, beta: float) -> Tensor:
+    """Divide rows or columns by the square root of their second moment, preserving each matrix's Frobenius norm.
 
-    The energy of a row is an average of its mean square over the updates, that of an update with the weight 1 − β.
+    The second moment is an exponential moving average of the row's or column's mean square. It is stored as
+    `lane_energy`.
 
     Args:
-        u: [k, s, l].
-        states: `lane_energy` of each matrix or bank, in its own orientation; changed.
-        dim: Along which squares are averaged: -2 has an energy for each of l, -1 for each of s.
-        beta: β.
+        u: Orthogonalized updates, [k, s, l].
+        states: State of each matrix or bank. `lane_energy` has the parameter's orientation and is updated in place.
+        matrices: Tensors with the parameters' shapes, which determine the orientation.
+        dim: Dimension to average over: -2 gives l second moments per matrix, and -1 gives s.
+        beta: Decay rate of the moving average.
     """
     mean_squares = u.square().mean(dim=dim, keepdim=True)
-    energies = _stack([state["lane_energy"] for state in states], like).lerp_(mean_squares, 1 - beta)
-    for state, energy in zip(states, _unstack(energies, like), strict=True):
-        state["lane_energy"].copy_(energy)
-    scaled = u * energies.clamp_(min=ENERGY_FLOOR).rsqrt_()
-    return scaled * (frobenius(u) / frobenius(scaled).clamp(min=ENERGY_FLOOR))
+    second_moments = _stack([state["lane_energy"] for state in states], matrices).lerp_(mean_squares, 1 - beta)
+    for state, second_moment in zip(states, _unstack(second_moments, matrices), strict=True):
+        state["lane_energy"].copy_(second_moment)
+    scaled = u * second_moments.clamp_(min=MIN_SECOND_MOMENT).rsqrt_()
+    return scaled * (frobenius(u) / frobenius(scaled).clamp(min=MIN_SECOND_MOMENT))
 
 
-def _lookahead(grads: Sequence[Tensor], momenta: list[Tensor], momentum: float) -> Sequence[Tensor]:
-    """m ← μm + (1−μ)g, and (1−μ)g + μm."""
+def _nesterov_momentum(grads: Sequence[Tensor], momenta: list[Tensor], momentum: float) -> Sequence[Tensor]:
+    """Update m ← μm + (1−μ)g in place, and return (1−μ)g + μm."""
     torch._foreach_lerp_(momenta, list(grads), 1 - momentum)
     return torch._foreach_lerp(list(grads), momenta, momentum)
 
 
-def _lanes(p: Tensor, *, longer: bool) -> tuple[int, ...]:
-    """Shape of a number for each row or column of a matrix, whichever are more, or fewer; a square one has rows."""
+def _second_moment_shape(p: Tensor, *, longer: bool) -> tuple[int, ...]:
+    """Return the shape with one entry per index of the longer or the shorter side. Ties count rows as longer."""
     rows, columns = p.shape[-2:]
     return (*p.shape[:-2], rows, 1) if (rows >= columns) is longer else (*p.shape[:-2], 1, columns)
 
 
-def _stack(tensors: Sequence[Tensor], like: Sequence[Tensor] | None = None) -> Tensor:
-    """All matrices, those of banks too, none taller than wide: [k, s, l].
+def _stack(tensors: Sequence[Tensor], matrices: Sequence[Tensor] | None = None) -> Tensor:
+    """Stack matrices and banks into [k, s, l], transposing the tall matrices.
 
     Args:
-        like: The matrices that say what is turned; the tensors themselves if left out.
+        matrices: Tensors whose shapes decide what is transposed. Defaults to `tensors`.
     """
-    turned = [oriented(x, matrix) for x, matrix in zip(tensors, like or tensors, strict=True)]
-    return torch.cat([x.reshape(-1, *x.shape[-2:]) for x in turned])
+    transposed = [oriented(x, matrix) for x, matrix in zip(tensors, matrices or tensors, strict=True)]
+    return torch.cat([x.reshape(-1, *x.shape[-2:]) for x in transposed])
 
 
-def _unstack(stack: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
-    """The matrices and banks of a stack, turned back."""
-    parts = stack.split([math.prod(matrix.shape[:-2]) for matrix in like])
+def _unstack(stack: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
+    """Invert `_stack`, restoring the original matrices and banks."""
+    parts = stack.split([math.prod(matrix.shape[:-2]) for matrix in matrices])
     return [
-        oriented(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix) for x, matrix in zip(parts, like, strict=True)
+        oriented(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix)
+        for x, matrix in zip(parts, matrices, strict=True)
     ]
 
 
-def _dtype(name: str, x: Tensor) -> torch.dtype:
+def _resolve_dtype(name: str, x: Tensor) -> torch.dtype:
     return torch.bfloat16 if name == "bfloat16" else x.dtype

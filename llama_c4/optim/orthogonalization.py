@@ -1,18 +1,18 @@
-"""Maps that take the singular values of a matrix to about 1 and leave its singular vectors.
+"""Approximate orthogonalization: iterations that move all singular values to about 1 and keep the singular vectors.
 
-A map is an odd polynomial, σ ← a σ + b σ³ + c σ⁵, computed with matrix products alone:
+Each step applies an odd polynomial, σ ← a σ + b σ³ + c σ⁵, using only matmuls:
 
     x ← a x + (b A + c A²) x,   A = x xᵀ
 
-Before the first one a matrix is divided by its Frobenius norm, which no singular value exceeds.
+The matrix is first divided by its Frobenius norm, which bounds its singular values.
 
-| maps | from σ ≥ | to | slope at 0 | source |
+| iteration, steps | input σ ≥ | output range | slope at 0 | source |
 |---|---|---|---|---|
 | Newton-Schulz, 5 | 3e-3 | [0.682, 1.202] | 485 | Jordan et al. 2024, Muon |
 | Polar Express, 5 | 3e-3 | [0.859, 1.141] | 989 | Amsel et al. 2025 (arXiv 2505.16932), as in the speedrun record |
 | ANVIL, 6 | 3e-3 | [0.99507, 1.00040] | 643 | the speedrun record |
 
-Letters: k matrices of one shape, s their shorter side, l the longer one.
+Notation: k matrices of equal shape, each with a shorter side s and a longer side l.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import torch
 from torch import Tensor
 
 Map = tuple[float, float, float]
-"""a, b, c."""
+"""The coefficients (a, b, c) of one step."""
 
 NEWTON_SCHULZ: Map = (3.4445, -4.7750, 2.0315)
 POLAR_EXPRESS: tuple[Map, ...] = (
@@ -44,36 +44,36 @@ ANVIL: tuple[Map, ...] = (
 
 
 def oriented(x: Tensor, like: Tensor) -> Tensor:
-    """x turned as a matrix must be turned to be no taller than wide; a second time turns it back.
+    """Transpose x if `like` is tall or square. Applying it twice restores x.
 
     Args:
-        x: The matrix, its direction, or a number for each of its rows or columns.
-        like: The matrix; a square one is turned.
+        x: A matrix, its update direction, or one value per row or column.
+        like: The matrix whose shape decides.
     """
     return x.mT if like.shape[-2] >= like.shape[-1] else x
 
 
 def frobenius(x: Tensor) -> Tensor:
-    """‖x‖_F of every matrix: [k, s, l] → [k, 1, 1]."""
+    """Compute the Frobenius norm of each matrix: [k, s, l] → [k, 1, 1]."""
     return torch.linalg.vector_norm(x, dim=(-2, -1), keepdim=True)
 
 
 def unit_norm(x: Tensor, *, margin: float, eps: float) -> Tensor:
-    """x / (margin · ‖x‖_F + eps) for every matrix of [k, s, l]."""
+    """Compute x / (margin · ‖x‖_F + eps) for each matrix of [k, s, l]."""
     return x / (margin * frobenius(x) + eps)
 
 
-def orthogonalize(x: Tensor, maps: Sequence[Map], *, dtype: torch.dtype) -> Tensor:
-    """Apply maps to every matrix of [k, s, l], of singular values up to 1.
+def orthogonalize(x: Tensor, steps: Sequence[Map], *, dtype: torch.dtype) -> Tensor:
+    """Apply the polynomial steps to each matrix of x.
 
-    The products are of all k matrices at once: one launch, and small matrices fill the cores of a CPU as well.
+    All k matrices share batched matmuls, which saves kernel launches and lets small matrices use all CPU cores.
 
     Args:
-        x: Matrices that are not taller than wide, as `oriented` gives them.
-        dtype: Of the products; the result has the dtype of x.
+        x: Wide or square matrices [k, s, l] with singular values of at most 1.
+        dtype: Matmul dtype. The result has the dtype of x.
     """
     y = x.to(dtype)
-    for a, b, c in maps:
+    for a, b, c in steps:
         gram = y @ y.mT  # [k, s, s]
         y = torch.baddbmm(y, torch.baddbmm(gram, gram, gram, beta=b, alpha=c), y, beta=a)
     return y.to(x.dtype)

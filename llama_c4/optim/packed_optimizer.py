@@ -1,10 +1,8 @@
-"""The local optimizers of N packed workers: each steps on its own row of an arena, with its own recipe.
+"""Local optimizers of N packed workers. Each updates one row of the arena and may have different hyperparameters.
 
-A row is two flat tensors, decayed columns and others, so an element-wise optimizer needs two operations a worker
-however many tensors the model has. The optimizers are the ordinary ones; their moments are views of storages of the
-same layout, [N, D] each, and never mix.
-
-Letters: N workers, D columns.
+A row is treated as two flat parameters, with and without weight decay, so a step takes two tensor updates per worker
+regardless of the model's structure. The optimizer classes are the same as for a single model. Their moments are views
+of [N, D] storages with the arena's layout, and are never mixed between workers.
 """
 
 from __future__ import annotations
@@ -29,20 +27,20 @@ STORAGES: dict[type, tuple[str, ...]] = {
     SGDConfig: (),
     MomentumConfig: ("momentum",),
 }
-"""What every element-wise optimizer remembers for each element; others have no place in a row."""
+"""State tensors of each element-wise optimizer. Other optimizers cannot work on flat arena rows."""
 FIRST_STEP: dict[type, Callable[[torch.device], Any]] = {
-    # As torch's AdamW begins: its fused kernel on an accelerator wants the count there.
+    # Like torch's AdamW, whose fused kernel needs the step count on the parameters' device.
     AdamWConfig: lambda device: torch.zeros((), dtype=torch.float32, device=device),
     AccumAdamWConfig: lambda device: 0,
     SGDConfig: lambda device: 0,
     MomentumConfig: lambda device: 0,
 }
-Cut = Callable[[Tensor, int], Mapping[str, Tensor]]
-"""(Storage [N, D], worker) → name → tensor of that worker, views."""
+SplitRow = Callable[[Tensor, int], Mapping[str, Tensor]]
+"""Maps (storage [N, D], worker index) to views of that worker's tensors, by name."""
 
 
 class _Arena(Protocol):
-    """What is needed of `model.arena.Arena`."""
+    """The part of `model.arena.Arena` that this module uses."""
 
     @property
     def num_workers(self) -> int: ...
@@ -53,49 +51,50 @@ class _Arena(Protocol):
 
 
 class LocalOptimizers:
-    """N optimizers over the rows of an arena.
+    """One optimizer for each row of an arena.
 
     Attributes:
-        storages: Name of a moment → [N, D].
+        storages: The [N, D] storage of each moment, by state key.
     """
 
     def __init__(self, optim: OptimConfig, arena: _Arena, *, decayed: int, kernel: str) -> None:
-        """
+        """Create the optimizers.
+
         Args:
-            optim: Hyperparameters; a list has an entry for each worker.
-            arena: Parameters and gradients, which keep their memory.
-            decayed: Columns [0, decayed) get weight decay, the others none.
+            optim: Hyperparameters. List values have one entry per worker.
+            arena: Parameters and gradients, which are updated in place.
+            decayed: Weight decay applies only to the columns [0, decayed).
             kernel: `auto`, `fused`, `foreach` or `plain`.
         """
         self.storages = {name: torch.zeros_like(arena.parameters) for name in STORAGES[type(optim)]}
         self._parameters, self._gradients = arena.parameters, arena.gradients
-        self._begin = FIRST_STEP[type(optim)]
-        self._runs = (slice(0, decayed), slice(decayed, arena.parameters.shape[1]))
+        self._initial_step = FIRST_STEP[type(optim)]
+        self._column_ranges = (slice(0, decayed), slice(decayed, arena.parameters.shape[1]))
         self._optimizers = [self._build(optim, arena, worker, kernel) for worker in range(arena.num_workers)]
 
     def _build(self, optim: OptimConfig, arena: _Arena, worker: int, kernel: str) -> torch.optim.Optimizer:
-        own = for_worker(optim, worker)
+        worker_config = for_worker(optim, worker)
         groups: Groups = []
-        for run, weight_decay in zip(self._runs, (single(own.weight_decay), 0.0), strict=True):
-            row = arena.parameters[worker, run].detach()
-            row.grad = arena.gradients[worker, run]
+        for columns, weight_decay in zip(self._column_ranges, (single(worker_config.weight_decay), 0.0), strict=True):
+            row = arena.parameters[worker, columns].detach()
+            row.grad = arena.gradients[worker, columns]
             groups.append({"params": [row], "weight_decay": weight_decay})
         groups = [group for group in groups if group["params"][0].numel()]
         is_on_cuda = arena.parameters.is_cuda
-        optimizer = OPTIMIZERS[type(own)](groups, own, kernel, is_on_cuda)
-        place = arena.parameters.device if optimizer.param_groups[0].get("fused") else torch.device("cpu")
-        for run, group in zip(self._runs, optimizer.param_groups, strict=False):
-            moments = {name: storage[worker, run] for name, storage in self.storages.items()}
-            optimizer.state[group["params"][0]] = {"step": self._begin(place), **moments}
+        optimizer = OPTIMIZERS[type(worker_config)](groups, worker_config, kernel, is_on_cuda)
+        step_device = arena.parameters.device if optimizer.param_groups[0].get("fused") else torch.device("cpu")
+        for columns, group in zip(self._column_ranges, optimizer.param_groups, strict=False):
+            moments = {name: storage[worker, columns] for name, storage in self.storages.items()}
+            optimizer.state[group["params"][0]] = {"step": self._initial_step(step_device), **moments}
         return optimizer
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
-        """Those of all workers."""
+        """Iterate over the parameter groups of all workers."""
         return chain.from_iterable(optimizer.param_groups for optimizer in self._optimizers)
 
     @property
     def one(self) -> torch.optim.Optimizer:
-        """That of the first worker; all are of one kind."""
+        """The optimizer of worker 0. All workers use the same class and kernel."""
         return self._optimizers[0]
 
     def step(
@@ -106,12 +105,12 @@ class LocalOptimizers:
         without: Collection[int] = (),
         skip: Tensor | None = None,
     ) -> None:
-        """One update of every worker by its own gradient, which may be scaled in place.
+        """Step every worker's optimizer. Gradients may be scaled in place.
 
         Args:
-            scales: What its gradient is multiplied by, [N]; no host sync.
-            without: Workers that are left exactly as they are.
-            skip: As `step_scaled` takes it, for all.
+            scales: Factor for each worker's gradient, [N]. It causes no host synchronization.
+            without: Indices of workers to leave unchanged.
+            skip: Device flag that skips the step for all workers; see `step_with_scaled_gradients`.
         """
         for worker, (optimizer, lr, scale) in enumerate(zip(self._optimizers, lrs, scales, strict=True)):
             if worker not in without:
@@ -120,45 +119,45 @@ class LocalOptimizers:
 
     @property
     def counts(self) -> list[int]:
-        """Updates that every worker has done."""
-        return [int(states[0]["step"]) for states in map(_states, self._optimizers)]
+        """Number of steps that each worker has taken."""
+        return [int(states[0]["step"]) for states in map(_group_states, self._optimizers)]
 
-    def worker_state(self, worker: int, cut: Cut) -> dict[str, Any]:
-        """The state of one worker as `state.optimizer_state` tells it of an ordinary optimizer.
+    def worker_state(self, worker: int, split_row: SplitRow) -> dict[str, Any]:
+        """Return one worker's state in the format of `named_state.named_optimizer_state`.
 
         Args:
-            cut: Cuts its row of a storage into tensors by name.
+            split_row: Splits the worker's row of a storage into named tensors.
         """
-        step = _states(self._optimizers[worker])[0]["step"]
+        step = _group_states(self._optimizers[worker])[0]["step"]
         parameters: dict[str, dict[str, Any]] = {}
         if self.counts[worker]:
-            for name in cut(self._parameters, worker):
+            for name in split_row(self._parameters, worker):
                 parameters[name] = {"step": step.cpu() if isinstance(step, Tensor) else step}
             for moment, storage in self.storages.items():
-                for name, tensor in cut(storage, worker).items():
+                for name, tensor in split_row(storage, worker).items():
                     parameters[name][moment] = tensor
-        own = self._optimizers[worker]
-        return {"name": type(own).__name__, "rule": rule_of(own), "parameters": parameters}
+        optimizer = self._optimizers[worker]
+        return {"name": type(optimizer).__name__, "rule": rule_of(optimizer), "parameters": parameters}
 
-    def load_worker_state(self, worker: int, saved: Mapping[str, Any], cut: Cut) -> None:
-        """Take over what `worker_state`, or an ordinary optimizer, gave; the other workers stay as they are.
+    def load_worker_state(self, worker: int, saved: Mapping[str, Any], split_row: SplitRow) -> None:
+        """Load one worker's state, saved by `worker_state` or by a single-model optimizer.
 
         Raises:
-            CheckpointError: another optimizer or rule, other tensors or shapes; nothing has changed then.
+            CheckpointError: The optimizer, rule, tensors or shapes differ. Nothing is changed.
         """
-        own, states = self._optimizers[worker], saved["parameters"]
-        found, mine = (saved["name"], saved["rule"]), (type(own).__name__, rule_of(own))
-        if found != mine:
+        optimizer, states = self._optimizers[worker], saved["parameters"]
+        actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, rule_of(optimizer))
+        if actual != expected:
             raise CheckpointError(
-                f"the checkpoint's optimizer is {found[0]} {found[1]}, and this run's {mine[0]} {mine[1]}"
+                f"the checkpoint's optimizer is {actual[0]} {actual[1]}, but this run uses {expected[0]} {expected[1]}"
             )
-        rows = {moment: cut(storage, worker) for moment, storage in self.storages.items()}
-        wanted = {(moment, name): tensor.shape for moment, row in rows.items() for name, tensor in row.items()}
-        given = {(key, name): t.shape for name, s in states.items() for key, t in s.items() if key != "step"}
+        rows = {moment: split_row(storage, worker) for moment, storage in self.storages.items()}
+        expected_shapes = {(moment, name): tensor.shape for moment, row in rows.items() for name, tensor in row.items()}
+        saved_shapes = {(key, name): t.shape for name, s in states.items() for key, t in s.items() if key != "step"}
         counts = {int(state["step"]) for state in states.values()}
-        if states and (given != wanted or len(counts) != 1):
-            raise CheckpointError("the checkpoint's optimizer state is not that of all parameters at one update")
-        for (moment, name), tensor in ((key, rows[key[0]][key[1]]) for key in wanted):
+        if states and (saved_shapes != expected_shapes or len(counts) != 1):
+            raise CheckpointError("the checkpoint's optimizer state must cover all parameters at the same step")
+        for (moment, name), tensor in ((key, rows[key[0]][key[1]]) for key in expected_shapes):
             if states:
                 tensor.copy_(states[name][moment])
             else:
@@ -166,12 +165,12 @@ class LocalOptimizers:
         self._set_count(worker, counts.pop() if counts else 0)
 
     def _set_count(self, worker: int, count: int) -> None:
-        for state in _states(self._optimizers[worker]):
+        for state in _group_states(self._optimizers[worker]):
             step = state["step"]
             state["step"] = step.fill_(count) if isinstance(step, Tensor) else count
 
     def state_dict(self) -> dict[str, Any]:
-        """Name, rule, the storages once each, and the counts; live tensors."""
+        """Return the class name, rule settings, step counts and moment storages. Tensors are not copied."""
         return {
             "name": type(self._optimizers[0]).__name__,
             "rule": rule_of(self._optimizers[0]),
@@ -180,28 +179,28 @@ class LocalOptimizers:
         }
 
     def check_state(self, saved: Mapping[str, Any]) -> None:
-        """Every reason to refuse a saved state.
+        """Validate a saved state without modifying anything.
 
         Raises:
-            CheckpointError: another optimizer or rule, other shapes, counts that cannot be.
+            CheckpointError: The optimizer, rule or shapes differ, or the step counts are invalid.
         """
-        mine = self.state_dict()
+        current = self.state_dict()
         for key in ("name", "rule"):
-            if saved[key] != mine[key]:
-                raise CheckpointError(f"the checkpoint's optimizer has {key} {saved[key]}, and this run's {mine[key]}")
-        found = {name: (tuple(t.shape), t.dtype) for name, t in saved["storages"].items()}
-        wanted = {name: (tuple(t.shape), t.dtype) for name, t in self.storages.items()}
-        if found != wanted:
-            raise CheckpointError(f"the checkpoint's moments are {found}, this run's {wanted}")
+            if saved[key] != current[key]:
+                raise CheckpointError(f"the checkpoint's optimizer has {key} {saved[key]}, expected {current[key]}")
+        actual = {name: (tuple(t.shape), t.dtype) for name, t in saved["storages"].items()}
+        expected = {name: (tuple(t.shape), t.dtype) for name, t in self.storages.items()}
+        if actual != expected:
+            raise CheckpointError(f"the checkpoint's moments are {actual}, expected {expected}")
         counts = saved["counts"]
         if len(counts) != len(self._optimizers) or any(type(count) is not int or count < 0 for count in counts):
-            raise CheckpointError(f"the checkpoint's counts of updates, {counts}, are not those of this run's workers")
+            raise CheckpointError(f"the checkpoint's step counts are {counts}, expected one integer >= 0 per worker")
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Take over a saved state, copied into the storages; kernels and settings stay.
+        """Copy a saved state into the storages, keeping the kernels and hyperparameters.
 
         Raises:
-            CheckpointError: see `check_state`; nothing has changed then.
+            CheckpointError: See `check_state`. Nothing is changed.
         """
         self.check_state(saved)
         for name, storage in self.storages.items():
@@ -210,5 +209,5 @@ class LocalOptimizers:
             self._set_count(worker, count)
 
 
-def _states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
+def _group_states(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
     return [cast("dict[str, Any]", optimizer.state[group["params"][0]]) for group in optimizer.param_groups]

@@ -1,4 +1,4 @@
-"""Which parameters decay, and which of them a matrix optimizer orthogonalizes."""
+"""Parameter groups: which parameters get weight decay, and which are orthogonalized by Muon-style optimizers."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from llama_c4.config.schema import (
 )
 
 LAYERS = "layers."
-"""Beginning of the names of what lies in the layers."""
-DOWN = "ffn.w_down.weight"
-"""End of the names of the down-projections."""
-LINES = {
+"""Name prefix of the parameters in transformer layers."""
+DOWN_PROJECTION_SUFFIX = "ffn.w_down.weight"
+"""Name suffix of the down projections."""
+ADAM_TABLE_ENTRIES = {
     "mudd_w1": "mudd",
     "mudd_w2": "mudd",
     "mudd_w2g": "mudd",
@@ -36,17 +36,17 @@ LINES = {
     "embedding.weight": "lm_head",
     "norm.weight": "post_lambdas",
 }
-"""End of a parameter's name → its line in the table of Adam; other parameters have lines of their names."""
+"""Entry of `optim.adam` for each parameter name suffix. Other parameters use the entry with their name."""
 
 
 def param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any]]:
-    """Split the parameters into a decayed and an undecayed group, in the model's order.
+    """Split the parameters into groups with and without weight decay, preserving their order.
 
-    A tied tensor is one parameter and decays once. With a worker axis every shape has one dimension more: the rule then
-    asks for three.
+    Parameters with two or more dimensions get weight decay. A tied tensor is a single parameter, so it decays once.
+    Packed workers use the same rule through `ArenaLayout`, not counting the worker axis.
 
     Returns:
-        Groups for a torch optimizer; a group without parameters is left out.
+        The non-empty groups, in the format of `torch.optim`.
     """
     parameters = list(model.parameters())
     decayed = [p for p in parameters if p.dim() >= 2]
@@ -56,71 +56,82 @@ def param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any
 
 
 def matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str, Any]]:
-    """Split the parameters by what a matrix optimizer does with them.
+    """Build the parameter groups of a Muon-style optimizer.
 
-    The matrices of the layers are orthogonalized, and so are those of `model.banks`, each with the ratio that the model
-    gives it. AdamW, or the table of Adam, takes the rest. Every group has its `role` (matrix, embedding, norm or adam),
-    its `lr_ratio` and its `weight_decay`.
+    Layer matrices and `model.banks` are orthogonalized; banks use the model's per-matrix learning-rate ratios. The
+    other parameters use AdamW, or the per-parameter Adam settings in `optim.adam`. Every group has a `role` (matrix,
+    embedding, norm or adam), an `lr_ratio` and a `weight_decay`.
 
     Raises:
-        ConfigError: a parameter has more dimensions than a matrix and is no bank, there is no matrix, or the table has
-            no line for a parameter.
+        ConfigError: A parameter has more than two dimensions and is not a bank, the model has no matrices, or
+            `optim.adam` has no entry for a parameter.
     """
     banks: Mapping[str, Sequence[float]] = getattr(model, "banks", {})
     matrices: list[Tensor] = []
-    downs: list[Tensor] = []
-    rest: dict[str, Tensor] = {}
+    down_projections: list[Tensor] = []
+    others: dict[str, Tensor] = {}
     groups = [
         {"params": matrices, "lr_ratio": 1.0},
-        {"params": downs, "lr_ratio": optim.down_lr_ratio},
+        {"params": down_projections, "lr_ratio": optim.down_lr_ratio},
     ]
     for name, p in model.named_parameters():
         if name in banks:
             ratios = torch.tensor(banks[name], dtype=p.dtype, device=p.device)
             groups.append({"params": [p], "lr_ratio": ratios.view(*p.shape[:-2], 1, 1)})
         elif p.dim() > 2 and not banks:
-            raise ConfigError(f"parameter {name} is no matrix, {tuple(p.shape)}; optim={optim.name} takes matrices")
+            raise ConfigError(f"optim={optim.name}: expected matrices, but {name} has shape {tuple(p.shape)}")
         elif p.dim() == 2 and name.startswith(LAYERS):
-            (downs if name.endswith(DOWN) else matrices).append(p)
+            (down_projections if name.endswith(DOWN_PROJECTION_SUFFIX) else matrices).append(p)
         else:
-            rest[name] = p
-    if not matrices and not downs and not banks:
-        raise ConfigError(f"the model has no matrix in {LAYERS}*, and optim={optim.name} is for those; set optim=adamw")
+            others[name] = p
+    if not matrices and not down_projections and not banks:
+        raise ConfigError(f"optim={optim.name}: the model has no matrix in {LAYERS}*. Set optim=adamw.")
     groups = [group | {"role": "matrix", "weight_decay": optim.weight_decay} for group in groups]
-    groups += _table_groups(rest, optim.adam) if isinstance(optim, SpeedrunOptimConfig) else _adamw_groups(rest, optim)
+    groups += (
+        _table_groups(others, optim.adam) if isinstance(optim, SpeedrunOptimConfig) else _adamw_groups(others, optim)
+    )
     return [group for group in groups if group["params"]]
 
 
-def _adamw_groups(rest: Mapping[str, Tensor], optim: MuonConfig | NorMuonConfig | AnvilConfig) -> list[dict[str, Any]]:
-    """Whatever has two dimensions is an embedding or a head, whose rows belong to tokens, and decays."""
-    wide, others = ([p for p in rest.values() if (p.dim() >= 2) is is_wide] for is_wide in (True, False))
+def _adamw_groups(
+    parameters: Mapping[str, Tensor], optim: MuonConfig | NorMuonConfig | AnvilConfig
+) -> list[dict[str, Any]]:
+    """Build the AdamW groups: embeddings and heads (two or more dimensions) with weight decay, norms without."""
+    embeddings, norms = (
+        [p for p in parameters.values() if (p.dim() >= 2) is is_embedding] for is_embedding in (True, False)
+    )
     decay = optim.embedding.weight_decay
     return [
-        {"role": "embedding", "params": wide, "weight_decay": decay, **_adamw(optim.embedding)},
-        {"role": "norm", "params": others, "weight_decay": 0.0, **_adamw(optim.norms)},
+        {"role": "embedding", "params": embeddings, "weight_decay": decay, **_adamw(optim.embedding)},
+        {"role": "norm", "params": norms, "weight_decay": 0.0, **_adamw(optim.norms)},
     ]
 
 
-def _adamw(part: NormsAdamWConfig) -> dict[str, Any]:
-    return {"lr_ratio": part.lr_ratio, "betas": (part.beta1, part.beta2), "eps": part.eps}
+def _adamw(config: NormsAdamWConfig) -> dict[str, Any]:
+    return {"lr_ratio": config.lr_ratio, "betas": (config.beta1, config.beta2), "eps": config.eps}
 
 
-def _table_groups(rest: Mapping[str, Tensor], table: AdamTableConfig) -> list[dict[str, Any]]:
-    """A group for each line of the table."""
-    lines = {name: next((line for end, line in LINES.items() if name.endswith(end)), name) for name in rest}
-    if unknown := [name for name, line in lines.items() if not isinstance(getattr(table, line, None), AdamGroupConfig)]:
-        raise ConfigError(f"optim=speedrun has no line for {', '.join(unknown)}; set optim=anvil")
+def _table_groups(parameters: Mapping[str, Tensor], table: AdamTableConfig) -> list[dict[str, Any]]:
+    """Build one group for each entry of `optim.adam` that is in use."""
+    entries = {
+        name: next((entry for suffix, entry in ADAM_TABLE_ENTRIES.items() if name.endswith(suffix)), name)
+        for name in parameters
+    }
+    if unknown := [
+        name for name, entry in entries.items() if not isinstance(getattr(table, entry, None), AdamGroupConfig)
+    ]:
+        raise ConfigError(f"optim=speedrun: optim.adam has no entry for {', '.join(unknown)}. Set optim=anvil.")
     groups = []
-    for line in dict.fromkeys(lines.values()):
-        own: AdamGroupConfig = getattr(table, line)
+    for entry in dict.fromkeys(entries.values()):
+        config: AdamGroupConfig = getattr(table, entry)
         groups.append(
             {
                 "role": "adam",
-                "params": [rest[name] for name in rest if lines[name] == line],
-                "lr_ratio": table.lr_ratio * own.lr_ratio,
-                "betas": (own.beta1, own.beta2),
+                "params": [parameters[name] for name in parameters if entries[name] == entry],
+                "lr_ratio": table.lr_ratio * config.lr_ratio,
+                "betas": (config.beta1, config.beta2),
                 "eps": table.eps,
-                "weight_decay": own.weight_decay,
+                "weight_decay": config.weight_decay,
             }
         )
     return groups

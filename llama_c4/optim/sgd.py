@@ -1,13 +1,13 @@
-"""Descent by the gradient, by a momentum, or by its sign; element-wise, with decoupled weight decay.
+"""SGD, heavy-ball momentum, Nesterov momentum and sign descent (Signum), with decoupled weight decay.
 
-With gradient g and momentum m, which starts at 0, an update is x ← (1 − lr·wd) x − lr·d, where d is
+With gradient g and a momentum buffer m that starts at 0, the update is x ← (1 − lr·wd) x − lr·d, where d is
 
     sgd         g
     heavy_ball  m, after m ← β m + g
     nesterov    g + β m, after m ← β m + g
     sign        sign(m), after m ← β m + (1 − β) g; sign(0) = 0
 
-Sources: Polyak 1964; Sutskever et al. 2013 for Nesterov's form; Bernstein et al. 2018 for signs (Signum).
+Sources: Polyak 1964 (heavy ball); Sutskever et al. 2013 (Nesterov); Bernstein et al. 2018 (Signum).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from torch import Tensor
 from llama_c4.optim.base import Live, batches, check_saved
 
 Direction = Callable[[list[Tensor], list[Tensor], float], list[Tensor]]
-"""(Gradients, momenta, β) → directions; momenta are changed in place."""
+"""Maps (gradients, momentum buffers, β) to update directions, updating the buffers in place."""
 
 
 def _gradient(grads: list[Tensor], momenta: list[Tensor], beta: float) -> list[Tensor]:
@@ -52,22 +52,23 @@ DIRECTIONS: dict[str, Direction] = {
 
 
 class Descent(torch.optim.Optimizer):
-    """The optimizers of the module's text.
+    """SGD and its momentum variants; see the module docstring for the update rules.
 
-    State of a parameter: `step` (int, updates done) and, but for sgd, `momentum`.
+    Per-parameter state: `step` (int) and, except for sgd, `momentum`. Checkpoints store the name of this class.
     """
 
     def __init__(
         self, params: Iterable[Any], *, form: str, lr: float, momentum: float, weight_decay: float, foreach: bool
     ) -> None:
-        """
+        """Create the optimizer.
+
         Args:
-            params: Parameters or groups, as torch takes them.
+            params: Parameters or parameter groups.
             form: A key of `DIRECTIONS`.
-            lr: Learning rate; changed in the groups before a step.
-            momentum: β; sgd has none.
-            weight_decay: Decoupled decay.
-            foreach: Work on lists of tensors instead of one tensor at a time.
+            lr: Learning rate. The schedule overwrites it in the groups before each step.
+            momentum: β; ignored by sgd.
+            weight_decay: Decoupled weight decay.
+            foreach: Use multi-tensor operations.
         """
         defaults = {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, "foreach": foreach}
         super().__init__(params, defaults | {"semantics": f"{form}/1"})
@@ -91,9 +92,9 @@ class Descent(torch.optim.Optimizer):
             self.state[p]["step"] += 1
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Take over a saved state, after it has been checked whole; a refused one changes nothing."""
+        """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
         check_saved(state_dict, self.param_groups, self._shapes)
         super().load_state_dict(state_dict)
 
-    def _shapes(self, live: Live) -> dict[str, tuple[int, ...]]:
-        return dict.fromkeys(self._keys, tuple(live.parameter.shape))
+    def _shapes(self, entry: Live) -> dict[str, tuple[int, ...]]:
+        return dict.fromkeys(self._keys, tuple(entry.parameter.shape))

@@ -1,26 +1,25 @@
-"""The edge of stability: the curvature up to which an optimizer settles on a quadratic.
+"""Edge of stability: the largest curvature at which an optimizer converges on a quadratic.
 
-On a loss of curvature h the update x ← x - lr · direction / preconditioner settles where lr · h / preconditioner is
-below a threshold. Above that x changes its sign in every update and grows; with the momentum that an alternating
-gradient leaves:
+For curvature h, the update x ← x - lr · direction / preconditioner converges if lr · h / preconditioner is below a
+threshold. Above it, x oscillates with growing amplitude. The threshold depends on the momentum:
 
 | optimizer | threshold | preconditioner |
 |---|---|---|
 | sgd | 2 | 1 |
 | heavy_ball | 2 (1 + β) | 1 |
 | nesterov | 2 (1 + β) / (1 + 2β) | 1 |
-| AdamW, t updates done | 2 (1 + β1) / (1 - β1) | (1 - β1^t) (sqrt(v / (1 - β2^t)) + eps) |
+| AdamW after t updates | 2 (1 + β1) / (1 - β1) | (1 - β1^t) (sqrt(v / (1 - β2^t)) + eps) |
 
-So the curvature is at most 2/lr for gradient descent and 38/lr for AdamW with β1 = 0.9 (Cohen et al. 2021, 2022: arXiv
-2103.00065, 2207.14484). AdamW's preconditioner moves on with the gradients. The Adam of `optim=speedrun` has the same
-line. Decoupled decay lowers the threshold by the fraction lr·wd/2.
+The critical curvature is thus 2/lr for gradient descent, and 38/lr for AdamW with β1 = 0.9 (Cohen et al. 2021, 2022:
+arXiv 2103.00065, 2207.14484). AdamW's preconditioner changes during training. The Adam of `optim=speedrun` uses the
+AdamW row. Decoupled weight decay lowers the threshold by the fraction lr·wd/2.
 
-In several dimensions the edge lies where S H S has the largest eigenvalue 1, with the diagonal matrix
+In higher dimensions, the edge is reached when the largest eigenvalue of S H S is 1, with the diagonal matrix
 
-    S = sqrt(lr / (threshold · preconditioner)), element by element.
+    S = sqrt(lr / (threshold · preconditioner)).
 
-Parameters that a matrix optimizer orthogonalizes have no preconditioner, and neither has descent by signs, which never
-settles but ends in steps of length lr: see `dynamics.norm_sharpness`.
+Orthogonalized parameters have no such preconditioner. Neither does sign descent, which never converges and keeps taking
+steps of size lr. See `dynamics.estimators.norm_sharpness` for both.
 """
 
 from __future__ import annotations
@@ -35,77 +34,81 @@ from torch import Tensor, nn
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.sgd import Descent
 
-CRITICAL: dict[str, Callable[[float], float]] = {
+THRESHOLDS: dict[str, Callable[[float], float]] = {
     "sgd": lambda beta: 2.0,
     "heavy_ball": lambda beta: 2 * (1 + beta),
     "nesterov": lambda beta: 2 * (1 + beta) / (1 + 2 * beta),
     "adamw": lambda beta: 2 * (1 + beta) / (1 - beta),
 }
-"""Optimizer → threshold as a function of its momentum."""
+"""Stability threshold of each optimizer as a function of its momentum."""
 
 
 def stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> Tensor:
-    """S of every element at this moment, [D] in the order of the parameters.
+    """Compute the diagonal of S for the current optimizer state, [D], in parameter order.
 
-    0 where an element cannot move: AdamW's v is still 0 (a token that was never met), the parameter belongs to a matrix
-    rule or to no group. So the others are taken with these held fixed. NaN before AdamW's second update: until then v
-    is missing, or the square of a single gradient, beside whose smallest elements every curvature is huge.
+    An entry is 0, which holds that element fixed, if AdamW's v is still 0 (e.g. an unseen token), or if the parameter
+    is orthogonalized or in no group. AdamW entries are NaN before the second update: until then v is missing or is the
+    square of a single gradient, whose smallest elements would make any curvature look huge.
 
     Raises:
-        ValueError: an optimizer without a known edge.
+        ValueError: No stability threshold is known for the optimizer.
     """
-    squares = ((ratio or 0.0) * inverse for ratio, inverse in _parts(optimizer, parameters))
+    squares = ((ratio or 0.0) * inverse for ratio, inverse in _iter_scale_factors(optimizer, parameters))
     return torch.cat([square.flatten() for square in squares]).sqrt_()
 
 
 def preconditioner(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> float | Tensor | None:
-    """What leads to the preconditioned sharpness λ_max(P^-1/2 H P^-1/2), with AdamW's preconditioner P.
+    """Return the factor needed for the sharpness λ_max(P^-1/2 H P^-1/2) under AdamW's preconditioner P.
 
     Returns:
-        lr / threshold where all that has a preconditioner shares it: λ_max(S H S) over it is the sharpness. Else the
-        diagonal P^-1/2, [D], with 0 and NaN as in S. None for an optimizer without a preconditioner.
+        The scalar lr / threshold if all preconditioned parameters share it; the sharpness is then λ_max(S H S) divided
+        by this scalar. Otherwise the diagonal of P^-1/2, [D], with 0 and NaN as in `stability_scale`. None if the
+        optimizer has no preconditioner.
     """
     if not isinstance(optimizer, MatrixOptimizer | torch.optim.AdamW):
         return None
-    parts = list(_parts(optimizer, parameters))
+    parts = list(_iter_scale_factors(optimizer, parameters))
     ratios = {ratio for ratio, _ in parts if ratio is not None}
     if not ratios:
         return None
-    if len(ratios) == 1 and (shared := ratios.pop()):  # 0 where the learning rate is 0
+    if len(ratios) == 1 and (shared := ratios.pop()):  # falsy if the learning rate is 0
         return shared
     return torch.cat([inverse.flatten() for _, inverse in parts]).sqrt_()
 
 
-def _parts(
+def _iter_scale_factors(
     optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]
 ) -> Iterator[tuple[float | None, Tensor]]:
-    """lr / threshold and 1 / preconditioner of every parameter; None and 0 for one that is held fixed."""
+    """Yield (lr / threshold, 1 / preconditioner) for each parameter, or (None, 0) if it is held fixed."""
     groups = {id(p): group for group in optimizer.param_groups for p in group["params"]}
     for p in parameters:
         group = groups.get(id(p))
         match optimizer:
             case _ if group is None:
                 yield None, torch.zeros_like(p)
-            case Descent() if (form := group["semantics"].split("/")[0]) in CRITICAL:
-                yield group["lr"] / CRITICAL[form](group["momentum"]), torch.ones_like(p)
+            case Descent() if (variant := group["semantics"].split("/")[0]) in THRESHOLDS:
+                yield group["lr"] / THRESHOLDS[variant](group["momentum"]), torch.ones_like(p)
             case MatrixOptimizer() if group["role"] == "matrix":
                 yield None, torch.zeros_like(p)
             case MatrixOptimizer() | torch.optim.AdamW():
                 lr = group["lr"] * group.get("lr_ratio", 1.0)
-                yield lr / CRITICAL["adamw"](group["betas"][0]), _inverse(optimizer.state.get(p, {}), p, group)
+                yield (
+                    lr / THRESHOLDS["adamw"](group["betas"][0]),
+                    _inverse_preconditioner(optimizer.state.get(p, {}), p, group),
+                )
             case _:
-                raise ValueError(f"no edge of stability is known for {type(optimizer).__name__} in this form")
+                raise ValueError(f"no edge of stability is known for this variant of {type(optimizer).__name__}")
 
 
-def _inverse(state: dict[str, Any], p: nn.Parameter, group: dict[str, Any]) -> Tensor:
-    """1 / AdamW's preconditioner; 0 where v is 0."""
+def _inverse_preconditioner(state: dict[str, Any], p: nn.Parameter, group: dict[str, Any]) -> Tensor:
+    """Compute the reciprocal of AdamW's preconditioner, with 0 where v is 0."""
     updates = float(state.get("step", 0))
     if updates < 2:
         return torch.full_like(p, math.nan)
     beta1, beta2 = group["betas"]
-    squares = state["exp_avg_sq"]
+    exp_avg_sq = state["exp_avg_sq"]
     eps = group["eps"]
-    if group.get("role") == "adam":  # which adds it before the correction
+    if group.get("role") == "adam":  # the speedrun's Adam adds eps before bias correction
         eps /= math.sqrt(1 - beta2**updates)
-    adaptive = (squares / (1 - beta2**updates)).sqrt_().add_(eps)
-    return adaptive.mul_(1 - beta1**updates).reciprocal_().masked_fill_(squares == 0, 0)
+    denominator = (exp_avg_sq / (1 - beta2**updates)).sqrt_().add_(eps)
+    return denominator.mul_(1 - beta1**updates).reciprocal_().masked_fill_(exp_avg_sq == 0, 0)

@@ -1,4 +1,4 @@
-"""The part of an update that weight decay makes, where it is a plain shrinking of the weights."""
+"""Effective weight decay rates, for optimizers whose decay shrinks each parameter uniformly."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from llama_c4.optim.named_state import is_built_in
 
 
 def decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> list[float] | None:
-    """The fraction r of every parameter that the last step took away, x ← (1 - r) x - …
+    """Return the fraction r by which the last step decayed each parameter, x ← (1 - r) x - …
 
     Returns:
-        In the order of the parameters; None where a rule decides element by element what decays (NorMuon, ANVIL, Adam
-        beside it), or a custom class does what nobody here knows.
+        One rate per parameter. None if weight decay is masked element-wise (NorMuon, ANVIL, the speedrun's Adam) or is
+        applied by a custom optimizer.
     """
     if not is_built_in(optimizer) and any(group["weight_decay"] for group in optimizer.param_groups):
         return None
@@ -26,7 +26,7 @@ def decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parame
         if isinstance(optimizer, MatrixOptimizer) and group["role"] == "matrix":
             if not group["semantics"].startswith("muon/") and group["weight_decay"]:
                 return None
-            ratio = 1.0  # the decay of matrices follows lr alone
+            ratio = 1.0  # matrix weight decay does not depend on lr_ratio
         elif group.get("role") == "adam" and group["weight_decay"]:
             return None
         rates |= dict.fromkeys(map(id, group["params"]), group["lr"] * ratio * group["weight_decay"])

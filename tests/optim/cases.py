@@ -1,4 +1,4 @@
-"""Every optimizer of the table on the smallest Llama, with gradients that are a function of the update's number."""
+"""Test cases for all optimizers: configs, and deterministic gradients for a tiny Llama."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ CUSTOM = sorted(f.stem for f in (conf_dir() / "optim").glob("*.yaml") if "class_
 NAMES = [*BUILT_IN, *(name for name in CUSTOM if name != "custom")]
 TORCH = ["Adadelta", "Adafactor", "Adagrad", "Adam", "ASGD", "NAdam", "RMSprop", "Rprop", "SGD"]
 LRS = [0.01, 0.003, 0.0, 0.02, 0.007, 0.011, 0.001, 0.05]
-# Everything that waits for an update happens within the first five.
-SHORT = {
+# Move all scheduled events into the first five updates.
+SHORT_SCHEDULES = {
     "accum_adamw": ["optim.window=3"],
     "normuon": ["optim.momentum_warmup_steps=3", "optim.momentum_cooldown_start=4", "optim.momentum_cooldown_steps=2"],
     "anvil": ["optim.momentum_warmup_steps=3", "optim.momentum_cooldown_start=4", "optim.momentum_cooldown_steps=2",
@@ -34,24 +34,24 @@ SHORT = {
 
 
 def optim_of(name: str, *overrides: str) -> Any:
-    """The configuration of `conf/optim/NAME.yaml`, with weight decay and short waits."""
-    return compose_config([f"optim={name}", "optim.weight_decay=0.1", *SHORT.get(name, []), *overrides]).optim
+    """Compose `conf/optim/NAME.yaml`, with weight decay and short schedules."""
+    return compose_config([f"optim={name}", "optim.weight_decay=0.1", *SHORT_SCHEDULES.get(name, []), *overrides]).optim
 
 
 def optim_of_torch(name: str) -> Any:
-    """The configuration of a class of `torch.optim`."""
+    """Compose the config of a `torch.optim` class."""
     decay = 0.0 if name == "Rprop" else 0.1
-    words = [f"optim.class_path=torch.optim.{name}", "optim.lr=0.01", f"optim.weight_decay={decay}"]
-    return compose_config(["optim=custom", *words]).optim
+    overrides = [f"optim.class_path=torch.optim.{name}", "optim.lr=0.01", f"optim.weight_decay={decay}"]
+    return compose_config(["optim=custom", *overrides]).optim
 
 
 def gradients_at(update: int, model: nn.Module, *, scale: float = 1.0) -> dict[str, Tensor]:
-    """Random in float64, the same for all dtypes and orders of parameters."""
-    found = {}
+    """Draw random gradients that do not depend on the dtype or the order of the parameters."""
+    gradients = {}
     for name, p in model.named_parameters():
         random = torch.Generator().manual_seed(1000 * update + sum(name.encode()))
-        found[name] = (scale * torch.randn(p.shape, generator=random, dtype=torch.float64)).to(p.dtype)
-    return found
+        gradients[name] = (scale * torch.randn(p.shape, generator=random, dtype=torch.float64)).to(p.dtype)
+    return gradients
 
 
 def step(optimizer: torch.optim.Optimizer, model: nn.Module, update: int, *, scale: float = 1.0) -> None:
@@ -65,7 +65,7 @@ def step(optimizer: torch.optim.Optimizer, model: nn.Module, update: int, *, sca
 def trained(
     optim: Any, updates: Sequence[int], *, kernel: str = "plain", scale: float = 1.0, model: nn.Module | None = None
 ) -> nn.Module:
-    """A tiny Llama after these updates."""
+    """Return a tiny Llama after the given updates."""
     model = model or tiny_llama()
     optimizer = build_optimizer(optim, model, kernel=kernel)
     for update in updates:
@@ -74,15 +74,15 @@ def trained(
 
 
 def decay_of(optim: Any, name: str, p: Tensor, lr: float) -> float:
-    """The part of an element that the decay of an update takes, where it takes any: nothing of norm scales."""
+    """Return the fraction by which one update decays an unmasked element. Norm scales do not decay."""
     if p.dim() < 2:
         return 0.0
     if not isinstance(optim, MatrixConfig):
         return float(lr * optim.weight_decay)
     if name.startswith("embedding"):
         if isinstance(optim, SpeedrunOptimConfig):
-            line = optim.adam.lm_head
-            return (lr * optim.adam.lr_ratio * line.lr_ratio) ** 2 * line.weight_decay
+            entry = optim.adam.lm_head
+            return (lr * optim.adam.lr_ratio * entry.lr_ratio) ** 2 * entry.weight_decay
         return lr * optim.embedding.lr_ratio * optim.embedding.weight_decay
     is_quadratic = optim.name in ("normuon", "anvil", "speedrun")
     return lr * optim.weight_decay * (lr * multiplier(name, p, optim) if is_quadratic else 1.0)

@@ -1,7 +1,7 @@
-"""Every optimizer as a plain loop over the history of a parameter's gradients, in float64.
+"""Reference optimizers: plain float64 loops over a parameter's gradient history.
 
-Written from the definitions alone: orthogonalization takes the singular values apart and applies the polynomials to
-the numbers, where the code multiplies matrices.
+They are written from the definitions. Orthogonalization applies the polynomials to the singular values of an SVD,
+whereas the implementation uses matmuls.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor
 
 History = Sequence[Tensor]
 Reference = Callable[[str, Tensor, History, Sequence[float], Any], Tensor]
-"""(Name of the parameter, its start, gradients, learning rates, configuration) → its value after them."""
+"""Maps (parameter name, initial value, gradients, learning rates, config) to the final value."""
 
 NEWTON_SCHULZ = [(3.4445, -4.7750, 2.0315)]
 POLAR_EXPRESS = [
@@ -62,7 +62,7 @@ def accum_adamw(name: str, x: Tensor, history: History, lrs: Sequence[float], op
 
 
 def descent(direction: Callable[[Tensor, list[Tensor], float], Tensor]) -> Reference:
-    """Descent along a function of the gradient, the earlier ones (newest first) and the momentum's β."""
+    """Build a reference from a direction function of (gradient, history with the newest first, β)."""
 
     def reference(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
         beta, decay = getattr(optim, "momentum", 0.0), optim.weight_decay if x.dim() > 1 else 0.0
@@ -78,7 +78,7 @@ def discounted(newest_first: list[Tensor], beta: float) -> Tensor:
 
 
 def polar(x: Tensor, maps: Sequence[tuple[float, float, float]], margin: float, eps: float) -> Tensor:
-    """U f(σ) Vᵀ of x / (margin ‖x‖ + eps)."""
+    """Compute U f(σ) Vᵀ from the SVD of x / (margin ‖x‖ + eps)."""
     left, values, right = torch.linalg.svd(x, full_matrices=False)
     values = values / (margin * x.norm() + eps)
     for a, b, c in maps:
@@ -94,7 +94,7 @@ def multiplier(name: str, x: Tensor, optim: Any) -> float:
     return ratio * 0.2 * max(rows, columns) ** 0.5
 
 
-def beside_matrices(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
+def auxiliary_adamw(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
     if x.dim() < 2:
         return adamw(x, history, lrs, part=optim.norms, decay=0.0, ratio=optim.norms.lr_ratio)
     part = optim.embedding
@@ -107,7 +107,7 @@ def is_layer_matrix(name: str, x: Tensor) -> bool:
 
 def muon(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
     if not is_layer_matrix(name, x):
-        return beside_matrices(name, x, history, lrs, optim)
+        return auxiliary_adamw(name, x, history, lrs, optim)
     m, mu = torch.zeros_like(x), optim.momentum
     for g, lr in zip(history, lrs, strict=True):
         m = mu * m + (1 - mu) * g
@@ -123,8 +123,8 @@ def momentum(t: int, optim: Any) -> float:
     return low + (high - low) * min(1.0, t / optim.momentum_warmup_steps)
 
 
-def equalized(u: Tensor, energies: list[float], beta: float, *, over_rows: bool) -> Tensor:
-    """The list of the energies of the rows, or columns, is changed."""
+def normalize_second_moments(u: Tensor, energies: list[float], beta: float, *, over_rows: bool) -> Tensor:
+    """Normalize rows or columns by their second moments, updating `energies` in place."""
     vectors = u if over_rows else u.T
     for i, vector in enumerate(vectors):
         energies[i] = beta * energies[i] + (1 - beta) * float((vector**2).mean())
@@ -135,13 +135,13 @@ def equalized(u: Tensor, energies: list[float], beta: float, *, over_rows: bool)
 
 def normuon(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
     if not is_layer_matrix(name, x):
-        return beside_matrices(name, x, history, lrs, optim)
+        return auxiliary_adamw(name, x, history, lrs, optim)
     over_rows = x.shape[0] >= x.shape[1]
     m, energies = torch.zeros_like(x), [0.0] * max(x.shape)
     for t, (g, lr) in enumerate(zip(history, lrs, strict=True)):
         mu = momentum(t, optim)
         m = mu * m + (1 - mu) * g
-        u = equalized(
+        u = normalize_second_moments(
             polar((1 - mu) * g + mu * m, POLAR_EXPRESS, 1.02, 1e-6), energies, optim.beta2, over_rows=over_rows
         )
         eta = lr * multiplier(name, x, optim)
@@ -152,7 +152,7 @@ def normuon(name: str, x: Tensor, history: History, lrs: Sequence[float], optim:
 
 def anvil(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
     if not is_layer_matrix(name, x):
-        return beside_matrices(name, x, history, lrs, optim)
+        return auxiliary_adamw(name, x, history, lrs, optim)
     is_old = getattr(optim, "version", 3) == 2
     over_rows = (x.shape[0] < x.shape[1]) if is_old else (x.shape[0] >= x.shape[1])
     energies = [0.0] * (min(x.shape) if is_old else max(x.shape))
@@ -162,7 +162,7 @@ def anvil(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: A
         beta, w = (optim.fast_beta, optim.fast_weight) if t >= optim.engage_step else (mu, 1.0)
         fast, slow = beta * fast + (1 - beta) * g, optim.slow_beta * slow + (1 - optim.slow_beta) * g
         v = (1 - mu) * g + mu * (w * fast + (1 - w) * slow)
-        u = equalized(polar(v, ANVIL, 1.05, 1e-6), energies, optim.beta2, over_rows=over_rows)
+        u = normalize_second_moments(polar(v, ANVIL, 1.05, 1e-6), energies, optim.beta2, over_rows=over_rows)
         eta = lr * multiplier(name, x, optim)
         decay = optim.weight_decay * lr * (1 if is_old else eta)
         x = x - torch.where(slow * x >= 0, decay * x, 0.0) - eta * u
@@ -172,13 +172,13 @@ def anvil(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: A
 def speedrun(name: str, x: Tensor, history: History, lrs: Sequence[float], optim: Any) -> Tensor:
     if is_layer_matrix(name, x):
         return anvil(name, x, history, lrs, optim)
-    line = optim.adam.lm_head if x.dim() > 1 else optim.adam.post_lambdas
+    entry = optim.adam.lm_head if x.dim() > 1 else optim.adam.post_lambdas
     m, v = torch.zeros_like(x), torch.zeros_like(x)
     for n, (g, lr) in enumerate(zip(history, lrs, strict=True), start=1):
-        lr = lr * optim.adam.lr_ratio * line.lr_ratio
-        m, v = line.beta1 * m + (1 - line.beta1) * g, line.beta2 * v + (1 - line.beta2) * g**2
-        u = lr * (1 - line.beta2**n) ** 0.5 / (1 - line.beta1**n) * m / (v**0.5 + optim.adam.eps)
-        x = x - u - torch.where(u * x > 0, lr**2 * line.weight_decay * x, 0.0)
+        lr = lr * optim.adam.lr_ratio * entry.lr_ratio
+        m, v = entry.beta1 * m + (1 - entry.beta1) * g, entry.beta2 * v + (1 - entry.beta2) * g**2
+        u = lr * (1 - entry.beta2**n) ** 0.5 / (1 - entry.beta1**n) * m / (v**0.5 + optim.adam.eps)
+        x = x - u - torch.where(u * x > 0, lr**2 * entry.weight_decay * x, 0.0)
     return x
 
 

@@ -1,4 +1,4 @@
-"""AccumAdamW against a reference that knows nothing but the history of gradients."""
+"""AccumAdamW against a reference that is computed from the gradient history."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def train(optimizer: AccumAdamW, params: list[nn.Parameter], updates: range, *, 
 
 
 def reference(x: Tensor, history: list[Tensor], *, betas: tuple[float, float], window: int) -> dict[str, Tensor]:
-    """The rule by explicit sums over whole windows of the history; nothing is carried from update to update but x."""
+    """Apply the rule with explicit sums over the history's windows. Only x is carried between updates."""
     (b1, b2), windows = betas, [history[i : i + window] for i in range(0, len(history), window)]
     means = [torch.stack(w).sum(0) / window for w in windows]
 
@@ -55,16 +55,23 @@ def reference(x: Tensor, history: list[Tensor], *, betas: tuple[float, float], w
         v = b2 * persistent(k - 1, 2, b2) + (1 - b2) * g**2
         u = (m / (1 - b1**k)) / (torch.sqrt(v / (1 - b2**k)) + 1e-8)
         x = (1 - lr * 0.1) * x - lr * u
-    whole = len(history) // window
-    part = torch.stack(history[whole * window :]).sum(0) / window if len(history) % window else torch.zeros_like(x)
-    return {"x": x, "exp_avg": persistent(whole, 1, b1), "exp_avg_sq": persistent(whole, 2, b2), "window_mean": part}
+    num_windows = len(history) // window
+    partial_mean = (
+        torch.stack(history[num_windows * window :]).sum(0) / window if len(history) % window else torch.zeros_like(x)
+    )
+    return {
+        "x": x,
+        "exp_avg": persistent(num_windows, 1, b1),
+        "exp_avg_sq": persistent(num_windows, 2, b2),
+        "window_mean": partial_mean,
+    }
 
 
 @pytest.mark.parametrize("foreach", [False, True])
 @pytest.mark.parametrize("betas", [(0.6, 0.85), (0.0, 0.0)])
 @pytest.mark.parametrize("window", [1, 2, 4])
 @pytest.mark.parametrize("updates", [1, 4, 7, 8])
-def test_equals_the_rule_on_the_explicit_history(
+def test_matches_reference_on_the_gradient_history(
     window: int, betas: tuple[float, float], updates: int, foreach: bool
 ) -> None:
     params = parameters()
@@ -73,29 +80,29 @@ def test_equals_the_rule_on_the_explicit_history(
     ]
     optimizer = build(params, betas=betas, window=window, foreach=foreach)
     train(optimizer, params, range(updates))
-    for p, wanted in zip(params, expected, strict=True):
-        torch.testing.assert_close(p.detach(), wanted["x"], rtol=1e-13, atol=1e-13)
+    for p, target in zip(params, expected, strict=True):
+        torch.testing.assert_close(p.detach(), target["x"], rtol=1e-13, atol=1e-13)
         for key in ("exp_avg", "exp_avg_sq", "window_mean"):
-            torch.testing.assert_close(optimizer.state[p][key], wanted[key], rtol=1e-13, atol=1e-13)
+            torch.testing.assert_close(optimizer.state[p][key], target[key], rtol=1e-13, atol=1e-13)
 
 
 @pytest.mark.parametrize("foreach", [False, True])
-def test_window_1_is_the_frameworks_adamw_with_groups_and_missing_gradients(foreach: bool) -> None:
+def test_window_1_matches_torch_adamw_with_groups_and_missing_gradients(foreach: bool) -> None:
     ours, theirs = parameters(), parameters()
     groups = [[{"params": p[:1], "weight_decay": 0.3}, {"params": p[1:]}] for p in (ours, theirs)]
-    mine = AccumAdamW(groups[0], **(SETTINGS | {"window": 1}), foreach=foreach)
+    optimizer = AccumAdamW(groups[0], **(SETTINGS | {"window": 1}), foreach=foreach)
     other = torch.optim.AdamW(groups[1], lr=0.01, betas=(0.6, 0.85), eps=1e-8, weight_decay=0.1, foreach=False)
     for update in range(7):
         for p, q in zip(ours, theirs, strict=True):
             missing = p.numel() == 4 and update in (0, 3)
             p.grad, q.grad = (None, None) if missing else (gradient(update, p), gradient(update, q))
-        mine.step()
+        optimizer.step()
         other.step()
     for p, q in zip(ours, theirs, strict=True):
         torch.testing.assert_close(p, q, rtol=1e-14, atol=1e-15)
 
 
-def test_a_parameter_without_gradient_keeps_value_and_state_and_counts_for_itself() -> None:
+def test_parameter_without_gradient_keeps_its_value_state_and_step() -> None:
     params = parameters()
     optimizer = build(params)
     train(optimizer, params, range(2))
@@ -106,7 +113,7 @@ def test_a_parameter_without_gradient_keeps_value_and_state_and_counts_for_itsel
     assert [optimizer.state[p]["step"] for p in params] == [2, 3, 3]
 
 
-def test_list_kernel_equals_single_kernel_with_unequal_counters_and_mixed_dtypes() -> None:
+def test_foreach_matches_plain_with_unequal_steps_and_mixed_dtypes() -> None:
     results = []
     for foreach in (False, True):
         params = [*parameters(), *parameters(torch.float32)]
@@ -128,7 +135,7 @@ def test_gradients_that_cancel_within_a_window_leave_no_second_moment() -> None:
     assert not optimizer.state[p]["exp_avg_sq"].any() and not optimizer.state[p]["exp_avg"].any()
 
 
-def test_epsilon_stands_outside_of_the_root_and_after_bias_correction() -> None:
+def test_epsilon_is_added_after_square_root_and_bias_correction() -> None:
     p = nn.Parameter(torch.zeros(1, dtype=torch.float64))
     p.grad = torch.full((1,), 1e-8, dtype=torch.float64)
     build([p], lr=1.0, weight_decay=0.0).step()
@@ -137,14 +144,14 @@ def test_epsilon_stands_outside_of_the_root_and_after_bias_correction() -> None:
 
 @pytest.mark.parametrize("cut", range(1, 8))
 def test_resume_anywhere_in_a_window_is_exact(cut: int) -> None:
-    whole, params = parameters(), parameters()
-    train(uninterrupted := build(whole), whole, range(8))
+    expected, params = parameters(), parameters()
+    train(uninterrupted := build(expected), expected, range(8))
     first = build(params)
     train(first, params, range(cut))
     second = build(params)
     second.load_state_dict(first.state_dict())
     train(second, params, range(cut, 8))
-    assert all(torch.equal(p, q) for p, q in zip(params, whole, strict=True))
+    assert all(torch.equal(p, q) for p, q in zip(params, expected, strict=True))
     assert bitwise_equal(second.state_dict()["state"], uninterrupted.state_dict()["state"])
 
 
@@ -152,7 +159,7 @@ def _copy(value: Any) -> Any:
     return value.clone() if isinstance(value, Tensor) else value
 
 
-DAMAGES: list[Any] = [
+CORRUPTIONS: list[Any] = [
     ("semantics", lambda s: s["param_groups"][0].update(semantics="accum_adamw/2")),
     ("semantics=None", lambda s: s["param_groups"][0].pop("semantics")),
     ("window=2", lambda s: s["param_groups"][0].update(window=2)),
@@ -161,16 +168,16 @@ DAMAGES: list[Any] = [
     ("unknown parameters", lambda s: s["state"].update({9: s["state"][0]})),
     ("keys", lambda s: s["state"][0].pop("window_mean")),
     ("shape", lambda s: s["state"][0].update(window_mean=torch.zeros(5))),
-    ("no count", lambda s: s["state"][1].update(step=1.5)),
-    ("no count", lambda s: s["state"][1].update(step=-1)),
+    ("step=1.5", lambda s: s["state"][1].update(step=1.5)),
+    ("step=-1", lambda s: s["state"][1].update(step=-1)),
     ("negative", lambda s: s["state"][2]["exp_avg_sq"].neg_()),
-    ("not empty at a window's end", lambda s: s["state"][0].update(step=3)),
+    ("window_mean .*step 3", lambda s: s["state"][0].update(step=3)),
     ("not finite", lambda s: s["state"][2]["exp_avg"].fill_(math.nan)),
 ]
 
 
-@pytest.mark.parametrize(("reason", "damage"), DAMAGES)
-def test_a_damaged_state_is_refused_and_changes_nothing(reason: str, damage: Any) -> None:
+@pytest.mark.parametrize(("reason", "damage"), CORRUPTIONS)
+def test_corrupt_state_is_rejected_without_changes(reason: str, damage: Any) -> None:
     params = parameters()
     train(optimizer := build(params), params, range(4))
     saved, before = (

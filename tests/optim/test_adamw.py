@@ -31,7 +31,7 @@ def step(optimizer: torch.optim.Optimizer, model: TinyModel, update: int) -> Non
 
 
 def reference(model: TinyModel, updates: int) -> dict[str, Tensor]:
-    """Loshchilov and Hutter's AdamW from the whole history of gradients, element by element in python floats."""
+    """Run Loshchilov and Hutter's AdamW element by element in Python floats."""
     result = {}
     for name, p in model.named_parameters():
         decay = 0.1 if p.dim() >= 2 else 0.0
@@ -74,7 +74,7 @@ def test_auto_is_fused_and_plain_is_neither_fused_nor_foreach() -> None:
     ]  # fmt: skip
 
 
-def test_weight_decay_acts_alone_where_the_gradient_is_zero() -> None:
+def test_zero_gradient_applies_only_weight_decay() -> None:
     model = TinyModel()
     before = model.layer.detach().clone()
     optimizer = build_optimizer(adamw(lr=0.01), model, kernel="fused")
@@ -85,7 +85,7 @@ def test_weight_decay_acts_alone_where_the_gradient_is_zero() -> None:
     assert torch.equal(model.norm.detach(), torch.ones(8, dtype=torch.float64))
 
 
-def test_step_at_another_learning_rate_scales_the_change() -> None:
+def test_step_scales_with_the_learning_rate() -> None:
     changes = []
     for lr in (0.001, 0.003):
         model = TinyModel()
@@ -100,28 +100,28 @@ def test_step_at_another_learning_rate_scales_the_change() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw()])
-def test_coarsely_rounded_parameters_are_refused(optim: object, dtype: torch.dtype) -> None:
-    with pytest.raises(ConfigError, match="keep parameters in float32"):
+def test_half_precision_parameters_are_rejected(optim: object, dtype: torch.dtype) -> None:
+    with pytest.raises(ConfigError, match="precision=bfloat16"):
         build_optimizer(optim, TinyModel(dtype=dtype), kernel="auto")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("saver", KERNELS)
 @pytest.mark.parametrize("loader", KERNELS)
-def test_state_of_any_kernel_continues_in_any_other(saver: str, loader: str) -> None:
-    model, whole = TinyModel(), TinyModel()
-    uninterrupted = build_optimizer(adamw(), whole, kernel=saver)
+def test_state_loads_across_kernels(saver: str, loader: str) -> None:
+    model, expected_model = TinyModel(), TinyModel()
+    uninterrupted = build_optimizer(adamw(), expected_model, kernel=saver)
     first = build_optimizer(adamw(), model, kernel=saver)
     for update in range(2):
-        step(uninterrupted, whole, update)
+        step(uninterrupted, expected_model, update)
         step(first, model, update)
     saved = optimizer_state(first, model)
     second = build_optimizer(adamw(), model, kernel=loader)
     load_optimizer_state(second, model, saved)
     assert second.param_groups[0]["fused"] == (loader in ("auto", "fused"))
-    step(uninterrupted, whole, 2)
+    step(uninterrupted, expected_model, 2)
     step(second, model, 2)
     for name, p in model.named_parameters():
-        torch.testing.assert_close(p, whole.get_parameter(name), rtol=1e-13, atol=1e-15)
+        torch.testing.assert_close(p, expected_model.get_parameter(name), rtol=1e-13, atol=1e-15)
 
 
 def test_loaded_moments_are_copies() -> None:
@@ -130,6 +130,6 @@ def test_loaded_moments_are_copies() -> None:
     step(first, model, 0)
     saved = optimizer_state(first, model)
     load_optimizer_state(second, model, saved)
-    kept = saved["parameters"]["layer"]["exp_avg"].clone()
+    original = saved["parameters"]["layer"]["exp_avg"].clone()
     step(second, model, 1)
-    assert torch.equal(saved["parameters"]["layer"]["exp_avg"], kept)
+    assert torch.equal(saved["parameters"]["layer"]["exp_avg"], original)

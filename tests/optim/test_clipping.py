@@ -1,4 +1,4 @@
-"""Norm and clip factor against plain arithmetic in float64."""
+"""Gradient norm and clipping factor against plain float64 arithmetic."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def test_norm_of_ten_million_float32_elements_is_right_to_1e_6() -> None:
     assert float(gradient_norm(gradients)) == pytest.approx(exact, rel=1e-6)
 
 
-def test_norm_does_not_depend_on_how_the_elements_are_cut_into_tensors() -> None:
+def test_norm_is_independent_of_the_split_into_tensors() -> None:
     flat = torch.randn(200_000, dtype=torch.float64, generator=torch.Generator().manual_seed(2))
     assert float(gradient_norm([flat])) == pytest.approx(float(gradient_norm(list(flat.split(777)))), rel=1e-14)
 
@@ -35,7 +35,7 @@ def test_each_worker_has_the_norm_of_its_own_row() -> None:
 
 @pytest.mark.parametrize("fused", [True, False])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_a_scaled_step_is_that_of_scaled_gradients(fused: bool, dtype: torch.dtype) -> None:
+def test_scaled_step_matches_step_on_scaled_gradients(fused: bool, dtype: torch.dtype) -> None:
     random = torch.Generator().manual_seed(4)
     ours, theirs = (torch.ones(5_000, dtype=dtype, requires_grad=True) for _ in range(2))
     optimizers = [torch.optim.AdamW([p], lr=0.1, eps=0.1, fused=fused) for p in (ours, theirs)]

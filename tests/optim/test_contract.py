@@ -1,4 +1,4 @@
-"""What every optimizer of the table promises. A new one is in here by itself, and wants its line in `REFERENCES`."""
+"""Contract tests for all optimizers. New optimizers are included automatically, and need an entry in `REFERENCES`."""
 
 from __future__ import annotations
 
@@ -41,15 +41,15 @@ def has_kernel(name: str, kernel: str) -> bool:
     return kernel != "fused" or name == "adamw"
 
 
-def test_the_table_has_every_optimizer_of_the_configuration_and_each_has_a_reference() -> None:
+def test_every_configured_optimizer_has_a_builder_and_a_reference() -> None:
     assert set(OPTIMIZERS) == set(VARIANTS.values()) and set(BUILT_IN) <= set(REFERENCES) <= set(NAMES)
 
 
 @pytest.mark.parametrize("kernel", KERNELS)
 @every_optimizer
-def test_equals_a_plain_loop_over_the_history(name: str, kernel: str) -> None:
+def test_matches_reference_loop(name: str, kernel: str) -> None:
     if not has_kernel(name, kernel):
-        pytest.skip("refused: see the test of kernels")
+        pytest.skip("unsupported kernel")
     if name not in REFERENCES:
         pytest.skip("a class without a reference")
     optim, updates = optim_of(name), range(7)
@@ -63,12 +63,12 @@ def test_equals_a_plain_loop_over_the_history(name: str, kernel: str) -> None:
 
 @pytest.mark.parametrize("kernel", KERNELS)
 @every_optimizer
-def test_a_kernel_exists_or_is_refused_by_the_rule(name: str, kernel: str) -> None:
+def test_kernel_is_supported_or_rejected_by_validation(name: str, kernel: str) -> None:
     overrides = [f"optim={name}", f"runtime.optimizer_kernel={kernel}"]
     if has_kernel(name, kernel):
         build_optimizer(compose_config(overrides).optim, tiny_llama(), kernel=kernel)
         return
-    with pytest.raises(ConfigError, match="auto, foreach or plain"):
+    with pytest.raises(ConfigError, match=r"runtime\.optimizer_kernel=fused"):
         compose_config(overrides)
 
 
@@ -76,14 +76,14 @@ def test_a_kernel_exists_or_is_refused_by_the_rule(name: str, kernel: str) -> No
 def test_every_parameter_is_in_one_group_and_moves(name: str) -> None:
     model, before = tiny_llama(), weights(tiny_llama())
     optimizer = build_optimizer(optim_of(name), model, kernel="auto")
-    held = [id(p) for group in optimizer.param_groups for p in group["params"]]
-    assert sorted(held) == sorted(id(p) for p in model.parameters())
+    grouped = [id(p) for group in optimizer.param_groups for p in group["params"]]
+    assert sorted(grouped) == sorted(id(p) for p in model.parameters())
     step(optimizer, model, 0)
     assert not any(torch.equal(p, before[key]) for key, p in model.named_parameters())
 
 
 @every_optimizer
-def test_lr_0_changes_the_state_alone(name: str) -> None:
+def test_zero_lr_changes_only_the_state(name: str) -> None:
     model, before = tiny_llama(), weights(tiny_llama())
     optimizer = build_optimizer(optim_of(name), model, kernel="auto")
     step(optimizer, model, 2)
@@ -92,7 +92,7 @@ def test_lr_0_changes_the_state_alone(name: str) -> None:
 
 
 @every_optimizer
-def test_zero_gradients_decay_matrices_alone_and_stay_finite(name: str) -> None:
+def test_zero_gradients_only_decay_matrices_and_stay_finite(name: str) -> None:
     optim, model, before = optim_of(name), tiny_llama(), weights(tiny_llama())
     optimizer = build_optimizer(optim, model, kernel="auto")
     for _ in range(3):
@@ -101,7 +101,7 @@ def test_zero_gradients_decay_matrices_alone_and_stay_finite(name: str) -> None:
         set_lr(optimizer, 0.01)
         optimizer.step()
     for key, p in model.named_parameters():
-        is_gated = name == "speedrun" and key.startswith("embedding")  # by an update that is 0 here
+        is_gated = name == "speedrun" and key.startswith("embedding")  # cautious decay: the update is 0
         expected = before[key] * (1 - (0.0 if is_gated else decay_of(optim, key, p, 0.01))) ** 3
         torch.testing.assert_close(p.detach(), expected, rtol=1e-13, atol=0)
     step(optimizer, model, 0)
@@ -110,28 +110,30 @@ def test_zero_gradients_decay_matrices_alone_and_stay_finite(name: str) -> None:
 
 @every_optimizer
 def test_decay_is_decoupled_from_the_gradient(name: str) -> None:
-    """It takes the same part of x whatever the gradient: of every element, or with a gate of some alone."""
+    """Decay removes the same fraction regardless of the gradient, from all elements or from a masked subset."""
     optim, start = optim_of(name), weights(tiny_llama())
-    none = ["optim.embedding.weight_decay=0"] if hasattr(optim, "embedding") else []
-    none += ["optim.adam.lm_head.weight_decay=0"] if name == "speedrun" else []
+    no_decay = ["optim.embedding.weight_decay=0"] if hasattr(optim, "embedding") else []
+    no_decay += ["optim.adam.lm_head.weight_decay=0"] if name == "speedrun" else []
     with_decay = weights(trained(optim, [0]))
-    without = weights(trained(optim_of(name, "optim.weight_decay=0", *none), [0]))
+    without = weights(trained(optim_of(name, "optim.weight_decay=0", *no_decay), [0]))
     for key, x in start.items():
-        taken, whole = without[key] - with_decay[key], decay_of(optim, key, x, LRS[0]) * x
-        is_taken = torch.isclose(taken, whole, rtol=1e-9, atol=1e-15)
-        assert (is_taken | (taken == 0)).all() and is_taken.double().mean() > 0.25
+        decayed, full_decay = without[key] - with_decay[key], decay_of(optim, key, x, LRS[0]) * x
+        is_decayed = torch.isclose(decayed, full_decay, rtol=1e-9, atol=1e-15)
+        assert (is_decayed | (decayed == 0)).all() and is_decayed.double().mean() > 0.25
 
 
 @pytest.mark.parametrize("name", [*NAMES, *TORCH])
-def test_a_state_saved_after_any_update_continues_bitwise(name: str) -> None:
-    optim, whole = (optim_of_torch if name in TORCH else optim_of)(name), tiny_llama()
-    uninterrupted = build_optimizer(optim, whole, kernel="auto")
+def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
+    optim, expected_model = (optim_of_torch if name in TORCH else optim_of)(name), tiny_llama()
+    uninterrupted = build_optimizer(optim, expected_model, kernel="auto")
     files = []
     for update in range(7):
         file = io.BytesIO()
-        torch.save({"model": whole.state_dict(), "optimizer": optimizer_state(uninterrupted, whole)}, file)
+        torch.save(
+            {"model": expected_model.state_dict(), "optimizer": optimizer_state(uninterrupted, expected_model)}, file
+        )
         files.append(file)
-        step(uninterrupted, whole, update)
+        step(uninterrupted, expected_model, update)
     for cut, file in enumerate(files):
         file.seek(0)
         saved, model = torch.load(file, weights_only=True), tiny_llama()
@@ -140,14 +142,14 @@ def test_a_state_saved_after_any_update_continues_bitwise(name: str) -> None:
         load_optimizer_state(optimizer, model, saved["optimizer"])
         for update in range(cut, 7):
             step(optimizer, model, update)
-        assert bitwise_equal(weights(model), weights(whole)), cut
-        assert bitwise_equal(optimizer_state(optimizer, model), optimizer_state(uninterrupted, whole)), cut
+        assert bitwise_equal(weights(model), weights(expected_model)), cut
+        assert bitwise_equal(optimizer_state(optimizer, model), optimizer_state(uninterrupted, expected_model)), cut
 
 
 @pytest.mark.parametrize("saver", ["auto", "plain"])
 @every_optimizer
-def test_a_state_of_one_kernel_continues_in_another(name: str, saver: str) -> None:
-    optim, model, whole = optim_of(name), tiny_llama(), trained(optim_of(name), range(5))
+def test_state_loads_across_kernels(name: str, saver: str) -> None:
+    optim, model, expected_model = optim_of(name), tiny_llama(), trained(optim_of(name), range(5))
     first = build_optimizer(optim, model, kernel=saver)
     for update in range(3):
         step(first, model, update)
@@ -156,28 +158,28 @@ def test_a_state_of_one_kernel_continues_in_another(name: str, saver: str) -> No
     for update in range(3, 5):
         step(second, model, update)
     for key, p in model.named_parameters():
-        torch.testing.assert_close(p, whole.get_parameter(key), rtol=1e-10, atol=1e-12)
+        torch.testing.assert_close(p, expected_model.get_parameter(key), rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.parametrize("other", NAMES)
 @every_optimizer
-def test_a_state_of_another_optimizer_is_refused(name: str, other: str) -> None:
+def test_state_of_another_optimizer_is_rejected(name: str, other: str) -> None:
     model = tiny_llama()
     theirs, ours = (build_optimizer(optim_of(n), model, kernel="auto") for n in (other, name))
     step(theirs, model, 0)
     if name == other:
         load_optimizer_state(ours, model, optimizer_state(theirs, model))
         return
-    with pytest.raises(CheckpointError, match="the checkpoint's optimizer is"):
+    with pytest.raises(CheckpointError, match=type(theirs).__name__):
         load_optimizer_state(ours, model, optimizer_state(theirs, model))
     assert not ours.state
 
 
-@pytest.mark.parametrize("damage", ["turned", "longer", "missing", "nan"])
+@pytest.mark.parametrize("damage", ["transposed", "longer", "missing", "nan"])
 @every_optimizer
-def test_a_damaged_state_is_refused_and_changes_nothing(name: str, damage: str) -> None:
+def test_corrupt_state_is_rejected_without_changes(name: str, damage: str) -> None:
     if name == "adamw" or name not in BUILT_IN:
-        pytest.skip("a class from elsewhere; checkpoints carry digests of their bytes")
+        pytest.skip("third-party class; checkpoint checksums detect corruption")
     model = tiny_llama()
     first, second = (build_optimizer(optim_of(name), model, kernel="auto") for _ in range(2))
     step(first, model, 0)
@@ -189,19 +191,19 @@ def test_a_damaged_state_is_refused_and_changes_nothing(name: str, damage: str) 
     elif damage == "missing":
         del state[key]
     else:
-        worse = {
-            "turned": lambda t: t.mT.clone(),
+        corruptions = {
+            "transposed": lambda t: t.mT.clone(),
             "longer": lambda t: torch.cat([t, t]),
             "nan": lambda t: t * torch.nan,
         }
-        state[key] = worse[damage](state[key])
+        state[key] = corruptions[damage](state[key])
     with pytest.raises(CheckpointError):
         load_optimizer_state(second, model, saved)
     assert not second.state
 
 
-class Backwards(nn.Module):
-    """A model whose parameters come in the other order."""
+class ReversedParameters(nn.Module):
+    """Wraps a model and yields its parameters in reverse order."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -218,16 +220,18 @@ class Backwards(nn.Module):
 @every_optimizer
 def test_the_order_of_parameters_does_not_matter(name: str, kernel: str) -> None:
     forwards = trained(optim_of(name), range(5), kernel=kernel)
-    backwards = dict(trained(optim_of(name), range(5), kernel=kernel, model=Backwards(tiny_llama())).named_parameters())
+    backwards = dict(
+        trained(optim_of(name), range(5), kernel=kernel, model=ReversedParameters(tiny_llama())).named_parameters()
+    )
     for key, p in forwards.named_parameters():
         torch.testing.assert_close(p, backwards[key], rtol=1e-13, atol=1e-15)
 
 
 @every_optimizer
-def test_updates_follow_the_scale_of_the_gradients_or_ignore_it(name: str) -> None:
+def test_updates_are_linear_in_or_invariant_to_the_gradient_scale(name: str) -> None:
     optim, start = optim_of(name, "optim.weight_decay=0"), weights(tiny_llama())
     small, large = (weights(trained(optim, range(3), scale=scale)) for scale in (1e3, 1e6))
-    decay = decay_of(optim, "embedding.weight", start["embedding.weight"], 1.0)  # beside matrices it is not 0
+    decay = decay_of(optim, "embedding.weight", start["embedding.weight"], 1.0)  # nonzero for Muon variants
     factor = 1e3 if name in LINEAR else 1.0
     for key, x in start.items():
         if decay == 0 or not key.startswith("embedding"):
@@ -235,7 +239,7 @@ def test_updates_follow_the_scale_of_the_gradients_or_ignore_it(name: str) -> No
 
 
 @every_optimizer
-def test_the_same_updates_give_the_same_bits(name: str) -> None:
+def test_updates_are_bitwise_reproducible(name: str) -> None:
     first, second = (weights(trained(optim_of(name), range(4), kernel="auto")) for _ in range(2))
     assert bitwise_equal(first, second)
 
@@ -250,8 +254,8 @@ def test_float32_is_close_to_float64(name: str, kernel: str) -> None:
 
 
 @every_optimizer
-def test_a_parameter_without_gradient_stays_and_the_others_do_not_notice(name: str) -> None:
-    skipped, model, whole = "layers.0.ffn.w_up.weight", tiny_llama(), trained(optim_of(name), range(2))
+def test_parameter_without_gradient_is_skipped_and_others_are_unaffected(name: str) -> None:
+    skipped, model, expected_model = "layers.0.ffn.w_up.weight", tiny_llama(), trained(optim_of(name), range(2))
     before = model.get_parameter(skipped).detach().clone()
     optimizer = build_optimizer(optim_of(name), model, kernel="auto")
     for update in range(2):
@@ -262,18 +266,18 @@ def test_a_parameter_without_gradient_stays_and_the_others_do_not_notice(name: s
     assert torch.equal(model.get_parameter(skipped), before)
     for key, p in model.named_parameters():
         if key != skipped:
-            torch.testing.assert_close(p, whole.get_parameter(key), rtol=1e-10, atol=1e-12)
+            torch.testing.assert_close(p, expected_model.get_parameter(key), rtol=1e-10, atol=1e-12)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 @every_optimizer
-def test_coarsely_rounded_parameters_are_refused(name: str, dtype: torch.dtype) -> None:
-    with pytest.raises(ConfigError, match="keep parameters in float32"):
+def test_half_precision_parameters_are_rejected(name: str, dtype: torch.dtype) -> None:
+    with pytest.raises(ConfigError, match="precision=bfloat16"):
         build_optimizer(optim_of(name), tiny_llama().to(dtype), kernel="auto")
 
 
 @every_optimizer
-def test_a_short_training_ends_below_its_start(name: str) -> None:
+def test_short_training_reduces_the_loss(name: str) -> None:
     optim = compose_config([f"optim={name}"]).optim
     engine = llama_engine(tiny_llama(dtype=torch.float32), optim, kernel="auto", micro_batch_size=4)
     losses = []

@@ -1,4 +1,4 @@
-"""Optimizers by `class_path`: refusals before any work, and what such a class may keep."""
+"""Custom optimizers from `class_path`: early validation, and saving of their group state."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.tiny_training import bitwise_equal, weights
 
 
 class Counting(torch.optim.Optimizer):
-    """Keeps how far it is in its groups, as D-adaptation and schedule-free optimizers do."""
+    """Keeps its step count in the parameter groups, as D-Adaptation and schedule-free optimizers do."""
 
     def __init__(self, params: Any, lr: float, *, words: dict[str, int], rate: float) -> None:
         super().__init__(params, {"lr": lr, "rate": rate, "updates": 0})
@@ -46,53 +46,52 @@ NADAM = "torch.optim.NAdam"
 
 
 @pytest.mark.parametrize(
-    ("class_path", "overrides", "message"),
+    ("class_path", "overrides", "fragments"),
     [
-        ("nowhere.Lion", [], "optim.class_path=nowhere.Lion: nowhere cannot be imported (ModuleNotFoundError"),
-        ("torch.optim.Nadam", [], "torch.optim has no subclass of torch.optim.Optimizer of that name; it has "),
-        ("math.sqrt", [], "math has no subclass of torch.optim.Optimizer of that name; it has none"),
-        (NADAM, ["optim.init_args.beta=0.9"], "NAdam has no argument beta; did you mean optim.init_args.betas?"),
-        (NADAM, ["optim.init_args.betas=0.9"], "optim.init_args.betas=0.9 is not tuple[float, float]; set"),
-        (NADAM, ["optim.init_args.betas=[0.9,2]"], "cannot make an update: ValueError: Invalid beta parameter"),
-        (NADAM, ["optim.init_args.weight_decay=0.1"], "optim.weight_decay sets it; leave it out"),
-        (COUNTING, ["optim.init_args.words={}"], "optim.init_args.rate has no value, and Counting needs one"),
-        ("torch.optim.Rprop", ["optim.weight_decay=0.1"], "torch.optim.Rprop has none; set optim.weight_decay=0"),
-        ("torch.optim.LBFGS", [], "torch.optim.LBFGS cannot make an update: "),
-        ("torch.optim.SparseAdam", [], "does not support dense gradients"),
-        (f"{__name__}.Broken", [], "KeyError: 'momentum' (test_custom.py, line "),
+        ("nowhere.Lion", [], ["optim.class_path=nowhere.Lion", "ModuleNotFoundError"]),
+        ("torch.optim.Nadam", [], ["optim.class_path=torch.optim.Nadam", "torch.optim.Optimizer", "Adam"]),
+        ("math.sqrt", [], ["optim.class_path=math.sqrt", "torch.optim.Optimizer"]),
+        (NADAM, ["optim.init_args.beta=0.9"], ["NAdam", "optim.init_args.betas"]),
+        (NADAM, ["optim.init_args.betas=0.9"], ["optim.init_args.betas=0.9", "tuple[float, float]"]),
+        (NADAM, ["optim.init_args.betas=[0.9,2]"], ["ValueError: Invalid beta parameter"]),
+        (NADAM, ["optim.init_args.weight_decay=0.1"], ["optim.init_args.weight_decay", "optim.weight_decay"]),
+        (COUNTING, ["optim.init_args.words={}"], ["optim.init_args.rate", "Counting"]),
+        ("torch.optim.Rprop", ["optim.weight_decay=0.1"], ["torch.optim.Rprop", "Set optim.weight_decay=0"]),
+        ("torch.optim.LBFGS", [], ["torch.optim.LBFGS", "test step"]),
+        ("torch.optim.SparseAdam", [], ["does not support dense gradients"]),
+        (f"{__name__}.Broken", [], ["KeyError: 'momentum' (test_custom.py, line "]),
     ],
 )
-def test_a_class_or_argument_that_cannot_be_used_is_refused(
-    class_path: str, overrides: list[str], message: str
-) -> None:
+def test_unusable_class_or_argument_is_rejected(class_path: str, overrides: list[str], fragments: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
         checked_custom(custom(class_path, *overrides))
-    assert message in str(caught.value) and "\n" not in str(caught.value)
+    message = str(caught.value)
+    assert all(fragment in message for fragment in fragments) and "\n" not in message, message
 
 
-def test_a_module_may_lie_in_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_is_found_in_the_working_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "own_descent.py").write_text("import torch\n\nclass Own(torch.optim.SGD):\n    pass\n")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", [place for place in sys.path if place])
+    monkeypatch.setattr(sys, "path", [entry for entry in sys.path if entry])
     assert type(build_optimizer(custom("own_descent.Own"), tiny_llama(), kernel="auto")).__name__ == "Own"
 
 
 @pytest.mark.parametrize("kernel", ["auto", "plain", "foreach"])
-def test_adamw_by_its_class_is_adamw(kernel: str) -> None:
-    words = ["optim.weight_decay=0.1", "optim.init_args.betas=[0.9,0.98]"]
-    own = trained(custom("torch.optim.AdamW", *words), range(4), kernel=kernel)
+def test_adamw_by_class_path_matches_built_in_adamw(kernel: str) -> None:
+    overrides = ["optim.weight_decay=0.1", "optim.init_args.betas=[0.9,0.98]"]
+    model = trained(custom("torch.optim.AdamW", *overrides), range(4), kernel=kernel)
     built_in = trained(optim_of("adamw", "optim.beta1=0.9", "optim.beta2=0.98"), range(4), kernel=kernel)
-    for key, p in own.named_parameters():
+    for key, p in model.named_parameters():
         torch.testing.assert_close(p, built_in.get_parameter(key), rtol=1e-12, atol=1e-14)
 
 
-def test_what_a_class_counts_in_its_groups_is_saved() -> None:
+def test_counters_in_parameter_groups_are_saved() -> None:
     optim = custom(COUNTING, "optim.init_args={words:{a:1},rate:0.5}")
-    whole, model = trained(optim, range(6)), tiny_llama()
+    expected, model = trained(optim, range(6)), tiny_llama()
     first, second = (build_optimizer(optim, model, kernel="auto") for _ in range(2))
     for update in range(3):
         step(first, model, update)
     load_optimizer_state(second, model, optimizer_state(first, model))
     for update in range(3, 6):
         step(second, model, update)
-    assert bitwise_equal(weights(model), weights(whole))
+    assert bitwise_equal(weights(model), weights(expected))

@@ -1,4 +1,4 @@
-"""Learning-rate schedules at hand-computed points; a position is in targets, here 8 an update."""
+"""Learning-rate schedules at worked points. Positions are in targets, with 8 targets per update."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def constant(**warmup: Any) -> ConstantConfig:
     return ConstantConfig(name="constant", **_warmup(warmup))
 
 
-def _warmup(given: dict[str, Any]) -> dict[str, Any]:
-    return {"warmup_steps": None, "warmup_fraction": None} | (given or {"warmup_steps": 50})
+def _warmup(overrides: dict[str, Any]) -> dict[str, Any]:
+    return {"warmup_steps": None, "warmup_fraction": None} | (overrides or {"warmup_steps": 50})
 
 
 def at(config: Any, update: float, *, total: int = 1000) -> float:
-    """The multiplier after so many updates of a run of `total`."""
+    """Return the multiplier after `update` updates of a run with `total` updates."""
     return build_schedule(config, batch_tokens=B, total_targets=total * B)(int(update * B))
 
 
@@ -58,11 +58,11 @@ def at(config: Any, update: float, *, total: int = 1000) -> float:
         (constant(), 25, 0.5), (constant(), 50, 1), (constant(), 1000, 1), (constant(), 9999, 1),
     ],
 )  # fmt: skip
-def test_multiplier_at_hand_computed_points(config: Any, update: int, multiplier: float) -> None:
+def test_multiplier_at_worked_points(config: Any, update: int, multiplier: float) -> None:
     assert at(config, update) == pytest.approx(multiplier, abs=1e-12)
 
 
-BY_HAND = {  # to three digits
+WORKED_VALUES = {  # to three digits
     "update": [1, 25, 50, 200, 525, 600, 900, 925, 964, 1000, 2000],
     "cosine": [0.02, 0.5, 1, 0.946, 0.55, 0.440, 0.124, 0.114, 0.103, 0.1, 0.1],
     "wsd": [0.02, 0.5, 1, 1, 1, 1, 1, 0.5, 0.2, 0, 0],
@@ -72,8 +72,10 @@ BY_HAND = {  # to three digits
 
 
 @pytest.mark.parametrize("build", [cosine, wsd, linear, constant])
-def test_every_schedule_follows_its_hand_computed_course(build: Any) -> None:
-    assert [at(build(), update) for update in BY_HAND["update"]] == pytest.approx(BY_HAND[build().name], abs=5.1e-4)
+def test_every_schedule_matches_its_worked_values(build: Any) -> None:
+    assert [at(build(), update) for update in WORKED_VALUES["update"]] == pytest.approx(
+        WORKED_VALUES[build().name], abs=5.1e-4
+    )
 
 
 @pytest.mark.parametrize(("warmup", "total"), [(10, 10), (12, 10), (0, 1), (0, 10)])
@@ -92,20 +94,20 @@ def test_a_run_that_ends_inside_warm_up_keeps_the_linear_value() -> None:
     assert at(cosine(warmup_steps=11), 12, total=10) == pytest.approx(0.1)
 
 
-def test_peak_is_reached_exactly_at_the_end_of_warm_up_and_first_update_gets_its_share() -> None:
+def test_first_update_gets_one_warm_up_increment_and_peak_is_exact() -> None:
     for build in (cosine, wsd, linear, constant):
         assert at(build(warmup_steps=312), 1, total=3120) == 1 / 312
         assert at(build(warmup_steps=312), 312, total=3120) == 1.0
 
 
-def test_fraction_of_the_realized_total_is_the_other_form_of_warm_up() -> None:
+def test_warm_up_can_be_a_fraction_of_the_budget() -> None:
     assert at(cosine(warmup_fraction=0.05), 25) == pytest.approx(0.5)
     assert at(cosine(warmup_fraction=0.05), 50) == 1.0
     assert at(constant(warmup_fraction=0.3), 0.3, total=1) == pytest.approx(2 / 2.4)  # 2 of 2.4 targets
     assert at(wsd(warmup_fraction=0), 1) == 1.0 and at(wsd(warmup_fraction=1), 500) == 0.5
 
 
-def test_warm_up_in_updates_depends_neither_on_budget_nor_on_what_a_batch_is_split_into() -> None:
+def test_warm_up_in_steps_is_independent_of_the_budget() -> None:
     short, long = (build_schedule(cosine(), batch_tokens=B, total_targets=n * B) for n in (200, 90_000))
     assert [short(c) for c in range(50 * B + 1)] == [long(c) for c in range(50 * B + 1)]
 
@@ -114,7 +116,7 @@ def test_warm_up_in_updates_depends_neither_on_budget_nor_on_what_a_batch_is_spl
     ("decay", "update", "multiplier"),
     [
         (0, 999, 1), (0, 1000, 1), (0, 1001, 1),  # no decay
-        (1, 50, 1), (1, 287.5, 0.5), (1, 1000, 0),  # decay over all that warm-up left
+        (1, 50, 1), (1, 287.5, 0.5), (1, 1000, 0),  # decay spans everything after the warm-up
         (1e-20, 999, 1), (1e-20, 1000, 0),  # shorter than a target, and still 0 at the end
         (0.97, 50, 1), (0.97, 287.5, 0.5),  # would begin inside warm-up: begins after it
     ],
@@ -163,22 +165,22 @@ def test_the_published_full_batch_schedule_counts_updates(num_updates: int, mult
     config = compose_config(["lr_schedule=full_batch", "optim.lr=0.023", "training.batch_tokens=1024", *length])
     plan = plan_of(config)
     lr = lr_of(config.optim, config.lr_schedule, plan)
-    found = {index: lr(plan.update(index)) / 0.023 for index in multipliers}
-    assert plan.num_updates == num_updates and found == pytest.approx(multipliers, abs=6e-10)
+    actual = {index: lr(plan.update(index)) / 0.023 for index in multipliers}
+    assert plan.num_updates == num_updates and actual == pytest.approx(multipliers, abs=6e-10)
 
 
-def test_a_warm_up_counts_the_same_way_in_updates() -> None:
+def test_warm_up_works_when_counting_updates() -> None:
     config = compose_config(["lr_schedule=full_batch", "lr_schedule.warmup_steps=4"]).lr_schedule
     multiplier = build_schedule(config, batch_tokens=1, total_targets=10)
     expected = [0.3, 0.6, 0.9, 1.2, 1.2, 1.05, 0.9, 0.75, 0.6, 0.45]
     assert [multiplier(number) for number in range(1, 11)] == pytest.approx(expected)
 
 
-def test_table_has_every_schedule_of_the_configuration() -> None:
+def test_every_configured_schedule_has_a_builder() -> None:
     assert set(SCHEDULES) == {CosineConfig, WsdConfig, LinearConfig, ConstantConfig}
 
 
-def test_where_a_longer_budget_would_still_have_given_the_same_rates() -> None:
+def test_last_extensible_target_is_where_the_budget_starts_to_matter() -> None:
     def last(config: Any) -> int | None:
         return last_extensible_target(config, batch_tokens=B, total_targets=1000 * B)
 
@@ -193,5 +195,5 @@ def test_where_a_longer_budget_would_still_have_given_the_same_rates() -> None:
     ("peaks", "expected"),
     [((0.002, 0.004, 0.0), [0.0005, 0.001, 0.0]), (0.004, [0.001, 0.001, 0.001]), ((0.0, 0.0, 0.0), [0.0, 0.0, 0.0])],
 )
-def test_workers_share_a_schedule_each_from_its_own_peak(peaks: Any, expected: list[float]) -> None:
+def test_workers_scale_the_schedule_to_their_peaks(peaks: Any, expected: list[float]) -> None:
     assert worker_lrs(adamw(lr=peaks), 3)(0.001, update_at(0, 2)) == expected

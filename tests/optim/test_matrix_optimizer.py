@@ -1,4 +1,4 @@
-"""What is special to matrix optimizers: who gets which rule, schedules, equal energy, and torch's own Muon."""
+"""Muon-style optimizers: parameter groups, momentum schedules, normalization, and agreement with torch's Muon."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tests.tiny_llama import tiny_llama
 
 NAMES = ["muon", "normuon", "anvil", "speedrun"]
 every_rule = pytest.mark.parametrize("name", NAMES)
-beside_adamw = pytest.mark.parametrize("name", NAMES[:3])
+rules_with_adamw = pytest.mark.parametrize("name", NAMES[:3])
 
 
 def test_every_matrix_optimizer_is_tested_here() -> None:
     assert {type(optim_of(name)) for name in NAMES} == set(RULES)
 
 
-@beside_adamw
-def test_matrices_of_layers_are_orthogonalized_and_embedding_and_norms_are_not(name: str) -> None:
+@rules_with_adamw
+def test_only_layer_matrices_are_orthogonalized(name: str) -> None:
     model = tiny_llama()
     names = {id(p): key for key, p in model.named_parameters()}
     optimizer = build_optimizer(optim_of(name), model, kernel="auto")
@@ -38,11 +38,13 @@ def test_matrices_of_layers_are_orthogonalized_and_embedding_and_norms_are_not(n
     assert sum(role == "matrix" for role in roles.values()) == 7
 
 
-@beside_adamw
-def test_embedding_and_norms_have_learning_rates_of_their_own(name: str) -> None:
-    start, none = tiny_llama(), ["optim.embedding.weight_decay=0", "optim.weight_decay=0"]
+@rules_with_adamw
+def test_embedding_and_norms_have_separate_learning_rates(name: str) -> None:
+    start, no_decay = tiny_llama(), ["optim.embedding.weight_decay=0", "optim.weight_decay=0"]
     slow, fast = (
-        trained(optim_of(name, f"optim.embedding.lr_ratio={ratio}", f"optim.norms.lr_ratio={2 * ratio}", *none), [0])
+        trained(
+            optim_of(name, f"optim.embedding.lr_ratio={ratio}", f"optim.norms.lr_ratio={2 * ratio}", *no_decay), [0]
+        )
         for ratio in (1, 3)
     )
     for key, p in start.named_parameters():
@@ -52,7 +54,7 @@ def test_embedding_and_norms_have_learning_rates_of_their_own(name: str) -> None
 
 
 @every_rule
-def test_a_ratio_makes_the_updates_of_down_projections_larger(name: str) -> None:
+def test_down_lr_ratio_scales_only_down_projections(name: str) -> None:
     start, down = tiny_llama(), "layers.0.ffn.w_down.weight"
     one, three = (
         trained(optim_of(name, f"optim.down_lr_ratio={ratio}", "optim.weight_decay=0"), [0]) for ratio in (1, 3)
@@ -65,7 +67,9 @@ def test_a_ratio_makes_the_updates_of_down_projections_larger(name: str) -> None
 
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 @pytest.mark.parametrize(("rule", "key", "version"), [("anvil", "version", 2), ("normuon", "decay_version", 1)])
-def test_earlier_rules_remain_and_their_states_do_not_mix(kernel: str, rule: str, key: str, version: int) -> None:
+def test_earlier_rule_versions_work_and_reject_each_others_state(
+    kernel: str, rule: str, key: str, version: int
+) -> None:
     optim, start = optim_of(rule, f"optim.{key}={version}"), tiny_llama()
     model = trained(optim, range(5), kernel=kernel)
     for name, p in model.named_parameters():
@@ -89,7 +93,7 @@ def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
 
 
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
-def test_muon_is_torchs_up_to_the_rounding_of_bfloat16(adjust_lr: str) -> None:
+def test_muon_matches_torch_up_to_bfloat16_rounding(adjust_lr: str) -> None:
     overrides = [f"optim.adjust_lr={adjust_lr}", "optim.orthogonalize_in=bfloat16"]
     ours, theirs = trained(optim_of("muon", *overrides), range(5)), tiny_llama()
     matrices = [p for key, p in theirs.named_parameters() if key.startswith("layers.") and p.dim() == 2]
@@ -107,7 +111,7 @@ def test_muon_is_torchs_up_to_the_rounding_of_bfloat16(adjust_lr: str) -> None:
 
 
 @every_rule
-def test_a_batch_of_matrices_gives_each_what_it_gets_alone(name: str) -> None:
+def test_batched_directions_match_separate_directions(name: str) -> None:
     random = torch.Generator().manual_seed(1)
     shapes = [(4, 7), (7, 4), (4, 7), (7, 4)]
     grads = [torch.randn(shape, generator=random, dtype=torch.float64) for shape in shapes]
@@ -116,15 +120,15 @@ def test_a_batch_of_matrices_gives_each_what_it_gets_alone(name: str) -> None:
     def states() -> list[dict[str, torch.Tensor]]:
         return [{key: g.new_zeros(shape) for key, shape in rule.shapes(g).items()} for g in grads]
 
-    together, alone = states(), states()
+    batched, separate = states(), states()
     for step in range(4):
-        found = rule.directions(step, grads, together)
+        actual = rule.directions(step, grads, batched)
         for i, g in enumerate(grads):
-            torch.testing.assert_close(found[i], rule.directions(step, [g], [alone[i]])[0], rtol=1e-12, atol=1e-13)
+            torch.testing.assert_close(actual[i], rule.directions(step, [g], [separate[i]])[0], rtol=1e-12, atol=1e-13)
 
 
 @every_rule
-def test_a_turned_matrix_gets_the_turned_direction(name: str) -> None:
+def test_transposed_matrix_gets_the_transposed_direction(name: str) -> None:
     random = torch.Generator().manual_seed(1)
     g = torch.randn(4, 7, generator=random, dtype=torch.float64)
     rule = build_rule(optim_of(name))
@@ -133,28 +137,28 @@ def test_a_turned_matrix_gets_the_turned_direction(name: str) -> None:
 
 
 @pytest.mark.parametrize("dim", [-2, -1])
-def test_rows_or_columns_get_equal_energy_and_the_matrix_keeps_its_norm(dim: int) -> None:
+def test_normalization_equalizes_rows_or_columns_and_preserves_the_norm(dim: int) -> None:
     random = torch.Generator().manual_seed(1)
     u = torch.randn(2, 4, 7, generator=random, dtype=torch.float64)
     shape = (1, 7) if dim == -2 else (4, 1)
     states = [{"lane_energy": u.new_zeros(shape)} for _ in u]
-    found = equalize(u, states, list(u), dim=dim, beta=0.9)
-    torch.testing.assert_close(found.norm(dim=(1, 2)), u.norm(dim=(1, 2)), rtol=1e-12, atol=0)
-    energies = found.square().mean(dim=dim)
+    actual = equalize(u, states, list(u), dim=dim, beta=0.9)
+    torch.testing.assert_close(actual.norm(dim=(1, 2)), u.norm(dim=(1, 2)), rtol=1e-12, atol=0)
+    energies = actual.square().mean(dim=dim)
     torch.testing.assert_close(energies, energies.mean(dim=1, keepdim=True).expand_as(energies), rtol=1e-12, atol=0)
 
 
-def test_the_momentum_rises_stands_and_falls_linearly() -> None:
+def test_momentum_warms_up_holds_and_cools_down_linearly() -> None:
     overrides = ["optim.momentum_warmup_steps=4", "optim.momentum_cooldown_start=6", "optim.momentum_cooldown_steps=2"]
     config = optim_of("normuon", *overrides)
     assert isinstance(config, NorMuonConfig)
     expected = [0.85, 0.875, 0.9, 0.925, 0.95, 0.95, 0.95, 0.9, 0.85, 0.85]
     assert [momentum_at(t, config) for t in range(10)] == pytest.approx(expected, abs=1e-15)
-    still = compose_config(["optim=anvil", "optim.momentum_warmup_steps=0"]).optim
-    assert isinstance(still, AnvilConfig) and momentum_at(0, still) == momentum_at(9999, still) == 0.93
+    no_warmup = compose_config(["optim=anvil", "optim.momentum_warmup_steps=0"]).optim
+    assert isinstance(no_warmup, AnvilConfig) and momentum_at(0, no_warmup) == momentum_at(9999, no_warmup) == 0.93
 
 
-def test_the_slow_rail_takes_part_from_its_update_on() -> None:
+def test_slow_momentum_is_used_from_engage_step() -> None:
     never, at_2 = (trained(optim_of("anvil", f"optim.engage_step={step}"), range(2)) for step in ("null", "2"))
     assert all(torch.equal(p, at_2.get_parameter(key)) for key, p in never.named_parameters())
     never, at_2 = (trained(optim_of("anvil", f"optim.engage_step={step}"), range(4)) for step in ("null", "2"))
@@ -163,32 +167,32 @@ def test_the_slow_rail_takes_part_from_its_update_on() -> None:
 
 
 @pytest.mark.parametrize(
-    ("overrides", "way_out"),
+    ("overrides", "hints"),
     [
-        (["optim=anvil"], "set optim.engage_step=43 (the record's share of a run), or optim.engage_step=null"),
+        (["optim=anvil"], ["optim.engage_step=43 ", "optim.engage_step=null"]),
         (
             ["optim=normuon", "optim.momentum_cooldown_start=400", "optim.momentum_cooldown_steps=50"],
-            "set optim.momentum_cooldown_start=50, or optim.momentum_cooldown_start=null",
+            ["optim.momentum_cooldown_start=50 ", "optim.momentum_cooldown_start=null"],
         ),
     ],
 )
-def test_an_update_that_does_not_come_is_refused_with_the_plan(overrides: list[str], way_out: str) -> None:
+def test_event_after_the_end_of_the_run_is_rejected(overrides: list[str], hints: list[str]) -> None:
     budget = ["training.total_tokens=13107200"]
     budget += ["training.epoch_tokens=1310720"]
     with pytest.raises(ConfigError) as caught:
         plan_of(compose_config([*overrides, *budget]))
-    assert "the run has 100 updates" in str(caught.value) and way_out in str(caught.value)
+    assert all(fragment in str(caught.value) for fragment in ["100 updates", *hints])
     plan_of(compose_config(["optim=anvil", "optim.engage_step=99", *budget]))
 
 
-def test_a_model_without_matrices_in_layers_is_refused() -> None:
-    with pytest.raises(ConfigError, match="set optim=adamw"):
+def test_model_without_layer_matrices_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="optim=adamw"):
         build_optimizer(optim_of("muon"), nn.Linear(3, 3).double(), kernel="auto")
 
 
 @every_rule
-def test_a_tensor_of_three_dimensions_is_refused(name: str) -> None:
+def test_three_dimensional_parameter_is_rejected(name: str) -> None:
     model = tiny_llama()
     model.register_parameter("bank", nn.Parameter(torch.zeros(2, 3, 4, dtype=torch.float64)))
-    with pytest.raises(ConfigError, match="bank is no matrix"):
+    with pytest.raises(ConfigError, match=r"bank .*\(2, 3, 4\)"):
         build_optimizer(optim_of(name), model, kernel="auto")

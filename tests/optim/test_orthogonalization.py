@@ -1,4 +1,4 @@
-"""The maps of the matrix optimizers: the published envelopes of their composites, and the products against the SVD."""
+"""Orthogonalization iterations against their published output ranges and against the SVD."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from llama_c4.optim.orthogonalization import (
     unit_norm,
 )
 
-# maps, range of the composite for σ in [3e-3, 1 / margin], slope at 0
+# (steps, output range for σ in [3e-3, 1 / margin], slope at 0)
 ENVELOPES = {
     "newton_schulz": ((NEWTON_SCHULZ,) * 5, (0.682, 1.202), 485),
     "polar_express": (POLAR_EXPRESS, (0.859, 1.141), 989),
@@ -28,28 +28,28 @@ ENVELOPES = {
 SIGMA = torch.logspace(-2.5228787452803376, 0, 200_001, dtype=torch.float64)  # from 3e-3
 
 
-def composite(maps: Sequence[Map], sigma: Tensor) -> list[Tensor]:
-    """σ after every map."""
-    found = []
-    for a, b, c in maps:
+def composite(steps: Sequence[Map], sigma: Tensor) -> list[Tensor]:
+    """Return σ after each step."""
+    iterates = []
+    for a, b, c in steps:
         sigma = a * sigma + b * sigma**3 + c * sigma**5
-        found.append(sigma)
-    return found
+        iterates.append(sigma)
+    return iterates
 
 
 @pytest.mark.parametrize("name", ENVELOPES)
-def test_a_composite_stays_in_its_published_envelope(name: str) -> None:
-    maps, (low, high), slope = ENVELOPES[name]
+def test_iteration_stays_in_its_published_range(name: str) -> None:
+    steps, (low, high), slope = ENVELOPES[name]
     margin = {"polar_express": 1.02, "anvil": 1.05}.get(name, 1.0)
-    at_end = composite(maps, SIGMA[SIGMA.le(1 / margin)])[-1]
+    at_end = composite(steps, SIGMA[SIGMA.le(1 / margin)])[-1]
     digits = 2e-5 if name == "anvil" else 5e-4
     assert float(at_end.min()) == pytest.approx(low, abs=digits)
     assert float(at_end.max()) == pytest.approx(high, abs=digits)
-    product = torch.tensor([a for a, _, _ in maps], dtype=torch.float64).prod()
+    product = torch.tensor([a for a, _, _ in steps], dtype=torch.float64).prod()
     assert float(product) == pytest.approx(slope, abs=0.5 if name != "anvil" else 5e-3)
 
 
-def test_the_maps_of_anvil_at_single_values() -> None:
+def test_anvil_matches_worked_values() -> None:
     expected = {
         1e-4: 0.0642500789, 1e-3: 0.5845411790, 3e-3: 0.9950671986, 0.01: 1.0002668629, 0.1: 0.9995997659,
         0.5: 1.0001504636, 0.9: 1.0000995951, 1 / 1.05: 1.0004013909,
@@ -66,7 +66,7 @@ def test_the_largest_intermediate_of_anvil_is_small() -> None:
     assert max(float(s.abs().max()) for s in composite(ANVIL, sigma)) == pytest.approx(1.532, abs=1e-3)
 
 
-def test_anvil_diverges_beyond_what_its_margin_lets_through() -> None:
+def test_anvil_diverges_beyond_its_margin() -> None:
     inside, outside = torch.tensor([1 / 1.05, 0.98], dtype=torch.float64)
     assert abs(float(composite(ANVIL, inside)[-1]) - 1) < 5e-3
     assert float(composite(ANVIL, outside)[-1].abs()) > 1e3
@@ -74,20 +74,20 @@ def test_anvil_diverges_beyond_what_its_margin_lets_through() -> None:
 
 @pytest.mark.parametrize("shape", [(6, 6), (4, 9), (9, 4), (1, 5), (5, 1)])
 @pytest.mark.parametrize("name", ENVELOPES)
-def test_products_map_the_singular_values_and_keep_the_vectors(name: str, shape: tuple[int, int]) -> None:
-    maps = ENVELOPES[name][0]
+def test_matmuls_transform_singular_values_and_keep_singular_vectors(name: str, shape: tuple[int, int]) -> None:
+    steps = ENVELOPES[name][0]
     random = torch.Generator().manual_seed(3)
     matrices = torch.randn(3, *shape, generator=random, dtype=torch.float64)
     stack = torch.stack([oriented(m, m) for m in matrices])
-    found = orthogonalize(unit_norm(stack, margin=1.05, eps=0.0), maps, dtype=torch.float64)
-    for matrix, own in zip(matrices, found, strict=True):
+    results = orthogonalize(unit_norm(stack, margin=1.05, eps=0.0), steps, dtype=torch.float64)
+    for matrix, result in zip(matrices, results, strict=True):
         left, sigma, right = torch.linalg.svd(matrix / (1.05 * matrix.norm()), full_matrices=False)
-        expected = left @ torch.diag(composite(maps, sigma)[-1]) @ right
-        torch.testing.assert_close(oriented(own, matrix), expected, rtol=1e-11, atol=1e-12)
+        expected = left @ torch.diag(composite(steps, sigma)[-1]) @ right
+        torch.testing.assert_close(oriented(result, matrix), expected, rtol=1e-11, atol=1e-12)
 
 
 @pytest.mark.parametrize(("dtype", "worst"), [(torch.float32, 2e-5), (torch.bfloat16, 0.08)])
-def test_rounded_products_stay_near_the_exact_ones(dtype: torch.dtype, worst: float) -> None:
+def test_low_precision_stays_close_to_float64(dtype: torch.dtype, worst: float) -> None:
     random = torch.Generator().manual_seed(4)
     x = unit_norm(torch.randn(2, 24, 48, generator=random, dtype=torch.float64), margin=1.05, eps=0.0)
     exact, rounded = (orthogonalize(x, ANVIL, dtype=d) for d in (torch.float64, dtype))
@@ -96,10 +96,10 @@ def test_rounded_products_stay_near_the_exact_ones(dtype: torch.dtype, worst: fl
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_no_rounding_drives_a_matrix_of_rank_one_over_the_edge(dtype: str) -> None:
+def test_rank_one_matrix_does_not_diverge_under_rounding(dtype: str) -> None:
     for seed in range(100):
         random = torch.Generator().manual_seed(seed)
         x = torch.randn(1, 16, 1, generator=random) @ torch.randn(1, 1, 16, generator=random)
         x = unit_norm(x, margin=ANVIL_MARGINS[dtype], eps=1e-6)
-        found = orthogonalize(x, ANVIL, dtype=getattr(torch, dtype))
-        assert float(torch.linalg.matrix_norm(found, ord=2).max()) < 1.02
+        results = orthogonalize(x, ANVIL, dtype=getattr(torch, dtype))
+        assert float(torch.linalg.matrix_norm(results, ord=2).max()) < 1.02

@@ -1,4 +1,4 @@
-"""Packed workers: every element-wise optimizer is N solo runs, each with its own settings; the others are refused."""
+"""Packed workers: element-wise optimizers match N independent runs, and other optimizers are rejected."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ LISTS: dict[str, tuple[Any, Any]] = {
 }  # fmt: skip
 
 
-def lists_of(name: str) -> dict[str, tuple[Any, Any]]:
-    """Two entries for every setting that may be a list."""
-    found = {}
+def per_worker_settings(name: str) -> dict[str, tuple[Any, Any]]:
+    """Return two values for every setting that can differ between workers."""
+    settings = {}
     for key in vars(optim_of(name)):
         leaf = leaf_of(f"optim.{key}", name)
         if leaf is not None and leaf.is_per_worker:
-            found[key] = LISTS[key]
-    return found
+            settings[key] = LISTS[key]
+    return settings
 
 
 def train(engine: Any, updates: range, lr: float, lane: int | None = None) -> None:
@@ -44,55 +44,55 @@ def train(engine: Any, updates: range, lr: float, lane: int | None = None) -> No
         engine.apply(lr * (1 - t / 10), update_at(t, 4))
 
 
-def assert_same_weights(found: dict[str, torch.Tensor], engine: Any) -> None:
+def assert_same_weights(actual: dict[str, torch.Tensor], engine: Any) -> None:
     for key, p in engine.evaluation_model().named_parameters():
-        torch.testing.assert_close(found[key], p.detach(), rtol=1e-12, atol=1e-14)
+        torch.testing.assert_close(actual[key], p.detach(), rtol=1e-12, atol=1e-14)
 
 
-def test_an_optimizer_has_storages_or_is_refused_with_packed_workers() -> None:
+def test_optimizer_supports_packing_or_is_rejected() -> None:
     assert set(FIRST_STEP) == set(STORAGES)
     for name in NAMES:
         if name in PACKED:
             compose_config(["topology=packed4_awc", f"optim={name}"])
             continue
-        with pytest.raises(ConfigError, match=f"optim={name} works on whole tensors"):
+        with pytest.raises(ConfigError, match=rf"optim={name}\b"):
             compose_config(["topology=packed4_awc", f"optim={name}"])
 
 
 @pytest.mark.parametrize("name", [name for name in NAMES if name not in PACKED])
-def test_a_list_for_the_workers_of_a_matrix_optimizer_is_refused(name: str) -> None:
+def test_per_worker_list_is_rejected_for_matrix_optimizers(name: str) -> None:
     with pytest.raises(ConfigError, match=r"optim\.lr=\[0\.1,0\.1,0\.1,0\.1\]"):
         compose_config(["topology=packed4_awc", f"optim={name}", "optim.lr=[0.1,0.1,0.1,0.1]"])
 
 
 @pytest.mark.parametrize("name", PACKED)
-def test_without_mixing_every_worker_is_its_solo_run(name: str) -> None:
-    lists, optim = lists_of(name), optim_of(name)
+def test_identity_mixing_matches_independent_runs(name: str) -> None:
+    lists, optim = per_worker_settings(name), optim_of(name)
     both = replace(optim, **lists)
     packed = packed_engine(packed_llama(2, seed=[42, 42]), packed_config("identity", 2), optim=both)
     train(packed, range(6), 0.03)
     for lane, lr in enumerate(lists["lr"]):
-        own = replace(optim, **{key: values[lane] for key, values in lists.items()})
-        solo = llama_engine(tiny_llama(), own)
+        worker_config = replace(optim, **{key: values[lane] for key, values in lists.items()})
+        solo = llama_engine(tiny_llama(), worker_config)
         train(solo, range(6), lr, lane)
         assert_same_weights(packed.worker_weights(lane), solo)
 
 
 @pytest.mark.parametrize("name", PACKED)
-def test_a_lane_continues_alone_and_in_a_pack(name: str) -> None:
+def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
     optim = optim_of(name)
     packed, other = (
         packed_engine(packed_llama(2, seed=[42, 42]), packed_config("identity", 2), optim=optim) for _ in range(2)
     )
     train(packed, range(4), 0.02)
-    alone = llama_engine(tiny_llama(), optim)
-    alone.load_state_dict(Lane(packed, 1).state_dict())
+    standalone = llama_engine(tiny_llama(), optim)
+    standalone.load_state_dict(Lane(packed, 1).state_dict())
     for lane in range(2):
         Lane(other, lane).load_state_dict(Lane(packed, lane).state_dict())
     assert other.optimizers.counts == packed.optimizers.counts == [4, 4]
-    for engine, lane in ((packed, None), (other, None), (alone, 1)):
+    for engine, lane in ((packed, None), (other, None), (standalone, 1)):
         train(engine, range(4, 6), 0.02, lane)
-    assert_same_weights(packed.worker_weights(1), alone)
+    assert_same_weights(packed.worker_weights(1), standalone)
     assert torch.equal(packed.arena.parameters, other.arena.parameters)
 
 
@@ -102,7 +102,7 @@ def test_padding_stays_zero(name: str) -> None:
     train(engine, range(3), 0.02)
     arena = engine.arena
     used = torch.zeros(arena.layout.width, dtype=torch.bool)
-    for place in arena.layout.places.values():
-        used[place.offset : place.offset + place.size] = True
+    for columns in arena.layout.places.values():
+        used[columns.offset : columns.offset + columns.size] = True
     for storage in (arena.parameters, *engine.optimizers.storages.values()):
         assert not storage[:, ~used].any()

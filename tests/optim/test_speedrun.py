@@ -1,4 +1,4 @@
-"""The optimizers of the speedrun: ANVIL over banks, the table of Adam, and counts that follow the length of a run."""
+"""The speedrun optimizer: ANVIL on banks, per-parameter Adam settings, and step counts that scale with the run."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.optim.references import ANVIL
 from tests.tiny_speedrun import tiny_speedrun
 from tests.tiny_training import bitwise_equal, tiny_runtime, weights
 
-# Elements of every kind of parameter, in small: the names and axes are those of the model.
+# Small versions of every parameter, with the model's names and axes.
 SHAPES: dict[str, tuple[int, ...]] = {
     "qk_bank": (6, 4, 6), "vo_bank": (4, 6, 6), "mlp_bank": (3, 2, 9, 6), "lm_head": (6, 11), "value_embeds": (44, 6),
     "smear_gate": (1, 3), "ve_gate_bank": (3, 2, 3), "scalars": (24,), "post_lambdas": (11, 2),
@@ -41,7 +41,7 @@ EARLY = ["optim.rescaled_from=6", "optim.momentum_warmup_steps=2", "optim.moment
 
 
 class Parameters(nn.Module):
-    """Parameters by name, with the banks among them."""
+    """A module with the given named parameters and banks."""
 
     def __init__(self, banks: dict[str, tuple[int, ...]], values: dict[str, Tensor]) -> None:
         super().__init__()
@@ -56,7 +56,7 @@ def speedrun_parameters(dtype: torch.dtype = torch.float64) -> Parameters:
     return Parameters(BANKS, {name: (0.1 * draw).to(dtype) for name, draw in draws.items()})
 
 
-def give_gradients(model: nn.Module, update: int) -> None:
+def set_gradients(model: nn.Module, update: int) -> None:
     random = torch.Generator().manual_seed(100 + update)
     for p in model.parameters():
         p.grad = torch.randn(p.shape, generator=random, dtype=torch.float64).to(p.dtype)
@@ -65,7 +65,7 @@ def give_gradients(model: nn.Module, update: int) -> None:
 def stepped(model: nn.Module, optim: Any, updates: range, *, kernel: str = "auto") -> torch.optim.Optimizer:
     optimizer = build_optimizer(optim, model, kernel=kernel, num_updates=6)
     for update in updates:
-        give_gradients(model, update)
+        set_gradients(model, update)
         set_lr(optimizer, 0.01 * (update + 1))
         optimizer.step()
     return optimizer
@@ -86,23 +86,23 @@ def speedrun(*overrides: str) -> SpeedrunOptimConfig:
                  "-0.067592911"),
     ],
 )  # fmt: skip
-def test_three_updates_by_anvil_end_at_the_published_rules_values(shape: tuple[int, int], expected: str) -> None:
+def test_three_anvil_updates_match_published_values(shape: tuple[int, int], expected: str) -> None:
     def matrix(value: Callable[[int, int], float]) -> Tensor:
         return torch.tensor([[value(i, j) for j in range(shape[1])] for i in range(shape[0])], dtype=torch.float64)
 
-    still = ["optim.rescaled_from=null", "optim.momentum=0.85", "optim.momentum_cooldown_start=null"]
-    still += ["optim.momentum_cooldown_steps=null", "optim.engage_step=2"]
+    constant_momentum = ["optim.rescaled_from=null", "optim.momentum=0.85", "optim.momentum_cooldown_start=null"]
+    constant_momentum += ["optim.momentum_cooldown_steps=null", "optim.engage_step=2"]
     model = Parameters({"bank": (1,)}, {"bank": matrix(lambda i, j: 0.5 * math.cos(3 * i + j))[None]})
-    optimizer = build_optimizer(speedrun(*still), model, kernel="auto")
+    optimizer = build_optimizer(speedrun(*constant_momentum), model, kernel="auto")
     set_lr(optimizer, 0.02)
     for k in (1, 2, 3):
         model.get_parameter("bank").grad = matrix(lambda i, j, k=k: math.sin(2 * i + 5 * j + k))[None]
         optimizer.step()
-    found = model.get_parameter("bank").flatten().tolist()
-    assert found == pytest.approx([float(word) for word in expected.split()], abs=6e-10)
+    actual = model.get_parameter("bank").flatten().tolist()
+    assert actual == pytest.approx([float(value) for value in expected.split()], abs=6e-10)
 
 
-def test_three_updates_by_the_table_of_adam_end_at_the_published_rules_values() -> None:
+def test_three_adam_updates_match_published_values() -> None:
     expected = {
         "lm_head": [0.010398617614, 0.008951907836, 0.003185626761],
         "value_embeds": [-0.652225790998, -0.869124444848, -1.267872802835],
@@ -113,19 +113,19 @@ def test_three_updates_by_the_table_of_adam_end_at_the_published_rules_values() 
         model.register_parameter(name, nn.Parameter(torch.full((1,), 0.02, dtype=torch.float64)))
     optimizer = build_optimizer(speedrun("optim.adam.eps=1e-10"), model, kernel="auto")
     set_lr(optimizer, 0.023 * 1.2)
-    found: dict[str, list[float]] = {name: [] for name in expected}
+    actual: dict[str, list[float]] = {name: [] for name in expected}
     for g in (0.3, -0.1, 0.2):
         for name in expected:
             model.get_parameter(name).grad = torch.full((1,), g, dtype=torch.float64)
         optimizer.step()
-        for name, values in found.items():
+        for name, values in actual.items():
             values.append(model.get_parameter(name).item())
     for name, values in expected.items():
-        assert found[name] == pytest.approx(values, abs=6e-13)
+        assert actual[name] == pytest.approx(values, abs=6e-13)
 
 
-def by_hand(x: np.ndarray, gradients: list[np.ndarray], lrs: list[float], m: float) -> np.ndarray:
-    """One matrix by ANVIL in numpy, over a run of six updates whose slow average takes part from the third on."""
+def numpy_anvil(x: np.ndarray, gradients: list[np.ndarray], lrs: list[float], m: float) -> np.ndarray:
+    """Run six ANVIL updates on one matrix in numpy, engaging the slow momentum at the third."""
     fast, slow, energy = np.zeros_like(x), np.zeros_like(x), 0.0
     axis = 1 if x.shape[0] >= x.shape[1] else 0
     for t, (g, lr) in enumerate(zip(gradients, lrs, strict=True)):
@@ -145,23 +145,23 @@ def by_hand(x: np.ndarray, gradients: list[np.ndarray], lrs: list[float], m: flo
 
 
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
-def test_banks_get_for_each_matrix_what_numpy_computes(kernel: str) -> None:
+def test_each_matrix_of_a_bank_matches_numpy(kernel: str) -> None:
     start, model = speedrun_parameters(), speedrun_parameters()
     stepped(model, speedrun(*EARLY), range(6), kernel=kernel)
     history: dict[str, list[np.ndarray]] = {name: [] for name in BANKS}
     for update in range(6):
-        give_gradients(start, update)
+        set_gradients(start, update)
         for name, gradients in history.items():
             gradients.append(start.get_parameter(name).grad.flatten(0, -3).numpy())  # type: ignore[union-attr]
     for name, ratios in BANKS.items():
         first, last = (m.get_parameter(name).detach().flatten(0, -3).numpy() for m in (start, model))
         for i, ratio in enumerate(ratios):
-            expected = by_hand(first[i], [g[i] for g in history[name]], [0.01 * (t + 1) for t in range(6)], ratio)
+            expected = numpy_anvil(first[i], [g[i] for g in history[name]], [0.01 * (t + 1) for t in range(6)], ratio)
             np.testing.assert_allclose(last[i], expected, rtol=0, atol=1e-13)
 
 
 @pytest.mark.parametrize("name", ["speedrun", "anvil", "normuon", "muon"])
-def test_a_matrix_with_the_ratio_0_never_moves_and_all_others_do(name: str) -> None:
+def test_only_matrices_with_ratio_0_are_frozen(name: str) -> None:
     optim = compose_config([f"optim={name}"]).optim
     start, model = speedrun_parameters(), speedrun_parameters()
     stepped(model, optim, range(2))
@@ -173,7 +173,7 @@ def test_a_matrix_with_the_ratio_0_never_moves_and_all_others_do(name: str) -> N
             assert moved.any()
 
 
-def test_the_ball_of_muon_has_a_radius_for_every_matrix_of_a_bank() -> None:
+def test_muon_norm_ball_has_one_radius_per_bank_matrix() -> None:
     model = speedrun_parameters()
     optimizer = stepped(model, compose_config(["optim=muon", "optim.adjust_lr=original"]).optim, range(1))
     layout = FlatLayout.of_model(model)
@@ -185,9 +185,9 @@ def test_the_ball_of_muon_has_a_radius_for_every_matrix_of_a_bank() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float64, torch.float32])
-def test_a_run_that_is_saved_after_any_update_ends_in_the_same_bits(dtype: torch.dtype) -> None:
-    optim, whole = speedrun(*EARLY), speedrun_parameters(dtype)
-    finished = stepped(whole, optim, range(6))
+def test_resume_after_any_update_is_bitwise_exact(dtype: torch.dtype) -> None:
+    optim, uninterrupted = speedrun(*EARLY), speedrun_parameters(dtype)
+    finished = stepped(uninterrupted, optim, range(6))
     for cut in range(1, 6):
         model = speedrun_parameters(dtype)
         file = io.BytesIO()
@@ -196,11 +196,11 @@ def test_a_run_that_is_saved_after_any_update_ends_in_the_same_bits(dtype: torch
         optimizer = build_optimizer(optim, model, kernel="auto", num_updates=6)
         load_optimizer_state(optimizer, model, torch.load(file, weights_only=True))
         for update in range(cut, 6):
-            give_gradients(model, update)
+            set_gradients(model, update)
             set_lr(optimizer, 0.01 * (update + 1))
             optimizer.step()
-        assert bitwise_equal(weights(model), weights(whole))
-        assert bitwise_equal(optimizer_state(optimizer, model), optimizer_state(finished, whole))
+        assert bitwise_equal(weights(model), weights(uninterrupted))
+        assert bitwise_equal(optimizer_state(optimizer, model), optimizer_state(finished, uninterrupted))
 
 
 TABLE = {  # factor of the learning rate, β1, β2, factor of the decay 0.005
@@ -212,34 +212,34 @@ TABLE = {  # factor of the learning rate, β1, β2, factor of the decay 0.005
 }  # fmt: skip
 
 
-def test_every_parameter_of_the_model_has_its_line_of_the_published_table() -> None:
+def test_every_parameter_has_its_published_adam_settings() -> None:
     model, optim = tiny_speedrun(), speedrun()
     names = {p: name for name, p in model.named_parameters()}
     groups = {names[p]: g for g in build_optimizer(optim, model, kernel="auto").param_groups for p in g["params"]}
     assert {name for name, group in groups.items() if group["role"] == "matrix"} == set(BANKS)
     for name, (factor, *betas, w) in TABLE.items():
-        found = (0.023 * groups[name]["lr_ratio"], *groups[name]["betas"], groups[name]["weight_decay"])
-        assert found == pytest.approx((0.008 * factor, *betas, 0.005 * w), rel=1e-14)
+        actual = (0.023 * groups[name]["lr_ratio"], *groups[name]["betas"], groups[name]["weight_decay"])
+        assert actual == pytest.approx((0.008 * factor, *betas, 0.005 * w), rel=1e-14)
         assert groups[name]["eps"] * 49_152 == pytest.approx(1e-10)
     assert {*TABLE, *BANKS} == set(groups)
 
 
-def test_a_line_can_be_changed_by_its_key() -> None:
+def test_adam_entry_can_be_overridden() -> None:
     model = speedrun_parameters()
     groups = build_optimizer(speedrun("optim.adam.value_embeds.lr_ratio=35"), model, kernel="auto").param_groups
     ratio = next(group["lr_ratio"] for group in groups if group["params"][0] is model.get_parameter("value_embeds"))
     assert 0.023 * ratio == pytest.approx(0.008 * 35)
 
 
-def test_parameters_without_a_line_are_refused_by_name() -> None:
+def test_parameters_without_an_adam_entry_are_rejected() -> None:
     model = speedrun_parameters()
     for name in ("ngram", "eps"):
         model.register_parameter(name, nn.Parameter(torch.zeros(3)))
-    with pytest.raises(ConfigError, match="has no line for ngram, eps; set optim=anvil"):
+    with pytest.raises(ConfigError, match=r"ngram, eps.*optim=anvil"):
         build_optimizer(speedrun(), model, kernel="auto")
 
 
-def test_the_edge_of_stability_knows_the_table_and_holds_matrices_fixed() -> None:
+def test_stability_scale_uses_adam_entries_and_holds_matrices_fixed() -> None:
     model = speedrun_parameters()
     optimizer = stepped(model, speedrun("optim.adam.eps=0.01"), range(3))
     layout, parameters = FlatLayout.of_model(model), list(model.parameters())
@@ -256,33 +256,33 @@ def test_the_edge_of_stability_knows_the_table_and_holds_matrices_fixed() -> Non
 @pytest.mark.parametrize(
     ("num_updates", "counts"), [(1194, (240, 1144, 50, 514)), (350, (70, 335, 15, 151)), (10, (2, None, None, 4))]
 )
-def test_counts_follow_the_length_of_the_run(num_updates: int, counts: tuple[int | None, ...]) -> None:
+def test_step_counts_scale_with_the_run_length(num_updates: int, counts: tuple[int | None, ...]) -> None:
     c = rescaled(speedrun(), num_updates)
-    found = (c.momentum_warmup_steps, c.momentum_cooldown_start, c.momentum_cooldown_steps, c.engage_step)
-    assert found == counts
+    actual = (c.momentum_warmup_steps, c.momentum_cooldown_start, c.momentum_cooldown_steps, c.engage_step)
+    assert actual == counts
 
 
-def test_a_run_gives_the_optimizer_its_length() -> None:
-    words = ["model=tiny", "model.vocab_size=64", "optim=speedrun", "training.total_updates=6"]
-    config = compose_config([*words, "training.epoch_updates=6", "runtime.device=cpu"])
+def test_engine_passes_the_run_length_to_the_optimizer() -> None:
+    overrides = ["model=tiny", "model.vocab_size=64", "optim=speedrun", "training.total_updates=6"]
+    config = compose_config([*overrides, "training.epoch_updates=6", "runtime.device=cpu"])
     engine = engine_of(config, tiny_runtime(), plan_of(config))
-    own, model = engine.evaluation_model(), model_of(config, tiny_runtime())
+    engine_model, model = engine.evaluation_model(), model_of(config, tiny_runtime())
     rescaled_to_6 = ["optim.rescaled_from=null", "optim.momentum_warmup_steps=1", "optim.momentum_cooldown_start=null"]
     rescaled_to_6 += ["optim.momentum_cooldown_steps=null", "optim.engage_step=3"]
     stepped(model, speedrun(*rescaled_to_6), range(5))
     for update in range(5):
-        give_gradients(own, update)
+        set_gradients(engine_model, update)
         set_lr(engine.optimizer, 0.01 * (update + 1))
         engine.optimizer.step()
-    assert bitwise_equal(weights(own), weights(model))
+    assert bitwise_equal(weights(engine_model), weights(model))
 
 
-def test_the_momentum_of_the_published_run() -> None:
+def test_momentum_matches_the_published_run() -> None:
     expected = {0: 0.85, 69: 0.928857, 70: 0.93, 151: 0.93, 335: 0.93, 336: 0.924667, 349: 0.855333}
     config = rescaled(speedrun(), 350)
     assert {t: momentum_at(t, config) for t in expected} == pytest.approx(expected, abs=6e-7)
 
 
-def test_a_rescaled_count_beyond_its_own_length_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"engage_step=2000 never comes: it is one of"):
+def test_step_beyond_rescaled_from_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"engage_step=2000.*optim\.rescaled_from="):
         plan_of(compose_config(["optim=speedrun", "optim.engage_step=2000"]))

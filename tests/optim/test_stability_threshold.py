@@ -1,4 +1,4 @@
-"""On a quadratic of curvature h, descent is stable up to a curvature that is known in closed form."""
+"""On a quadratic, SGD and its momentum variants are stable up to a curvature that is known in closed form."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LR = 0.1
 
 
 def threshold(form: str, beta: float) -> float:
-    """The largest stable curvature: 2/lr, 2(1+β)/lr, 2(1+β)/((1+2β) lr)."""
+    """Return the largest stable curvature: 2/lr, 2(1+β)/lr or 2(1+β)/((1+2β) lr)."""
     return {"sgd": 2.0, "heavy_ball": 2 * (1 + beta), "nesterov": 2 * (1 + beta) / (1 + 2 * beta)}[form] / LR
 
 
@@ -51,6 +51,6 @@ def test_critical_heavy_ball_is_the_double_root() -> None:
 
 
 def test_sign_descent_ends_in_steps_of_the_learning_rate() -> None:
-    """It cannot settle: |x| ends below lr, whatever the curvature, and above 0."""
+    """Sign descent does not converge, but |x| ends within lr of 0 for any curvature."""
     for curvature in (1e-3, 1.0, 1e3):
         assert 0 <= final("sign", 0.0, curvature, updates=100) <= LR + 1e-12
