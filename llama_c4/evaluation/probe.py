@@ -1,4 +1,4 @@
-"""Validation as the training loop sees it: a probe at every epoch end, and the record of the end."""
+"""Probes that evaluate the model at the end of each virtual epoch, and the final validation record."""
 
 from __future__ import annotations
 
@@ -23,19 +23,19 @@ T = TypeVar("T")
 
 class _Engine(Protocol):
     def evaluation_model(self) -> nn.Module:
-        """The ordinary model whose loss is reported."""
+        """Return the model to evaluate."""
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Every packed worker that still trains, as an ordinary model."""
+        """Yield (index, model) for each packed worker that has not diverged."""
 
 
 @dataclass(frozen=True)
 class Which:
-    """Whose losses a validation of packed workers tells; one model has nothing to choose.
+    """Which models to validate in a packed run. Single-model runs use the defaults.
 
     Attributes:
-        mean: The loss is that of the workers' mean; else the mean of their losses.
-        workers: The loss of each worker too.
+        mean: If True, report the loss of the averaged model. Otherwise report the average of the workers' losses.
+        workers: If True, also report each worker's loss.
     """
 
     mean: bool = True
@@ -43,86 +43,93 @@ class Which:
 
 
 class EpochEndProbe:
-    """Measures at the end of every virtual epoch; implements the loop's `Probe`, but for `measure`."""
+    """Base class for probes that run at the end of every virtual epoch. Subclasses implement `measure`."""
 
     def due(self, update: Update) -> bool:
-        """Whether the update ends a virtual epoch."""
+        """Return whether the update ends a virtual epoch."""
         return update.ends_epoch
 
 
 class SubsetProbe(EpochEndProbe):
-    """Validates the fixed subset.
+    """Computes the validation loss on the fixed subset.
 
     Args:
-        plan: Where the updates lie; tells the epoch and the targets of an update.
-        which: Whose losses are told.
+        plan: Provides the epoch and the target count of each update.
+        models: Which models of a packed run to validate.
     """
 
-    def __init__(self, validator: Validator, plan: TrainingPlan, which: Which = Which()) -> None:
-        self._validator, self._plan, self._which = validator, plan, which
+    def __init__(self, validator: Validator, plan: TrainingPlan, models: Which = Which()) -> None:
+        self._validator, self._plan, self._models = validator, plan, models
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
-        """Validate the weights as they are after the last completed update.
-
-        Returns:
-            A record of kind `validation` and scope `subset`.
-        """
-        described = {"kind": "validation", "scope": "subset", **_position(self._plan, progress)}
-        return described | _measure(self._validator.subset, engine, self._which, progress)
+        """Validate the current weights, and return a record of kind `validation` with scope `subset`."""
+        header = {"kind": "validation", "scope": "subset", **_position_fields(self._plan, progress)}
+        return header | _validation_fields(self._validator.subset, engine, self._models, progress)
 
 
 class TrainingSampleProbe(SubsetProbe):
-    """Measures the loss of the training sample, which the validator must have."""
+    """Computes the loss on the training sample. The validator must be configured with a sample."""
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
-        """A record of kind `training_sample` with the fields of a validation."""
-        described = {"kind": "training_sample", "scope": "sample", **_position(self._plan, progress)}
-        return described | _measure(self._validator.training_sample, engine, self._which, progress)
+        """Return a record of kind `training_sample`, with the same fields as a validation record."""
+        header = {"kind": "training_sample", "scope": "sample", **_position_fields(self._plan, progress)}
+        return header | _validation_fields(self._validator.training_sample, engine, self._models, progress)
 
 
 class ConsensusProbe(EpochEndProbe):
-    """Tells how far the workers are apart, tensor by tensor.
+    """Reports the workers' consensus distance for each tensor.
 
     Args:
-        distances: Measures the distance of the workers from their mean, name → distance.
+        distances: Computes the consensus distance of each named parameter.
     """
 
     def __init__(self, plan: TrainingPlan, distances: Callable[[], dict[str, float]]) -> None:
         self._plan, self._distances = plan, distances
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
-        """A record of kind `consensus`: `consensus_distance` of all tensors, `consensus_distance/NAME` of each."""
+        """Return a `consensus` record with the total `consensus_distance` and each `consensus_distance/NAME`."""
         distances = self._distances()
         total = math.sqrt(math.fsum(value**2 for value in distances.values()))
-        each = {f"consensus_distance/{name}": value for name, value in distances.items()}
-        return {"kind": "consensus", **_position(self._plan, progress), "consensus_distance": total, **each}
+        per_tensor = {f"consensus_distance/{name}": value for name, value in distances.items()}
+        return {
+            "kind": "consensus",
+            **_position_fields(self._plan, progress),
+            "consensus_distance": total,
+            **per_tensor,
+        }
 
 
 class AgreementProbe(EpochEndProbe):
-    """Compares the forward pass that trains with those that evaluate.
+    """Compares the losses of the training and evaluation forward passes.
 
     Args:
-        tolerance: Largest difference in nats per target that is not told.
+        tolerance: Differences above this many nats per target trigger a warning.
+        log: Receives the warning.
     """
 
     def __init__(
         self, passes: ForwardPasses, plan: TrainingPlan, *, tolerance: float, message: Callable[[str], None]
     ) -> None:
-        self._passes, self._plan, self._tolerance, self._message = passes, plan, tolerance, message
+        self._passes, self._plan, self._tolerance, self._log = passes, plan, tolerance, message
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
-        """A record of kind `forward_agreement`: a loss for each pass, and the largest difference between two."""
+        """Return a `forward_agreement` record with the loss of each pass and the largest difference."""
         losses = self._passes.losses(engine.evaluation_model())
-        difference = float(np.ptp(list(losses.values())))  # not a number if one of them is none
+        difference = float(np.ptp(list(losses.values())))  # NaN if any loss is NaN
         if not difference <= self._tolerance:
             listed = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
-            self._message(
+            self._log(
                 f"warning: after update {progress.update} the forward passes differ by {difference:.4f} nats per "
-                f"target on the same tokens ({listed}), more than evaluation.forward_tolerance={self._tolerance:g}: "
-                "validation losses may not be those of the model that is trained"
+                f"target on the same tokens ({listed}), more than evaluation.forward_tolerance={self._tolerance:g}. "
+                "Validation losses may not reflect the model being trained."
             )
-        measured = {f"{name}_loss": loss for name, loss in losses.items()}
-        return {"kind": "forward_agreement", **_position(self._plan, progress), **measured, "difference": difference}
+        loss_fields = {f"{name}_loss": loss for name, loss in losses.items()}
+        return {
+            "kind": "forward_agreement",
+            **_position_fields(self._plan, progress),
+            **loss_fields,
+            "difference": difference,
+        }
 
 
 def full_record(
@@ -133,41 +140,42 @@ def full_record(
     *,
     which: Which = Which(),
 ) -> tuple[dict[str, Any], np.ndarray | None]:
-    """Validate the whole split after the last completed update.
+    """Validate the current weights on the full split.
 
     Returns:
-        A record of scope `full`, and the `sums` of its loss; None where that is the mean of several.
+        A record with scope `full`, and the per-batch `sums` of the result. The sums are None if the reported loss is an
+        average over workers.
     """
-    described = {"kind": "final_validation", "scope": "full", **_position(plan, progress)}
-    fields, mean = _measured(validator.full, engine, which, progress)
-    return described | fields, None if mean is None else mean.sums
+    header = {"kind": "final_validation", "scope": "full", **_position_fields(plan, progress)}
+    fields, mean = _validate(validator.full, engine, which, progress)
+    return header | fields, None if mean is None else mean.sums
 
 
 class _Evaluate(Protocol):
     def __call__(self, model: nn.Module, *, update: int | None) -> ValidationResult: ...
 
 
-def _position(plan: TrainingPlan, progress: Progress) -> dict[str, Any]:
+def _position_fields(plan: TrainingPlan, progress: Progress) -> dict[str, Any]:
     update = plan.update(progress.update - 1)
     return {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
 
 
-def _measure(evaluate: _Evaluate, engine: _Engine, which: Which, progress: Progress) -> dict[str, Any]:
-    return _measured(evaluate, engine, which, progress)[0]
+def _validation_fields(evaluate: _Evaluate, engine: _Engine, models: Which, progress: Progress) -> dict[str, Any]:
+    return _validate(evaluate, engine, models, progress)[0]
 
 
-def _measured(
-    evaluate: _Evaluate, engine: _Engine, which: Which, progress: Progress
+def _validate(
+    evaluate: _Evaluate, engine: _Engine, models: Which, progress: Progress
 ) -> tuple[dict[str, Any], ValidationResult | None]:
-    """The fields of a validation, and the result of the mean where it was evaluated."""
+    """Return the record fields of a validation, and the averaged model's result if it was evaluated."""
     start = time.perf_counter()
-    mean = evaluate(engine.evaluation_model(), update=progress.update) if which.mean else None
+    mean = evaluate(engine.evaluation_model(), update=progress.update) if models.mean else None
     workers: dict[int, ValidationResult | None] = {}
-    if which.workers:
+    if models.workers:
         workers = validate_workers(
             lambda model: evaluate(model, update=progress.update),
             engine.worker_models(),
-            are_independent=not which.mean,
+            are_independent=not models.mean,
         )
     return summary(mean, workers) | {"seconds": time.perf_counter() - start}, mean
 
@@ -175,34 +183,39 @@ def _measured(
 def validate_workers(
     evaluate: Callable[[T], ValidationResult], workers: Iterable[tuple[int, T]], *, are_independent: bool
 ) -> dict[int, ValidationResult | None]:
-    """Validate one worker after another.
+    """Validate the workers sequentially.
 
     Args:
-        evaluate: Validates one.
-        workers: (worker, what `evaluate` takes) pairs.
-        are_independent: One that has diverged does not stop the others.
+        evaluate: Validates one worker.
+        workers: Pairs of (worker index, argument for `evaluate`).
+        are_independent: If True, a diverged worker does not stop the validation of the others.
+
     Returns:
-        Worker → result; None where the loss of an independent worker is not finite.
+        The result of each worker, or None for an independent worker whose loss is not finite.
+
     Raises:
-        DivergedError: A loss is not finite; of independent workers, all are not.
+        DivergedError: A loss is not finite. For independent workers, raised only if no loss is finite.
     """
-    found: dict[int, ValidationResult | None] = {}
-    fault: DivergedError | None = None
-    for worker, own in workers:
+    results: dict[int, ValidationResult | None] = {}
+    last_error: DivergedError | None = None
+    for worker, model in workers:
         try:
-            found[worker] = evaluate(own)
+            results[worker] = evaluate(model)
         except DivergedError as error:
             if not are_independent:
                 raise
-            found[worker], fault = None, error
-    if fault is not None and all(result is None for result in found.values()):
-        raise fault
-    return found
+            results[worker], last_error = None, error
+    if last_error is not None and all(result is None for result in results.values()):
+        raise last_error
+    return results
 
 
 def summary(mean: ValidationResult | None, workers: Mapping[int, ValidationResult | None]) -> dict[str, Any]:
-    """The fields of a validation: of the mean where it was evaluated, else the means over the workers with a finite
-    loss; and each worker's loss, NaN where it is not finite."""
+    """Build the fields of a validation record.
+
+    The main fields describe the averaged model if it was evaluated, else the average over the workers with a finite
+    loss. Each worker's loss is added too, as NaN if it is not finite.
+    """
     results = [mean] if mean is not None else [result for result in workers.values() if result is not None]
     loss = math.fsum(result.loss for result in results) / len(results)
     bits = [result.bits_per_byte for result in results if result.bits_per_byte is not None]
@@ -212,5 +225,5 @@ def summary(mean: ValidationResult | None, workers: Mapping[int, ValidationResul
         "bits_per_byte": math.fsum(bits) / len(bits) if bits else None,
         "num_targets": results[0].num_targets,
         "num_blocks": results[0].num_blocks,
-        **worker_fields("loss", ((i, math.nan if own is None else own.loss) for i, own in workers.items())),
+        **worker_fields("loss", ((i, math.nan if result is None else result.loss) for i, result in workers.items())),
     }

@@ -1,4 +1,4 @@
-"""What a model makes of text: how it goes on, and its loss. A text stands behind an EOS, as in training."""
+"""Text generation and scoring. As in training, every text is preceded by an EOS token."""
 
 from __future__ import annotations
 
@@ -18,29 +18,27 @@ from llama_c4.runtime.torch_modes import preserve_state
 def continuation(
     model: LanguageModel, tokenizer: Tokenizer, text: str, sampling: Sampling, *, runtime: Runtime
 ) -> Iterator[str]:
-    """What the model writes behind a text, piece by piece; it ends early where the model ends the document.
+    """Generate a continuation of `text` as a stream of strings, stopping early at an EOS token.
 
-    A character at the very end that is not whole is left out. Errors are those of `write_tokens` and
-    `Tokenizer.encode`.
+    An incomplete final character is dropped. Errors from `generate_tokens` and `Tokenizer.encode` propagate.
     """
-    before = tokenizer.encode(text)
-    tokens = write_tokens(model, [tokenizer.eos_id, *before], sampling, end=tokenizer.eos_id, runtime=runtime)
-    return tokenizer.pieces(tokens, behind=before)
+    prompt = tokenizer.encode(text)
+    tokens = write_tokens(model, [tokenizer.eos_id, *prompt], sampling, eos_id=tokenizer.eos_id, runtime=runtime)
+    return tokenizer.pieces(tokens, behind=prompt)
 
 
 def text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime) -> float:
-    """Mean loss of the tokens of a text, nats per target.
+    """Compute the mean loss of a text, in nats per target.
 
-    Every token of the text counts: the first follows an EOS, each other one all that stand before it. The EOS that
-    would end the document does not count. A text longer than the context is cut into blocks of that many targets, which
-    do not see each other, as in validation.
+    Every token is a target; the first is predicted from an EOS token. The closing EOS is not a target. As in
+    validation, a text longer than the context is split into independent blocks of `context_length` targets.
 
     Raises:
-        DataError: The text has no token.
+        DataError: The text has no tokens.
     """
     tokens = torch.tensor([tokenizer.eos_id, *tokenizer.encode(text)], device=runtime.device)
     if len(tokens) < 2:
-        raise DataError("an empty text has no loss; give it a word")
+        raise DataError("cannot compute the loss of an empty text. Pass at least one token.")
     blocks = [part.unsqueeze(0).split(model.config.context_length, dim=1) for part in (tokens[:-1], tokens[1:])]
     with preserve_state(model), runtime.autocast():
         total = sum(float(model.loss_sum(inputs, targets)) for inputs, targets in zip(*blocks, strict=True))

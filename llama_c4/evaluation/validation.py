@@ -1,4 +1,4 @@
-"""Validation of weights: the mean loss over blocks of a split, with nothing about the model or the process changed."""
+"""Validation loss over blocks of a split, computed without side effects on the model or the process."""
 
 from __future__ import annotations
 
@@ -22,18 +22,20 @@ from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.runtime.torch_modes import preserve_state
 
 Batches = Callable[[int], Iterable[Batch]]
-"""Batch size → the blocks that this rank evaluates, from the start."""
+"""Maps a batch size to a fresh iterable over this rank's batches."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class ValidationResult:
-    """Attributes:
-    loss: Mean over all targets, nats per target.
-    num_targets: Targets that counted.
-    num_blocks: Blocks, a padded rest included.
-    perplexity: exp(loss); infinity where that is beyond float64.
-    bits_per_byte: See `bits_per_byte`; None where the source has no text.
-    sums: Losses and targets of every batch in the order of the blocks, float64 [2, batches].
+    """The result of a validation.
+
+    Attributes:
+        loss: Mean loss, in nats per target.
+        num_targets: Number of non-ignored targets.
+        num_blocks: Number of blocks, including a padded final block.
+        perplexity: exp(loss), or infinity on overflow.
+        bits_per_byte: See the function `bits_per_byte`. None if the source has no text.
+        sums: Loss sum and target count of each batch, in block order, float64 [2, batches].
     """
 
     loss: float
@@ -45,21 +47,21 @@ class ValidationResult:
 
 
 def choose_subset(num_full_blocks: int, *, subset_blocks: int, seed: int) -> np.ndarray:
-    """Choose min(subset_blocks, num_full_blocks) different blocks by `default_rng(seed)`: ascending int64."""
+    """Sample min(subset_blocks, num_full_blocks) distinct blocks with `default_rng(seed)`, as sorted int64."""
     chosen = np.random.default_rng(seed).choice(num_full_blocks, min(subset_blocks, num_full_blocks), replace=False)
     return np.sort(chosen)
 
 
 def spread_sample(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
-    """Choose min(sample_blocks, num_blocks) blocks, the middles of as many equal stretches: ascending int64."""
+    """Choose the midpoints of min(sample_blocks, num_blocks) equal intervals of blocks, as sorted int64."""
     count = min(sample_blocks, num_blocks)
     return (2 * np.arange(count) + 1) * num_blocks // (2 * count)
 
 
 def blocks_of_rank(indices: Sequence[int] | np.ndarray, *, batch_size: int, runtime: Runtime) -> np.ndarray:
-    """The blocks that this rank evaluates: full batches are dealt out in turns, and each rank has its own sum."""
-    turns = np.arange(len(indices)) // batch_size
-    return np.asarray(indices)[turns % runtime.ranks.size == runtime.ranks.rank]
+    """Return the blocks that this rank evaluates. Batches are assigned to ranks round-robin."""
+    batch_indices = np.arange(len(indices)) // batch_size
+    return np.asarray(indices)[batch_indices % runtime.ranks.size == runtime.ranks.rank]
 
 
 def evaluate_blocks(
@@ -75,22 +77,24 @@ def evaluate_blocks(
     update: int | None = None,
     stop_requested: Callable[[], bool] = lambda: False,
 ) -> ValidationResult:
-    """Evaluate blocks of a split; see `evaluate_batches` for the arithmetic and the errors.
+    """Evaluate the given blocks of a split. See `evaluate_batches` for details and errors.
 
     Args:
-        model: Has `loss_sum(tokens, targets) -> []`, the sum of target losses.
-        indices: Blocks, in reading order; the index behind the last full one is the padded rest.
-        context_length: T, targets of a block.
-        batch_size: Blocks of one forward pass; the last may be smaller.
-        loss_fn: Takes the place of `model.loss_sum` for full batches: a compiled form of it.
-        entropy_floor: Nats per token of the source, if known.
+        model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over targets.
+        indices: Block indices in reading order. The index after the last full block selects the padded remainder.
+        context_length: Targets per block.
+        batch_size: Blocks per forward pass. The last batch may be smaller.
+        loss_fn: Compiled replacement for `model.loss_sum`, used for full batches.
+        entropy_floor: Entropy rate of the source in nats per token, if known.
     """
 
-    own = blocks_of_rank(indices, batch_size=batch_size, runtime=runtime)
+    rank_indices = blocks_of_rank(indices, batch_size=batch_size, runtime=runtime)
 
     def batches(size: int) -> Iterator[Batch]:
-        for at in range(0, len(own), size):
-            yield read_blocks(split, own[at : at + size], context_length=context_length, device=runtime.device)
+        for start in range(0, len(rank_indices), size):
+            yield read_blocks(
+                split, rank_indices[start : start + size], context_length=context_length, device=runtime.device
+            )
 
     return evaluate_batches(
         model,
@@ -119,42 +123,48 @@ def evaluate_batches(
     update: int | None,
     stop_requested: Callable[[], bool] = lambda: False,
 ) -> ValidationResult:
-    """Sum the losses of all targets in float64 and divide once by their number, whatever the batches and ranks.
+    """Compute the mean loss over all targets of all ranks, summing in float64 and dividing once.
 
-    The device is asked for the sum once, at the end. Modes, random numbers, weights and gradients are left as they
-    were, also when it is interrupted.
+    The sums are copied to the host once, at the end. Train/eval mode, RNG state, weights and gradients are unchanged,
+    even if evaluation is interrupted.
 
     Args:
-        stop_requested: Asked before every batch, by all ranks equally often.
+        stop_requested: Polled before every batch, equally often on all ranks.
+
     Raises:
-        DataError: There is no block, or no target, to evaluate.
-        TrainingError: The loss is not finite, or so far below the entropy floor that the model must have seen the
-            answers (see `check_entropy_floor`).
+        DataError: There are no blocks or targets to evaluate.
+        TrainingError: The loss is not finite, or is so far below the entropy floor that labels must have leaked (see
+            `check_entropy_floor`).
     """
     with preserve_state(model), runtime.autocast():
-        size, rank = runtime.ranks.size, runtime.ranks.rank
-        turns = math.ceil(num_blocks / (batch_size * size))
-        sums = torch.zeros(2, turns * size, dtype=torch.float64, device=runtime.device)
-        own = iter(batches(batch_size))
-        for turn in range(turns):
+        world_size, rank = runtime.ranks.size, runtime.ranks.rank
+        num_steps = math.ceil(num_blocks / (batch_size * world_size))
+        sums = torch.zeros(2, num_steps * world_size, dtype=torch.float64, device=runtime.device)
+        rank_batches = iter(batches(batch_size))
+        for step in range(num_steps):
             if stop_requested():
                 raise Stopped
-            batch = next(own, None)
-            if batch is not None:  # else it is the turn of other ranks alone
-                loss_of = loss_fn if loss_fn and len(batch.tokens) == batch_size else model.loss_sum
-                sums[0, turn * size + rank] = loss_of(batch.tokens, batch.targets)  # type: ignore[operator]
-                sums[1, turn * size + rank] = batch.num_targets
+            batch = next(rank_batches, None)
+            if batch is not None:  # in the last step, only some ranks may have a batch
+                batch_loss = loss_fn if loss_fn and len(batch.tokens) == batch_size else model.loss_sum
+                sums[0, step * world_size + rank] = batch_loss(batch.tokens, batch.targets)  # type: ignore[operator]
+                sums[1, step * world_size + rank] = batch.num_targets
         runtime.ranks.add_up([sums])
-        each = sums.cpu().numpy()
-        total, num_targets = each.cumsum(axis=1)[:, -1].tolist() if turns else (0.0, 0.0)
+        batch_sums = sums.cpu().numpy()
+        total, num_targets = batch_sums.cumsum(axis=1)[:, -1].tolist() if num_steps else (0.0, 0.0)
         if not num_targets:
             raise DataError(f"the {split.name} split has no block to evaluate ({split.num_tokens} tokens)")
         loss = total / num_targets
         if not math.isfinite(loss):
-            raise DivergedError(f"the {split.name} loss{_after(update)} is not finite ({loss:g})")
+            raise DivergedError(f"the {split.name} loss{_format_after_update(update)} is not finite ({loss:g})")
         if entropy_floor is not None and loss < entropy_floor:
             check_entropy_floor(
-                model, batches(1), loss=loss, floor=entropy_floor, where=_after(update), ranks=runtime.ranks
+                model,
+                batches(1),
+                loss=loss,
+                floor=entropy_floor,
+                where=_format_after_update(update),
+                ranks=runtime.ranks,
             )
     return ValidationResult(
         loss=loss,
@@ -162,24 +172,23 @@ def evaluate_batches(
         num_blocks=num_blocks,
         perplexity=perplexity(loss),
         bits_per_byte=bits_per_byte(loss, split),
-        sums=each[:, each[1] > 0],
+        sums=batch_sums[:, batch_sums[1] > 0],
     )
 
 
 def bits_per_byte(loss: float, split: TokenSplit) -> float | None:
-    """Bits of loss per byte of UTF-8 text: loss · n / (ln 2 · bytes), with n targets in `bytes` bytes.
+    """Convert a loss in nats per target to bits per byte of UTF-8 text: loss · num_tokens / (ln 2 · text_bytes).
 
-    The bytes of a part are not known, only those of the split: n targets are taken to stand for n · text_bytes /
-    num_tokens bytes, so n cancels: loss · num_tokens / (ln 2 · text_bytes). The EOS of every document counts as a token
-    without bytes.
+    Byte counts are known only for the whole split, so its average bytes per token is also used for subsets. Each
+    document's EOS counts as a token with no bytes.
 
     Returns:
-        None where the source has no text, or its bytes are not known.
+        None if the source has no text or its size in bytes is unknown.
     """
     if not split.text_bytes:
         return None
     return loss * split.num_tokens / (math.log(2) * split.text_bytes)
 
 
-def _after(update: int | None) -> str:
+def _format_after_update(update: int | None) -> str:
     return "" if update is None else f" after update {update}"

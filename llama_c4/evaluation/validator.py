@@ -1,5 +1,4 @@
-"""What a run is evaluated on: the fixed subset of the validation split, read once and kept, its whole, and a fixed
-sample of what is trained on."""
+"""The evaluation data of a run: a fixed validation subset, the full validation split and a training sample."""
 
 from __future__ import annotations
 
@@ -26,20 +25,22 @@ from llama_c4.runtime.device_and_precision import Runtime
 
 
 class Validator:
-    """Validates weights on one cache.
+    """Evaluates models on the splits of one token cache.
 
-    The subset is min(subset_blocks, full blocks) whole blocks, chosen once (see `choose_subset`), read in one ascending
-    scan at its first use and kept as uint16. The whole split is read in order at every use, its padded rest included.
-    The training sample lies evenly over the first `sampled_train_tokens` training targets, and is as large unless
-    `sample_blocks` says otherwise. Where the runtime compiles, batches of the full size run compiled, all others
+    The subset consists of up to `subset_blocks` full blocks (see `choose_subset`). It is read in one sequential scan on
+    first use and cached in memory as uint16. The full split, including its padded final block, is read again on every
+    use. The training sample is spread evenly over the first `sampled_train_tokens` training targets, and has the size
+    of the subset unless `sample_blocks` is set. With torch.compile, full batches run compiled and shorter batches run
     eagerly.
 
     Args:
-        cache: Its validation split is read, its entropy floor checked against.
-        context_length: T, targets of a training block; validation blocks may have their own, `config.context_length`.
-        stop_requested: Asked before every batch; where it says yes, Stopped is raised.
+        cache: Provides the splits and the entropy floor.
+        context_length: Targets per training block. `config.context_length` overrides it for validation.
+        stop_requested: Polled before every batch. If it returns True, `Stopped` is raised.
+
     Raises:
-        DataError: The split has not one whole block, or the training split not the targets to sample.
+        DataError: The validation split is shorter than one block, or the training split is shorter than
+            `sampled_train_tokens`.
     """
 
     def __init__(
@@ -56,57 +57,61 @@ class Validator:
         if not full_blocks:
             key = "model.context_length" if config.context_length is None else "evaluation.context_length"
             raise DataError(
-                f"{cache.path}: its validation split has {split.num_tokens} tokens, less than one block of "
-                f"{key}={self.context_length} and a token; prepare more data.validation_tokens, or set "
-                f"evaluation.context_length={max(1, split.num_tokens - 1)} or less"
+                f"{cache.path}: the validation split has {split.num_tokens} tokens, but one block needs "
+                f"{key}={self.context_length} tokens plus one. Prepare more data.validation_tokens, or set "
+                f"evaluation.context_length={max(1, split.num_tokens - 1)} or less."
             )
-        self._cache, self._config, self._trained_length, self._runtime = cache, config, context_length, runtime
+        self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
         self.subset_indices = choose_subset(full_blocks, subset_blocks=config.subset_blocks, seed=config.subset_seed)
         self._stop_requested = stop_requested
-        self._kept: KeptBlocks | None = None
-        wanted = config.sampled_train_tokens
-        self._sample = None if wanted is None else self._choose_sample(wanted)
-        self._kept_sample: KeptBlocks | None = None
+        self._subset_blocks: KeptBlocks | None = None
+        sampled_tokens = config.sampled_train_tokens
+        self._sample_indices = None if sampled_tokens is None else self._choose_sample(sampled_tokens)
+        self._sample_blocks: KeptBlocks | None = None
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
     def subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
-        """Evaluate the subset; errors as in `evaluate_batches`, naming the update."""
-        if self._kept is None:
-            self._kept = self._keep(self._cache.validation, self.subset_indices, self.context_length)
+        """Evaluate the validation subset. Raises the errors of `evaluate_batches`, which mention `update`."""
+        if self._subset_blocks is None:
+            self._subset_blocks = self._load_blocks(self._cache.validation, self.subset_indices, self.context_length)
         return self._evaluate(
-            model, self._cache.validation, self._kept, len(self.subset_indices), self._cache.entropy_floor, update
+            model,
+            self._cache.validation,
+            self._subset_blocks,
+            len(self.subset_indices),
+            self._cache.entropy_floor,
+            update,
         )
 
     def training_sample(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
-        """Evaluate the training sample; errors as in `evaluate_batches`. What was trained on may be known by heart, so
-        no loss is too low."""
-        if self._sample is None:
+        """Evaluate the training sample. The entropy floor is not checked, because training data may be memorized."""
+        if self._sample_indices is None:
             raise RuntimeError("evaluation.sampled_train_tokens=null: there is no training sample")
-        if self._kept_sample is None:
-            self._kept_sample = self._keep(self._cache.train, self._sample, self._trained_length)
-        return self._evaluate(model, self._cache.train, self._kept_sample, len(self._sample), None, update)
+        if self._sample_blocks is None:
+            self._sample_blocks = self._load_blocks(self._cache.train, self._sample_indices, self._train_context_length)
+        return self._evaluate(model, self._cache.train, self._sample_blocks, len(self._sample_indices), None, update)
 
-    def _keep(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> KeptBlocks:
-        """Read this rank's part of some blocks."""
-        own = blocks_of_rank(indices, batch_size=self._config.batch_size, runtime=self._runtime)
-        return KeptBlocks(split, own, context_length=context_length)
+    def _load_blocks(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> KeptBlocks:
+        """Read this rank's share of the blocks into memory."""
+        rank_indices = blocks_of_rank(indices, batch_size=self._config.batch_size, runtime=self._runtime)
+        return KeptBlocks(split, rank_indices, context_length=context_length)
 
     def _choose_sample(self, tokens: int) -> np.ndarray:
-        length, wanted = self._trained_length, self._config.sample_blocks
+        length, sample_blocks = self._train_context_length, self._config.sample_blocks
         if tokens // length > self._cache.train.num_blocks(length):
             raise DataError(
-                f"evaluation.sampled_train_tokens={tokens} is more than the {self._cache.train.num_tokens} training "
-                f"tokens of {self._cache.path}; set it lower, or prepare more"
+                f"evaluation.sampled_train_tokens={tokens}: exceeds the {self._cache.train.num_tokens} training "
+                f"tokens in {self._cache.path}. Lower it, or prepare more data."
             )
-        if wanted is None:
+        if sample_blocks is None:
             return spread_sample(tokens // length, sample_blocks=self._config.subset_blocks)
-        return even_blocks(tokens // length, wanted=wanted)
+        return even_blocks(tokens // length, wanted=sample_blocks)
 
     def _evaluate(
         self,
         model: nn.Module,
         split: TokenSplit,
-        kept: KeptBlocks,
+        blocks: KeptBlocks,
         num_blocks: int,
         floor: float | None,
         update: int | None,
@@ -114,18 +119,18 @@ class Validator:
         return evaluate_batches(
             model,
             split,
-            lambda size: kept.batches(size, device=self._runtime.device),
+            lambda size: blocks.batches(size, device=self._runtime.device),
             num_blocks=num_blocks,
             batch_size=self._config.batch_size,
             runtime=self._runtime,
-            loss_fn=self._loss_of(model, kept.context_length),
+            loss_fn=self._get_loss_fn(model, blocks.context_length),
             entropy_floor=floor,
             update=update,
             stop_requested=self._stop_requested,
         )
 
     def full(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
-        """Evaluate the whole split in order; errors as in `evaluate_batches`, naming the update."""
+        """Evaluate the full validation split in order. Raises the errors of `evaluate_batches`."""
         split = self._cache.validation
         return evaluate_blocks(
             model,
@@ -134,18 +139,18 @@ class Validator:
             context_length=self.context_length,
             batch_size=self._config.batch_size,
             runtime=self._runtime,
-            loss_fn=self._loss_of(model, self.context_length),
+            loss_fn=self._get_loss_fn(model, self.context_length),
             entropy_floor=self._cache.entropy_floor,
             update=update,
             stop_requested=self._stop_requested,
         )
 
-    def _loss_of(self, model: nn.Module, context_length: int) -> LossFunction:
-        """The model's loss, compiled for full batches of a length; made once, as long as it is the same model."""
+    def _get_loss_fn(self, model: nn.Module, context_length: int) -> LossFunction:
+        """Return the model's loss function, compiled for full batches. It is cached per model instance and length."""
         if self._compiled is None or self._compiled[0] is not model:
             self._compiled = model, {}
-        made = self._compiled[1]
-        if context_length not in made:
+        by_length = self._compiled[1]
+        if context_length not in by_length:
             shape = (self._config.batch_size, context_length)
-            made[context_length] = compile_loss(model, shape=shape, mode=self._runtime.compile_mode)
-        return made[context_length]
+            by_length[context_length] = compile_loss(model, shape=shape, mode=self._runtime.compile_mode)
+        return by_length[context_length]

@@ -1,1 +1,1 @@
-"""Who mixes with whom, the mixing itself, and how strong it is."""
+"""Communication topologies and gossip averaging for decentralized training."""

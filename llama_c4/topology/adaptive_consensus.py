@@ -1,11 +1,11 @@
-"""Adaptive consensus: mixing that weakens with the learning rate, from a given update on. No torch here.
+"""Adaptive consensus: weakens gossip mixing as the learning rate decays. Does not import torch.
 
-With zero-based t and start = ceil(start_frac · number of updates),
+For zero-based update t and start = ceil(start_frac · number of updates),
 
-    γ_t = 1                                        t < start
-    γ_t = (lr_t / largest lr from `start` on)^p    t ≥ start
+    γ_t = 1                                    t < start
+    γ_t = (lr_t / max_{u ≥ start} lr_u)^p      t ≥ start
 
-and the workers mix by γ_t W + (1 - γ_t) I.
+and the workers mix with γ_t W + (1 - γ_t) I.
 """
 
 from __future__ import annotations
@@ -20,41 +20,43 @@ from llama_c4.config.schema import AdaptiveConsensusConfig
 
 
 class AdaptiveConsensus:
-    """The strength γ of every update: `AdaptiveConsensus(…)(t)`; pure, so a resume needs no state of it.
+    """Maps an update index t to the mixing strength γ_t. It is a pure function, so checkpoints need no state for it.
 
     Attributes:
-        start: First update of the window; the number of updates where it is empty.
+        start: First update of the adaptive window. Equals the number of updates if the window is empty.
     """
 
     def __init__(self, config: AdaptiveConsensusConfig, *, num_updates: int, lr: Callable[[int], float]) -> None:
-        """
+        """Set up the schedule.
+
         Args:
-            config: `start_frac`, taken as the decimal that the user wrote (0.1 is 1/10), and `p`.
-            lr: Zero-based update → its learning rate, or a fixed multiple of it; the realized schedule.
+            config: Provides `p` and `start_frac`. The latter is read as a decimal, so 0.1 is exactly 1/10.
+            lr: Maps a zero-based update index to its learning rate, up to a constant factor.
+
         Raises:
-            ConfigError: the learning rate is 0 in the whole window, so there is no ratio to take.
+            ConfigError: The learning rate is 0 throughout the window, so the ratio is undefined.
         """
         self.start = math.ceil(Fraction(str(config.start_frac)) * num_updates)
         self._p, self._num_updates, self._lr = config.p, num_updates, lr
-        if self._p > 0 and self._window and not any(lr(t) > 0 for t in self._window):  # the first one tells, mostly
+        if self._p > 0 and self._window and not any(lr(t) > 0 for t in self._window):  # usually stops at the first
             raise ConfigError(
                 f"topology.adaptive_consensus={{start_frac:{config.start_frac},p:{config.p}}}: the learning rate is 0 "
-                f"in updates {self.start + 1} to {num_updates}, all those of its window, and its ratio to the largest "
-                "there is what mixing is weakened by; set a smaller topology.adaptive_consensus.start_frac, an "
-                "optim.lr above 0, or topology.adaptive_consensus=null"
+                f"in the entire window (updates {self.start + 1} to {num_updates}), so the mixing strength, a ratio of "
+                "learning rates, is undefined. Set a smaller topology.adaptive_consensus.start_frac, an "
+                "optim.lr above 0, or topology.adaptive_consensus=null."
             )
 
     def __call__(self, t: int) -> float:
-        """γ_t, within [0, 1]."""
+        """Return γ_t in [0, 1]."""
         if self._p == 0 or t < self.start:
             return 1.0
-        return (self._lr(t) / self._largest) ** self._p
+        return (self._lr(t) / self._max_lr) ** self._p
 
     @property
     def _window(self) -> range:
         return range(self.start, self._num_updates)
 
     @cached_property
-    def _largest(self) -> float:
-        """Found once, when it is first needed: a run may have 100,000 updates."""
+    def _max_lr(self) -> float:
+        """The largest learning rate in the window. Cached, because a run may have 100,000 updates."""
         return max(map(self._lr, self._window))

@@ -1,8 +1,7 @@
-"""Who mixes with whom in zero-based update t: pure functions of (N, t, seed), so a resume needs no state of a topology.
+"""Communication graphs: which workers mix in zero-based update t. Does not import torch.
 
-Worker numbers are taken mod N, and a single worker mixes with nobody, whatever the topology. No torch here.
-
-Letters: N workers. The offsets of exponential graphs are 1, 2, 4, … below N.
+Topologies are pure functions of (N, t, seed), so checkpoints need no topology state. Worker indices are taken modulo
+the number of workers N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
 """
 
 from __future__ import annotations
@@ -20,30 +19,30 @@ from llama_c4.topology.rounds import Dense, Mean, Neighbours, NoMixing, Peers, R
 
 
 class Topology(Protocol):
-    """The rounds of all updates."""
+    """Defines the mixing round of every update."""
 
     @property
     def num_workers(self) -> int:
-        """N."""
+        """Number of workers, N."""
         ...
 
     @property
     def cycle(self) -> int | None:
-        """Updates after which the rounds repeat, 1 where all are alike; None where they never do."""
+        """Period of the rounds in updates: 1 for a static graph, None if they never repeat."""
         ...
 
     def round(self, t: int) -> Round:
-        """The round of zero-based update t."""
+        """Return the mixing round of zero-based update t."""
         ...
 
     def phase(self, t: int) -> int:
-        """Place of update t in the cycle, t mod `cycle`; 0 where there is none."""
+        """Return t mod `cycle`, or 0 if there is no cycle."""
         ...
 
 
 @dataclass(frozen=True)
 class Cyclic:
-    """Rounds that repeat: `Topology` of all but the random ones."""
+    """`Topology` that repeats a fixed sequence of rounds."""
 
     num_workers: int
     rounds: tuple[Round, ...]
@@ -61,11 +60,11 @@ class Cyclic:
 
 @dataclass(frozen=True)
 class RandomMatching:
-    """Random pairs in every update, each pair averaged; with odd N one worker stays alone. `Topology` without a cycle.
+    """`Topology` that averages new random pairs in every update. With odd N, one worker is left out.
 
-    Update t pairs up the entries of the permutation of SeedSequence([seed, t]): the first with the second and so on.
-    Pairwise averaging as in Boyd et al. 2006, Randomized gossip algorithms (IEEE Trans. Inf. Theory 52), with all
-    pairs of a matching at once.
+    Update t pairs consecutive entries of a permutation drawn from SeedSequence([seed, t]). This is the pairwise
+    averaging of Boyd et al. 2006, Randomized gossip algorithms (IEEE Trans. Inf. Theory 52), applied to a whole
+    matching at once.
     """
 
     num_workers: int
@@ -78,23 +77,23 @@ class RandomMatching:
     def round(self, t: int) -> Round:
         order = np.random.default_rng(np.random.SeedSequence([self.seed, t])).permutation(self.num_workers).tolist()
         peers = list(range(self.num_workers))
-        for i, j in zip(order[::2], order[1::2], strict=False):  # odd N: the last one has no partner
+        for i, j in zip(order[::2], order[1::2], strict=False):  # odd N: the last worker has no partner
             peers[i], peers[j] = j, i
-        return _uniform(tuple(peers))
+        return _uniform_round(tuple(peers))
 
     def phase(self, t: int) -> int:
         return 0
 
 
 def build_topology(config: PackedConfig) -> Topology:
-    """Make the topology of a packed run, whose configuration has been checked."""
+    """Build the topology of a packed run from a validated config."""
     return Cyclic(1, (NoMixing(),)) if config.num_workers == 1 else TOPOLOGIES[config.name](config)
 
 
 def matrices_digest(topology: Topology) -> str | None:
-    """SHA-256 (hex) of the mixing matrices of one cycle; None where there is no cycle.
+    """Compute the SHA-256 hex digest of one cycle's mixing matrices, or None if there is no cycle.
 
-    A name does not say what a matrix file held when the run began; this does.
+    Checkpoints store it to detect that a matrix file has changed since the run started.
     """
     if topology.cycle is None:
         return None
@@ -105,66 +104,69 @@ def matrices_digest(topology: Topology) -> str | None:
 
 
 def build_identity(config: PackedConfig) -> Topology:
-    """W = I: independent runs."""
+    """Build W = I, which gives independent runs."""
     return Cyclic(config.num_workers, (NoMixing(),))
 
 
 def build_complete(config: PackedConfig) -> Topology:
-    """W_ij = 1/N: everybody takes the mean of all."""
+    """Build the complete graph, W_ij = 1/N: every worker takes the global mean."""
     return Cyclic(config.num_workers, (Mean(),))
 
 
 def build_one_peer_ring(config: PackedConfig) -> Topology:
-    """Half itself, half worker i-1 on even t and i+1 on odd t. Two workers have one neighbour and a cycle of 1."""
+    """Average worker i with worker i-1 on even t and i+1 on odd t. With two workers, the cycle is 1."""
     n = config.num_workers
-    return Cyclic(n, tuple(dict.fromkeys(_uniform(_shifted(n, offset)) for offset in (1, -1))))
+    return Cyclic(n, tuple(dict.fromkeys(_uniform_round(_shifted_peers(n, offset)) for offset in (1, -1))))
 
 
 def build_one_peer_exponential(config: PackedConfig) -> Topology:
-    """Half itself, half worker i - 2^phase(t).
+    """Average worker i with worker i - 2^phase(t).
 
-    The directed graph of Assran et al. 2019, Stochastic gradient push (ICML). If N is a power of two, the product of
-    the rounds of a cycle is exactly the mean (Ying et al. 2021, Exponential graph is provably efficient for
-    decentralized deep training, NeurIPS); for other N it is not.
+    This is the directed graph of Assran et al. 2019, Stochastic gradient push (ICML). One cycle computes the exact mean
+    only if N is a power of two (Ying et al. 2021, Exponential graph is provably efficient for decentralized deep
+    training, NeurIPS).
     """
     n = config.num_workers
-    return Cyclic(n, tuple(_uniform(_shifted(n, offset)) for offset in _offsets(n)))
+    return Cyclic(n, tuple(_uniform_round(_shifted_peers(n, offset)) for offset in _exponential_offsets(n)))
 
 
 def build_reciprocal_ring(config: PackedConfig) -> Topology:
-    """Pairs (0,1)(2,3)… on even t, (1,2)…(N-1,0) on odd t, each averaged; N even. Two workers have a cycle of 1."""
+    """Average the pairs (0,1), (2,3), … on even t and (1,2), …, (N-1,0) on odd t.
+
+    N must be even. With two workers, the cycle is 1.
+    """
     n = config.num_workers
     even = tuple(i ^ 1 for i in range(n))
     odd = tuple((i - 1) % n if i % 2 == 0 else (i + 1) % n for i in range(n))
-    return Cyclic(n, tuple(dict.fromkeys(_uniform(peers) for peers in (even, odd))))
+    return Cyclic(n, tuple(dict.fromkeys(_uniform_round(peers) for peers in (even, odd))))
 
 
 def build_reciprocal_exponential(config: PackedConfig) -> Topology:
-    """Half itself, half worker i XOR 2^phase(t); N a power of two. A cycle of log2 N is exactly the mean."""
+    """Average worker i with worker i XOR 2^phase(t). N must be a power of two; one cycle gives the exact mean."""
     n = config.num_workers
-    return Cyclic(n, tuple(_uniform(tuple(i ^ offset for i in range(n))) for offset in _offsets(n)))
+    return Cyclic(n, tuple(_uniform_round(tuple(i ^ offset for i in range(n))) for offset in _exponential_offsets(n)))
 
 
 def build_static_ring(config: PackedConfig) -> Topology:
-    """Itself and both neighbours 1/3 each; two workers have one neighbour: half and half."""
+    """Average each worker with both neighbours, with weights 1/3. With two workers, the weights are 1/2."""
     n = config.num_workers
-    return Cyclic(n, (_uniform(*dict.fromkeys(_shifted(n, offset) for offset in (1, -1))),))
+    return Cyclic(n, (_uniform_round(*dict.fromkeys(_shifted_peers(n, offset) for offset in (1, -1))),))
 
 
 def build_static_exponential(config: PackedConfig) -> Topology:
-    """Itself and the workers at all offsets behind it, in equal parts (Ying et al. 2021)."""
+    """Average worker i uniformly with the workers i - 1, i - 2, i - 4, … (Ying et al. 2021)."""
     n = config.num_workers
-    return Cyclic(n, (_uniform(*(_shifted(n, offset) for offset in _offsets(n))),))
+    return Cyclic(n, (_uniform_round(*(_shifted_peers(n, offset) for offset in _exponential_offsets(n))),))
 
 
 def build_random_matching(config: PackedConfig) -> Topology:
-    """Random pairs, from `matching_seed`."""
+    """Average random pairs, seeded by `matching_seed`."""
     assert config.matching_seed is not None
     return RandomMatching(config.num_workers, config.matching_seed)
 
 
 def build_matrix_topology(config: PackedConfig) -> Topology:
-    """The matrices of `matrix_file`, one an update, from the first on again after the last."""
+    """Cycle through the matrices in `matrix_file`, one per update."""
     assert config.matrix_file is not None
     matrices = read_matrices(config.matrix_file, config.num_workers)
     return Cyclic(config.num_workers, tuple(Dense(matrix) for matrix in matrices))
@@ -184,15 +186,15 @@ TOPOLOGIES: dict[str, Callable[[PackedConfig], Topology]] = {
 }
 
 
-def _uniform(*peer_sets: Peers) -> Neighbours:
-    """Equal weights for itself and one peer of each set."""
+def _uniform_round(*peer_sets: Peers) -> Neighbours:
+    """Build a round that gives equal weight to each worker and to its peer in each set."""
     weight = 1 / (len(peer_sets) + 1)
     return Neighbours(weight, tuple((weight, peers) for peers in peer_sets))
 
 
-def _shifted(n: int, offset: int) -> Peers:
+def _shifted_peers(n: int, offset: int) -> Peers:
     return tuple((i - offset) % n for i in range(n))
 
 
-def _offsets(n: int) -> list[int]:
+def _exponential_offsets(n: int) -> list[int]:
     return [1 << k for k in range((n - 1).bit_length())]

@@ -1,9 +1,7 @@
-"""Rounds: what happens in one update, x_i ← Σ_j W_ij x_j.
+"""Mixing rounds: the gossip step of one update, x_i ← Σ_j W_ij x_j. Does not import torch.
 
-Row i of the mixing matrix W holds the weights with which worker i takes each x_j. A round is described by its fast
-form, which `mixing` applies; its matrix says the same in full. No torch here.
-
-Letters: N workers.
+Row i of the N × N mixing matrix W holds the weights that worker i gives to each worker. Each class represents W in a
+structured form that `gossip_mixing` applies efficiently, and can expand it to a dense matrix.
 """
 
 from __future__ import annotations
@@ -14,34 +12,34 @@ from dataclasses import dataclass
 import numpy as np
 
 Peers = tuple[int, ...]
-"""Entry i is the worker whose parameters worker i takes; itself where it is alone."""
+"""Entry i is the worker that worker i receives from, or i if it has no peer."""
 
 
 @dataclass(frozen=True)
 class NoMixing:
-    """x_i ← x_i."""
+    """The identity, x_i ← x_i."""
 
     def matrix(self, num_workers: int) -> np.ndarray:
-        """W, float64 [N, N]."""
+        """Return W, float64 [N, N]."""
         return np.eye(num_workers)
 
 
 @dataclass(frozen=True)
 class Mean:
-    """x_i ← 1/N Σ_j x_j."""
+    """Global averaging, x_i ← 1/N Σ_j x_j."""
 
     def matrix(self, num_workers: int) -> np.ndarray:
-        """W, float64 [N, N]."""
+        """Return W, float64 [N, N]."""
         return np.full((num_workers, num_workers), 1 / num_workers)
 
 
 @dataclass(frozen=True)
 class Neighbours:
-    """x_i ← self_weight · x_i + Σ_k weight_k · x_{peers_k[i]}.
+    """Sparse averaging with peers, x_i ← self_weight · x_i + Σ_k weight_k · x_{peers_k[i]}.
 
     Attributes:
-        self_weight: Of the worker's own parameters, below 1.
-        incoming: Weight, above 0, and peers of each k; all weights sum to 1.
+        self_weight: Weight of the worker's own parameters, below 1.
+        incoming: The pairs (weight_k, peers_k). These weights are positive and, with `self_weight`, sum to 1.
     """
 
     self_weight: float
@@ -50,10 +48,10 @@ class Neighbours:
     def __post_init__(self) -> None:
         weights = [weight for weight, _ in self.incoming]
         if not weights or min(weights) <= 0 or abs(self.self_weight + math.fsum(weights) - 1) > 1e-12:
-            raise ValueError(f"weights {self.self_weight} of itself and {weights} of the peers do not make a mean")
+            raise ValueError(f"expected positive peer weights and a total of 1, got {self.self_weight} and {weights}")
 
     def matrix(self, num_workers: int) -> np.ndarray:
-        """W, float64 [N, N]."""
+        """Return W, float64 [N, N]."""
         w = self.self_weight * np.eye(num_workers)
         for weight, peers in self.incoming:
             w[np.arange(num_workers), peers] += weight
@@ -62,18 +60,18 @@ class Neighbours:
 
 @dataclass(frozen=True, eq=False)  # compared and hashed by identity: arrays are not hashable
 class Dense:
-    """x_i ← Σ_j weights[i, j] x_j, with rows that sum to 1.
+    """An arbitrary mixing matrix whose rows sum to 1, x_i ← Σ_j weights[i, j] x_j.
 
     Attributes:
-        weights: W, float64 [N, N]; must not be changed.
+        weights: W, float64 [N, N]. Must not be modified.
     """
 
     weights: np.ndarray
 
     def matrix(self, num_workers: int) -> np.ndarray:
-        """W, float64 [N, N]; a copy."""
+        """Return a copy of W, float64 [N, N]."""
         if self.weights.shape != (num_workers, num_workers):
-            raise ValueError(f"a matrix of shape {self.weights.shape} does not mix {num_workers} workers")
+            raise ValueError(f"a matrix of shape {self.weights.shape} cannot mix {num_workers} workers")
         return self.weights.copy()
 
 

@@ -1,4 +1,4 @@
-"""The forward passes of training and evaluation on the same tokens: told apart, and an alarm where they differ."""
+"""The consistency check between training and evaluation forward passes, and its warning."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ def cache(tmp_path: Path) -> TokenCache:
 
 
 def passes(cache: TokenCache, precision: Precision = "float32") -> ForwardPasses:
-    """Six sequences: every block twice."""
+    """Build the passes for a micro-batch of six sequences, which contains every block twice."""
     shape = (6, CONTEXT_LENGTH)
     return ForwardPasses(cache.validation, BLOCKS, micro_batch_shape=shape, runtime=runtime(precision))
 
 
-def measured(model: nn.Module, cache: TokenCache, tolerance: float) -> tuple[dict[str, float], list[str]]:
-    told: list[str] = []
-    probe = AgreementProbe(passes(cache), PLAN, tolerance=tolerance, message=told.append)
+def run_probe(model: nn.Module, cache: TokenCache, tolerance: float) -> tuple[dict[str, float], list[str]]:
+    messages: list[str] = []
+    probe = AgreementProbe(passes(cache), PLAN, tolerance=tolerance, message=messages.append)
     engine = SimpleNamespace(evaluation_model=lambda: model, worker_models=lambda: iter(()))
-    return probe.measure(engine, Progress(update=2, sequences=6)), told
+    return probe.measure(engine, Progress(update=2, sequences=6)), messages
 
 
 def test_all_passes_of_a_float32_model_give_the_loss_of_its_blocks(cache: TokenCache) -> None:
@@ -52,27 +52,27 @@ def test_all_passes_of_a_float32_model_give_the_loss_of_its_blocks(cache: TokenC
     assert losses == pytest.approx(dict.fromkeys(("training", "evaluation", "full_precision"), direct.loss), rel=1e-6)
 
 
-def test_reduced_precision_is_in_the_passes_of_the_run_alone(cache: TokenCache) -> None:
+def test_full_precision_pass_ignores_the_run_precision(cache: TokenCache) -> None:
     model = tiny_llama(dtype=torch.float32, attention="auto", loss="chunked")
-    full, narrow = (passes(cache, precision).losses(model) for precision in ("float32", "bfloat16"))
-    assert narrow["full_precision"] == full["evaluation"]
-    assert 0 < abs(narrow["evaluation"] - full["evaluation"]) < 0.05
+    full, bfloat16 = (passes(cache, precision).losses(model) for precision in ("float32", "bfloat16"))
+    assert bfloat16["full_precision"] == full["evaluation"]
+    assert 0 < abs(bfloat16["evaluation"] - full["evaluation"]) < 0.05
 
 
-def test_passes_that_differ_raise_the_alarm_and_change_nothing(cache: TokenCache) -> None:
-    model = TinyModel().train()  # its dropout is in the training pass alone
+def test_differing_passes_warn_and_change_nothing(cache: TokenCache) -> None:
+    model = TinyModel().train()  # dropout affects only the training pass
     before = rng_state()["torch"]
-    record, told = measured(model, cache, tolerance=0.01)
+    record, messages = run_probe(model, cache, tolerance=0.01)
     assert record["kind"] == "forward_agreement" and (record["update"], record["epoch"]) == (2, 1)
     assert record["difference"] == pytest.approx(abs(record["training_loss"] - record["evaluation_loss"]))
-    assert len(told) == 1 and "more than evaluation.forward_tolerance=0.01" in told[0]
+    assert len(messages) == 1 and "evaluation.forward_tolerance=0.01" in messages[0]
     assert torch.equal(rng_state()["torch"], before) and model.training
     assert all(p.grad is None for p in model.parameters())
 
 
-def test_passes_that_agree_are_silent_and_a_loss_that_is_no_number_is_not(cache: TokenCache) -> None:
+def test_agreeing_passes_are_silent_and_nan_warns(cache: TokenCache) -> None:
     model = tiny_llama(dtype=torch.float32)
-    assert measured(model, cache, tolerance=0.01)[1] == []
+    assert run_probe(model, cache, tolerance=0.01)[1] == []
     with torch.no_grad():
         model.norm.weight.fill_(torch.nan)
-    assert len(measured(model, cache, tolerance=0.01)[1]) == 1
+    assert len(run_probe(model, cache, tolerance=0.01)[1]) == 1

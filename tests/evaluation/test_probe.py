@@ -1,4 +1,4 @@
-"""The validator and the probe: what is read, what is compiled, what is recorded, and that training does not notice."""
+"""The validator and the probes: data access, compilation, records, and absence of side effects on training."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def validator(
 
 @dataclass
 class Engine:
-    """As much of an engine as a probe may use."""
+    """The part of an engine that probes use."""
 
     model: TinyModel
 
@@ -64,7 +64,7 @@ class Engine:
         return self.model
 
 
-def test_subset_has_the_whole_blocks_and_full_the_rest_too(cache: TokenCache) -> None:
+def test_subset_has_only_full_blocks_and_full_split_includes_the_remainder(cache: TokenCache) -> None:
     model = TinyModel()
     subset, full = validator(cache).subset(model), validator(cache).full(model)
     assert (subset.num_blocks, subset.num_targets) == (7, 28)
@@ -72,16 +72,16 @@ def test_subset_has_the_whole_blocks_and_full_the_rest_too(cache: TokenCache) ->
 
 
 def test_subset_equals_the_direct_loss_of_its_blocks(cache: TokenCache) -> None:
-    model, some = TinyModel(), validator(cache, subset_blocks=4)
-    indices = some.subset_indices.tolist()
+    model, small = TinyModel(), validator(cache, subset_blocks=4)
+    indices = small.subset_indices.tolist()
     assert len(set(indices)) == 4
     direct = evaluate_blocks(
         model, cache.validation, indices, context_length=CONTEXT_LENGTH, batch_size=3, runtime=runtime()
     )
-    assert some.subset(model) == direct
+    assert small.subset(model) == direct
 
 
-def test_subset_is_read_once_and_kept(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_subset_is_read_once_and_cached(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
     read, starts = TokenSplit.read, []
 
     def recording(split: TokenSplit, start: int, count: int, out: np.ndarray | None = None) -> np.ndarray:
@@ -89,17 +89,17 @@ def test_subset_is_read_once_and_kept(cache: TokenCache, monkeypatch: pytest.Mon
         return read(split, start, count, out)
 
     monkeypatch.setattr(TokenSplit, "read", recording)
-    kept = validator(cache, subset_blocks=4)
-    first = kept.subset(TinyModel())
+    cached = validator(cache, subset_blocks=4)
+    first = cached.subset(TinyModel())
     scan = list(starts)
     assert scan == sorted(scan)
-    assert kept.subset(TinyModel()) == first
+    assert cached.subset(TinyModel()) == first
     assert starts == scan
 
 
-def test_validation_split_without_a_whole_block_is_refused_at_once(tmp_path: Path) -> None:
+def test_validation_split_shorter_than_a_block_is_rejected(tmp_path: Path) -> None:
     short = write_cache(tmp_path / "short", validation=small_tokens(CONTEXT_LENGTH))
-    with pytest.raises(DataError, match=r"validation split has 4 tokens, less than one block .*validation_tokens"):
+    with pytest.raises(DataError, match=r"validation split has 4 tokens.*model\.context_length=4.*validation_tokens"):
         validator(short)
 
 
@@ -124,7 +124,7 @@ def test_only_batches_of_the_full_size_run_compiled(cache: TokenCache, monkeypat
     assert shapes == [(3, 4)] * 6
 
 
-def test_probe_is_due_at_epoch_ends_and_records_where_it_was(cache: TokenCache) -> None:
+def test_probe_is_due_at_epoch_ends_and_records_its_position(cache: TokenCache) -> None:
     model, probe = TinyModel(), SubsetProbe(validator(cache), PLAN)
     assert [probe.due(PLAN.update(i)) for i in range(6)] == [False, True, False, True, False, True]
     record = probe.measure(Engine(model), Progress(update=4, sequences=12))
@@ -146,7 +146,7 @@ def test_probe_is_due_at_epoch_ends_and_records_where_it_was(cache: TokenCache) 
 
 def test_the_training_sample_is_measured_at_epoch_ends_over_blocks_spread_evenly(cache: TokenCache) -> None:
     model = TinyModel()
-    # 32 blocks are there; the first 20 are sampled at the middles of 5 stretches of 4.
+    # The cache has 32 blocks. The first 20 are sampled at the midpoints of 5 intervals of 4.
     sampled = validator(cache, subset_blocks=5, sampled_train_tokens=20 * CONTEXT_LENGTH + 1)
     probe = TrainingSampleProbe(sampled, PLAN)
     assert [probe.due(PLAN.update(i)) for i in range(3)] == [False, True, False]
@@ -158,7 +158,7 @@ def test_the_training_sample_is_measured_at_epoch_ends_over_blocks_spread_evenly
     assert record["loss"] == direct.loss
 
 
-def test_the_training_sample_may_have_a_size_of_its_own(cache: TokenCache) -> None:
+def test_sample_blocks_sets_the_training_sample_size(cache: TokenCache) -> None:
     model, sampled = TinyModel(), validator(cache, sampled_train_tokens=20 * CONTEXT_LENGTH, sample_blocks=7)
     blocks = [0, 2, 5, 8, 11, 14, 17]  # floor(20 i / 7)
     expected = evaluate_blocks(
@@ -168,32 +168,32 @@ def test_the_training_sample_may_have_a_size_of_its_own(cache: TokenCache) -> No
     assert validator(cache, sampled_train_tokens=8, sample_blocks=7).training_sample(model).num_blocks == 2
 
 
-def test_validation_sequences_may_be_longer_than_those_of_training(cache: TokenCache) -> None:
+def test_validation_context_can_be_longer_than_the_training_context(cache: TokenCache) -> None:
     model, longer = TinyModel(), validator(cache, context_length=12, sampled_train_tokens=40)
     assert (longer.subset(model).num_blocks, longer.subset(model).num_targets) == (2, 24)
-    full = longer.full(model)  # the rest of 5 targets is padded
+    full = longer.full(model)  # the remainder of 5 targets is padded
     assert (full.num_blocks, full.num_targets) == (3, 29)
     assert full.loss == pytest.approx(validator(cache).full(model).loss, abs=1e-6)
     assert longer.training_sample(model) == validator(cache, sampled_train_tokens=40).training_sample(model)
-    with pytest.raises(DataError, match=r"less than one block of evaluation.context_length=30 and a token"):
+    with pytest.raises(DataError, match=r"evaluation\.context_length=30"):
         validator(cache, context_length=30)
 
 
-def test_a_training_sample_may_be_known_by_heart(tmp_path: Path) -> None:
+def test_training_sample_is_exempt_from_the_entropy_floor(tmp_path: Path) -> None:
     high = write_cache(tmp_path / "high", entropy_floor=1e6)
     assert validator(high, sampled_train_tokens=40).training_sample(TinyModel()).num_blocks == 10
 
 
-def test_more_targets_to_sample_than_there_are_is_refused(cache: TokenCache) -> None:
-    with pytest.raises(DataError, match=r"sampled_train_tokens=132 is more than the 129 training tokens"):
+def test_sample_larger_than_the_training_split_is_rejected(cache: TokenCache) -> None:
+    with pytest.raises(DataError, match=r"sampled_train_tokens=132.* 129\b"):
         validator(cache, sampled_train_tokens=132)
 
 
-def test_final_record_is_of_the_whole_split(cache: TokenCache) -> None:
+def test_final_record_covers_the_full_split(cache: TokenCache) -> None:
     record, sums = full_record(validator(cache), Engine(TinyModel()), PLAN, Progress(update=6, sequences=17))
     assert sums is not None and sums[1].tolist() == [12, 12, 5] and sums[0].sum() / 29 == pytest.approx(record["loss"])
-    found = {key: record[key] for key in ("kind", "scope", "update", "epoch", "targets", "num_targets")}
-    assert found == {
+    header = {key: record[key] for key in ("kind", "scope", "update", "epoch", "targets", "num_targets")}
+    assert header == {
         "kind": "final_validation",
         "scope": "full",
         "update": 6,
@@ -203,14 +203,14 @@ def test_final_record_is_of_the_whole_split(cache: TokenCache) -> None:
     }
 
 
-def test_probe_names_the_update_of_a_loss_that_is_not_finite(cache: TokenCache) -> None:
+def test_non_finite_loss_error_names_the_update(cache: TokenCache) -> None:
     model = TinyModel()
     model.head.bias.data[0] = float("nan")
     with pytest.raises(TrainingError, match="after update 2 is not finite"):
         SubsetProbe(validator(cache), PLAN).measure(Engine(model), Progress(update=2, sequences=6))
 
 
-def test_floor_of_the_cache_is_checked(tmp_path: Path) -> None:
+def test_entropy_floor_of_the_cache_is_checked(tmp_path: Path) -> None:
     high = write_cache(tmp_path / "high", entropy_floor=1e6)
     for evaluate in (validator(high).subset, validator(high).full):
         with pytest.raises(TrainingError, match="leak"):
@@ -218,7 +218,7 @@ def test_floor_of_the_cache_is_checked(tmp_path: Path) -> None:
 
 
 def train(cache: TokenCache, *, probing: bool) -> tuple[list[Tensor], Tensor]:
-    """Three updates of AdamW with dropout, from one random stream; the probe looks between forward passes too."""
+    """Run three AdamW updates with dropout, optionally probing after every micro-step."""
     torch.manual_seed(4)
     model = TinyModel().train()
     optimizer, probe = torch.optim.AdamW(model.parameters(), lr=0.01), SubsetProbe(validator(cache), PLAN)

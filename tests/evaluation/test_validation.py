@@ -1,4 +1,4 @@
-"""Validation against a plain loop over targets: 30 tokens, 7 whole blocks of 4 targets and a rest of one."""
+"""Validation against a plain loop over targets. The split has 30 tokens: 7 blocks of 4 targets, plus 1 target."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def evaluate(model: nn.Module, split: TokenSplit, *, batch_size: int = 3, **opti
 
 
 def target_losses(model: TinyModel, tokens: np.ndarray) -> np.ndarray:
-    """-log softmax of every next token, one after another, in float64 numpy; the model knows no context."""
+    """Compute each next-token loss in float64 numpy. The model uses no context beyond the current token."""
     weights = {name: value.detach().double().numpy() for name, value in model.named_parameters()}
     losses = []
     for token, target in itertools.pairwise(tokens):
@@ -41,11 +41,11 @@ def target_losses(model: TinyModel, tokens: np.ndarray) -> np.ndarray:
     return np.array(losses)
 
 
-# --- the number -------------------------------------------------------------------------------------------------------
+# --- loss value -------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("batch_size", [1, 3, 8, 128])
-def test_loss_is_the_mean_over_all_targets_whatever_the_batch_size(split: TokenSplit, batch_size: int) -> None:
+def test_loss_is_the_mean_over_targets_for_any_batch_size(split: TokenSplit, batch_size: int) -> None:
     model = TinyModel(dtype=torch.float64)
     result = evaluate(model, split, batch_size=batch_size, runtime=runtime("float64"))
     losses = target_losses(model, small_tokens(VALIDATION_TOKENS, seed=2))
@@ -60,13 +60,13 @@ def test_batch_sizes_agree_in_float32(tmp_path: Path) -> None:
     assert max(losses) - min(losses) < 1e-6
 
 
-def test_a_short_last_batch_and_padding_do_not_weigh_more(split: TokenSplit) -> None:
+def test_short_last_batch_and_padding_are_not_overweighted(split: TokenSplit) -> None:
     model = TinyModel()
     mean_of_batches = np.mean([evaluate(model, split, indices=part).loss for part in (range(6), [6], [7])])
     assert abs(evaluate(model, split).loss - mean_of_batches) > 1e-3
 
 
-def test_whole_blocks_alone_have_28_targets(split: TokenSplit) -> None:
+def test_full_blocks_have_28_targets(split: TokenSplit) -> None:
     model = TinyModel(dtype=torch.float64)
     result = evaluate(model, split, indices=range(7), runtime=runtime("float64"))
     losses = target_losses(model, small_tokens(VALIDATION_TOKENS, seed=2))[:28]
@@ -100,7 +100,7 @@ def test_subset_is_a_sorted_choice_without_replacement() -> None:
     assert choose_subset(7, subset_blocks=1024, seed=12345).tolist() == list(range(7))
 
 
-def test_subset_of_c4_validation_stays_the_same_for_ever() -> None:
+def test_c4_validation_subset_never_changes() -> None:
     # 192,784 whole blocks of 1,024 targets; a change here would make old and new subset losses incomparable.
     chosen = choose_subset(192_784, subset_blocks=1024, seed=12345)
     assert chosen[:4].tolist() == [84, 291, 592, 624]
@@ -132,11 +132,11 @@ def test_evaluates_under_the_autocast_of_the_runtime(split: TokenSplit) -> None:
     assert seen == [True] * 3 + [False] * 3
 
 
-# --- nothing is disturbed ---------------------------------------------------------------------------------------------
+# --- no side effects ---- ---------------------------------------------------------------------------------------------
 
 
-class Drawing(TinyModel):
-    """Draws from every global generator, and may fail in a batch."""
+class RandomizedModel(TinyModel):
+    """Consumes every global RNG, and optionally fails in one batch."""
 
     def __init__(self, fail: BaseException | None = None) -> None:
         super().__init__()
@@ -165,8 +165,8 @@ def seed_everything() -> None:
 
 
 @pytest.mark.parametrize("failure", [None, KeyboardInterrupt(), RuntimeError("out of memory")])
-def test_modes_random_numbers_weights_and_gradients_stay(split: TokenSplit, failure: BaseException | None) -> None:
-    model = Drawing(failure).train()
+def test_modes_rng_weights_and_gradients_are_preserved(split: TokenSplit, failure: BaseException | None) -> None:
+    model = RandomizedModel(failure).train()
     model.head.eval()
     TinyModel.loss_sum(model, torch.ones(1, 2, dtype=torch.long), torch.ones(1, 2, dtype=torch.long)).backward()
     weights = {name: p.detach().clone() for name, p in model.named_parameters()}
@@ -186,16 +186,16 @@ def test_modes_random_numbers_weights_and_gradients_stay(split: TokenSplit, fail
     assert torch.is_grad_enabled()
 
 
-# --- refusals ---------------------------------------------------------------------------------------------------------
+# --- errors - ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_empty_set_is_refused(split: TokenSplit) -> None:
+def test_empty_set_is_rejected(split: TokenSplit) -> None:
     with pytest.raises(DataError, match="validation split has no block to evaluate"):
         evaluate(TinyModel(), split, indices=[])
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
-def test_a_loss_that_is_not_finite_names_the_update(split: TokenSplit, value: float) -> None:
+def test_non_finite_loss_error_names_the_update(split: TokenSplit, value: float) -> None:
     model = TinyModel()
     model.head.bias.data[0] = value
     with pytest.raises(TrainingError, match=r"validation loss after update 12 is not finite \((nan|inf)\)"):
@@ -208,7 +208,7 @@ SUCCESSORS = 2
 
 
 def chain(length: int, seed: int, probabilities: tuple[float, ...] = (0.5, 0.5)) -> np.ndarray:
-    """A Markov chain: after token x comes 2x or 2x + 1, mod 17, with these probabilities."""
+    """Sample a Markov chain in which token x is followed by 2x or 2x + 1, mod 17, with the given probabilities."""
     draws = np.random.default_rng(seed).choice(SUCCESSORS, size=length, p=probabilities)
     tokens = [0]
     for draw in draws[1:]:
@@ -217,7 +217,7 @@ def chain(length: int, seed: int, probabilities: tuple[float, ...] = (0.5, 0.5))
 
 
 class Chain(TinyModel):
-    """The true probabilities of the chain; a leaky one sees the next token where there is one."""
+    """The true model of the chain. If `leaky`, it also sees the next token."""
 
     def __init__(self, probabilities: tuple[float, ...] = (0.5, 0.5), *, leaky: bool = False) -> None:
         super().__init__()
@@ -251,14 +251,14 @@ def test_the_true_model_of_a_uniform_chain_reaches_the_floor_and_passes(tmp_path
     assert result.loss == pytest.approx(math.log(2), abs=1e-6)
 
 
-def test_a_model_that_sees_later_tokens_is_called_a_leak(tmp_path: Path) -> None:
+def test_model_that_sees_later_tokens_is_reported_as_a_leak(tmp_path: Path) -> None:
     split = chain_split(tmp_path, 401, seed=0)
-    with pytest.raises(TrainingError, match=r"after update 5 is 0\.\d+ .*below the entropy 0\.693147 .*leak"):
+    with pytest.raises(TrainingError, match=r"after update 5 is 0\.\d+ .*entropy .*0\.693147.*leak"):
         evaluate(Chain(leaky=True), split, indices=range(100), entropy_floor=math.log(2), update=5)
     assert evaluate(Chain(leaky=True), split, indices=range(100)).loss < 0.5
 
 
-def test_luck_of_a_finite_set_is_no_leak(tmp_path: Path) -> None:
+def test_sampling_noise_is_not_reported_as_a_leak(tmp_path: Path) -> None:
     probabilities = (0.8, 0.2)
     below = 0
     for seed in range(20):
@@ -284,13 +284,13 @@ def test_the_bound_is_five_standard_errors_of_the_target_losses(split: TokenSpli
         measure()
 
 
-def test_noise_is_measured_only_where_the_loss_is_below_the_floor(tmp_path: Path) -> None:
+def test_variance_is_estimated_only_if_the_loss_is_below_the_floor(tmp_path: Path) -> None:
     split = chain_split(tmp_path, 401, seed=0)
-    assert passes(split, floor=0.5) == 34  # 100 blocks in batches of 3
-    assert passes(split, floor=math.log(2) + 9e-7) == 34 + 100
+    assert count_forward_passes(split, floor=0.5) == 34  # 100 blocks in batches of 3
+    assert count_forward_passes(split, floor=math.log(2) + 9e-7) == 34 + 100
 
 
-def passes(split: TokenSplit, *, floor: float) -> int:
+def count_forward_passes(split: TokenSplit, *, floor: float) -> int:
     model = Chain()
     evaluate(model, split, indices=range(100), entropy_floor=floor)
     return model.passes

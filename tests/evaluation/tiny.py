@@ -11,7 +11,7 @@ from tests.data.small_cache import VOCAB_SIZE
 
 
 class TinyModel(nn.Module):
-    """Logits of the next token from this token alone; dropout, so that training mode would show in the loss."""
+    """Bigram model. Its dropout would change the loss if validation ran in training mode."""
 
     def __init__(self, vocab_size: int = VOCAB_SIZE, *, dtype: torch.dtype = torch.float32) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A packed configuration with little to say, and mixing matrices written out by loops."""
+"""Minimal packed configs, and reference mixing matrices built with plain loops."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def packed_config(name: str, num_workers: int, **changes: Any) -> PackedConfig:
 
 
 def serves(name: str, num_workers: int) -> bool:
-    """Whether the topology exists for so many workers."""
+    """Check whether the topology is defined for this number of workers."""
     if name == "reciprocal_ring":
         return num_workers in (1, 2, 4, 6, 8)
     if name == "reciprocal_exponential":
@@ -30,15 +30,15 @@ def serves(name: str, num_workers: int) -> bool:
 
 
 def offsets(n: int) -> list[int]:
-    found, offset = [], 1
+    powers, offset = [], 1
     while offset < n:
-        found.append(offset)
+        powers.append(offset)
         offset *= 2
-    return found
+    return powers
 
 
 def expected_matrix(name: str, n: int, t: int) -> np.ndarray:
-    """W of update t, entry by entry; not for random_matching and matrix."""
+    """Build W for update t entry by entry. Does not support random_matching and matrix."""
     w = np.zeros((n, n))
     for i in range(n):
         for j, weight in _row(name, n, t, i) if n > 1 else [(i, 1.0)]:
@@ -47,7 +47,7 @@ def expected_matrix(name: str, n: int, t: int) -> np.ndarray:
 
 
 def _row(name: str, n: int, t: int, i: int) -> list[tuple[int, float]]:
-    """(worker, weight) of everyone whom worker i takes."""
+    """Return (worker, weight) for each worker that worker i receives from."""
     steps = offsets(n)
     if name == "identity":
         return [(i, 1.0)]

@@ -1,4 +1,4 @@
-"""The strength of mixing at hand-computed points."""
+"""The adaptive mixing strength at worked points."""
 
 from __future__ import annotations
 
@@ -39,15 +39,15 @@ def gammas(start_frac: float, p: float, lr: Sequence[float] = FALLING) -> list[f
         (0.7, 1.0, [1, 1, 1, 1, 1, 1, 1, 1, 0.5, 0]),
     ],
 )
-def test_strength_at_hand_computed_points(start_frac: float, p: float, expected: Sequence[float]) -> None:
+def test_strength_at_worked_points(start_frac: float, p: float, expected: Sequence[float]) -> None:
     assert gammas(start_frac, p) == pytest.approx(list(expected), abs=1e-15)
 
 
-def test_the_largest_rate_is_that_of_the_window_wherever_it_stands() -> None:
+def test_strength_is_relative_to_the_largest_lr_in_the_window() -> None:
     assert gammas(0.25, 1.0, (8.0, 2.0, 4.0, 1.0)) == [1, 0.5, 1, 0.25]
 
 
-def test_a_multiple_of_the_learning_rate_gives_the_same() -> None:
+def test_strength_is_invariant_to_the_lr_scale() -> None:
     assert gammas(0.2, 1.5, [0.0048 * lr for lr in FALLING]) == pytest.approx(gammas(0.2, 1.5), abs=1e-15)
 
 
@@ -55,7 +55,7 @@ def test_a_multiple_of_the_learning_rate_gives_the_same() -> None:
     ("start_frac", "updates", "start"),
     [(0.1, 10, 1), (0.1, 30, 3), (0.7, 10, 7), (0.29, 100, 29), (0.55, 100, 55), (0.101, 10, 2), (1e-05, 100_000, 1)],
 )
-def test_start_is_exact_in_the_decimal_that_was_written(start_frac: float, updates: int, start: int) -> None:
+def test_start_frac_is_read_as_an_exact_decimal(start_frac: float, updates: int, start: int) -> None:
     assert adaptive(start_frac, 1.0, lambda t: 1.0, updates=updates).start == start
 
 
@@ -66,12 +66,12 @@ def test_power_zero_and_an_empty_window_mix_fully_throughout(lr: Sequence[float]
 
 
 @pytest.mark.parametrize(("start_frac", "lr"), [(0.9, FALLING), (0.0, (0.0,) * 10)])
-def test_a_window_without_any_learning_rate_is_refused_at_once(start_frac: float, lr: Sequence[float]) -> None:
+def test_window_with_zero_lr_is_rejected(start_frac: float, lr: Sequence[float]) -> None:
     with pytest.raises(ConfigError, match=r"^topology\.adaptive_consensus=\{start_frac:.*: the learning rate is 0"):
         adaptive(start_frac, 1.0, lr)
 
 
-def test_the_schedule_is_gone_through_once_and_not_before_the_window() -> None:
+def test_schedule_is_scanned_once_and_lazily() -> None:
     calls = 0
 
     def lr(t: int) -> float:

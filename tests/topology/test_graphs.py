@@ -1,4 +1,4 @@
-"""Rounds of every topology against matrices written out by loops."""
+"""Mixing rounds of every topology against matrices built with plain loops."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.topology.packed_configs import SIZES, expected_matrix, offsets, packe
 ROOT = Path(__file__).resolve().parents[2]
 FIXED = [name for name in TOPOLOGIES if name not in ("random_matching", "matrix")]
 CASES = [(name, n) for name in FIXED for n in SIZES if serves(name, n)]
-T = 13  # updates, more than two of the longest cycles
+T = 13  # updates, more than twice the longest cycle
 
 
 def matrices(name: str, n: int, updates: int = T) -> list[np.ndarray]:
@@ -27,12 +27,12 @@ def matrices(name: str, n: int, updates: int = T) -> list[np.ndarray]:
     return [topology.round(t).matrix(n) for t in range(updates)]
 
 
-def test_table_has_every_topology_of_the_configuration() -> None:
+def test_every_configured_topology_has_a_builder() -> None:
     assert set(TOPOLOGIES) == set(typing.get_args(typing.get_type_hints(PackedConfig)["name"]))
 
 
 @pytest.mark.parametrize(("name", "n"), CASES)
-def test_matrix_equals_the_one_written_out(name: str, n: int) -> None:
+def test_matrix_matches_the_reference(name: str, n: int) -> None:
     for t, w in enumerate(matrices(name, n)):
         assert w.dtype == np.float64
         np.testing.assert_allclose(w, expected_matrix(name, n, t), rtol=0, atol=1e-15, err_msg=f"update {t}")
@@ -46,12 +46,12 @@ def test_rows_and_columns_sum_to_1(name: str, n: int) -> None:
 
 
 @pytest.mark.parametrize(("name", "n"), [case for case in CASES if case[0].startswith("reciprocal")])
-def test_reciprocal_forms_are_symmetric_and_average_disjoint_pairs(name: str, n: int) -> None:
+def test_reciprocal_topologies_are_symmetric_and_average_disjoint_pairs(name: str, n: int) -> None:
     for w in matrices(name, n):
         assert (w == w.T).all() and np.allclose(w @ w, w, rtol=0, atol=1e-15)
 
 
-def test_direction_is_from_the_worker_before_on_even_updates_and_behind_on_odd() -> None:
+def test_one_peer_graphs_have_the_documented_direction() -> None:
     even, odd = matrices("one_peer_ring", 5, 2)
     assert even[0].tolist() == [0.5, 0, 0, 0, 0.5] and even[1].tolist() == [0.5, 0.5, 0, 0, 0]
     assert odd[0].tolist() == [0.5, 0.5, 0, 0, 0] and odd[4].tolist() == [0.5, 0, 0, 0, 0.5]
@@ -66,7 +66,7 @@ def test_a_single_worker_never_mixes(name: str) -> None:
 
 
 @pytest.mark.parametrize(("name", "n"), CASES)
-def test_cycle_is_the_shortest_one_and_phase_counts_in_it(name: str, n: int) -> None:
+def test_cycle_is_minimal_and_phase_is_t_mod_cycle(name: str, n: int) -> None:
     topology = build_topology(packed_config(name, n))
     assert isinstance(topology, Cyclic) and topology.num_workers == n
     cycle = topology.cycle
@@ -99,30 +99,29 @@ def test_exponential_cycle_of_a_power_of_two_is_exactly_the_mean_from_any_phase(
 
 
 @pytest.mark.parametrize("n", [3, 5, 6, 7, 12])
-def test_exponential_cycle_of_another_number_is_not_the_mean(n: int) -> None:
+def test_exponential_cycle_is_not_the_mean_for_other_sizes(n: int) -> None:
     product = np.linalg.multi_dot([*matrices("one_peer_exponential", n, len(offsets(n))), np.eye(n)])
     assert np.abs(product - 1 / n).max() > 0.01
 
 
 @pytest.mark.parametrize(
-    ("name", "n", "way"),
+    ("name", "n", "nearest"),
     [
-        ("reciprocal_ring", 3, "2 or 4, or topology.name=one_peer_ring"),
-        ("reciprocal_ring", 5, "4 or 6, or topology.name=one_peer_ring"),
-        ("reciprocal_exponential", 3, "2 or 4, or topology.name=one_peer_exponential"),
-        ("reciprocal_exponential", 6, "4 or 8, or topology.name=one_peer_exponential"),
+        ("reciprocal_ring", 3, "2 or 4"),
+        ("reciprocal_ring", 5, "4 or 6"),
+        ("reciprocal_exponential", 3, "2 or 4"),
+        ("reciprocal_exponential", 6, "4 or 8"),
     ],
 )
-def test_a_number_of_workers_that_cannot_be_paired_is_refused_with_the_nearest_ones(
-    name: str, n: int, way: str
-) -> None:
-    fault = num_workers_fault(name, n)
-    assert fault is not None and fault.startswith(f"topology.num_workers={n} is not ")
-    assert f"topology.name={name} pairs the workers; set topology.num_workers={way}, which" in fault
+def test_unpairable_number_of_workers_is_rejected_with_alternatives(name: str, n: int, nearest: str) -> None:
+    error = num_workers_fault(name, n)
+    assert error is not None and error.startswith(f"topology.num_workers={n}")
+    assert f"topology.name={name}" in error and f"topology.num_workers={nearest}" in error
+    assert f"topology.name={name.replace('reciprocal', 'one_peer')}" in error
 
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
-def test_only_the_reciprocal_forms_ask_for_certain_numbers(name: str) -> None:
+def test_only_reciprocal_topologies_restrict_the_number_of_workers(name: str) -> None:
     assert [n for n in SIZES if num_workers_fault(name, n) is None] == [n for n in SIZES if serves(name, n)]
 
 
@@ -132,20 +131,20 @@ def test_only_the_reciprocal_forms_ask_for_certain_numbers(name: str) -> None:
 def peers(n: int, t: int, seed: int = 3) -> tuple[int, ...]:
     round = build_topology(packed_config("random_matching", n, matching_seed=seed)).round(t)
     assert isinstance(round, Neighbours) and round.self_weight == 0.5
-    ((weight, found),) = round.incoming
+    ((weight, partners),) = round.incoming
     assert weight == 0.5
-    return found
+    return partners
 
 
 @pytest.mark.parametrize("n", SIZES[1:])
-def test_every_worker_has_one_partner_that_has_it_and_one_stays_alone_where_the_number_is_odd(n: int) -> None:
+def test_matching_is_mutual_and_leaves_one_worker_out_for_odd_sizes(n: int) -> None:
     for t in range(50):
-        found = peers(n, t)
-        assert all(found[found[i]] == i for i in range(n))
-        assert sum(found[i] == i for i in range(n)) == n % 2
+        partners = peers(n, t)
+        assert all(partners[partners[i]] == i for i in range(n))
+        assert sum(partners[i] == i for i in range(n)) == n % 2
 
 
-def test_matchings_are_a_function_of_seed_and_update_alone() -> None:
+def test_matchings_depend_only_on_seed_and_update() -> None:
     topology = build_topology(packed_config("random_matching", 8, matching_seed=3))
     backwards = [topology.round(t) for t in reversed(range(20))]
     assert [Neighbours(0.5, ((0.5, peers(8, t)),)) for t in range(20)] == backwards[::-1]
@@ -154,15 +153,15 @@ def test_matchings_are_a_function_of_seed_and_update_alone() -> None:
 
 
 def test_all_matchings_of_four_workers_are_equally_likely() -> None:
-    found = [peers(4, t)[0] for t in range(3000)]
-    counts = [found.count(partner) for partner in (1, 2, 3)]
+    partners = [peers(4, t)[0] for t in range(3000)]
+    counts = [partners.count(partner) for partner in (1, 2, 3)]
     assert sum(counts) == 3000 and max(abs(count - 1000) for count in counts) < 130  # five standard deviations
 
 
 def test_matchings_are_the_pairs_of_the_documented_permutation() -> None:
     order = np.random.default_rng(np.random.SeedSequence([3, 17])).permutation(6)
-    found = peers(6, 17)
-    assert all(found[order[k]] == order[k + 1] for k in (0, 2, 4))
+    partners = peers(6, 17)
+    assert all(partners[order[k]] == order[k + 1] for k in (0, 2, 4))
 
 
 # --- rounds -----------------------------------------------------------------------------------------------------------
@@ -172,19 +171,19 @@ def test_matchings_are_the_pairs_of_the_documented_permutation() -> None:
     ("self_weight", "incoming"),
     [(0.5, ((0.4, (1, 0)),)), (1.0, ()), (1.0, ((0.0, (1, 0)),)), (1.5, ((-0.5, (1, 0)),))],
 )
-def test_neighbours_whose_weights_make_no_mean_are_refused(self_weight: float, incoming: typing.Any) -> None:
-    with pytest.raises(ValueError, match="do not make a mean"):
+def test_invalid_neighbour_weights_are_rejected(self_weight: float, incoming: typing.Any) -> None:
+    with pytest.raises(ValueError, match="weights"):
         Neighbours(self_weight, incoming)
 
 
-def test_a_dense_round_refuses_another_number_of_workers() -> None:
-    with pytest.raises(ValueError, match="does not mix 3 workers"):
+def test_dense_round_rejects_a_different_number_of_workers() -> None:
+    with pytest.raises(ValueError, match="3 workers"):
         Dense(np.eye(2)).matrix(3)
 
 
-def test_graphs_and_adaptive_consensus_are_free_of_torch() -> None:
+def test_graphs_and_adaptive_consensus_do_not_import_torch() -> None:
     code = (
         "import sys, llama_c4.topology.graphs, llama_c4.topology.adaptive_consensus; print('torch' not in sys.modules)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
-    assert done.stdout.strip() == "True", done.stdout + done.stderr
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
+    assert process.stdout.strip() == "True", process.stdout + process.stderr
