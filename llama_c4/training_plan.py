@@ -1,7 +1,8 @@
-"""The token budget as a list of updates that is never written down: total, virtual epochs, where each update lies.
+"""Training plan: divides the token budget into virtual epochs and optimizer updates.
 
-A *block* is `context_length` (T) targets. A virtual epoch is an interval of the one stream of blocks; its end resets
-nothing. All arithmetic is in exact rationals of the decimal text that the user wrote. No torch here.
+A *block* is one training sequence of `context_length` (T) prediction targets. A virtual epoch is an interval of the
+single stream of blocks; nothing is reset when it ends. All arithmetic uses exact fractions of the decimal values in the
+config. Does not import torch.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TrainingConfig
 
 MAX_EPOCHS = 1_000_000
-"""Far beyond any run; a typing error in the budget is told instead of being laid out."""
+"""Far more than any real run needs. Catches a typo in the budget before the boundaries are allocated."""
 
 
 @dataclass(frozen=True)
@@ -25,22 +26,22 @@ class Update:
     """One optimizer update: blocks [first_block, end_block) of the stream."""
 
     index: int
-    """Zero-based; equals the number of updates completed before it."""
+    """Zero-based index, equal to the number of updates completed before this update."""
     first_block: int
     num_blocks: int
     epoch: int
-    """One-based virtual epoch it belongs to."""
+    """One-based number of the virtual epoch that contains this update."""
     ends_epoch: bool
     context_length: int
 
     @property
     def number(self) -> int:
-        """One-based, as records and messages name it."""
+        """One-based update number, as used in records and messages."""
         return self.index + 1
 
     @property
     def targets(self) -> int:
-        """Prediction targets of this update."""
+        """Number of prediction targets in this update."""
         return self.num_blocks * self.context_length
 
     @property
@@ -49,66 +50,67 @@ class Update:
 
     @property
     def end_targets(self) -> int:
-        """Targets consumed once it is done: the position at which the learning rate is evaluated."""
+        """Total targets consumed after this update. The learning-rate schedule is evaluated at this position."""
         return self.end_block * self.context_length
 
 
 @dataclass
 class Progress:
-    """Where a run stands: four integers from which everything but the tensors follows."""
+    """The position of a run. Together with the tensors, these four counters are enough to resume."""
 
     update: int = 0
-    """Updates completed."""
+    """Number of completed updates."""
     micro_step: int = 0
-    """Micro-steps done of the update in progress."""
+    """Number of completed micro-steps in the current update."""
     sequences: int = 0
-    """Blocks consumed in all: the position in the stream, inside an update too."""
+    """Total blocks consumed. This is the position in the data stream, even mid-update."""
     observed: int = 0
-    """Updates after which the probes have measured; behind `update` only while they do, or if they were cut short."""
+    """Last update whose probes have finished. Lags `update` while probes run, or if they were interrupted."""
 
     def advance(self, sequences: int) -> None:
-        """One micro-step over so many sequences is done."""
+        """Count one completed micro-step of the given number of sequences."""
         self.micro_step += 1
         self.sequences += sequences
 
     def finish(self, update: Update) -> None:
-        """The update has been applied."""
+        """Mark the update as applied."""
         self.update, self.micro_step, self.sequences = update.number, 0, update.end_block
 
     def state_dict(self) -> dict[str, int]:
         return dataclasses.asdict(self)
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """
+        """Restore the counters.
+
         Raises:
-            CheckpointError: other keys than these, or not whole numbers from 0 on.
+            CheckpointError: The keys do not match, or a value is not a non-negative integer.
         """
         if set(state) != {field.name for field in dataclasses.fields(self)}:
-            raise CheckpointError(f"progress in the checkpoint has the keys {sorted(state)}, not those of a run")
+            raise CheckpointError(f"progress in the checkpoint has missing or unexpected keys (found {sorted(state)})")
         if any(type(value) is not int or value < 0 for value in state.values()):
-            raise CheckpointError(f"progress in the checkpoint is damaged: {state}")
+            raise CheckpointError(f"progress in the checkpoint is corrupt: {state}")
         for name, value in state.items():
             setattr(self, name, value)
 
 
 @dataclass(frozen=True)
 class TrainingPlan:
-    """Every update of a run, computed when asked for."""
+    """The sequence of updates in a run. Updates are computed on demand."""
 
     context_length: int
-    """T."""
+    """Targets per block, T."""
     batch_blocks: int
-    """Blocks of a full update."""
+    """Blocks per full-size update."""
     boundaries: tuple[int, ...]
-    """Blocks consumed at the end of each epoch, rising."""
+    """Cumulative number of blocks at the end of each virtual epoch, in increasing order."""
     _last_updates: tuple[int, ...] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        ends, done, start = [], 0, 0
+        ends, num_updates, start = [], 0, 0
         for boundary in self.boundaries:
-            done += -(-(boundary - start) // self.batch_blocks)
+            num_updates += -(-(boundary - start) // self.batch_blocks)
             start = boundary
-            ends.append(done)
+            ends.append(num_updates)
         object.__setattr__(self, "_last_updates", tuple(ends))
 
     @property
@@ -117,7 +119,7 @@ class TrainingPlan:
 
     @property
     def total_targets(self) -> int:
-        """The realized budget in prediction targets."""
+        """The token budget after rounding, in prediction targets."""
         return self.total_blocks * self.context_length
 
     @property
@@ -129,13 +131,13 @@ class TrainingPlan:
         return len(self.boundaries)
 
     def update(self, index: int) -> Update:
-        """The update with this zero-based index; inside an epoch the last one takes what is left.
+        """Return the update with this zero-based index. The last update of an epoch may be shorter.
 
         Raises:
-            IndexError: the run has no such update.
+            IndexError: The index is out of range.
         """
         if not 0 <= index < self.num_updates:
-            raise IndexError(f"update {index} is outside of the run's 0 to {self.num_updates - 1}")
+            raise IndexError(f"update {index} is out of range (0 to {self.num_updates - 1})")
         epoch = bisect_right(self._last_updates, index)
         epoch_start = self.boundaries[epoch - 1] if epoch else 0
         updates_before = self._last_updates[epoch - 1] if epoch else 0
@@ -150,16 +152,16 @@ class TrainingPlan:
         )
 
     def remaining(self, progress: Progress) -> Iterator[Update]:
-        """The updates still to be applied, the one in progress first.
+        """Iterate over the updates that have not been applied, starting with the current update.
 
         Raises:
-            CheckpointError: the progress belongs to another plan.
+            CheckpointError: `progress` does not fit this plan.
         """
-        self._check(progress)
+        self._check_progress(progress)
         return (self.update(index) for index in range(progress.update, self.num_updates))
 
-    def _check(self, progress: Progress) -> None:
-        """The position must lie inside the update that the progress names."""
+    def _check_progress(self, progress: Progress) -> None:
+        """Check that the data position is inside the update that `progress` refers to."""
         if progress.update == self.num_updates:
             first = last = self.total_blocks
         elif progress.update < self.num_updates:
@@ -169,25 +171,27 @@ class TrainingPlan:
             first = last = -1
         if not first <= progress.sequences <= last:
             raise CheckpointError(
-                f"the progress (update {progress.update}, micro-step {progress.micro_step}, {progress.sequences} "
-                f"sequences) is no position of this run of {self.num_updates} updates and {self.total_blocks} "
-                "sequences; it was saved with another budget, batch or epoch length"
+                f"the checkpoint's position (update {progress.update}, micro-step {progress.micro_step}, "
+                f"{progress.sequences} sequences) does not fit this run of {self.num_updates} updates and "
+                f"{self.total_blocks} sequences. It was saved with a different budget, batch size or epoch length."
             )
 
 
 def build_plan(
     training: TrainingConfig, *, num_parameters: int, context_length: int, num_workers: int = 1
 ) -> TrainingPlan:
-    """Lay out a run.
+    """Build the plan of a run.
 
-    exact: boundary k = min(ceil(k·epoch/T), ceil(total/T)) blocks. whole_updates: floor(k·epoch/batch + 1/2) updates.
+    With `epoch_boundary=exact`, epoch k ends after min(ceil(k·epoch/T), ceil(total/T)) blocks. With `whole_updates`, it
+    ends after floor(k·epoch/batch + 1/2) updates.
 
     Args:
-        num_parameters: P, unique parameters of one model (also when several are trained together).
-        context_length: T.
-        num_workers: N; every boundary must divide among them.
+        num_parameters: Unique parameters of a single model, even with packed workers.
+        context_length: Targets per block, T.
+        num_workers: Number of packed workers. Every epoch boundary must be divisible by it.
+
     Raises:
-        ConfigError: the numbers do not fit one another.
+        ConfigError: Budget, epoch length, batch size and number of workers are inconsistent.
     """
     batch = training.batch_tokens
     total = _targets(
@@ -196,11 +200,11 @@ def build_plan(
     epoch = _targets(
         training.epoch_tokens, training.epoch_updates, training.epoch_tokens_per_parameter, batch, num_parameters
     )
-    batch_blocks = _batch_blocks(training.batch_tokens, context_length, num_workers)
+    batch_blocks = _count_batch_blocks(training.batch_tokens, context_length, num_workers)
     if training.epoch_boundary == "exact":
-        boundaries = _exact_boundaries(total, epoch, context_length, num_workers)
+        boundaries = _compute_exact_boundaries(total, epoch, context_length, num_workers)
     else:
-        updates = _whole_updates(total, epoch, training.batch_tokens)
+        updates = _compute_update_boundaries(total, epoch, training.batch_tokens)
         boundaries = tuple(batch_blocks * count for count in updates)
     return TrainingPlan(context_length=context_length, batch_blocks=batch_blocks, boundaries=boundaries)
 
@@ -208,7 +212,7 @@ def build_plan(
 def _targets(
     tokens: int | None, updates: int | None, per_parameter: float | None, batch_tokens: int, num_parameters: int
 ) -> Fraction:
-    """A budget in targets, not rounded. The shortest decimal of a float is what the user wrote: 0.1 is 1/10."""
+    """Convert a budget to an unrounded number of targets. Floats are read as decimals, so 0.1 is exactly 1/10."""
     if tokens is not None:
         return Fraction(tokens)
     if updates is not None:
@@ -216,69 +220,71 @@ def _targets(
     return Fraction(str(per_parameter)) * num_parameters
 
 
-def _batch_blocks(batch_tokens: int, context_length: int, num_workers: int) -> int:
-    blocks, rest = divmod(batch_tokens, context_length)
-    if rest:
-        near = max(1, round(batch_tokens / context_length)) * context_length
+def _count_batch_blocks(batch_tokens: int, context_length: int, num_workers: int) -> int:
+    blocks, remainder = divmod(batch_tokens, context_length)
+    if remainder:
+        nearest = max(1, round(batch_tokens / context_length)) * context_length
         raise ConfigError(
-            f"training.batch_tokens={batch_tokens} is not a multiple of model.context_length={context_length}; "
-            f"set training.batch_tokens={near}"
+            f"training.batch_tokens={batch_tokens}: must be a multiple of model.context_length={context_length}. "
+            f"Set training.batch_tokens={nearest}."
         )
     if blocks % num_workers:
         raise ConfigError(
-            f"training.batch_tokens={batch_tokens} is {blocks} sequences, which {num_workers} workers cannot share "
-            f"equally; set training.batch_tokens={-(-blocks // num_workers) * num_workers * context_length}"
+            f"training.batch_tokens={batch_tokens}: {blocks} sequences cannot be split evenly among {num_workers} "
+            f"workers. Set training.batch_tokens={-(-blocks // num_workers) * num_workers * context_length}."
         )
     return blocks
 
 
-def _exact_boundaries(total: Fraction, epoch: Fraction, context_length: int, num_workers: int) -> tuple[int, ...]:
-    """Boundary k = min(ceil(k·epoch/T), ceil(total/T)), until the total is reached."""
+def _compute_exact_boundaries(
+    total: Fraction, epoch: Fraction, context_length: int, num_workers: int
+) -> tuple[int, ...]:
+    """Compute boundary k = min(ceil(k·epoch/T), ceil(total/T)) for k = 1, 2, ... until the total is reached."""
     if epoch < context_length and epoch < total:
         raise ConfigError(
             f"training.epoch_tokens: a virtual epoch of {float(epoch):g} targets is shorter than one sequence of "
-            f"{context_length}, so some epochs would be empty; set it to {context_length} or more"
+            f"{context_length}, so some epochs would be empty. Set it to {context_length} or more."
         )
-    last = math.ceil(total / context_length)
-    _check_count(math.ceil(total / epoch))
-    count = math.floor((last - 1) * context_length / epoch) + 1  # the first k with ceil(k·epoch/T) >= last
-    boundaries = tuple(min(math.ceil(k * epoch / context_length), last) for k in range(1, count + 1))
+    total_blocks = math.ceil(total / context_length)
+    _check_num_epochs(math.ceil(total / epoch))
+    num_epochs = math.floor((total_blocks - 1) * context_length / epoch) + 1  # the first k with ceil(k·epoch/T) >= last
+    boundaries = tuple(min(math.ceil(k * epoch / context_length), total_blocks) for k in range(1, num_epochs + 1))
     for k, boundary in enumerate(boundaries, start=1):
         if boundary % num_workers:
             raise ConfigError(
-                f"training.epoch_boundary=exact: virtual epoch {k} ends after {boundary} sequences, which "
-                f"{num_workers} workers cannot share equally; set training.total_tokens and training.epoch_tokens "
-                f"to multiples of {num_workers * context_length}, or training.epoch_boundary=whole_updates"
+                f"training.epoch_boundary=exact: virtual epoch {k} ends after {boundary} sequences, which cannot be "
+                f"split evenly among {num_workers} workers. Set training.total_tokens and training.epoch_tokens "
+                f"to multiples of {num_workers * context_length}, or set training.epoch_boundary=whole_updates."
             )
     return boundaries
 
 
-def _check_count(epochs: int) -> None:
+def _check_num_epochs(epochs: int) -> None:
     if epochs > MAX_EPOCHS:
         raise ConfigError(
-            f"training.total_tokens: the budget is {epochs} virtual epochs, more than {MAX_EPOCHS}; set a longer "
-            "training.epoch_tokens, or a smaller budget"
+            f"training.total_tokens: the budget spans {epochs} virtual epochs (maximum: {MAX_EPOCHS}). Increase "
+            "training.epoch_tokens or reduce the budget."
         )
 
 
-def _whole_updates(total: Fraction, epoch: Fraction, batch_tokens: int) -> list[int]:
-    """Cumulative updates after epoch k = floor(k·epoch/batch + 1/2), half up.
+def _compute_update_boundaries(total: Fraction, epoch: Fraction, batch_tokens: int) -> list[int]:
+    """Compute the cumulative number of updates after each epoch k, floor(k·epoch/batch + 1/2).
 
-    The total must be a whole number of epochs: only then has a longer budget the shorter one as an exact prefix.
+    The total must be a whole number of epochs, so that a shorter plan is an exact prefix of a longer plan.
     """
-    count = total / epoch
-    if count.denominator != 1:
+    num_epochs = total / epoch
+    if num_epochs.denominator != 1:
         raise ConfigError(
-            f"training.epoch_boundary=whole_updates needs a whole number of virtual epochs, and {float(total):g} "
-            f"targets are {float(count):g} epochs of {float(epoch):g}; change the budget or the epoch length, "
-            "or set training.epoch_boundary=exact"
+            f"training.epoch_boundary=whole_updates: expected a whole number of virtual epochs, but {float(total):g} "
+            f"targets are {float(num_epochs):g} epochs of {float(epoch):g}. Change the budget or the epoch length, "
+            "or set training.epoch_boundary=exact."
         )
-    _check_count(int(count))
-    updates = [math.floor(k * epoch / batch_tokens + Fraction(1, 2)) for k in range(1, int(count) + 1)]
+    _check_num_epochs(int(num_epochs))
+    updates = [math.floor(k * epoch / batch_tokens + Fraction(1, 2)) for k in range(1, int(num_epochs) + 1)]
     for k, (before, after) in enumerate(zip([0, *updates], updates, strict=False), start=1):
         if after == before:
             raise ConfigError(
-                f"training.epoch_boundary=whole_updates: virtual epoch {k} of {float(epoch):g} targets has no update "
-                f"of training.batch_tokens={batch_tokens}; set a longer epoch or a smaller batch"
+                f"training.epoch_boundary=whole_updates: virtual epoch {k} of {float(epoch):g} targets contains no "
+                f"update at training.batch_tokens={batch_tokens}. Use a longer epoch or a smaller batch."
             )
     return updates

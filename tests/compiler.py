@@ -1,4 +1,4 @@
-"""What tests of torch.compile need of a machine."""
+"""Skip marker for tests that need a C++ compiler for torch.compile."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The plan: every worked value, and properties of all plans."""
+"""The training plan: worked examples, and properties that hold for all plans."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_20m_recipe_has_the_published_blocks_epochs_and_updates() -> None:
     assert plan.boundaries[0] * 1024 == 10_202_112
 
 
-def test_20m_last_update_of_an_epoch_is_shortened_to_what_is_left() -> None:
+def test_20m_last_update_of_an_epoch_takes_the_remainder() -> None:
     plan = build_plan(training(**RECIPE), num_parameters=P_20M, context_length=1024)
     last = plan.update(77)
     assert (last.first_block, last.num_blocks, last.epoch, last.ends_epoch) == (77 * 128, 9_963 - 77 * 128, 1, True)
@@ -61,7 +61,7 @@ def test_20m_whole_updates_has_the_published_epochs() -> None:
     assert all(plan.update(i).num_blocks == 128 for i in (0, 77, 232, 3_112))
 
 
-def test_ratios_are_read_as_decimals_so_03_over_01_is_exactly_3_epochs() -> None:
+def test_ratios_are_read_as_exact_decimals() -> None:
     config = training(
         tokens_per_parameter=0.3, epoch_tokens_per_parameter=0.1, batch_tokens=4, epoch_boundary="whole_updates"
     )
@@ -70,7 +70,7 @@ def test_ratios_are_read_as_decimals_so_03_over_01_is_exactly_3_epochs() -> None
 
 
 @pytest.mark.parametrize("workers", [1, 2, 4, 8, 16, 32, 64, 128])
-def test_a_doubled_budget_keeps_every_earlier_boundary_of_whole_updates(workers: int) -> None:
+def test_doubled_budget_keeps_earlier_whole_update_boundaries(workers: int) -> None:
     short, long = (
         build_plan(
             training(**RECIPE | {"tokens_per_parameter": ratio}, epoch_boundary="whole_updates"),
@@ -84,34 +84,34 @@ def test_a_doubled_budget_keeps_every_earlier_boundary_of_whole_updates(workers:
     assert max(abs(b * 1024 - i) for b, i in zip(short.boundaries, ideal, strict=True)) <= 131_072 / 2
 
 
-def test_an_epoch_without_an_update_is_refused() -> None:
+def test_epoch_without_an_update_is_rejected() -> None:
     config = training(total_tokens=24, epoch_tokens=4, batch_tokens=16, epoch_boundary="whole_updates")
-    with pytest.raises(ConfigError, match="virtual epoch 1 of 4 targets has no update"):
+    with pytest.raises(ConfigError, match=r"epoch 1 of 4 targets .*training.batch_tokens=16"):
         build_plan(config, num_parameters=1, context_length=4)
-    with pytest.raises(ConfigError, match="shorter than one sequence of 4"):
+    with pytest.raises(ConfigError, match=r"training.epoch_tokens: .* 3 targets .* 4"):
         build_plan(training(total_tokens=24, epoch_tokens=3), num_parameters=1, context_length=4)
 
 
-def test_whole_updates_refuse_a_broken_number_of_epochs() -> None:
+def test_whole_updates_reject_a_fractional_number_of_epochs() -> None:
     config = training(total_tokens=100, epoch_tokens=64, batch_tokens=16, epoch_boundary="whole_updates")
     with pytest.raises(ConfigError, match=r"100 targets are 1\.5625 epochs of 64"):
         build_plan(config, num_parameters=1, context_length=4)
 
 
-def test_batch_that_is_no_whole_number_of_sequences_is_refused_with_the_nearest() -> None:
-    with pytest.raises(ConfigError, match=r"batch_tokens=18 .* set training.batch_tokens=16"):
+def test_indivisible_batch_is_rejected_with_nearest_valid_size() -> None:
+    with pytest.raises(ConfigError, match=r"batch_tokens=18\b.* training.batch_tokens=16"):
         build_plan(training(total_tokens=64, epoch_tokens=64, batch_tokens=18), num_parameters=1, context_length=4)
 
 
-def test_boundary_that_does_not_divide_among_workers_is_refused_with_the_numbers() -> None:
-    with pytest.raises(ConfigError, match="virtual epoch 1 ends after 5 sequences, which 2 workers"):
+def test_boundary_indivisible_among_workers_is_rejected() -> None:
+    with pytest.raises(ConfigError, match=r"epoch 1 .* 5 sequences.* 2 workers"):
         build_plan(training(total_tokens=40, epoch_tokens=20), num_parameters=1, context_length=4, num_workers=2)
-    with pytest.raises(ConfigError, match=r"4 sequences, which 3 workers .* set training.batch_tokens=24"):
+    with pytest.raises(ConfigError, match=r"4 sequences.* 3 workers.* training.batch_tokens=24"):
         build_plan(training(total_tokens=48, epoch_tokens=48), num_parameters=1, context_length=4, num_workers=3)
 
 
 @given(total=st.integers(1, 400), epoch=st.integers(4, 400), batch=st.integers(1, 9))
-def test_updates_tile_the_stream_without_gap_and_every_epoch_ends_once(total: int, epoch: int, batch: int) -> None:
+def test_updates_tile_the_stream_and_every_epoch_ends_once(total: int, epoch: int, batch: int) -> None:
     config = training(total_tokens=total, epoch_tokens=epoch, batch_tokens=4 * batch)
     plan = build_plan(config, num_parameters=1, context_length=4)
     all_updates = list(plan.remaining(Progress()))
@@ -129,13 +129,13 @@ def test_remaining_starts_with_the_update_in_progress() -> None:
     assert list(plan.remaining(Progress(update=plan.num_updates, sequences=plan.total_blocks))) == []
 
 
-@pytest.mark.parametrize("odd", [(1, 0, 5), (1, 1, 9), (0, 0, 1), (6, 0, 19), (9, 0, 20)])
-def test_progress_of_another_plan_is_refused(odd: tuple[int, int, int]) -> None:
-    with pytest.raises(CheckpointError, match="no position of this run of 6 updates and 20 sequences"):
-        tiny_plan().remaining(Progress(*odd))
+@pytest.mark.parametrize("position", [(1, 0, 5), (1, 1, 9), (0, 0, 1), (6, 0, 19), (9, 0, 20)])
+def test_progress_of_another_plan_is_rejected(position: tuple[int, int, int]) -> None:
+    with pytest.raises(CheckpointError, match="6 updates and 20 sequences"):
+        tiny_plan().remaining(Progress(*position))
 
 
-def test_progress_survives_its_state_and_refuses_a_damaged_one() -> None:
+def test_progress_round_trips_and_rejects_corrupt_state() -> None:
     progress = Progress(update=3, micro_step=1, sequences=12)
     other = Progress()
     other.load_state_dict(progress.state_dict())
@@ -146,6 +146,6 @@ def test_progress_survives_its_state_and_refuses_a_damaged_one() -> None:
     assert other == progress
 
 
-def test_update_outside_of_the_run_is_an_error() -> None:
-    with pytest.raises(IndexError, match="update 6 is outside"):
+def test_update_index_out_of_range_is_an_error() -> None:
+    with pytest.raises(IndexError, match="update 6"):
         tiny_plan().update(6)

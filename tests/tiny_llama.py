@@ -1,4 +1,4 @@
-"""The real model at the smallest shape, and its training without a checkpoint or a log."""
+"""A tiny Llama, and helpers that train it without checkpoints or logging."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def llama_engine(
 
 
 def accumulate(engine: SyncEngine, update: Update, *, split: int, stream: TinyStream) -> None:
-    """The micro-steps of one update, `split` blocks each."""
+    """Run the micro-steps of one update, with `split` blocks each."""
     for first in range(update.first_block, update.end_block, split):
         engine.accumulate(stream.batch(first, min(split, update.end_block - first)), update)
 
@@ -57,7 +57,7 @@ def accumulate(engine: SyncEngine, update: Update, *, split: int, stream: TinySt
 def run_plan(
     engine: SyncEngine, plan: TrainingPlan, *, split: int = 2, lr: float = 0.01, ignored: float = 0.0
 ) -> list[StepOutcome]:
-    """All updates of a plan at a linearly falling learning rate."""
+    """Run all updates of a plan with a linearly decaying learning rate."""
     outcomes, stream = [], TinyStream(ignored=ignored)
     for update in plan.remaining(Progress()):
         accumulate(engine, update, split=split, stream=stream)

@@ -1,4 +1,4 @@
-"""Packed training at the smallest shape, for tests: engine and batches."""
+"""A tiny packed engine and its batches."""
 
 from __future__ import annotations
 
@@ -32,15 +32,15 @@ def packed_config(name: str = "one_peer_exponential", num_workers: int = 4, **ch
     return PackedConfig(name=name, num_workers=num_workers, **(values | changes))  # type: ignore[arg-type]
 
 
-def packed_llama(num_workers: int, *, seed: int | Sequence[int] = 42, **forms: Any) -> Llama:
-    """Workers that differ from the start, unless told to be alike by one seed."""
+def packed_llama(num_workers: int, *, seed: int | Sequence[int] = 42, **options: Any) -> Llama:
+    """Build a tiny packed Llama, from one shared seed or one seed per worker."""
     return build_model(
         llama_config(),
         seed=seed,
         device="cpu",
-        dtype=forms.pop("dtype", torch.float64),
-        attention=forms.pop("attention", "reference"),
-        loss=forms.pop("loss", "plain"),
+        dtype=options.pop("dtype", torch.float64),
+        attention=options.pop("attention", "reference"),
+        loss=options.pop("loss", "plain"),
         num_workers=num_workers,
     )
 
@@ -81,7 +81,7 @@ def packed_engine(
 
 
 def dealt(first: int, count: int, num_workers: int, *, ignored: float = 0.0) -> Batch:
-    """Blocks of the tiny stream, dealt out: [N, count / N, T]."""
+    """Split blocks of the tiny stream among the workers: [N, count / N, T]."""
     return for_workers(TinyStream(ignored=ignored).batch(first, count), num_workers)
 
 

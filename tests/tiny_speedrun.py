@@ -1,4 +1,4 @@
-"""The speedrun model at the smallest shape."""
+"""A tiny speedrun model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The smallest training run there is, for tests: model, stream, plan and engine in a few lines each."""
+"""A minimal training setup for tests: model, data stream, plan and engine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ V, C, T = 17, 8, 4  # vocabulary, width, context
 
 
 class TinyModel(nn.Module):
-    """Tied embedding, a norm scale, one residual layer: every kind of parameter of the real model."""
+    """Tied embedding, one residual layer and a norm scale: every kind of parameter that the real model has."""
 
     def __init__(self, *, seed: int = 0, dtype: torch.dtype = torch.float64) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class TinyModel(nn.Module):
 
 
 class TinyStream:
-    """Random blocks, each a function of its position; `ignored` in [0, 1] is the share of labels that do not count."""
+    """Random blocks, seeded by position. `ignored` is the fraction of labels that are ignored."""
 
     def __init__(self, *, ignored: float = 0.0) -> None:
         self.ignored = ignored
@@ -100,7 +100,7 @@ def tiny_engine(
 
 
 def training(**changes: Any) -> SimpleNamespace:
-    """What `build_plan` reads of a TrainingConfig; no budget until one is given."""
+    """Build the `TrainingConfig` fields that `build_plan` reads. No budget is set by default."""
     values = {
         "tokens_per_parameter": None,
         "total_tokens": None,
@@ -115,7 +115,7 @@ def training(**changes: Any) -> SimpleNamespace:
 
 
 def tiny_plan(*, total_tokens: int = 80, epoch_tokens: int = 40, batch_tokens: int = 16) -> TrainingPlan:
-    """Five updates in two epochs by default: 4, 4 and 2 blocks, twice."""
+    """Build a plan. The default has six updates in two epochs of 4, 4 and 2 blocks."""
     config = training(total_tokens=total_tokens, epoch_tokens=epoch_tokens, batch_tokens=batch_tokens)
     return build_plan(config, num_parameters=1, context_length=T)
 
@@ -125,7 +125,7 @@ def weights(model: nn.Module) -> dict[str, Tensor]:
 
 
 def bitwise_equal(a: Mapping[str, Any], b: Mapping[str, Any]) -> bool:
-    """Nested mappings of tensors and values, equal in every bit."""
+    """Check that two nested mappings of tensors and values are bitwise equal."""
     return a.keys() == b.keys() and all(_same(a[key], b[key]) for key in a)
 
 

@@ -1,1 +1,1 @@
-"""Plan, engines and the one loop."""
+"""The training loop and its engines: synchronous (data parallel), packed (decentralized) and full-batch."""

@@ -1,4 +1,4 @@
-"""What the engines share: the words for a loss that is not finite, and states that fit."""
+"""Checks shared by the engines: non-finite losses, rank synchronization and checkpoint tensors."""
 
 from __future__ import annotations
 
@@ -13,34 +13,35 @@ from llama_c4.training_plan import Update
 
 
 def not_finite(update: Update, loss: float, norm: float, lr: float, *, worker: int) -> str:
-    """The message of an update whose loss or gradient norm is not finite."""
-    what = "loss" if not math.isfinite(loss) else "gradient norm"
+    """Format the error message for an update whose loss or gradient norm is not finite."""
+    quantity = "loss" if not math.isfinite(loss) else "gradient norm"
     return (
-        f"the {what} of update {update.number} is not finite (worker {worker}, loss {loss:g}, gradient norm {norm:g}, "
-        f"lr {lr:g}); the parameters are those after update {update.index}. A smaller optim.lr, a longer warm-up or "
-        "runtime.precision=float32 may help"
+        f"the {quantity} of update {update.number} is not finite (worker {worker}, loss {loss:g}, "
+        f"gradient norm {norm:g}, lr {lr:g}). The parameters are unchanged since update {update.index}. "
+        "Try a smaller optim.lr, a longer warm-up or runtime.precision=float32."
     )
 
 
 class OutOfStep(TrainingError):
-    """Ranks have not done the same micro-steps, as where a request to stop has ended the compiler of some."""
+    """Ranks are at different micro-steps, e.g. because a stop signal interrupted compilation on some of them."""
 
 
 def check_in_step(ranks: Ranks, micro_step: int) -> None:
-    """All ranks are at the same micro-step, so that their sums belong together.
+    """Check that all ranks are at the same micro-step, so that their gradients can be all-reduced.
 
     Raises:
-        TrainingError: one has ended.
+        RanksOutOfSync: The micro-steps differ.
+        TrainingError: Another rank has exited.
     """
     if not ranks.agree(micro_step):
-        raise OutOfStep("the processes of this run are not at the same micro-step; no state can be made of them")
+        raise OutOfStep("cannot save a checkpoint: the ranks are not at the same micro-step")
 
 
-def check_tensors(what: str, saved: Mapping[str, Tensor], live: Mapping[str, Tensor]) -> None:
-    """Raise CheckpointError, naming the first tensor that differs, unless names, shapes and dtypes are the same."""
-    if odd := sorted(saved.keys() ^ live.keys()):
-        raise CheckpointError(f"{what} of the checkpoint: odd or missing tensors {', '.join(odd)}")
+def check_tensors(label: str, saved: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:
+    """Raise CheckpointError for the first saved tensor whose name, shape or dtype does not match the current one."""
+    if mismatched := sorted(saved.keys() ^ current.keys()):
+        raise CheckpointError(f"{label} in the checkpoint: unexpected or missing tensors {', '.join(mismatched)}")
     for name, tensor in saved.items():
-        found, wanted = (tuple(tensor.shape), tensor.dtype), (tuple(live[name].shape), live[name].dtype)
-        if found != wanted:
-            raise CheckpointError(f"{what} of the checkpoint: {name} is {found}, this model's is {wanted}")
+        actual, expected = (tuple(tensor.shape), tensor.dtype), (tuple(current[name].shape), current[name].dtype)
+        if actual != expected:
+            raise CheckpointError(f"{label} in the checkpoint: {name} is {actual}, expected {expected}")

@@ -1,13 +1,12 @@
-"""Updates as CUDA graphs: what a GPU has to do in them is recorded, and started by a single call of the host.
+"""CUDA graph capture and replay of training updates.
 
-What a small model costs a GPU is less than what it costs the host to launch its kernels one by one. A graph has fixed
-shapes and fixed memory: batches, learning rates and results are copied into and out of it. So it serves the updates
-that are alike, which are nearly all; a shortened one, one with ignored targets, one that an observer wants to see, and
-one that was stopped in its middle, take the ordinary path.
+Small models are bound by kernel launch overhead, which a graph reduces to a single launch. A graph has static shapes
+and static memory, so batches, learning rates and results are copied in and out. Nearly all updates can be replayed. An
+update runs without the graph if it is shorter than usual, has ignored targets, is observed, or was interrupted midway.
 
-A recording has all micro-steps of an update. It has clipping, mixing and optimizer too where the host need not look in
-between, which takes torch's fused AdamW, and a cycle of few mixing rounds, each of which is recorded by itself. An
-update over a fixed set may have thousands of micro-batches; there each one's gradient is a replay.
+A graph contains all micro-steps of an update. It also contains clipping, gossip mixing and the optimizer step if these
+need no host synchronization. That requires torch's fused AdamW and a short topology cycle, since each mixing round gets
+a separate graph. A full-batch update may have thousands of micro-batches, so its graph covers one micro-batch gradient.
 """
 
 from __future__ import annotations
@@ -31,19 +30,17 @@ from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Update
 
 WARMUP = 3
-"""Times that work is done as usual before it is recorded: kernels are chosen and compiled, moments and cached tensors
-exist then."""
+"""Eager runs before capture. They select and compile kernels and allocate optimizer state and cached tensors."""
 Capture = Callable[[Callable[[], None], Any], Callable[[], None]]
-"""Takes work for the device, and the memory pool that it shares with other recordings; returns its replay. Nothing is
-computed before that is called."""
+"""Maps (function, memory pool shared between graphs) to a replay function. Capturing does not run the kernels."""
 
 
 def record_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None]:
-    """Record by `torch.cuda.CUDAGraph`."""
-    gc.collect()  # gradient nodes in garbage live on too, see `Recorder.beside`
+    """Capture `work` in a `torch.cuda.CUDAGraph` and return the replay function."""
+    gc.collect()  # uncollected garbage keeps autograd nodes alive; see `GraphRunner.side_stream`
     graph = torch.cuda.CUDAGraph()
-    # The outer context: a recording that fails leaves its own stream as the current one.
-    # thread_local: the thread that loads batches goes on allocating.
+    # The outer context restores the current stream, which a failed capture would leave switched.
+    # thread_local allows the data loader thread to keep allocating during capture.
     with (
         torch.cuda.stream(torch.cuda.current_stream()),
         torch.cuda.graph(graph, pool=pool, capture_error_mode="thread_local"),
@@ -53,111 +50,112 @@ def record_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None]
 
 
 class Recorder:
-    """Has work on batches of one shape recorded, and replays it; what it does not do is done as usual.
+    """Captures a function on batches of one shape and replays it. The caller runs all other batches eagerly.
 
     Attributes:
-        tell: Told why work cannot be recorded; the run then goes on without a graph. Where nobody is told, as in a
-            benchmark, that is an error.
-        has_failed: Everything is done as usual from now on.
+        log: Receives the reason for a failed capture, after which the run continues without graphs. If None, as in
+            benchmarks, a failed capture is an error.
+        has_failed: True after a failed capture.
     """
 
     def __init__(self, device: torch.device, record: Capture) -> None:
-        self._record, self.has_failed = record, False
+        self._capture, self.has_failed = record, False
         self.tell: Callable[[str], None] | None = None
-        self._side = torch.cuda.Stream(device) if device.type == "cuda" else None
+        self._side_stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self.forget()
 
     def forget(self) -> None:
-        """Let go of what was recorded, with its memory."""
-        # Nothing in it is needed after the next replay, so the recordings can share it.
-        self._pool = None if self._side is None else torch.cuda.graph_pool_handle()
+        """Drop all graphs and release their memory."""
+        # The graphs can share one pool, because no result is needed after the next replay.
+        self._pool = None if self._side_stream is None else torch.cuda.graph_pool_handle()
         self._pool_bytes = 0
         self._results: dict[int | None, Any] = {}
-        self._inputs: list[Batch] = []
-        self._seen: defaultdict[tuple[torch.Size, ...], list[int | None]] = defaultdict(list)
+        self._static_inputs: list[Batch] = []
+        self._warmup_calls: defaultdict[tuple[torch.Size, ...], list[int | None]] = defaultdict(list)
         self._replays: dict[int | None, Callable[[], None]] = {}
 
-    def replay(self, batches: Sequence[Batch], work: Callable[[Sequence[Batch]], Any], form: int | None = 0) -> Any:
-        """Do the work on these batches by its recording, which may have to be made.
+    def replay(self, batches: Sequence[Batch], work: Callable[[Sequence[Batch]], Any], key: int | None = 0) -> Any:
+        """Run `work` on the batches by replaying its graph, capturing the graph first if it is warmed up.
 
         Args:
-            form: Which of several works it is.
+            key: Selects the graph if there are several variants of `work`.
+
         Returns:
-            What the work returns, good until the next replay; None where it is left to be done `beside`.
+            The result of `work`, valid until the next replay. None if the caller must run it eagerly in `side_stream`.
+
         Raises:
-            ConfigError: it cannot be recorded, and nobody is told.
+            ConfigError: Capture failed and `log` is None.
         """
         if self.has_failed or any(batch.num_targets < batch.targets.numel() for batch in batches):
             return None
         shapes = tuple(batch.tokens.shape for batch in batches)
-        if self._inputs and shapes != tuple(own.tokens.shape for own in self._inputs):
+        if self._static_inputs and shapes != tuple(batch.tokens.shape for batch in self._static_inputs):
             return None
-        if form not in self._replays:
-            seen = self._seen[shapes]
-            seen.append(form)
-            if len(seen) <= WARMUP or form not in seen[:-1]:
+        if key not in self._replays:
+            calls = self._warmup_calls[shapes]
+            calls.append(key)
+            if len(calls) <= WARMUP or key not in calls[:-1]:
                 return None
-            self._inputs = self._inputs or [Batch(b.tokens.clone(), b.targets.clone(), b.num_targets) for b in batches]
+            self._static_inputs = self._static_inputs or [
+                Batch(b.tokens.clone(), b.targets.clone(), b.num_targets) for b in batches
+            ]
 
-            def recorded() -> None:
-                self._results[form] = work(self._inputs)
+            def run_on_static_inputs() -> None:
+                self._results[key] = work(self._static_inputs)
 
             try:
-                self._replays[form] = self._record(recorded, self._pool)
+                self._replays[key] = self._capture(run_on_static_inputs, self._pool)
             except RuntimeError as error:
-                self._give_up(error)
+                self._handle_capture_failure(error)
                 return None
-            self._pool_bytes = self._pool_bytes or self._cached_bytes()  # a recording begins with an empty cache
-        torch._foreach_copy_(_tensors(self._inputs), _tensors(batches))
-        self._replays[form]()
-        return self._results[form]
+            self._pool_bytes = self._pool_bytes or self._cached_bytes()  # capture empties the cache first
+        torch._foreach_copy_(_flatten_batches(self._static_inputs), _flatten_batches(batches))
+        self._replays[key]()
+        return self._results[key]
 
     def _cached_bytes(self) -> int:
-        """Memory of the device that this process holds and no tensor has; that of the recordings too."""
-        return 0 if self._side is None else torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+        """Return the device memory that is reserved but not allocated, which includes the graph pool."""
+        return 0 if self._side_stream is None else torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
 
-    def _give_up(self, error: RuntimeError) -> None:
-        told = f"runtime.cuda_graph: the update cannot be recorded ({_first_reason(error)})"
+    def _handle_capture_failure(self, error: RuntimeError) -> None:
+        message = f"runtime.cuda_graph: cannot capture the update in a CUDA graph ({_format_root_cause(error)})"
         if self.tell is None:
-            raise ConfigError(f"{told}; set runtime.cuda_graph=false") from error
-        self.tell(f"{told}; the run goes on without a graph")
+            raise ConfigError(f"{message}. Set runtime.cuda_graph=false.") from error
+        self.tell(f"{message}; continuing without a graph")
         self.has_failed = True
         self.forget()
 
     @contextmanager
     def beside(self) -> Iterator[None]:
-        """Let work go to a stream of its own, which waits for the current one, as that does for the work.
+        """Run the enclosed code on a side stream that is synchronized with the current stream on entry and exit.
 
-        So torch wants it of what runs before a recording: gradient nodes that live on would draw their stream into it,
-        and the default one cannot be recorded. On a CPU, and after a failure, nothing changes.
+        torch requires this of code that runs before a capture: surviving autograd nodes would pull their stream into
+        the capture, and the default stream cannot be captured. Has no effect on CPU or after a failed capture.
         """
-        if self._side is None or self.has_failed:
+        if self._side_stream is None or self.has_failed:
             yield
             return
-        # The recordings keep their memory, and this needs as much again. They are made anew if there is not enough.
+        # An eager run needs as much memory again as the graphs hold. If memory is short, drop and recapture them.
         if self._replays and torch.cuda.mem_get_info()[0] + self._cached_bytes() < 2 * self._pool_bytes:
             self.forget()
-        self._side.wait_stream(torch.cuda.current_stream())
-        with torch.cuda.stream(self._side):
+        self._side_stream.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(self._side_stream):
             yield
-        torch.cuda.current_stream().wait_stream(self._side)
+        torch.cuda.current_stream().wait_stream(self._side_stream)
 
 
 class GraphedEngine(SummingEngine):
-    """Comes before an engine in the order of its base classes, and lets its updates be replayed.
+    """Mixin that replays an engine's updates from CUDA graphs. List it before the engine in the base classes.
 
     Attributes:
-        recorder: Of the updates.
+        graph_runner: Captures and replays the updates.
     """
 
-    def __init__(self, *args: Any, record: Capture = record_cuda_graph, **settings: Any) -> None:
-        """
-        Args:
-            args, settings: Those of the engine.
-        """
-        super().__init__(*args, **settings)
+    def __init__(self, *args: Any, record: Capture = record_cuda_graph, **kwargs: Any) -> None:
+        """Wrap `record` to capture the optimizer step, and pass all other arguments to the engine."""
+        super().__init__(*args, **kwargs)
 
-        def captured(work: Callable[[], None], pool: Any) -> Callable[[], None]:
+        def capture_with_optimizer(work: Callable[[], None], pool: Any) -> Callable[[], None]:
             groups = list(self.param_groups())
             for group in groups:
                 group["capturable"] = True
@@ -166,124 +164,127 @@ class GraphedEngine(SummingEngine):
             finally:
                 for group in groups:
                     group["capturable"] = False
-                self.clear()  # what it holds lies in the memory of the graph
+                self.clear()  # the accumulated tensors are in the graph's memory pool
 
-        self.recorder = Recorder(self._runtime.device, captured)
-        self._waiting: list[tuple[Batch, Update]] = []
-        self._numbers = torch.empty(0)
+        self.recorder = Recorder(self._runtime.device, capture_with_optimizer)
+        self._pending: list[tuple[Batch, Update]] = []
+        self._scalars = torch.empty(0)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """Keep the micro-batch until the update is complete."""
-        self._waiting.append((batch, update))
+        """Queue the micro-batch until the update is complete."""
+        self._pending.append((batch, update))
         if self.recorder.has_failed:
             self.take_waiting()
 
     def take_waiting(self) -> None:
-        """Let the ordinary path take the micro-steps that wait."""
-        if not self._waiting:
+        """Run the queued micro-steps eagerly."""
+        if not self._pending:
             return
         with self.recorder.beside():
-            while self._waiting:
-                super().accumulate(*self._waiting[0])
-                del self._waiting[0]  # only now: it may have been ended by a request to stop
+            while self._pending:
+                super().accumulate(*self._pending[0])
+                del self._pending[0]  # dequeue last, because a stop signal may interrupt the micro-step
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        """The update, by a graph where it fits.
+        """Apply the update, by graph replay if possible.
 
         Raises:
-            ConfigError: it cannot be recorded, and nobody is told.
-            TrainingError: as the engine itself.
+            ConfigError: Capture failed and the graph runner has no `log`.
+            TrainingError: See `Engine.apply`.
         """
-        form, numbers = self.form(update), self.numbers(lr, update)
-        is_watched = form is not None and wanting(self.observer, update) is not None
-        found = None if self.is_inside_update or is_watched else self._replayed(form, numbers, update)
-        if found is None:
+        key, scalars = self.form(update), self.numbers(lr, update)
+        is_observed = key is not None and wanting(self.observer, update) is not None
+        results = None if self.is_inside_update or is_observed else self._try_replay(key, scalars, update)
+        if results is None:
             self.take_waiting()
-            return super().step(numbers, update)
-        self._waiting = []
-        if form is None:
-            self.sums = found
-            return super().step(numbers, update)
-        loss, norm, clipped = (result.clone() for result in found)
-        self.finite.note(update, loss, norm, numbers[: loss.numel()])
+            return super().step(scalars, update)
+        self._pending = []
+        if key is None:
+            self.sums = results
+            return super().step(scalars, update)
+        loss, norm, clipped = (result.clone() for result in results)
+        self.finite.note(update, loss, norm, scalars[: loss.numel()])
         return self.outcome(update, loss, norm, clipped)
 
-    def _replayed(self, form: int | None, numbers: Sequence[float], update: Update) -> Any:
-        """What a graph has come to: the sums, or the outcome where the step has a form; None where there is none."""
+    def _try_replay(self, key: int | None, scalars: Sequence[float], update: Update) -> Any:
+        """Replay the queued micro-steps and, unless `key` is None, the optimizer step.
+
+        Returns:
+            (loss, gradient norm, clipped), or the accumulated sums if `key` is None. None if nothing was replayed.
+        """
         device = self._runtime.device
-        if form is not None:
-            if not len(self._numbers):
-                self._numbers = torch.empty(len(numbers), device=device)
-            told = torch.tensor(numbers, dtype=torch.float32, pin_memory=device.type == "cuda")
-            self._numbers.copy_(told, non_blocking=True)
+        if key is not None:
+            if not len(self._scalars):
+                self._scalars = torch.empty(len(scalars), device=device)
+            host_scalars = torch.tensor(scalars, dtype=torch.float32, pin_memory=device.type == "cuda")
+            self._scalars.copy_(host_scalars, non_blocking=True)
 
         def work(batches: Sequence[Batch]) -> Any:
             self.clear()
             for batch in batches:
                 super(GraphedEngine, self).accumulate(batch, update)
-            if form is None:
+            if key is None:
                 return self.sums
             with self.finite.unnoted():
-                outcome = super(GraphedEngine, self).step(self._numbers.unbind(), update)
+                outcome = super(GraphedEngine, self).step(self._scalars.unbind(), update)
             return outcome.loss, outcome.grad_norm, outcome.clipped
 
-        return self.recorder.replay([batch for batch, _ in self._waiting], work, form)
+        return self.recorder.replay([batch for batch, _ in self._pending], work, key)
 
     def state_dict(self) -> dict[str, Any]:
-        """That of the engine; inside an update its micro-steps are taken now."""
+        """Run the queued micro-steps, then return the engine's state."""
         self.take_waiting()
         return super().state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a state of the engine, which may not have been in a graph.
+        """Load the engine's state, which may have been saved with or without graphs.
 
         Raises:
-            CheckpointError: as there.
+            CheckpointError: The state does not match the engine.
         """
         super().load_state_dict(state)
-        self._waiting = []
-        self.recorder.forget()  # the moments may have other memory now
+        self._pending = []
+        self.recorder.forget()  # loading may have reallocated the optimizer state
 
 
 class GraphedSyncEngine(GraphedEngine, SyncEngine):
-    """The synchronous engine with its updates in a graph."""
+    """Synchronous engine that replays updates from a CUDA graph."""
 
 
 class GraphedPackedEngine(GraphedEngine, PackedEngine):
-    """The packed engine with its updates in a graph for each round of the topology."""
+    """Packed engine that replays updates from one CUDA graph per mixing round."""
 
 
 class GraphedFullBatchEngine(FullBatchEngine):
-    """The full-batch engine with the gradient of a micro-batch in a graph.
+    """Full-batch engine that replays the micro-batch gradient from a CUDA graph.
 
     Attributes:
-        recorder: Of the gradients.
+        graph_runner: Captures and replays the gradient computation.
     """
 
-    def __init__(self, *args: Any, record: Capture = record_cuda_graph, **settings: Any) -> None:
-        """
-        Args:
-            args, settings: Those of the engine.
-        """
-        super().__init__(*args, **settings)
+    def __init__(self, *args: Any, record: Capture = record_cuda_graph, **kwargs: Any) -> None:
+        """Capture graphs with `record`, and pass all other arguments to the engine."""
+        super().__init__(*args, **kwargs)
         self.recorder = Recorder(self._runtime.device, record)
 
     def gradient_of(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
-        """As the engine itself, by a graph where it fits."""
-        usual = super().gradient_of
-        found: tuple[Tensor, Sequence[Tensor]] | None = self.recorder.replay([batch], lambda own: usual(*own))
-        if found is None:
+        """Compute the loss sum and the gradients, by graph replay if possible."""
+        compute_eagerly = super().gradient_of
+        results: tuple[Tensor, Sequence[Tensor]] | None = self.recorder.replay(
+            [batch], lambda batches: compute_eagerly(*batches)
+        )
+        if results is None:
             with self.recorder.beside():
-                return usual(batch)
-        return found
+                return compute_eagerly(batch)
+        return results
 
 
-def _tensors(batches: Sequence[Batch]) -> list[Tensor]:
+def _flatten_batches(batches: Sequence[Batch]) -> list[Tensor]:
     return [tensor for batch in batches for tensor in (batch.tokens, batch.targets)]
 
 
-def _first_reason(error: BaseException) -> str:
-    """What went wrong first: to end a recording that has failed is another error, which says only that."""
+def _format_root_cause(error: BaseException) -> str:
+    """Return the first line of the original error. Ending a failed capture raises a second, uninformative error."""
     while isinstance(error.__context__, RuntimeError):
         error = error.__context__
     return str(error).strip().partition("\n")[0]

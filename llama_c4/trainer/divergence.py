@@ -1,4 +1,4 @@
-"""Whether losses and gradient norms are finite: known at once, or without making the host wait for its device."""
+"""Detection of non-finite losses and gradient norms, optionally without host synchronization."""
 
 from __future__ import annotations
 
@@ -15,82 +15,87 @@ from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.checks import not_finite
 from llama_c4.training_plan import Update
 
-MOST_UNREAD = 1000
-"""Updates after which the host looks though nobody asked, so that what is kept for it stays small."""
+MAX_PENDING_UPDATES = 1000
+"""Deferred checks are resolved after this many updates at the latest, to bound their memory."""
 
-UnreadUpdate = tuple[Update, Sequence[float | Tensor], Tensor]
-"""Update, learning rates of the workers, their losses and norms [2, N]."""
+PendingUpdate = tuple[Update, Sequence[float | Tensor], Tensor]
+"""(update, learning rate of each worker, losses and gradient norms [2, N])."""
 
 
 class FiniteCheck:
-    """Ends a run at the first update whose loss or gradient norm is not finite.
+    """Stops a run at the first update whose loss or gradient norm is not finite.
 
-    Where the host would have to wait for the device, it looks only when somebody needs to know, which is before
-    anything is told, measured or saved. Until then the device leaves out that update's step and all that follow.
+    If reading the values would force a host synchronization, the check is deferred until something is logged, evaluated
+    or saved. In the meantime the device skips the optimizer step of the diverged update and of all later updates.
 
     Attributes:
-        skip: For the optimizer, float32 []: 1 from the first such update on; None where the host looks before the step.
+        skip: The optimizer's `found_inf` flag, a float32 scalar that is 1 from the first diverged update on. None if
+            the check is not deferred.
     """
 
     def __init__(self, runtime: Runtime, optimizer: torch.optim.Optimizer) -> None:
-        """
+        """Choose between immediate and deferred checks.
+
         Args:
-            runtime: Says whether reading makes the host wait. Several ranks wait for each other in every update anyway.
-            optimizer: Of the steps. Only torch's fused AdamW can leave one out by itself.
+            runtime: Checks are deferred only on an asynchronous device with a single rank. Multiple ranks synchronize
+                in every update anyway.
+            optimizer: Checks are deferred only for torch's fused AdamW, which can skip a step on the device.
         """
         is_deferred = runtime.is_asynchronous and runtime.ranks.size == 1 and is_fused_adamw(optimizer)
         self.skip = torch.zeros((), dtype=torch.float32, device=runtime.device) if is_deferred else None
-        self._unread: list[UnreadUpdate] = []
+        self._pending: list[PendingUpdate] = []
 
     def watch(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
-        """Before the step of an update.
+        """Check an update before its optimizer step, or defer the check.
 
         Args:
-            loss, norm: float64 [] or [N].
-            lrs: Of the one model, or of every worker.
+            loss: Mean loss, a float64 scalar or [N].
+            norm: Gradient norm, of the same shape.
+            lrs: Learning rate of each worker; one entry for a single model.
         """
-        pair = torch.stack((loss, norm)).view(2, -1)
+        loss_and_norm = torch.stack((loss, norm)).view(2, -1)
         if self.skip is None:
-            _raise_if_diverged([(update, lrs, pair)])
+            _raise_if_diverged([(update, lrs, loss_and_norm)])
             return
-        self.skip.copy_(torch.maximum(self.skip, (~pair.isfinite()).any()))  # in place, as a graph remembers it
+        self.skip.copy_(torch.maximum(self.skip, (~loss_and_norm.isfinite()).any()))  # in place, for CUDA graphs
         self.note(update, loss, norm, lrs)
 
     def note(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
-        """Keep for `read` what the device has looked at already."""
-        self._unread.append((update, lrs, torch.stack((loss, norm)).view(2, -1)))
-        if len(self._unread) == MOST_UNREAD:
+        """Queue an update for `raise_if_diverged`. The device must already have updated `skip` for it."""
+        self._pending.append((update, lrs, torch.stack((loss, norm)).view(2, -1)))
+        if len(self._pending) == MAX_PENDING_UPDATES:
             self.read()
 
     @contextmanager
     def unnoted(self) -> Iterator[None]:
-        """What is watched inside is a recording, and no update yet."""
-        kept, self._unread = self._unread, []
+        """Discard the checks deferred inside the context. Used during graph capture, which runs no real update."""
+        pending, self._pending = self._pending, []
         try:
             yield
         finally:
-            self._unread = kept
+            self._pending = pending
 
     def read(self) -> None:
-        """Look at every update that nobody has looked at.
+        """Resolve all deferred checks.
 
         Raises:
-            DivergedError: one was not finite; parameters and optimizer are those before it. Raised at every call then.
+            DivergedError: An update diverged. Parameters and optimizer state are unchanged since the update before
+                it. Every later call raises again.
         """
-        if self._unread:
-            _raise_if_diverged(self._unread)
-            self._unread = []
+        if self._pending:
+            _raise_if_diverged(self._pending)
+            self._pending = []
 
     def forget(self) -> None:
-        """Another state was loaded."""
-        self._unread = []
+        """Drop the deferred checks and clear `skip`, after loading a checkpoint."""
+        self._pending = []
         if self.skip is not None:
             self.skip.zero_()
 
 
-def _raise_if_diverged(watched: Iterable[UnreadUpdate]) -> None:
-    updates, lrs, pairs = zip(*watched, strict=True)
-    for update, own_lrs, (losses, norms) in zip(updates, lrs, torch.stack(pairs).tolist(), strict=True):
-        for worker, (loss, norm, lr) in enumerate(zip(losses, norms, own_lrs, strict=True)):
+def _raise_if_diverged(pending: Iterable[PendingUpdate]) -> None:
+    updates, lrs, losses_and_norms = zip(*pending, strict=True)
+    for update, worker_lrs, (losses, norms) in zip(updates, lrs, torch.stack(losses_and_norms).tolist(), strict=True):
+        for worker, (loss, norm, lr) in enumerate(zip(losses, norms, worker_lrs, strict=True)):
             if not (math.isfinite(loss) and math.isfinite(norm)):
                 raise DivergedError(not_finite(update, loss, norm, float(lr), worker=worker))

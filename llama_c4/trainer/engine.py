@@ -1,6 +1,7 @@
-"""What passes between the loop and its parts: the protocols of an engine and of what observes it.
+"""Interfaces between the training loop, engines, probes and observers.
 
-Engines of one model share `trainer.step.OneModelEngine`, and all that there are `SummingEngine`.
+All built-in engines derive from `SummingEngine`. Engines that train a single model also share
+`optimizer_step.SingleModelEngine`.
 """
 
 from __future__ import annotations
@@ -21,119 +22,128 @@ __all__ = ["Engine", "Probe", "Progress", "Record", "Recorder", "StepOutcome", "
 
 
 class Engine(Protocol):
-    """One way to train: micro-steps that add into a gradient, and one apply that uses it up."""
+    """A training method: accumulates gradients over micro-batches, then applies one optimizer update."""
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """Add the gradient of one micro-batch of this update."""
+        """Run forward and backward on a micro-batch and accumulate its gradient."""
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        """Check, clip, step and clear.
+        """Check for divergence, clip the gradient, step the optimizer and clear the gradient.
 
         Args:
-            lr: Learning rate of this update, the largest where workers have their own.
+            lr: Learning rate of this update. With per-worker learning rates, the largest.
+
         Raises:
-            TrainingError: the loss or the norm is not finite; parameters and optimizer are as before. On a device for
-                which the host would have to wait, that may come later, from the outcome's `check` or from whatever
-                reads the weights; they have stood still since.
+            TrainingError: The loss or gradient norm is not finite. Parameters and optimizer state are unchanged. To
+                avoid a host synchronization, the error may be deferred to `StepOutcome.check` or to the next access
+                to the weights; all optimizer steps until then are skipped.
         """
 
     def evaluation_model(self) -> nn.Module:
-        """The ordinary model whose loss is reported, of packed workers their mean; between two updates, and not to be
-        changed."""
+        """Return the model to evaluate; for packed workers, their average.
+
+        Call it only between updates, and do not modify the model.
+        """
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Every packed worker that still trains, as an ordinary model that is good until the next one is asked for;
-        none where there is one model."""
+        """Yield (index, model) for each packed worker that has not diverged; nothing for a single model.
+
+        Each model is valid only until the next model is requested.
+        """
 
     def state_dict(self) -> dict[str, Any]:
-        """Everything that training on needs, the accumulated gradient too when inside an update; live tensors."""
+        """Return everything needed to resume, including the accumulated gradient mid-update. Tensors are not copied."""
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a saved state, or refuse it with CheckpointError and change nothing."""
+        """Load a saved state. On a mismatch, raise CheckpointError and leave the engine unchanged."""
 
 
 class Probe(Protocol):
-    """An observation between two updates: weights in, a record out, nothing changed.
+    """A callback that measures the model between updates and returns a metrics record.
 
-    It leaves weights, gradients, mode and random numbers bitwise as they were.
+    It must leave weights, gradients, train/eval mode and RNG state bitwise unchanged.
     """
 
     def due(self, update: Update) -> bool:
-        """Whether to measure after this update."""
+        """Return whether to measure after this update."""
 
     def measure(self, engine: Engine, progress: Progress) -> Record | None:
-        """Measure the model as it is now; None where there is nothing to tell, or it went into files of its own."""
+        """Measure the current model. Return None if there is nothing to log, e.g. if results go to a file."""
 
 
 class UpdateObserver(Protocol):
-    """Sees the inside of an update and changes nothing: weights, gradients, mode and random numbers stay bitwise.
+    """Read-only hooks that are called during an update.
 
-    Gradients are in the order of `named_parameters`. One that keeps something between updates is a checkpoint part.
+    Hooks must leave weights, gradients, train/eval mode and RNG state bitwise unchanged. Gradients are ordered like
+    `named_parameters`. An observer that keeps state between updates must be registered as a checkpoint component.
     """
 
     def wants(self, update: Update) -> bool:
-        """Whether to be shown this update; nothing is computed for the observer in the others. Asked at any time, and
-        the answer must be the same after a restart inside the update."""
+        """Return whether to call the hooks during this update. Other updates have no overhead.
+
+        May be called at any time, and must give the same answer after resuming mid-update.
+        """
 
     def micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
-        """After a micro-step of an engine that holds its gradient apart (trainer=full_batch).
+        """Observe one micro-batch. Called only by engines that compute its gradient separately (trainer=full_batch).
 
         Args:
-            index: Of the micro-batch in its update, from 0 on; shown again only where a kill undid it.
-            gradients: Of the sum of target losses; good until the method returns.
-            loss_sum: That sum, [].
-            num_targets: Targets that count.
+            index: Zero-based index within the update. An index repeats only if a killed run lost that micro-batch.
+            gradients: Gradients of the summed loss, valid only during the call.
+            loss_sum: Loss summed over targets, a scalar.
+            num_targets: Number of non-ignored targets.
         """
 
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
-        """The weights are those before the step.
+        """Observe the update just before the optimizer step.
 
         Args:
-            gradients: Of the mean loss over the whole update, before clipping; the observer's own to keep.
-            loss: Mean over the whole update.
+            gradients: Gradients of the update's mean loss, before clipping. They are copies and may be kept.
+            loss: Mean loss of the update.
         """
 
     def after_step(self, update: Update) -> None:
-        """The weights are those after the step."""
+        """Observe the update just after the optimizer step."""
 
 
 class Recorder(UpdateObserver, Probe, Protocol):
-    """Sees the inside of updates, measures after them, and is saved with the run.
+    """An update observer that is also a probe and is saved in checkpoints.
 
-    Where its state is restored, `load_state_dict` comes before `begin`; a state that was saved without it has none.
+    On resume, `load_state_dict` is called before `begin`, unless the checkpoint was saved without a recorder.
     """
 
     rows: int
-    """Measured updates that it has written down, over all starts of the run."""
+    """Number of measured updates written so far, over all attempts of the run."""
 
-    def begin(self, progress: Progress, tell: Callable[[str], None], show: Callable[[Record], None]) -> None:
-        """Once, before the first update of this process: cut rows and files past the restored position.
+    def begin(self, progress: Progress, log: Callable[[str], None], show: Callable[[Record], None]) -> None:
+        """Discard rows and files newer than the restored position. Called once per attempt, before the first update.
 
         Args:
-            progress: Restored, or at the start.
-            tell: Takes a line for whoever waits for a long measurement.
-            show: Takes each row once it is written and counted.
+            progress: The restored position, or the start of the run.
+            log: Receives status messages during long measurements.
+            show: Receives each row after it is written and counted.
         """
 
     def seconds(self) -> dict[str, float]:
-        """Statistic → seconds that it took, over all starts of the run."""
+        """Return the seconds spent on each statistic, over all attempts of the run."""
 
     def state_dict(self) -> dict[str, Any]:
-        """What it keeps between updates."""
+        """Return the state that is kept between updates."""
 
     def load_state_dict(self, state: dict[str, Any], /) -> None:
-        """Go on from a saved state."""
+        """Load a saved state."""
 
 
 class SummingEngine:
-    """An `Engine` whose update is sums over micro-batches and then one step, each of which can be recorded.
+    """Base class that splits an `Engine` update into accumulation and a step, so that CUDA graphs can capture both.
 
     Attributes:
-        finite: Looks at every update.
-        observer: Is shown the updates that it wants; it may be set until the first one.
-        sums: What the micro-steps of an update have come to, tensors and numbers of the host; set to go on from them.
+        divergence_check: Checks the loss and gradient norm of every update.
+        observer: Optional hooks. Set it before the first update.
+        sums: The tensors and Python values accumulated in the current update. Assign it to continue from the result
+            of a graph replay.
     """
 
     _runtime: Runtime
@@ -143,52 +153,53 @@ class SummingEngine:
 
     @property
     def is_inside_update(self) -> bool:
-        """Whether something is accumulated."""
+        """True if the current update has accumulated at least one micro-batch."""
         raise NotImplementedError
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """As `Engine` has it."""
+        """See `Engine.accumulate`."""
         raise NotImplementedError
 
     def take_waiting(self) -> None:
-        """Do the micro-steps that were put off, as the sums are going to be read; here none is."""
+        """Run any queued micro-steps before the sums are read. Only CUDA graph engines queue micro-steps."""
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
-        """As `Engine` has it."""
+        """See `Engine.apply`."""
         return self.step(self.numbers(lr, update), update)
 
     def numbers(self, lr: float, update: Update) -> Sequence[float]:
-        """What the step of an update is told by the host, learning rates first."""
+        """Return the scalar inputs of `step`, learning rates first."""
         return (lr,)
 
-    def step(self, numbers: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """Check, clip, step and clear.
+    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
+        """Check for divergence, clip the gradient, step the optimizer and clear the gradient.
 
         Args:
-            numbers: Those of `numbers`; where the step is recorded float32 [] on the device, and nobody observes it.
+            scalars: The result of `step_scalars`. During graph capture they are float32 scalar tensors on the device,
+                and no observer is active.
         """
         raise NotImplementedError
 
     def form(self, update: Update) -> int | None:
-        """Which of a few forms the step of an update has; None where it cannot be recorded, as the host takes part."""
+        """Return the key of the CUDA graph for this update's step, or None if the step needs a host synchronization."""
         return None if self.finite.skip is None else 0
 
     def outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
-        """What is told of an update."""
+        """Package the metrics of an update for logging."""
         return StepOutcome(loss=loss, grad_norm=norm, clipped=clipped, check=self.finite.read)
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
-        """Those of all optimizers."""
+        """Iterate over the parameter groups of all optimizers."""
         raise NotImplementedError
 
     def clear(self) -> None:
-        """Start a new update."""
+        """Reset the accumulated sums for the next update."""
         raise NotImplementedError
 
     def state_dict(self) -> dict[str, Any]:
-        """As `Engine` has it."""
+        """See `Engine.state_dict`."""
         raise NotImplementedError
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """As `Engine` has it."""
+        """See `Engine.load_state_dict`."""
         raise NotImplementedError

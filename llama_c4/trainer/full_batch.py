@@ -1,13 +1,14 @@
-"""The full-batch engine: one update is the exact gradient of the mean loss over a fixed set.
+"""Full-batch engine: every update uses the exact gradient of the mean loss over a fixed set.
 
-The set is always cut into the same micro-batches. Each one's gradient of summed target losses is taken apart from the
-others', shown to an observer, and added to the accumulator; the sum is divided once, by the targets that counted, so
-ragged micro-batches weigh what they hold. From there on an update is that of the synchronous engine.
+The set is always split into the same micro-batches. The gradient of each micro-batch's summed loss is computed
+separately, passed to the observer and added to the accumulator. The total is divided once by the number of non-ignored
+targets, so ragged micro-batches are weighted correctly. The optimizer step is the same as in the synchronous engine.
 
-Several ranks share the micro-batches out and add their sums up once; in fixed point that changes no bit.
+With data parallelism, micro-batches are distributed over the ranks and the sums are all-reduced once per update. With
+the fixed-point accumulator, the result is bitwise independent of the number of ranks.
 
-A state may be saved between any two micro-batches. It holds the sum as it is, which micro-batches are in it, their
-losses, and a digest of the weights that all of them belong to.
+A checkpoint can be saved between any two micro-batches. It holds the unrounded sum, the completed micro-batches and
+their losses, and a digest of the weights at which they were computed.
 """
 
 from __future__ import annotations
@@ -31,13 +32,14 @@ from llama_c4.training_plan import Update
 
 
 class FullBatchEngine(OneModelEngine):
-    """Trains one model on one fixed set; implements `Engine`.
+    """`Engine` that trains a single model on a fixed set.
 
     Attributes:
-        micro_batches: Losses and targets of the update in progress, or of the last one until the next begins.
+        micro_batches: Per-micro-batch losses and target counts of the current update. Between updates, it still
+            holds the previous update's values.
     """
 
-    _given: int | None  # micro-batches that the ranks were given in this update; None outside of one
+    _num_dispatched: int | None  # micro-batches dispatched to all ranks in this update; None between updates
     _weights_digest: str | None
 
     def __init__(
@@ -51,147 +53,147 @@ class FullBatchEngine(OneModelEngine):
         micro_batch_shape: tuple[int, int],
         num_micro_batches: int,
     ) -> None:
-        """
+        """Set up the engine. See `SingleModelEngine` for the other arguments.
+
         Args:
-            num_micro_batches: Of the whole set.
+            accumulator: Sums the micro-batch gradients.
+            num_micro_batches: Number of micro-batches in the fixed set.
         """
-        self._sum = accumulator
+        self._accumulator = accumulator
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
         self._parameters = list(model.parameters())
         self._names = [name for name, _ in model.named_parameters()]
         self.micro_batches = MicroBatches(num_micro_batches, device=runtime.device)
 
-    # --- an update ----------------------------------------------------------------------------------------------------
-
     def gradient_of(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
-        """Sum of target losses of a micro-batch, and its gradients in the order of the parameters; good until the next
-        call."""
+        """Return a micro-batch's loss sum and its gradients in parameter order, valid until the next call."""
         loss_sum = self.loss_of(batch)
         return loss_sum.detach(), torch.autograd.grad(loss_sum, self._parameters)
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Before the first update of the run: gradients of its first micro-batch."""
-        self._sum.calibrate(gradients)
+        """Calibrate the accumulator on the gradients of the run's first micro-batch, before the first update."""
+        self._accumulator.calibrate(gradients)
 
     @property
     def calibration(self) -> list[int] | None:
-        """What the sums have to know before the first gradient; the same for all ranks."""
-        return self._sum.calibration
+        """The accumulator's calibration, which must be equal on all ranks."""
+        return self._accumulator.calibration
 
     @calibration.setter
-    def calibration(self, found: list[int] | None) -> None:
-        self._sum.calibration = found
+    def calibration(self, calibration: list[int] | None) -> None:
+        self._accumulator.calibration = calibration
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """Add the next micro-batch of the set, or this rank's of the next ones; an empty one is another rank's."""
-        ranks, given = self._runtime.ranks, self._given or 0
+        """Add this rank's next micro-batch. The batch is empty if the set has no micro-batch left for this rank."""
+        ranks, num_dispatched = self._runtime.ranks, self._num_dispatched or 0
         if len(batch.tokens):
-            self.add(given + ranks.rank, batch, update)
-        self._begin()
-        self._given = min(given + ranks.size, len(self.micro_batches.num_targets))
+            self.add(num_dispatched + ranks.rank, batch, update)
+        self._begin_update()
+        self._num_dispatched = min(num_dispatched + ranks.size, len(self.micro_batches.num_targets))
 
-    def _begin(self) -> None:
-        """The first micro-batch of an update comes."""
-        if self._given is None:
+    def _begin_update(self) -> None:
+        """Start a new update unless one is in progress."""
+        if self._num_dispatched is None:
             self.micro_batches = MicroBatches(len(self.micro_batches.num_targets), device=self._runtime.device)
-            self._given = 0
+            self._num_dispatched = 0
 
     def add(self, index: int, batch: Batch, update: Update) -> None:
-        """Add the micro-batch with this number, each once and in any order.
+        """Add the micro-batch with the given index. Micro-batches may be added in any order.
 
         Raises:
-            ValueError: it is in the sum already.
+            ValueError: The micro-batch was already added in this update.
         """
-        self._begin()
+        self._begin_update()
         loss_sum, gradients = self.gradient_of(batch)
         self.micro_batches.put(index, loss_sum, batch.num_targets)
         if (observer := wanting(self.observer, update)) is not None:
-            whole = [g.contiguous() for g in gradients]
-            observer.micro_batch(update, index, whole, loss_sum, batch.num_targets)
-        self._sum.add(gradients)
+            contiguous = [g.contiguous() for g in gradients]
+            observer.micro_batch(update, index, contiguous, loss_sum, batch.num_targets)
+        self._accumulator.add(gradients)
 
-    def step(self, numbers: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """One step by the sums of all ranks."""
-        self._add_up_ranks()
+    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
+        """All-reduce the sums, then take one optimizer step."""
+        self._all_reduce()
         missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
         if missing:
-            raise RuntimeError(f"update {update.number} lacks {missing} micro-batches of the set")
-        for p, g in zip(self._parameters, self._sum.total(), strict=True):
+            raise RuntimeError(f"update {update.number} is missing {missing} micro-batches of the fixed set")
+        for p, g in zip(self._parameters, self._accumulator.total(), strict=True):
             p.grad = g
-        return self._step(self.micro_batches.total_loss(), self.micro_batches.total_targets(), numbers, update)
+        return self._optimizer_step(
+            self.micro_batches.total_loss(), self.micro_batches.total_targets(), scalars, update
+        )
 
-    def _add_up_ranks(self) -> None:
-        """Let every rank have the sums of all."""
+    def _all_reduce(self) -> None:
+        """Sum the gradients and merge the micro-batch records across ranks."""
         ranks = self._runtime.ranks
         if ranks.size == 1:
             return
-        check_in_step(ranks, self._given or 0)
-        self._sum.add_up(ranks)
+        check_in_step(ranks, self._num_dispatched or 0)
+        self._accumulator.add_up(ranks)
         self.micro_batches.add_up(ranks)
 
     def clear(self) -> None:
-        """Start a new update."""
+        """Reset the accumulated sums for the next update."""
         self._optimizer.zero_grad(set_to_none=True)
-        self._sum.clear()
-        self._given, self._weights_digest = None, None
-
-    # --- what others see ----------------------------------------------------------------------------------------------
+        self._accumulator.clear()
+        self._num_dispatched, self._weights_digest = None, None
 
     @property
     def is_inside_update(self) -> bool:
-        """Whether something is accumulated."""
-        return self._given is not None
+        """True if the current update has accumulated at least one micro-batch."""
+        return self._num_dispatched is not None
 
     @property
     def parameter_names(self) -> Sequence[str]:
-        """In the order of all gradients."""
+        """Parameter names, in the order of the gradients."""
         return self._names
 
-    # --- state --------------------------------------------------------------------------------------------------------
-
     def state_dict(self) -> dict[str, Any]:
-        """Model, optimizer, micro-batches; inside an update also the sum, with the digest of the weights it is of.
+        """Return model, optimizer and micro-batch records. Mid-update, add the gradient sum and a weights digest.
 
-        Inside an update all ranks must ask for it: rank 0 then holds the sums of all, and the others start from zero.
+        Mid-update, this is a collective call: the sums move to rank 0, and the other ranks continue from zero.
         """
         self.finite.read()
         accumulated = None
-        if self._given is not None:
-            self._add_up_ranks()
+        if self._num_dispatched is not None:
+            self._all_reduce()
             if not self._runtime.ranks.is_first:
-                self._forget()
-            if self._weights_digest is None:  # the weights stand still until the update is applied
+                self._reset_sums()
+            if self._weights_digest is None:  # the weights are constant within an update
                 self._weights_digest = weights_digest(self._model.state_dict())
-            accumulated = {"gradients": self._sum.state_dict(), "weights_sha256": self._weights_digest}
-        own = {"calibration": self._sum.calibration, "micro_batches": self.micro_batches.state_dict()}
-        return self._state(accumulated) | own
+            accumulated = {"gradients": self._accumulator.state_dict(), "weights_sha256": self._weights_digest}
+        full_batch_state = {
+            "calibration": self._accumulator.calibration,
+            "micro_batches": self.micro_batches.state_dict(),
+        }
+        return self._build_state_dict(accumulated) | full_batch_state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a saved state; names, shapes and dtypes must be those of this model, and tensors are copied."""
+        """Copy a saved state into the engine. Names, shapes and dtypes must match the model."""
         check_tensors("model", state["model"], self._model.state_dict())
         accumulated = state["accumulated"]
         if accumulated is not None:
-            mine, saved = self._sum.state_dict()["sums"], accumulated["gradients"]["sums"]
-            check_tensors("accumulated gradient", _named(self._names, saved), _named(self._names, mine))
+            current, saved = self._accumulator.state_dict()["sums"], accumulated["gradients"]["sums"]
+            check_tensors("accumulated gradient", _by_name(self._names, saved), _by_name(self._names, current))
             if accumulated["weights_sha256"] != weights_digest(state["model"]):
-                raise DamagedState("the gradients in the checkpoint were accumulated at other weights than it holds")
-        self._take(state)
-        self._sum.calibration = state["calibration"]
+                raise DamagedState("checkpoint is corrupt: its accumulated gradients do not belong to its weights")
+        self._load_model_and_optimizer(state)
+        self._accumulator.calibration = state["calibration"]
         self.micro_batches = MicroBatches.from_state(state["micro_batches"], device=self._runtime.device)
         if accumulated is not None:
-            self._sum.load_state_dict(accumulated["gradients"])
-            self._given, self._weights_digest = len(self.micro_batches.done), accumulated["weights_sha256"]
+            self._accumulator.load_state_dict(accumulated["gradients"])
+            self._num_dispatched, self._weights_digest = len(self.micro_batches.done), accumulated["weights_sha256"]
             if not self._runtime.ranks.is_first:
-                self._forget()
+                self._reset_sums()
 
-    def _forget(self) -> None:
-        """Rank 0 has what this rank has added."""
-        self._sum.clear()
+    def _reset_sums(self) -> None:
+        """Drop this rank's sums, which rank 0 now holds."""
+        self._accumulator.clear()
         self.micro_batches = MicroBatches(len(self.micro_batches.num_targets), device=self._runtime.device)
 
 
 def weights_digest(weights: dict[str, Tensor]) -> str:
-    """SHA-256 (hex) over names and bytes of tensors, in order of their names."""
+    """Compute the SHA-256 hex digest of the tensors' names and bytes, sorted by name."""
     digest = hashlib.sha256()
     for name, tensor in sorted(weights.items()):
         digest.update(name.encode())
@@ -199,5 +201,5 @@ def weights_digest(weights: dict[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-def _named(names: Sequence[str], tensors: Sequence[Tensor]) -> dict[str, Tensor]:
+def _by_name(names: Sequence[str], tensors: Sequence[Tensor]) -> dict[str, Tensor]:
     return dict(zip(names, tensors, strict=True))

@@ -1,14 +1,15 @@
-"""Sums of many gradients: in their own precision, compensated, in float64, or in fixed point.
+"""Gradient accumulators for full-batch training: plain, Kahan-compensated, float64 and fixed-point summation.
 
-A full-batch update adds up to tens of thousands of micro-batch gradients whose noise is far larger than their mean.
-Relative error of the mean of 16,272 of them, and what another order of the same micro-batches changes:
+A full-batch update sums up to tens of thousands of micro-batch gradients, whose noise is far larger than their mean.
+For 16,272 micro-batches:
 
-    float32       2e-6     2e-6
-    compensated   4e-8     the last digit, at most
-    float64       none after rounding to float32, but for sums of very unlike terms
-    int64         as float64; nothing: addition of integers is associative
+    accumulator   relative error of the mean       effect of reordering the micro-batches
+    float32       2e-6                             2e-6
+    compensated   4e-8                             at most the last digit
+    float64       none after rounding to float32   none, unless the terms differ greatly in magnitude
+    int64         same as float64                  none, because integer addition is associative
 
-Letters: g a gradient, s its tensor's sum, n micro-batches.
+Notation: g is a gradient and s the running sum of its tensor.
 """
 
 from __future__ import annotations
@@ -25,51 +26,54 @@ from llama_c4.runtime.distributed import Ranks
 
 
 class Accumulator(Protocol):
-    """Adds gradients of the same tensors, in the same order.
+    """Sums gradients. Every call must pass gradients of the same parameters in the same order.
 
     Attributes:
-        calibration: What has to be known before the first gradient of an update; saved between updates too.
+        calibration: Scale information that must be known before an update's first gradient. It is also saved in
+            checkpoints between updates.
     """
 
     calibration: list[int] | None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Once in a run, before the first `add`: what gradients are like."""
+        """Estimate the gradient scale from a sample. Called once per run, before the first `add`."""
 
     def add(self, gradients: Sequence[Tensor]) -> None:
-        """Add one micro-batch's."""
+        """Add the gradients of one micro-batch."""
 
     def add_up(self, ranks: Ranks) -> None:
-        """Let every rank have the sum of all."""
+        """Sum across ranks, in place."""
 
     def total(self) -> list[Tensor]:
-        """The sums in the precision of the gradients; good until `clear`, and free to be changed. Once an update.
+        """Return the sums in the gradients' dtype. Call it once per update.
+
+        The tensors are valid until `clear` and may be modified.
 
         Raises:
-            TrainingError: The sums are not what they should be.
+            TrainingError: The sums overflowed.
         """
 
     def clear(self) -> None:
-        """Begin anew, from 0."""
+        """Reset the sums to zero."""
 
     def state_dict(self) -> dict[str, Any]:
-        """The sums as they are, not rounded; live tensors."""
+        """Return the unrounded sums. Tensors are not copied."""
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on from a state of the same kind and tensors; they are copied."""
+        """Copy in a state that was saved by the same kind of accumulator for the same parameters."""
 
 
 class PlainSum:
-    """s ← s + g, in a precision of its own."""
+    """Plain floating-point summation, s ← s + g."""
 
     def __init__(self, parameters: Sequence[Tensor], *, dtype: torch.dtype | None = None) -> None:
-        """`dtype` is that of the sums; None takes the parameters'."""
+        """Allocate the sums in `dtype`, or in the parameters' dtype if it is None."""
         self._dtypes = [p.dtype for p in parameters]
         self._sums = [torch.zeros_like(p, dtype=dtype, requires_grad=False) for p in parameters]
         self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Nothing has to be known."""
+        """Do nothing: this accumulator needs no calibration."""
 
     def add(self, gradients: Sequence[Tensor]) -> None:
         torch._foreach_add_(self._sums, list(gradients))
@@ -87,14 +91,14 @@ class PlainSum:
         return {"sums": list(self._sums)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        _copy(self._sums, state["sums"])
+        _copy_tensors(self._sums, state["sums"])
 
 
 class CompensatedSum:
-    """Kahan's sum: what a rounding lost is kept and added with the next term.
+    """Kahan summation: the rounding error of each addition is carried over to the next term.
 
-    y = g − lost, s' = s + y, lost ← (s' − s) − y, s ← s': the error does not grow with the number of terms.
-    Kahan, Further remarks on reducing truncation errors, 1965.
+    y = g − lost, s' = s + y, lost ← (s' − s) − y, s ← s'. The error does not grow with the number of terms.
+    Source: Kahan, Further remarks on reducing truncation errors, 1965.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
@@ -103,7 +107,7 @@ class CompensatedSum:
         self.calibration: list[int] | None = None
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
-        """Nothing has to be known."""
+        """Do nothing: this accumulator needs no calibration."""
 
     def add(self, gradients: Sequence[Tensor]) -> None:
         for s, lost, g in zip(self._sums, self._lost, gradients, strict=True):
@@ -126,22 +130,22 @@ class CompensatedSum:
         return {"sums": list(self._sums), "lost": list(self._lost)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        _copy(self._sums, state["sums"])
-        _copy(self._lost, state["lost"])
+        _copy_tensors(self._sums, state["sums"])
+        _copy_tensors(self._lost, state["lost"])
 
 
 class FixedPointSum:
-    """s ← s + rint(2^k g) in 64-bit integers, with an exponent k for each tensor: any order gives the same bits.
+    """Fixed-point summation, s ← s + rint(2^k g) in int64. The result is bitwise independent of the order of terms.
 
-    k leaves room for `max_terms` gradients that are `GROWTH` times as large as the largest of the update before (in the
-    first one, as the gradient it was calibrated with); a larger one is found and refused. What is left resolves about
-    2^-37 of that largest with 16,272 micro-batches. The exponents are the calibration; they depend on the largest
-    gradients alone, so on no order.
+    Each tensor has an exponent k, which leaves headroom for `max_terms` gradients that are `GROWTH` times as large as
+    the previous update's largest gradient (in the first update, the calibration gradient). A larger gradient raises an
+    error. With 16,272 micro-batches, the resolution is about 2^-37 of that largest gradient. The exponents are stored
+    in `calibration`. They depend only on maxima, so they are order-independent too.
     """
 
     GROWTH = 2**10
     FLOOR = 2**-8
-    """A tensor's largest gradient counts as at least this part of all tensors' largest: one that was 0 may grow."""
+    """Lower bound on a tensor's peak relative to the largest peak, so that a zero gradient has room to grow."""
 
     def __init__(self, parameters: Sequence[Tensor], *, max_terms: int) -> None:
         self._dtypes = [p.dtype for p in parameters]
@@ -152,24 +156,24 @@ class FixedPointSum:
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
         if self.calibration is None:
-            self.calibration = self._fit(_largest(gradients).tolist())
+            self.calibration = self._fit_exponents(_max_abs(gradients).tolist())
 
-    def _fit(self, peaks: list[float]) -> list[int]:
-        """The largest k with GROWTH · 2^k · peak below the limit, from the exponent of the peak alone."""
+    def _fit_exponents(self, peaks: list[float]) -> list[int]:
+        """Find each tensor's largest k with GROWTH · 2^k · peak below the limit, using only the peak's exponent."""
         finite = [peak if math.isfinite(peak) else 0.0 for peak in peaks]
-        usable = [max(peak, self.FLOOR * max(finite)) for peak in finite]
-        room = math.frexp(self._limit / self.GROWTH)[1] - 1
-        return [room - math.frexp(peak)[1] if peak else 0 for peak in usable]
+        floored = [max(peak, self.FLOOR * max(finite)) for peak in finite]
+        headroom_bits = math.frexp(self._limit / self.GROWTH)[1] - 1
+        return [headroom_bits - math.frexp(peak)[1] if peak else 0 for peak in floored]
 
     def _scales(self) -> list[float]:
         if self.calibration is None:
-            raise RuntimeError("a fixed-point sum is calibrated before the first gradient is added")
+            raise RuntimeError("FixedPointSum must be calibrated before the first gradient is added")
         return [math.ldexp(1.0, k) for k in self.calibration]
 
     def add(self, gradients: Sequence[Tensor]) -> None:
         for s, g, scale in zip(self._sums, gradients, self._scales(), strict=True):
             s.add_((g.double() * scale).round_().to(torch.int64))
-        torch.maximum(self._peaks, _largest(gradients), out=self._peaks)  # a NaN stays
+        torch.maximum(self._peaks, _max_abs(gradients), out=self._peaks)  # propagates NaN
 
     def add_up(self, ranks: Ranks) -> None:
         peaks = torch.zeros((ranks.size, len(self._peaks)), dtype=torch.float64, device=self._peaks.device)
@@ -178,17 +182,17 @@ class FixedPointSum:
         self._peaks.copy_(peaks.amax(0))
 
     def total(self) -> list[Tensor]:
-        """The next exponents follow from the gradients that were seen."""
+        """Return the sums, and recalibrate the exponents on this update's gradients."""
         peaks, scales = self._peaks.tolist(), self._scales()
         if any(math.isfinite(peak) and peak * scale > self._limit for peak, scale in zip(peaks, scales, strict=True)):
             raise TrainingError(
-                f"trainer.accumulator=int64: a gradient is more than {self.GROWTH} times as large as all of the update "
-                "before, which is beyond the range of fixed point; the run diverges, or needs "
-                "trainer.accumulator=float64, which has no such limit and is another recipe"
+                f"trainer.accumulator=int64: a gradient is more than {self.GROWTH} times as large as the previous "
+                "update's largest, which overflows the fixed-point range. If the run is not diverging, set "
+                "trainer.accumulator=float64, which has no such limit (this changes the recipe)."
             )
         if any(peaks):
-            self.calibration = self._fit(peaks)
-        # 0 · peak is 0, or NaN where a gradient was not finite, which integers cannot say.
+            self.calibration = self._fit_exponents(peaks)
+        # Integers cannot represent NaN. Adding 0 · peak restores it if a gradient was not finite.
         return [
             (s.double().mul_(1 / scale) + 0 * peak).to(dtype)
             for s, scale, peak, dtype in zip(self._sums, scales, peaks, self._dtypes, strict=True)
@@ -202,17 +206,17 @@ class FixedPointSum:
         return {"sums": list(self._sums), "peaks": self._peaks}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        _copy(self._sums, state["sums"])
+        _copy_tensors(self._sums, state["sums"])
         self._peaks.copy_(state["peaks"])
 
 
-def _largest(gradients: Sequence[Tensor]) -> Tensor:
-    """Largest absolute entry of each tensor, float64 [tensors]."""
+def _max_abs(gradients: Sequence[Tensor]) -> Tensor:
+    """Return the largest absolute entry of each tensor, float64 [num_tensors]."""
     return torch.stack(torch._foreach_norm(list(gradients), math.inf)).double()
 
 
-def _copy(own: list[Tensor], saved: Sequence[Tensor]) -> None:
-    for tensor, source in zip(own, saved, strict=True):
+def _copy_tensors(destinations: list[Tensor], saved: Sequence[Tensor]) -> None:
+    for tensor, source in zip(destinations, saved, strict=True):
         tensor.copy_(source)
 
 
@@ -222,4 +226,4 @@ ACCUMULATORS: dict[str, Callable[[Sequence[Tensor], int], Accumulator]] = {
     "float64": lambda parameters, terms: PlainSum(parameters, dtype=torch.float64),
     "int64": lambda parameters, terms: FixedPointSum(parameters, max_terms=terms),
 }
-"""trainer.accumulator → (parameters, most micro-batches of an update) → the sum."""
+"""Factory for each value of `trainer.accumulator`. It takes the parameters and the micro-batches per update."""

@@ -1,7 +1,7 @@
-"""A lane: one worker of a packed engine that mixes nothing, seen as the lone run that it equals.
+"""Lanes: views that present each worker of a non-mixing packed engine as an independent run.
 
-Its state is that of the synchronous engine, in the same words, so a run that was trained in a pack can be continued
-alone, and the other way round.
+A lane's state dict has the same format as the synchronous engine's, so a run can be resumed in a pack or standalone,
+regardless of how it started.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from llama_c4.trainer.packed import PackedEngine
 
 
 class Lane:
-    """Worker k as something to save, restore and evaluate; it is trained by its engine."""
+    """One worker of a packed engine, for saving, loading and evaluation. The engine does the training."""
 
     def __init__(self, engine: PackedEngine, worker: int) -> None:
         self.worker, self._engine = worker, engine
 
     def evaluation_model(self) -> nn.Module:
-        """An ordinary model with the lane's weights, good until another lane asks for its own."""
+        """Return a model with this lane's weights, valid until another lane requests its model."""
         return self._engine.show_worker(self.worker)
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """There are no workers in a lane."""
+        """Yield nothing: a lane is a single model."""
         return iter(())
 
     def outcome_of(self, outcome: StepOutcome) -> StepOutcome:
-        """The lane's part of an outcome."""
+        """Select this lane's entries from the packed engine's outcome."""
         k = self.worker
         return StepOutcome(loss=outcome.loss[k], grad_norm=outcome.grad_norm[k], clipped=outcome.clipped[k])
 
     def state_dict(self) -> dict[str, Any]:
-        """As `SyncEngine.state_dict`; live tensors."""
+        """Return the state in the format of `SyncEngine.state_dict`. Tensors are not copied."""
         engine, k = self._engine, self.worker
         engine.take_waiting()
         accumulated = None
@@ -55,7 +55,7 @@ class Lane:
 
     @torch.no_grad()
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a state of this lane or of the lone run; all lanes of an engine take theirs from one position."""
+        """Load a state saved by a lane or a standalone run. All lanes must be restored to the same position."""
         engine, k, accumulated = self._engine, self.worker, state["accumulated"]
         parameters, gradients = self._row(engine.arena.parameters), self._row(engine.arena.gradients)
         check_tensors("model", state["model"], parameters)

@@ -1,4 +1,8 @@
-"""The one loop: the only place where training time passes."""
+"""The training loop, shared by all engines.
+
+The loop knows nothing about models, optimizers or devices. It feeds micro-batches to an `Engine`, runs the probes
+(e.g. validation) between updates, and triggers logging and checkpointing.
+"""
 
 from __future__ import annotations
 
@@ -15,31 +19,35 @@ from llama_c4.training_plan import Progress, TrainingPlan, Update
 
 
 class Stream(Protocol):
+    """Random access to the training sequences (blocks), in training order."""
+
     def batch(self, first: int, count: int) -> Batch:
-        """The blocks at positions [first, first + count)."""
+        """Return the sequences at positions [first, first + count)."""
 
 
 class Checkpoints(Protocol):
-    """Where states go; it tells the logger by itself how long saving took."""
+    """Saves checkpoints, and reports the time spent saving to the logger."""
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
-        """What the policy wants after this update."""
+        """Save the checkpoints that are scheduled after this update, if any."""
 
     def rescue(self, progress: Progress) -> object:
-        """A state from which the run continues, now."""
+        """Save a recovery checkpoint now."""
 
     def rescue_if_due(self, progress: Progress) -> None:
-        """The same, if the last one is old enough; its file may be written while training goes on."""
+        """Save a recovery checkpoint if the save interval has elapsed. The write may finish in the background."""
 
     def save_final(self, progress: Progress) -> None:
-        """What the policy wants at the end."""
+        """Save the checkpoints that are scheduled for the end of training."""
 
 
 class Logger(Protocol):
+    """Receives training metrics and probe records."""
+
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None: ...
     def log_record(self, record: Record) -> None: ...
     def phase(self, name: str) -> AbstractContextManager[object]:
-        """Time spent inside does not count as training."""
+        """Time a phase such as evaluation, and exclude it from the training time."""
 
 
 def train(
@@ -55,53 +63,63 @@ def train(
     probes: Sequence[Probe],
     stop: Stop,
 ) -> bool:
-    """Train from `progress` to the end of the plan, or to a request to stop.
+    """Train from `progress` until the plan is complete or a stop is requested.
 
-    The position is `progress.sequences`, inside an update too, so a run may be resumed with another micro-batch size. A
-    request to stop is looked at after every micro-step and every update; probes look by themselves and are cut short by
-    it. The rescue state then falls between two micro-steps, between an update and its probes, or between two updates,
-    and the run that continues from it does what is left.
+    The data position is `progress.sequences`, even mid-update, so a run can resume with a different micro-batch size.
+
+    The loop checks for a stop request after every micro-step and every update; probes check for it while they run. The
+    recovery checkpoint is therefore taken between two micro-steps, between an update and its probes, or between two
+    updates. A resumed run continues from exactly that point.
 
     Args:
-        micro_batch_size: Sequences of a micro-step; the last one of an update takes what is left.
-        lr_of: Update → its learning rate.
+        progress: Position to start from. Updated in place.
+        micro_batch_size: Sequences per micro-step. The last micro-step of an update may have fewer.
+        lr_of: Returns the learning rate of an update.
+
     Returns:
-        Whether the plan is done; False when stopped, with a rescue state written unless ranks are out of step.
+        True if training is complete. False if it was stopped, in which case a recovery checkpoint has been saved unless
+        the ranks were out of sync.
+
     Raises:
-        TrainingError: the run cannot go on; nothing has been saved over a good state.
+        TrainingError: Training cannot continue, e.g. because it diverged. Existing checkpoints are left intact.
     """
 
-    def observe(update: Update) -> None:
-        if due := [probe for probe in probes if probe.due(update)]:
+    def run_probes_and_save(update: Update) -> None:
+        if due_probes := [probe for probe in probes if probe.due(update)]:
             with logger.phase("evaluation"):
-                found = [probe.measure(engine, progress) for probe in due]
-            for record in filter(None, found):  # all of them or none: what was cut short is measured anew
+                records = [probe.measure(engine, progress) for probe in due_probes]
+            # Log only after all probes have finished, because an interrupted run repeats all of them on resume.
+            for record in filter(None, records):
                 logger.log_record(record)
         progress.observed = update.number
         checkpoints.save_if_due(progress, update)
 
     try:
         with stopped_compilers(lambda: stop.requested):
-            if progress.observed < progress.update:
-                observe(plan.update(progress.update - 1))
+            if progress.observed < progress.update:  # the previous attempt stopped before its probes finished
+                run_probes_and_save(plan.update(progress.update - 1))
             for update in plan.remaining(progress):
+                # Gradient accumulation.
                 while progress.sequences < update.end_block:
-                    count = min(micro_batch_size, update.end_block - progress.sequences)
-                    engine.accumulate(stream.batch(progress.sequences, count), update)
-                    progress.advance(count)
+                    num_sequences = min(micro_batch_size, update.end_block - progress.sequences)
+                    engine.accumulate(stream.batch(progress.sequences, num_sequences), update)
+                    progress.advance(num_sequences)
                     if stop.requested:
                         raise Stopped
                     checkpoints.rescue_if_due(progress)
 
+                # Optimizer step.
                 lr = lr_of(update)
                 outcome = engine.apply(lr, update)
                 progress.finish(update)
                 logger.log_update(progress, update, outcome, lr)
-                observe(update)
+                run_probes_and_save(update)
                 if stop.requested:
                     raise Stopped
     except Stopped:
-        with suppress(OutOfStep):  # only the first micro-step of a process compiles: the state before it stands
+        # Ranks fall out of sync only if the stop interrupts compilation, which happens in an attempt's first
+        # micro-step. The previous checkpoint is then still up to date.
+        with suppress(OutOfStep):
             checkpoints.rescue(progress)
         return False
 

@@ -1,10 +1,9 @@
-"""What is known of each micro-batch of one update, by its number, and the files in which a run keeps it.
+"""Per-micro-batch losses and target counts of a full-batch update, and their files in the run folder.
 
-    micro_batches/update_00000123.npz    loss_sum float64 [n], num_targets int64 [n]: one row for each micro-batch
+    micro_batches/update_00000123.npz    loss_sum float64 [n], num_targets int64 [n]: one row per micro-batch
 
-Losses are those at the weights before the update. A file is written once its update is applied, whole or not at all,
-and outlasts a loss of power as states do. Files past the state from which a run continues are removed, as their updates
-are done again.
+Losses are computed at the weights before the update. Each file is written after its update, atomically and durably,
+like a checkpoint. On resume, files newer than the checkpoint are deleted, because their updates will be repeated.
 """
 
 from __future__ import annotations
@@ -24,11 +23,11 @@ from llama_c4.runtime.distributed import Ranks
 
 
 class MicroBatches:
-    """One row for each of n micro-batches: sum of target losses, and targets that count.
+    """The loss sum and the number of non-ignored targets for each of an update's n micro-batches.
 
     Attributes:
-        loss_sums: float64 [n] on the device, NaN where one is not done.
-        num_targets: int64 [n] on the host, -1 where one is not done.
+        loss_sums: float64 [n] on the device; NaN for pending micro-batches.
+        num_targets: int64 [n] on the CPU; -1 for pending micro-batches.
     """
 
     def __init__(self, count: int, *, device: torch.device) -> None:
@@ -36,32 +35,32 @@ class MicroBatches:
         self.num_targets = torch.full((count,), -1, dtype=torch.int64)
 
     def put(self, index: int, loss_sum: Tensor, num_targets: int) -> None:
-        """Fill the row of a micro-batch.
+        """Record a completed micro-batch.
 
         Raises:
-            ValueError: it is filled already.
+            ValueError: The micro-batch is already recorded.
         """
         if self.num_targets[index] >= 0:
-            raise ValueError(f"micro-batch {index} is done already")
+            raise ValueError(f"micro-batch {index} was already added")
         self.loss_sums[index], self.num_targets[index] = loss_sum, num_targets
 
     @property
     def done(self) -> list[int]:
-        """Numbers of the micro-batches that are done."""
+        """Indices of the completed micro-batches."""
         return (self.num_targets >= 0).nonzero()[:, 0].tolist()
 
     def total_targets(self) -> int:
-        """Targets of those that are done."""
+        """Count the targets of the completed micro-batches."""
         return int(self.num_targets.clamp(min=0).sum())
 
     def total_loss(self) -> Tensor:
-        """Sum over those that are done, float64 []; correctly rounded, so the same for any order."""
-        known = self.loss_sums.cpu()[self.num_targets >= 0].tolist()
-        total = math.fsum(known) if all(map(math.isfinite, known)) else math.nan
+        """Sum the completed losses into a float64 scalar. The sum is correctly rounded, so order does not matter."""
+        losses = self.loss_sums.cpu()[self.num_targets >= 0].tolist()
+        total = math.fsum(losses) if all(map(math.isfinite, losses)) else math.nan
         return torch.tensor(total, dtype=torch.float64, device=self.loss_sums.device)
 
     def add_up(self, ranks: Ranks) -> None:
-        """Let every rank have the rows of all; each was filled by one of them."""
+        """Merge the records of all ranks. Each micro-batch must have been recorded by at most one rank."""
         is_done = self.num_targets >= 0
         losses = torch.where(is_done.to(self.loss_sums.device), self.loss_sums, 0.0)
         filled = self.num_targets + 1
@@ -76,34 +75,34 @@ class MicroBatches:
 
     @classmethod
     def from_state(cls, state: dict[str, Tensor], *, device: torch.device) -> MicroBatches:
-        """As it was saved."""
-        found = cls(len(state["num_targets"]), device=device)
-        found.loss_sums.copy_(state["loss_sums"])
-        found.num_targets.copy_(state["num_targets"])
-        return found
+        """Restore the records from a `state_dict`."""
+        records = cls(len(state["num_targets"]), device=device)
+        records.loss_sums.copy_(state["loss_sums"])
+        records.num_targets.copy_(state["num_targets"])
+        return records
 
 
 def path_of(run_dir: Path, update: int) -> Path:
-    """The file of an update, by its number from 1 on."""
+    """Return the path of the file for a one-based update number."""
     return run_dir / MICRO_BATCHES_FOLDER / f"update_{update:08d}.npz"
 
 
-def write_micro_batches(run_dir: Path, update: int, rows: MicroBatches) -> None:
-    """Write the file of an update.
+def write_micro_batches(run_dir: Path, update: int, records: MicroBatches) -> None:
+    """Write the records of an update.
 
     Raises:
-        ValueError: a micro-batch is missing.
-        OSError: as the system reports it.
+        ValueError: A micro-batch is missing.
+        OSError: The file cannot be written.
     """
-    if len(rows.done) != len(rows.num_targets):
-        raise ValueError(f"update {update} has {len(rows.done)} of {len(rows.num_targets)} micro-batches")
+    if len(records.done) != len(records.num_targets):
+        raise ValueError(f"update {update} has {len(records.done)} of {len(records.num_targets)} micro-batches")
     make_folder(run_dir / MICRO_BATCHES_FOLDER)
     with replace_file(path_of(run_dir, update)) as file:
-        np.savez(file, loss_sum=rows.loss_sums.cpu().numpy(), num_targets=rows.num_targets.numpy())
+        np.savez(file, loss_sum=records.loss_sums.cpu().numpy(), num_targets=records.num_targets.numpy())
 
 
 def read_micro_batches(run_dir: Path, update: int) -> dict[str, Any] | None:
-    """The arrays of an update by name, or None where there is no file, or a damaged one: that is no record."""
+    """Read the arrays of an update by name. Return None if the file is missing or corrupt."""
     try:
         with np.load(path_of(run_dir, update), allow_pickle=False) as arrays:
             return {"loss_sum": arrays["loss_sum"], "num_targets": arrays["num_targets"]}
@@ -112,7 +111,7 @@ def read_micro_batches(run_dir: Path, update: int) -> dict[str, Any] | None:
 
 
 def cut_micro_batches(run_dir: Path, update: int) -> None:
-    """Remove the files of the updates after this one."""
+    """Delete the files of all updates after `update`."""
     for path in (run_dir / MICRO_BATCHES_FOLDER).glob("update_*.npz"):
         if int(path.stem.removeprefix("update_")) > update:
             path.unlink()

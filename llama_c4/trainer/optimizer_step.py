@@ -1,4 +1,4 @@
-"""What the engines of one model share: its losses, one clipped optimizer step from a summed gradient, and its state."""
+"""Base class of the single-model engines: forward pass, gradient clipping, optimizer step and state dict."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from llama_c4.training_plan import Update
 
 
 def wanting(observer: UpdateObserver | None, update: Update) -> UpdateObserver | None:
-    """The observer, if it wants to be shown this update."""
+    """Return the observer if it wants to observe this update, else None."""
     return observer if observer is not None and observer.wants(update) else None
 
 
 class OneModelEngine(SummingEngine):
-    """An `Engine` but for its sums."""
+    """Base class for engines that train a single model. Subclasses implement gradient accumulation."""
 
     def __init__(
         self,
@@ -38,52 +38,54 @@ class OneModelEngine(SummingEngine):
         grad_clip: float | None,
         micro_batch_shape: tuple[int, int],
     ) -> None:
-        """
+        """Set up the engine.
+
         Args:
-            model: Has `loss_sum(tokens, targets) -> []`, the sum of target losses.
-            grad_clip: Largest gradient norm of an update; None measures it and clips nothing.
-            micro_batch_shape: [B, T] of a full micro-batch, the one shape that is compiled where the runtime compiles.
+            model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over targets.
+            grad_clip: Maximum gradient norm. If None, the norm is measured but not clipped.
+            micro_batch_shape: [B, T] of a full micro-batch. With torch.compile, only this shape is compiled.
         """
         self._model, self._optimizer, self._runtime = model, optimizer, runtime
-        self._threshold = math.inf if grad_clip is None else grad_clip
+        self._max_norm = math.inf if grad_clip is None else grad_clip
         self.finite = FiniteCheck(runtime, optimizer)
-        self._loss_of = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
+        self._loss_fn = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
         self.clear()
 
     def loss_of(self, batch: Batch) -> Tensor:
-        """Sum of target losses at the weights as they are, [], by the very computation that training makes."""
+        """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over targets."""
         with self._runtime.autocast():
-            loss_sum: Tensor = self._loss_of(batch.tokens, batch.targets)
+            loss_sum: Tensor = self._loss_fn(batch.tokens, batch.targets)
         return loss_sum
 
     def _gradients(self) -> list[Tensor]:
         return [p.grad for p in self._model.parameters() if p.grad is not None]
 
-    def _step(
-        self, loss_sum: Tensor, num_targets: int, numbers: Sequence[float | Tensor], update: Update
+    def _optimizer_step(
+        self, loss_sum: Tensor, num_targets: int, scalars: Sequence[float | Tensor], update: Update
     ) -> StepOutcome:
-        """Divide the gradients by the update's targets, check, clip, step, clear.
+        """Average the accumulated gradient, check for divergence, clip, step the optimizer and clear the sums.
 
-        With g the mean gradient of the update, the optimizer sees g · min(1, threshold / (|g| + 1e-6)).
+        For the mean gradient g, the optimizer receives g · min(1, grad_clip / (|g| + 1e-6)).
 
         Args:
-            loss_sum: Sum of target losses, float64 [].
-            numbers: The learning rate.
+            loss_sum: Loss summed over the update's targets, a float64 scalar.
+            num_targets: Number of non-ignored targets in the update.
+            scalars: The learning rate, as a sequence of length 1.
         """
-        (lr,) = numbers
+        (lr,) = scalars
         if num_targets == 0:
-            raise TrainingError(f"update {update.number} has no target that counts: every label is ignored")
+            raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
         observer, gradients = wanting(self.observer, update), self._gradients()
         loss = loss_sum / num_targets
         norm = gradient_norm(gradients) / num_targets
-        self.finite.watch(update, loss, norm, numbers)
+        self.finite.watch(update, loss, norm, scalars)
         if observer is not None:
             self.finite.read()
             observer.before_step(update, torch._foreach_div(gradients, num_targets), float(lr), float(loss))
         set_lr(self._optimizer, lr)
-        scale = clip_scale(norm, self._threshold) / num_targets
+        scale = clip_scale(norm, self._max_norm) / num_targets
         step_scaled(self._optimizer, gradients, scale, skip=self.finite.skip)
-        clipped = was_clipped(norm, self._threshold)
+        clipped = was_clipped(norm, self._max_norm)
         del gradients
         self.clear()
         if observer is not None:
@@ -91,32 +93,32 @@ class OneModelEngine(SummingEngine):
         return self.outcome(update, loss, norm, clipped)
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
-        """Those of the optimizer."""
+        """Iterate over the optimizer's parameter groups."""
         return iter(self._optimizer.param_groups)
 
     @property
     def optimizer(self) -> torch.optim.Optimizer:
-        """Live, and not to be changed."""
+        """The optimizer. Callers must not modify it."""
         return self._optimizer
 
     def evaluation_model(self) -> nn.Module:
-        """The trained model itself."""
+        """Return the model being trained."""
         self.finite.read()
         return self._model
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """There are no workers."""
+        """Yield nothing: this engine has no packed workers."""
         return iter(())
 
-    def _state(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
+    def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
         return {
             "model": self._model.state_dict(),
             "optimizer": optimizer_state(self._optimizer, self._model),
             "accumulated": accumulated,
         }
 
-    def _take(self, state: dict[str, Any]) -> None:
-        """Take over model and optimizer of a state whose tensors have been checked, and start a new update."""
+    def _load_model_and_optimizer(self, state: dict[str, Any]) -> None:
+        """Load model and optimizer from a validated state, and clear the accumulated sums."""
         load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
         self.finite.forget()

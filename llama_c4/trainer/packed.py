@@ -1,19 +1,19 @@
-"""The packed engine: N local models in one process, gossip averaging of their parameters, a local optimizer for each.
+"""Packed engine: simulates decentralized training of N workers in one process, with gossip averaging of parameters.
 
-One update of worker i with parameters x_i, mean gradient g_i over its own targets (clipped by its own norm), learning
-rate η, decay λ, direction u_i of its optimizer and mixing matrix W:
+Worker i has parameters x_i and a local optimizer. The optimizer's direction u_i is computed from the mean gradient over
+the worker's targets, clipped per worker. With learning rate η, weight decay λ and mixing matrix W, an update is
 
-    awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step by the gradient at the parameters before the mixing
+    awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step with the gradient computed before mixing
     atc   x_i ← Σ_j W_ij [(1 - ηλ) x_j - η u_j]      step, then mix
 
-Moments and counts of updates stay local. On a GPU all workers go through one forward and backward: as no worker's loss
-depends on another's parameters, row i of the gradients of the summed losses is that of worker i. One worker keeps a CPU
-busy, so there they take turns, and the activations of one alone exist at a time. With `identity` nothing is mixed, so a
-worker whose loss is no longer finite can be left standing while the others go on; under gossip it would spread, and the
-run ends.
+Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass.
+No worker's loss depends on another worker's parameters, so row i of the gradient of the summed losses is worker i's
+gradient. On a CPU, which a single worker saturates, workers run sequentially and only one set of activations is live.
 
-Awc and atc are named and compared in Cattivelli and Sayed, Diffusion LMS strategies, 2010 (combine-then-adapt and
-adapt-then-combine).
+With the `identity` topology nothing is mixed, so a diverged worker is frozen while the others continue. With gossip,
+the non-finite values would spread, so the run ends.
+
+Cattivelli and Sayed, Diffusion LMS strategies, 2010, compare awc and atc as combine-then-adapt and adapt-then-combine.
 """
 
 from __future__ import annotations
@@ -44,18 +44,19 @@ from llama_c4.trainer.divergence import FiniteCheck
 from llama_c4.trainer.engine import Record, StepOutcome, SummingEngine
 from llama_c4.training_plan import Update
 
-MOST_FORMS = 8
-"""Rounds of a topology that are recorded, each by itself; 256 workers have a cycle of so many."""
+MAX_GRAPHED_ROUNDS = 8
+"""Longest topology cycle that is captured, one CUDA graph per round. Covers exponential graphs of 256 workers."""
 
 
 class PackedEngine(SummingEngine):
-    """Trains N workers; implements `Engine`. Batches are [N, B, T].
+    """`Engine` that trains N packed workers on batches of shape [N, B, T].
 
     Attributes:
         arena: Parameters and gradients of all workers.
-        optimizers: Their moments and counts.
-        diverged: Workers that stand still, by number.
-        loss_sums, counts: Sums of losses and numbers of targets since the last update, float64 [N].
+        optimizers: The workers' local optimizers.
+        diverged: Indices of the workers that diverged and are frozen.
+        loss_sums: Each worker's loss sum in the current update, float64 [N].
+        counts: Each worker's number of targets in the current update, float64 [N].
     """
 
     is_inside_update = False
@@ -75,27 +76,28 @@ class PackedEngine(SummingEngine):
         micro_batch_shape: tuple[int, int, int],
         snapshot: Callable[[], Llama],
     ) -> None:
-        """
+        """Set up the engine.
+
         Args:
-            gamma: Zero-based update → strength γ of its mixing, γW + (1-γ)I.
-            scheme: Whether mixing comes before the local updates or after them.
-            is_mixing: False for independent runs, of which one may diverge alone.
-            grad_clips: Largest gradient norm of each worker; None clips nothing.
-            micro_batch_shape: [N, B, T] of a full micro-batch, the one shape that is compiled.
-            snapshot: Makes, once it is needed, an ordinary model, which gets the mean or one worker for evaluation.
+            gamma: Maps a zero-based update index to the mixing strength γ. Workers mix with γW + (1-γ)I.
+            scheme: Mix before (awc) or after (atc) the local optimizer step.
+            is_mixing: False for independent runs, which may diverge individually.
+            grad_clips: Maximum gradient norm of each worker; None disables clipping.
+            micro_batch_shape: [N, B, T] of a full micro-batch. With torch.compile, only this shape is compiled.
+            snapshot: Builds a single-worker model for evaluation. Called once, on first use.
         """
         self.arena, self.optimizers, self.diverged = arena, optimizers, set[int]()
         self._runtime, self._topology, self._gamma, self._scheme = runtime, topology, gamma, scheme
         self._is_mixing = is_mixing
         self._lrs, self.finite = lrs, FiniteCheck(runtime, optimizers.one)
-        thresholds = [math.inf if clip is None else clip for clip in grad_clips]
-        self._thresholds = torch.tensor(thresholds, dtype=torch.float64, device=runtime.device)
+        max_norms = [math.inf if clip is None else clip for clip in grad_clips]
+        self._max_norms = torch.tensor(max_norms, dtype=torch.float64, device=runtime.device)
         self._snapshot = cache(snapshot)
-        self._passes = self._forward_passes(micro_batch_shape)
+        self._passes = self._build_forward_passes(micro_batch_shape)
         self.clear()
 
-    def _forward_passes(self, micro_batch_shape: tuple[int, int, int]) -> list[tuple[int | slice, LossFunction]]:
-        """Rows of a batch and the loss of their workers: of all in one pass, or of one after another."""
+    def _build_forward_passes(self, micro_batch_shape: tuple[int, int, int]) -> list[tuple[int | slice, LossFunction]]:
+        """Return (batch rows, loss function) for each forward pass: one batched pass, or one pass per worker."""
         mode = self._runtime.compile_mode
         if self._runtime.batch_workers:
             return [(slice(None), compile_loss(self.arena.model, shape=micro_batch_shape, mode=mode))]
@@ -104,19 +106,19 @@ class PackedEngine(SummingEngine):
 
     @property
     def num_workers(self) -> int:
-        """N."""
+        """Number of workers, N."""
         return self.arena.num_workers
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """Add every worker's gradient of the sum of its target losses.
+        """Accumulate each worker's gradient of its summed loss.
 
         Raises:
-            RuntimeError: the model no longer lies in its arena.
+            RuntimeError: The model's tensors are no longer views of the arena.
         """
         self.arena.check()
-        for rows, loss_of in self._passes:
+        for rows, loss_fn in self._passes:
             with self._runtime.autocast():
-                loss_sums = loss_of(batch.tokens[rows], batch.targets[rows])
+                loss_sums = loss_fn(batch.tokens[rows], batch.targets[rows])
             loss_sums.sum().backward()
             self.loss_sums[rows] += loss_sums.detach()
         if batch.num_targets == batch.targets.numel():
@@ -127,33 +129,35 @@ class PackedEngine(SummingEngine):
         self.is_inside_update = True
 
     def numbers(self, lr: float, update: Update) -> Sequence[float]:
-        """Learning rates of the workers, and the strength of their mixing."""
+        """Return the workers' learning rates, followed by the mixing strength."""
         return *self._lrs(lr, update), self._gamma(update.index)
 
     def form(self, update: Update) -> int | None:
-        """The phase of the topology, where its cycle is short. Without mixing the host looks at every update."""
+        """Return the topology phase if the cycle is short. Independent runs need a host sync in every update."""
         cycle = self._topology.cycle
-        is_recorded = self._is_mixing and cycle is not None and cycle <= MOST_FORMS and super().form(update) is not None
-        return self._topology.phase(update.index) if is_recorded else None
+        is_capturable = (
+            self._is_mixing and cycle is not None and cycle <= MAX_GRAPHED_ROUNDS and super().form(update) is not None
+        )
+        return self._topology.phase(update.index) if is_capturable else None
 
-    def step(self, numbers: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """Divide by the worker's targets, check, clip, mix and step, clear.
+    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
+        """Average each worker's gradient, check for divergence, clip, mix and step, and clear the sums.
 
         Raises:
-            TrainingError: a loss or norm is not finite under gossip, or of the last worker left, or a worker had no
-                target that counts; parameters and moments are as before.
+            TrainingError: A worker diverged under gossip, the last remaining worker diverged, or a worker had only
+                ignored targets. Parameters and optimizer state are unchanged.
         """
         self._check_counts(update)
         loss = self.loss_sums / self.counts
         norm = gradient_norms(self.arena.gradients) / self.counts
-        *lrs, gamma = numbers
-        found = dict[int, str]()
+        *lrs, gamma = scalars
+        newly_diverged = dict[int, str]()
         if self._is_mixing:
             self.finite.watch(update, loss, norm, lrs)
         else:
-            found = self._find_diverged(loss, norm, lrs, update)
-        scales = clip_scale(norm, self._thresholds) / self.counts
-        # Behind an update that was not finite steps are left out and mixing is not: nobody sees these weights any more.
+            newly_diverged = self._find_diverged(loss, norm, lrs, update)
+        scales = clip_scale(norm, self._max_norms) / self.counts
+        # After a deferred divergence, steps are skipped but mixing is not. That is safe: these weights are never read.
         mixing = self._topology.round(update.index)
         if self._scheme == "awc":
             mix_(self.arena.parameters, mixing, gamma)
@@ -161,37 +165,40 @@ class PackedEngine(SummingEngine):
         if self._scheme == "atc":
             mix_(self.arena.parameters, mixing, gamma)
         self.clear()
-        clipped = was_clipped(norm, self._thresholds)
+        clipped = was_clipped(norm, self._max_norms)
         if self.diverged:
-            gone = torch.tensor(sorted(self.diverged), device=loss.device)
-            loss, norm = loss.index_fill(0, gone, math.nan), norm.index_fill(0, gone, math.nan)
-            clipped = clipped.index_fill(0, gone, False)
-        return replace(self.outcome(update, loss, norm, clipped), diverged=found)
+            frozen = torch.tensor(sorted(self.diverged), device=loss.device)
+            loss, norm = loss.index_fill(0, frozen, math.nan), norm.index_fill(0, frozen, math.nan)
+            clipped = clipped.index_fill(0, frozen, False)
+        return replace(self.outcome(update, loss, norm, clipped), diverged=newly_diverged)
 
     def _check_counts(self, update: Update) -> None:
-        """Every worker has a target; the host has to wait for the device only where every micro-batch ignored some."""
+        """Check that every worker has a target. Needs a host sync only if every micro-batch ignored targets."""
         counts = [] if self._all_have_targets else self.counts.tolist()
         if 0 in counts:
             raise TrainingError(
-                f"update {update.number} has no target that counts for worker {counts.index(0)}: every label is ignored"
+                f"update {update.number} has no targets to train on for worker {counts.index(0)}: "
+                "every label is ignored"
             )
 
     def _find_diverged(
         self, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor], update: Update
     ) -> dict[int, str]:
-        """Workers that stand still from now on, and why; the one host sync of an update without mixing."""
+        """Freeze newly diverged workers and return their error messages. This is the update's only host sync."""
         losses, norms = torch.stack((loss, norm)).tolist()
-        bad = [i for i, pair in enumerate(zip(losses, norms, strict=True)) if not all(map(math.isfinite, pair))]
-        found = {
-            i: not_finite(update, losses[i], norms[i], float(lrs[i]), worker=i) for i in bad if i not in self.diverged
+        non_finite = [i for i, pair in enumerate(zip(losses, norms, strict=True)) if not all(map(math.isfinite, pair))]
+        newly_diverged = {
+            i: not_finite(update, losses[i], norms[i], float(lrs[i]), worker=i)
+            for i in non_finite
+            if i not in self.diverged
         }
-        if found and len(self.diverged | set(bad)) == self.num_workers:
-            raise DivergedError(next(iter(found.values())), workers=found)
-        self.diverged.update(found)
-        return found
+        if newly_diverged and len(self.diverged | set(non_finite)) == self.num_workers:
+            raise DivergedError(next(iter(newly_diverged.values())), workers=newly_diverged)
+        self.diverged.update(newly_diverged)
+        return newly_diverged
 
     def outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
-        """Its record has also how the workers were mixed, and how far they are apart."""
+        """Add the mixing strength, topology phase and consensus distance to the outcome."""
 
         def details() -> Record:
             mixing = {
@@ -206,52 +213,56 @@ class PackedEngine(SummingEngine):
         return replace(super().outcome(update, loss, norm, clipped), details=details)
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
-        """Those of all workers."""
+        """Iterate over the parameter groups of all workers."""
         return self.optimizers.param_groups()
 
     @torch.no_grad()
     def evaluation_model(self) -> nn.Module:
-        """An ordinary model with the mean of the workers that still train, in their own precision."""
-        return self._show(self.arena.layout.mean(self._training_rows()))
+        """Return a model with the average weights of the non-diverged workers, computed in the parameters' dtype."""
+        return self._load_snapshot(self.arena.layout.mean(self._training_rows()))
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Every worker that still trains, in the same ordinary model one after another."""
+        """Yield (index, model) for each non-diverged worker, reusing one model instance."""
         for worker in range(self.num_workers):
             if worker not in self.diverged:
                 yield worker, self.show_worker(worker)
 
     def show_worker(self, worker: int) -> nn.Module:
-        """One worker in the ordinary model that all share, so good until the next one is asked for."""
-        return self._show(self.worker_weights(worker))
+        """Copy a worker's weights into the shared evaluation model, which is valid until the next such request."""
+        return self._load_snapshot(self.worker_weights(worker))
 
     def consensus_distances(self) -> dict[str, float]:
-        """Name → sqrt(mean over workers of |x_i - mean|²) of every tensor, of the workers that still train."""
+        """Compute sqrt(mean_i |x_i - mean(x)|²) over the non-diverged workers, for each named parameter."""
         layout, parameters = self.arena.layout, self._training_rows()
-        runs = {name: slice(p.offset, p.offset + p.size) for name, p in layout.places.items()}
-        found = torch.stack([consensus_distance(parameters, columns) for columns in runs.values()]).tolist()
-        return dict(zip(runs, found, strict=True))
+        column_ranges = {name: slice(p.offset, p.offset + p.size) for name, p in layout.places.items()}
+        distances = torch.stack(
+            [consensus_distance(parameters, columns) for columns in column_ranges.values()]
+        ).tolist()
+        return dict(zip(column_ranges, distances, strict=True))
 
     def _training_rows(self) -> Tensor:
-        """The parameters without those of diverged workers, which may be anything; no copy where there are none."""
+        """Return the arena rows of the non-diverged workers. Copies only if some worker has diverged."""
         self.finite.read()
         rows = [i for i in range(self.num_workers) if i not in self.diverged]
         return self.arena.parameters[rows] if self.diverged else self.arena.parameters
 
     def worker_weights(self, worker: int) -> dict[str, Tensor]:
-        """Name → tensor of one worker; views."""
+        """Return views of one worker's parameters, by name."""
         self.finite.read()
         return self.arena.layout.worker(self.arena.parameters, worker)
 
     @torch.no_grad()
-    def _show(self, weights: dict[str, Tensor]) -> Llama:
+    def _load_snapshot(self, weights: dict[str, Tensor]) -> Llama:
         model = self._snapshot()
         for name, p in model.named_parameters():
             p.copy_(weights[name])
         return model
 
     def state_dict(self) -> dict[str, Any]:
-        """Layout, digest of the mixing, parameters and moments once each, counts; inside an update also what it has
-        accumulated: gradients, losses and targets."""
+        """Return the arena layout, the digest of the mixing matrices, the parameters and the optimizer state.
+
+        Mid-update, the state also holds the accumulated gradients, loss sums and target counts.
+        """
         self.finite.read()
         accumulated = None
         if self.is_inside_update:
@@ -270,20 +281,20 @@ class PackedEngine(SummingEngine):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a saved state, copied into the arenas.
+        """Copy a saved state into the arena and the optimizers.
 
         Raises:
-            CheckpointError: another layout, number of workers, mixing or optimizer, or something missing. Nothing has
-                changed.
+            CheckpointError: The state is incomplete, or its layout, number of workers, mixing matrices or optimizer
+                differ. The engine is left unchanged.
         """
         if ArenaLayout.from_json(state["layout"]) != self.arena.layout:
-            raise CheckpointError("the checkpoint's arena has another layout than this model's")
-        live = {"parameters": self.arena.parameters}
-        check_tensors("arena", {"parameters": state["parameters"]}, live)
+            raise CheckpointError("the checkpoint's arena layout does not match this model")
+        current = {"parameters": self.arena.parameters}
+        check_tensors("arena", {"parameters": state["parameters"]}, current)
         if state["matrices"] != matrices_digest(self._topology):
             raise CheckpointError(
-                "the checkpoint's run mixed by other matrices than this one; give back what the file of "
-                "topology.matrix_file held when the run began"
+                "the checkpoint was trained with different mixing matrices. Restore the contents that "
+                "topology.matrix_file had when the run started."
             )
         accumulated = state["accumulated"]
         if accumulated is not None:
@@ -300,7 +311,7 @@ class PackedEngine(SummingEngine):
 
     @property
     def sums(self) -> Any:
-        """Losses and targets, and whether each worker is known to have some; gradients stay in the arena."""
+        """Loss sums, target counts and flags of the current update. The gradients stay in the arena."""
         return self.loss_sums, self.counts, self.is_inside_update, self._all_have_targets
 
     @sums.setter
@@ -311,8 +322,8 @@ class PackedEngine(SummingEngine):
         return {"gradients": self.arena.gradients, "loss_sums": self.loss_sums, "counts": self.counts}
 
     def clear(self) -> None:
-        """Start a new update; gradients keep their memory."""
+        """Reset the accumulated sums for the next update. Gradients are zeroed in place."""
         self.arena.clear_gradients()
-        # float64: sums of thousands of float32 losses keep their digits.
+        # Use float64 so that summing thousands of float32 losses does not lose precision.
         self.loss_sums, self.counts = torch.zeros(2, self.num_workers, dtype=torch.float64, device=self._runtime.device)
         self.is_inside_update, self._all_have_targets = False, False

@@ -1,11 +1,10 @@
-"""What a full-batch run makes sure of before it trains: equal gradients, and the losses that are on record.
+"""Reproducibility checks that a full-batch run performs at the start of every attempt.
 
-The gradient of the set's first micro-batch is taken twice. Where any bit differs, some operation on this device is not
-deterministic, and a run that was stopped ends elsewhere than one that was not.
+Determinism: the gradient of the first micro-batch is computed twice. If any bit differs, some operation on this device
+is nondeterministic, and an interrupted run will not match an uninterrupted run.
 
-Where a run was stopped inside an update, or got further than its newest state, losses of micro-batches at the very
-weights that it continues from are on record. Some of them are computed again and compared. At the
-weights of a state between two updates nothing is known, unless an earlier process finished the next one.
+Recorded losses: micro-batch losses at the restored weights are on record if the checkpoint was saved mid-update, or if
+the previous attempt finished the update after the checkpoint. Some of these losses are recomputed and compared.
 """
 
 from __future__ import annotations
@@ -28,12 +27,11 @@ from llama_c4.trainer.micro_batch_records import cut_micro_batches, read_micro_b
 from llama_c4.training_plan import TrainingPlan, Update
 
 MAX_DRIFT = 1e-3
-"""Relative difference of a recomputed loss that another machine, precision or kernel may make; beyond it, something is
-wrong."""
+"""Largest relative loss difference that is attributed to a different machine, precision or kernel."""
 
 
 class MicroBatchFiles:
-    """Writes the micro-batches of every update into the run folder; a probe without a record."""
+    """Probe that writes every update's micro-batch losses to the run folder. It logs no record."""
 
     def __init__(self, run_dir: Path, engine: FullBatchEngine) -> None:
         self._run_dir, self._engine = run_dir, engine
@@ -42,15 +40,17 @@ class MicroBatchFiles:
         return True
 
     def measure(self, engine: Engine, progress: Progress) -> None:
-        """Write the file of the last update.
+        """Write the file of the update that just finished.
 
         Raises:
-            TrainingError: the file system refused.
+            TrainingError: The file cannot be written.
         """
         try:
             write_micro_batches(self._run_dir, progress.update, self._engine.micro_batches)
         except OSError as error:
-            raise TrainingError(f"{self._run_dir}: the losses of update {progress.update}: {error.strerror}") from error
+            raise TrainingError(
+                f"{self._run_dir}: cannot write the losses of update {progress.update}: {error.strerror}"
+            ) from error
 
 
 def make_sure(
@@ -66,103 +66,109 @@ def make_sure(
     stop_requested: Callable[[], bool],
     tell: Callable[[str], None],
 ) -> None:
-    """Check gradients and losses at the start of a process, and remove the files of updates that will be done again.
+    """Check determinism and recorded losses, then delete the loss files of updates that will be repeated.
 
     Args:
-        rechecked: Micro-batches whose loss is computed again, at most; None takes all that are on record.
-        is_deterministic: Whether the run asks for deterministic algorithms.
-        stop_requested: Asked before every loss that is computed again, and where the compiler fails.
+        rechecked: Maximum number of micro-batch losses to recompute; None recomputes all recorded losses.
+        is_deterministic: True if the run requests deterministic algorithms.
+        stop_requested: Polled before each recomputed loss, and when compilation fails.
+
     Raises:
-        TrainingError: a deterministic run is none.
-        CheckpointError: a loss is not the recorded one, not even nearly.
-        Stopped: A stop was requested; all files are as they were, and the next start compares.
+        TrainingError: `is_deterministic` is set, but the gradients are not reproducible.
+        CheckpointError: The recomputed losses differ from the recorded losses by more than `MAX_DRIFT`.
+        Stopped: A stop was requested. No file has changed, and the next attempt repeats the check.
     """
     if progress.update == plan.num_updates:
         return
     update = plan.update(progress.update)
 
-    def micro_batch(index: int) -> Batch:
+    def load_micro_batch(index: int) -> Batch:
         first = update.first_block + index * micro_batch_size
         return stream.batch(first, min(micro_batch_size, update.end_block - first))
 
     with stopped_compilers(stop_requested):
-        odd = unrepeatable(engine, micro_batch(0))
-    if odd:
-        fault = (
-            f"the same gradient twice differs in {len(odd)} of {len(engine.parameter_names)} tensors: "
-            f"{', '.join(odd[:8])}{', …' if len(odd) > 8 else ''}"
+        differing = unrepeatable(engine, load_micro_batch(0))
+    if differing:
+        problem = (
+            f"computing the same gradient twice gives different results in {len(differing)} of "
+            f"{len(engine.parameter_names)} tensors: "
+            f"{', '.join(differing[:8])}{', …' if len(differing) > 8 else ''}"
         )
         if is_deterministic:
-            raise TrainingError(f"runtime.deterministic=true, and {fault}; this device has no deterministic form of it")
-        tell(f"{fault}; a run that is stopped will differ in the last digits, but not with runtime=deterministic")
-    if (known := recorded(engine, progress, run_dir)) is not None:
-        chosen = evenly_spaced(np.flatnonzero(np.isfinite(known)).tolist(), rechecked)
-        compare(engine, micro_batch, known, chosen, update=update, stop_requested=stop_requested, tell=tell)
+            raise TrainingError(
+                f"runtime.deterministic=true, but {problem}. This device has no deterministic implementation."
+            )
+        tell(f"{problem}. A resumed run will differ in the last digits; use runtime=deterministic to avoid this.")
+    if (recorded_losses := recorded(engine, progress, run_dir)) is not None:
+        chosen = evenly_spaced(np.flatnonzero(np.isfinite(recorded_losses)).tolist(), rechecked)
+        compare(
+            engine, load_micro_batch, recorded_losses, chosen, update=update, stop_requested=stop_requested, log=tell
+        )
     elif progress.update:
-        tell(f"no loss is on record at the weights after update {progress.update}, so none is compared")
+        tell(f"no losses were recorded at the weights after update {progress.update}; skipping the comparison")
     cut_micro_batches(run_dir, progress.update)
 
 
 def unrepeatable(engine: FullBatchEngine, batch: Batch) -> list[str]:
-    """Names of the parameters whose gradient is not the same in every bit when it is taken twice."""
-    first = [g.cpu() for g in engine.gradient_of(batch)[1]]  # off the device: it must hold no more than in training
+    """Compute the gradient twice and return the names of the parameters whose gradients are not bitwise equal."""
+    first = [g.cpu() for g in engine.gradient_of(batch)[1]]  # offload, to stay within training's device memory
     engine.calibrate(first)
     pairs = zip(engine.parameter_names, first, engine.gradient_of(batch)[1], strict=True)
     return [name for name, a, b in pairs if not torch.equal(a.nan_to_num(), b.cpu().nan_to_num())]
 
 
 def recorded(engine: FullBatchEngine, progress: Progress, run_dir: Path) -> np.ndarray | None:
-    """Losses [n] of the next update's micro-batches at the weights as they are, NaN where not known; None without any.
+    """Return the recorded micro-batch losses at the current weights, [n] with NaN for missing entries, or None.
 
-    An earlier process may have finished this update after the state was saved: then its file has them all.
+    If a previous attempt finished the next update after the checkpoint was saved, that update's file has all losses.
     """
-    if (rows := read_micro_batches(run_dir, progress.update + 1)) is not None:
-        losses: np.ndarray = rows["loss_sum"]
+    if (arrays := read_micro_batches(run_dir, progress.update + 1)) is not None:
+        losses: np.ndarray = arrays["loss_sum"]
         return losses
     return engine.micro_batches.loss_sums.cpu().numpy() if engine.is_inside_update else None
 
 
 def evenly_spaced(indices: Sequence[int], count: int | None) -> list[int]:
-    """So many of them at most, evenly from the first on; None takes all."""
+    """Select up to `count` evenly spaced indices, starting with the first. None selects all."""
     count = len(indices) if count is None else min(count, len(indices))
     return [indices[k * len(indices) // count] for k in range(count)]
 
 
 def compare(
     engine: FullBatchEngine,
-    micro_batch: Callable[[int], Batch],
-    known: np.ndarray,
+    load_micro_batch: Callable[[int], Batch],
+    recorded_losses: np.ndarray,
     indices: Sequence[int],
     *,
     update: Update,
     stop_requested: Callable[[], bool],
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> None:
-    """Compute the losses of these micro-batches again and hold them against the record.
+    """Recompute the losses of the given micro-batches and compare them with the recorded losses.
 
     Raises:
-        CheckpointError: the sums differ by more than rounding.
+        CheckpointError: The sums differ by more than `MAX_DRIFT`.
         Stopped: A stop was requested.
     """
     if not indices:
         return
-    again = []
+    losses = []
     for index in indices:
         if stop_requested():
             raise Stopped
-        again.append(float(engine.loss_of(micro_batch(index)).detach()))
-    odd = [index for index, loss in zip(indices, again, strict=True) if loss != known[index]]
-    if not odd:
-        tell(f"the losses of {len(indices)} micro-batches are the recorded ones in every bit")
+        losses.append(float(engine.loss_of(load_micro_batch(index)).detach()))
+    differing = [index for index, loss in zip(indices, losses, strict=True) if loss != recorded_losses[index]]
+    if not differing:
+        log(f"the recomputed losses of {len(indices)} micro-batches match the recorded losses bitwise")
         return
-    before, now = math.fsum(known[index] for index in indices), math.fsum(again)
-    fault = (
-        f"the loss over {len(indices)} micro-batches of update {update.number} is {now:.9g}, and {before:.9g} on "
-        f"record (first different: micro-batch {odd[0]})"
+    recorded_sum, recomputed_sum = math.fsum(recorded_losses[index] for index in indices), math.fsum(losses)
+    problem = (
+        f"the loss over {len(indices)} micro-batches of update {update.number} is {recomputed_sum:.9g}, but "
+        f"{recorded_sum:.9g} was recorded (first difference: micro-batch {differing[0]})"
     )
-    if not abs(now - before) <= MAX_DRIFT * abs(before):
+    if not abs(recomputed_sum - recorded_sum) <= MAX_DRIFT * abs(recorded_sum):
         raise CheckpointError(
-            f"{fault}: the weights, the data or the model are not those that were trained; take an older state, or set "
-            "trainer.rechecked_micro_batches=0 to go on regardless"
+            f"{problem}. The weights, data or model have changed. Resume from an older checkpoint, or set "
+            "trainer.rechecked_micro_batches=0 to skip this check."
         )
-    tell(f"{fault}: this machine, its threads or its libraries round otherwise; the run goes on, but not bit for bit")
+    log(f"{problem}. This machine, thread count or library version rounds differently; resuming, but not bit-exactly.")

@@ -1,11 +1,11 @@
-"""The synchronous engine: one model, gradients of micro-batches summed, one clipped optimizer step.
+"""Synchronous engine: standard training of one model, with gradient accumulation and data parallelism.
 
-Gradients are accumulated as plain sums over targets and divided once, in the pass that clips them, by the number of
-targets that really counted. So an update depends neither on how its sequences are split into micro-batches nor on how
-ignored targets are spread over them.
+Gradients are accumulated as sums over targets, not as micro-batch means. The total is divided once, together with
+clipping, by the number of non-ignored targets. An update therefore does not depend on the micro-batch size or on how
+ignored targets are distributed over micro-batches.
 
-Several ranks each accumulate micro-batches of their own, and add up gradients, loss sums and target counts once an
-update: the update is that of one process, but for the order of the sums. A worker axis has an engine of its own.
+With data parallelism, each rank accumulates over its share of the micro-batches. Gradients, loss sums and target counts
+are all-reduced once per update, which matches single-process training up to the order of summation.
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ from llama_c4.trainer.optimizer_step import OneModelEngine
 from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
-"""Modes of torch.compile whose outputs lie in memory that the next replay overwrites: gradients add up outside it."""
+"""torch.compile modes whose outputs are overwritten by the next replay, so gradients need separate buffers."""
 
 
 class SyncEngine(OneModelEngine):
-    """Trains one model; implements `Engine`."""
+    """`Engine` that trains a single model with gradient accumulation."""
 
-    _micro_steps: int | None  # done in this update; None outside of one
+    _micro_steps: int | None  # micro-steps completed in this update; None between updates
 
     def accumulate(self, batch: Batch, update: Update) -> None:
-        """Add the gradient of the sum of this micro-batch's target losses; an empty one is another rank's."""
-        done = self._micro_steps = self._micro_steps or 0
+        """Accumulate the gradient of the micro-batch's summed loss. A rank without data gets an empty batch."""
+        completed = self._micro_steps = self._micro_steps or 0
         if len(batch.tokens):
             loss_sum = self.loss_of(batch)
             loss_sum.backward()
             self._loss_sum += loss_sum.detach()
             self._num_targets += batch.num_targets
-        self._micro_steps = done + 1  # only now: the compiler may have been ended by a request to stop
+        self._micro_steps = completed + 1  # increment last: a stop signal may interrupt compilation above
 
-    def step(self, numbers: Sequence[float | Tensor], update: Update) -> StepOutcome:
-        """One step by the sums of all ranks."""
-        self._add_up_ranks()
-        return self._step(self._loss_sum, self._num_targets, numbers, update)
+    def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
+        """All-reduce the sums, then take one optimizer step."""
+        self._all_reduce()
+        return self._optimizer_step(self._loss_sum, self._num_targets, scalars, update)
 
     @property
     def is_inside_update(self) -> bool:
-        """Whether something is accumulated."""
+        """True if the current update has accumulated at least one micro-batch."""
         return self._micro_steps is not None
 
     @property
     def sums(self) -> Any:
-        """Gradients, losses, targets, micro-steps."""
+        """Gradients, loss sum, target count and micro-step count of the current update."""
         return [p.grad for p in self._model.parameters()], self._loss_sum, self._num_targets, self._micro_steps
 
     @sums.setter
@@ -63,36 +63,36 @@ class SyncEngine(OneModelEngine):
             p.grad = gradient
 
     def state_dict(self) -> dict[str, Any]:
-        """Model and optimizer; inside an update also the summed gradients, the loss sum and the target count.
+        """Return model and optimizer state. Mid-update, add the accumulated gradients, loss sum and target count.
 
-        Inside an update all ranks must ask for it: rank 0 then holds the sums of all, and the others start from zero.
+        Mid-update, this is a collective call: the sums move to rank 0, and the other ranks continue from zero.
         """
         self.finite.read()
         accumulated = None
         if self._micro_steps is not None:
-            self._add_up_ranks()
+            self._all_reduce()
             if not self._runtime.ranks.is_first:
-                self._forget()
+                self._reset_sums()
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
             accumulated = {"gradients": gradients, "loss_sum": self._loss_sum, "num_targets": self._num_targets}
-        return self._state(accumulated)
+        return self._build_state_dict(accumulated)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Take over a saved state; names, shapes and dtypes must be those of this model, and tensors are copied."""
+        """Copy a saved state into the engine. Names, shapes and dtypes must match the model."""
         accumulated = state["accumulated"]
         check_tensors("model", state["model"], self._model.state_dict())
         if accumulated is not None:
             check_tensors("accumulated gradient", accumulated["gradients"], dict(self._model.named_parameters()))
-        self._take(state)
+        self._load_model_and_optimizer(state)
         if accumulated is not None and self._runtime.ranks.is_first:
             for name, p in self._model.named_parameters():
                 p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
             self._loss_sum.copy_(accumulated["loss_sum"])
             self._num_targets = accumulated["num_targets"]
 
-    def _add_up_ranks(self) -> None:
-        """Let every rank have the sums of all."""
+    def _all_reduce(self) -> None:
+        """Sum gradients, loss sums and target counts across ranks."""
         ranks = self._runtime.ranks
         if ranks.size == 1:
             return
@@ -100,21 +100,21 @@ class SyncEngine(OneModelEngine):
         for p in self._model.parameters():
             if p.grad is None:
                 p.grad = torch.zeros_like(p)
-        count = torch.tensor(self._num_targets, device=self._runtime.device)
-        ranks.add_up([*self._gradients(), self._loss_sum, count])
-        self._num_targets = int(count)
+        num_targets = torch.tensor(self._num_targets, device=self._runtime.device)
+        ranks.add_up([*self._gradients(), self._loss_sum, num_targets])
+        self._num_targets = int(num_targets)
 
     def clear(self) -> None:
-        """Start a new update."""
+        """Reset the accumulated sums for the next update."""
         self._micro_steps = None
-        self._forget()
+        self._reset_sums()
 
-    def _forget(self) -> None:
-        """Let the sums go; the next micro-step hands its own gradient over instead of adding to 0."""
+    def _reset_sums(self) -> None:
+        """Reset the sums. Gradients are set to None if possible, which saves an addition in the next backward pass."""
         self._optimizer.zero_grad(set_to_none=True)
         if self._runtime.compile_mode in CUDA_GRAPH_MODES:
             for p in self._model.parameters():
                 p.grad = torch.zeros_like(p)
-        # float64: sums of thousands of float32 losses keep their digits.
+        # Use float64 so that summing thousands of float32 losses does not lose precision.
         self._loss_sum = torch.zeros((), dtype=torch.float64, device=self._runtime.device)
         self._num_targets = 0

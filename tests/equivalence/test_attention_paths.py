@@ -1,4 +1,4 @@
-"""The fused and the reference path: equal values and first derivatives; second derivatives of the reference."""
+"""Fused and reference attention agree in values and gradients, and the reference has second derivatives."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def random_direction(model: Llama) -> Tensor:
     return torch.randn(size, generator=torch.Generator().manual_seed(5), dtype=torch.float64)
 
 
-def moved(model: Llama, direction: Tensor, step: float) -> None:
+def perturb(model: Llama, direction: Tensor, step: float) -> None:
     with torch.no_grad():
         parts = direction.split([p.numel() for p in model.parameters()])
         for p, part in zip(model.parameters(), parts, strict=True):
@@ -69,7 +69,7 @@ def test_fused_attention_equals_the_reference_in_float64(attention: str) -> None
     )
 
 
-def test_reference_attention_is_its_definition() -> None:
+def test_reference_attention_matches_the_definition() -> None:
     q, k, v = torch.randn(3, 2, 5, 4, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     out = reference_attention(q, k, v)
     for head in range(2):
@@ -86,9 +86,9 @@ def test_reference_attention_computes_in_float32_under_autocast() -> None:
     assert torch.equal(out, reference_attention(q.float(), k.float(), v.float()))
 
 
-def test_weights_load_strictly_from_one_path_into_the_other() -> None:
+def test_weights_load_strictly_across_implementations() -> None:
     fused, reference = tiny_llama(attention="auto"), tiny_llama(attention="reference")
-    moved(fused, random_direction(fused), 0.1)
+    perturb(fused, random_direction(fused), 0.1)
     reference.load_state_dict(fused.state_dict(), strict=True)
     tokens, _ = batch(2, 4)
     torch.testing.assert_close(reference(tokens), fused(tokens), rtol=0, atol=1e-12)
@@ -103,7 +103,7 @@ def test_reference_path_passes_gradcheck_of_both_orders(order: int) -> None:
 
     def loss(*parameters: Tensor) -> Tensor:
         hidden = functional_call(
-            _Hidden(model), dict(zip((f"model.{n}" for n in names), parameters, strict=True)), (tokens,)
+            _Wrapper(model), dict(zip((f"model.{n}" for n in names), parameters, strict=True)), (tokens,)
         )
         return torch.nn.functional.cross_entropy(hidden.flatten(0, 1), targets.flatten(), reduction="sum")
 
@@ -111,8 +111,8 @@ def test_reference_path_passes_gradcheck_of_both_orders(order: int) -> None:
     assert check(loss, tuple(p.detach().requires_grad_() for p in model.parameters()), fast_mode=True)
 
 
-class _Hidden(torch.nn.Module):
-    """The logits of a model as a module of its own, so that functional_call reaches the parameters."""
+class _Wrapper(torch.nn.Module):
+    """Wraps a model for `functional_call`."""
 
     def __init__(self, model: Llama) -> None:
         super().__init__()
@@ -128,11 +128,11 @@ def test_hessian_vector_product_equals_finite_differences_of_gradients() -> None
     direction = random_direction(model)
     exact = hessian_vector_product(model, tokens, targets, direction)
     step = 1e-5
-    moved(model, direction, step)
-    ahead = gradients(model, tokens, targets)
-    moved(model, direction, -2 * step)
-    behind = gradients(model, tokens, targets)
-    difference = (ahead - behind) / (2 * step)
+    perturb(model, direction, step)
+    plus = gradients(model, tokens, targets)
+    perturb(model, direction, -2 * step)
+    minus = gradients(model, tokens, targets)
+    difference = (plus - minus) / (2 * step)
     assert (difference - exact).norm() < 1e-6 * exact.norm()
 
 
@@ -144,25 +144,25 @@ def test_curvature_of_a_model_trained_with_fused_attention_equals_its_dense_hess
         trained.loss_sum(tokens, targets).backward()
         optimizer.step()
         optimizer.zero_grad()
-    twin = tiny_llama(attention="reference")
-    twin.load_state_dict(trained.state_dict(), strict=True)
-    name, weight = "layers.0.attention.wq.weight", twin.layers[0].attention.wq.weight
+    reference = tiny_llama(attention="reference")
+    reference.load_state_dict(trained.state_dict(), strict=True)
+    name, weight = "layers.0.attention.wq.weight", reference.layers[0].attention.wq.weight
     direction = torch.randn(weight.numel(), generator=torch.Generator().manual_seed(0), dtype=torch.float64)
 
     def loss(flat: Tensor) -> Tensor:
-        logits = functional_call(twin, {name: flat.view_as(weight)}, (tokens,))
+        logits = functional_call(reference, {name: flat.view_as(weight)}, (tokens,))
         return torch.nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten(), reduction="sum")
 
     dense = torch.autograd.functional.hessian(loss, weight.detach().flatten())
-    (first,) = torch.autograd.grad(twin.loss_sum(tokens, targets), weight, create_graph=True)
+    (first,) = torch.autograd.grad(reference.loss_sum(tokens, targets), weight, create_graph=True)
     (product,) = torch.autograd.grad(first.flatten() @ direction, weight)
     torch.testing.assert_close(product.flatten(), dense @ direction, rtol=1e-8, atol=1e-10)
 
 
-def test_a_second_derivative_through_the_fast_path_is_refused_with_the_way_out() -> None:
+def test_double_backward_through_fused_path_is_rejected_with_a_hint() -> None:
     model = tiny_llama(attention="auto", loss="plain")
     tokens, targets = batch(2, 4)
-    with pytest.raises(RuntimeError, match=r"first derivative only; .* attention=reference and loss=plain"):
+    with pytest.raises(RuntimeError, match=r"double backward.* attention=reference and loss=plain"):
         hessian_vector_product(model, tokens, targets, random_direction(model))
 
 
@@ -175,7 +175,7 @@ def test_curvature_leaves_gradients_and_generators_untouched() -> None:
     assert torch.equal(torch.get_rng_state(), before)
 
 
-def test_a_kernel_that_takes_no_mask_is_refused_where_documents_are_parted(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kernel_without_mask_support_is_rejected_for_document_masking(monkeypatch: pytest.MonkeyPatch) -> None:
     fused = torch.nn.functional.scaled_dot_product_attention
 
     def flash_of_cuda(*operands: Tensor, attn_mask: Tensor | None, is_causal: bool) -> Tensor:
@@ -185,23 +185,23 @@ def test_a_kernel_that_takes_no_mask_is_refused_where_documents_are_parted(monke
 
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", flash_of_cuda)
     build_model(llama_config(), seed=0, device="cpu", dtype=torch.float32, attention="flash", loss="plain")
-    with pytest.raises(ConfigError, match=r"runtime\.attention=flash cannot run .*No available kernel"):
-        parted = llama_config(document_end=0)
-        build_model(parted, seed=0, device="cpu", dtype=torch.float32, attention="flash", loss="plain")
+    with pytest.raises(ConfigError, match=r"runtime\.attention=flash.*No available kernel"):
+        with_documents = llama_config(document_end=0)
+        build_model(with_documents, seed=0, device="cpu", dtype=torch.float32, attention="flash", loss="plain")
 
 
 @pytest.mark.parametrize(("name", "is_compiled"), [("auto", False), ("auto", True), ("cudnn", False)])
-def test_cudnn_gets_no_mask_unless_it_is_asked_for(
+def test_cudnn_is_used_with_a_mask_only_if_forced(
     name: str, is_compiled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its gradients of queries are NaN with a mask where T % 128 = 64."""
-    offered = []
+    """With a mask, cuDNN's query gradients are NaN if T % 128 == 64."""
+    cudnn_enabled = []
 
     class Watch(TorchFunctionMode):
         def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
             if function is not torch.nn.functional.scaled_dot_product_attention:
                 return function(*args, **(kwargs or {}))
-            offered.append(torch.backends.cuda.cudnn_sdp_enabled())
+            cudnn_enabled.append(torch.backends.cuda.cudnn_sdp_enabled())
             with sdpa_kernel(SDPBackend.MATH):  # a CPU has no cuDNN
                 return function(*args, **kwargs)
 
@@ -217,14 +217,14 @@ def test_cudnn_gets_no_mask_unless_it_is_asked_for(
     run = torch.compile(attend, fullgraph=True, backend=watched) if is_compiled else watched(attend)
     q, mask = torch.randn(2, 3, 8, 4), torch.ones(8, 8, dtype=torch.bool).tril()
     torch.testing.assert_close(run(q, q, q, None), run(q, q, q, mask))
-    assert offered == [True, name == "cudnn"]
+    assert cudnn_enabled == [True, name == "cudnn"]
     assert torch.backends.cuda.cudnn_sdp_enabled()
 
 
-def test_a_kernel_that_is_forced_for_bfloat16_leaves_measurements_in_float32_alone(
+def test_forced_bfloat16_kernel_is_not_used_for_float32_measurements(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Flash attention of CUDA has no float32: a loss in full precision and curvature must not ask it for one."""
+    """CUDA's flash attention does not support float32, which full-precision losses and curvature need."""
     plain = torch.nn.functional.scaled_dot_product_attention
 
     def sdpa_of_cuda(q: Tensor, k: Tensor, v: Tensor, **options: Any) -> Tensor:
@@ -247,10 +247,8 @@ def test_a_kernel_that_is_forced_for_bfloat16_leaves_measurements_in_float32_alo
 
 
 @pytest.mark.parametrize("attention", ["efficient", "cudnn", "flex"])
-def test_a_forced_kernel_that_cannot_run_here_is_an_error_at_build(attention: str) -> None:
-    with pytest.raises(
-        ConfigError, match=rf"runtime\.attention={attention} cannot run on cpu .*runtime\.attention=auto"
-    ):
+def test_unsupported_forced_kernel_fails_at_build_time(attention: str) -> None:
+    with pytest.raises(ConfigError, match=rf"runtime\.attention={attention}.* on cpu .*runtime\.attention=auto"):
         build_attention(attention, device=CPU, dtype=torch.float32, head_size=4)
 
 
@@ -259,14 +257,14 @@ def test_bfloat16_stays_within_the_usual_error_of_float32(attention: str) -> Non
     config = llama_config(vocab_size=200, context_length=32, num_layers=2, hidden_size=64, intermediate_size=176)
     model = build_model(config, seed=1, device="cpu", dtype=torch.float32, attention=attention, loss="plain")
     tokens, targets = batch(4, 32, vocabulary=200)
-    wide = model(tokens).detach(), gradients(model, tokens, targets)
+    float32 = model(tokens).detach(), gradients(model, tokens, targets)
     with torch.autocast("cpu", dtype=torch.bfloat16):
-        narrow = model(tokens).detach().float(), gradients(model, tokens, targets)
-    assert 1e-5 < (narrow[0] - wide[0]).norm() / wide[0].norm() < 0.02
-    assert 1e-5 < (narrow[1] - wide[1]).norm() / wide[1].norm() < 0.05
+        bfloat16 = model(tokens).detach().float(), gradients(model, tokens, targets)
+    assert 1e-5 < (bfloat16[0] - float32[0]).norm() / float32[0].norm() < 0.02
+    assert 1e-5 < (bfloat16[1] - float32[1]).norm() / float32[1].norm() < 0.05
 
 
-def test_the_fast_path_in_bfloat16_errs_no_more_than_the_reference_in_bfloat16() -> None:
+def test_fused_path_is_as_accurate_in_bfloat16_as_the_reference() -> None:
     config = llama_config(vocab_size=200, context_length=32, num_layers=2, hidden_size=64, intermediate_size=176)
     tokens, targets = batch(4, 32, vocabulary=200)
     errors = {}
@@ -275,12 +273,12 @@ def test_the_fast_path_in_bfloat16_errs_no_more_than_the_reference_in_bfloat16()
         truth = gradients(exact, tokens, targets)
         model = build_model(config, seed=1, device="cpu", dtype=torch.float32, attention=attention, loss=loss)
         with torch.autocast("cpu", dtype=torch.bfloat16):
-            found = gradients(model, tokens, targets)
-        errors[attention] = ((found.double() - truth).norm() / truth.norm()).item()
+            actual = gradients(model, tokens, targets)
+        errors[attention] = ((actual.double() - truth).norm() / truth.norm()).item()
     assert errors["auto"] < 1.25 * errors["reference"]
 
 
-def test_gradients_are_equal_bit_for_bit_in_every_repeat() -> None:
+def test_gradients_are_bitwise_reproducible() -> None:
     torch.use_deterministic_algorithms(True)
     config = llama_config(vocab_size=64, context_length=128, num_layers=2, hidden_size=32, intermediate_size=96)
     model = build_model(config, seed=1, device="cpu", dtype=torch.float32, attention="reference", loss="chunked")

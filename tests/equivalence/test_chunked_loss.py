@@ -1,4 +1,4 @@
-"""The chunked cross-entropy against the plain one and against its definition."""
+"""The chunked cross-entropy against the plain implementation and against the definition."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def case(dtype: torch.dtype = torch.float64, *, scale: float = 1.0, ignored: flo
 
 
 def definition(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
-    """sum of logsumexp(E h) - (E h)_y, row by row."""
+    """Sum logsumexp(E h) - (E h)_y row by row."""
     total = hidden.new_zeros(())
     for h, y in zip(hidden, labels.tolist(), strict=True):
         total = total + ((weight @ h).logsumexp(0) - weight[y] @ h if y != -100 else 0.0)
@@ -54,7 +54,7 @@ def test_plain_equals_the_definition_in_float64() -> None:
     )
 
 
-def test_both_forms_agree_to_1e_6_in_float32() -> None:
+def test_plain_and_chunked_agree_to_1e_6_in_float32() -> None:
     hidden, weight, labels = case(torch.float32)
     plain, chunked = (
         with_gradients(cross_entropy_sum(hidden, weight, labels, form=form), hidden, weight)
@@ -77,7 +77,7 @@ def test_whole_models_agree_to_1e_12_in_float64() -> None:
     torch.testing.assert_close(results[1], results[0], rtol=1e-12, atol=1e-13)
 
 
-def test_a_hopeless_prediction_has_its_finite_loss() -> None:
+def test_loss_is_finite_when_probabilities_underflow() -> None:
     hidden, weight, labels = case(torch.float32, scale=100.0, ignored=0.0)  # probabilities underflow to 0
     plain, chunked = (cross_entropy_sum(hidden, weight, labels, form=form) for form in ("plain", "chunked"))
     assert (hidden @ weight.mT).log_softmax(-1).min() < -200
@@ -85,13 +85,15 @@ def test_a_hopeless_prediction_has_its_finite_loss() -> None:
 
 
 @pytest.mark.parametrize("form", ["plain", "chunked"])
-def test_ignored_rows_neither_give_nor_take(form: str) -> None:
+def test_ignored_rows_contribute_no_loss_and_get_no_gradient(form: str) -> None:
     hidden, weight, labels = case()
-    counted = labels != -100
-    whole = with_gradients(cross_entropy_sum(hidden, weight, labels, form=form), hidden, weight)
-    part = with_gradients(cross_entropy_sum(hidden[counted], weight, labels[counted], form=form), hidden, weight)
-    torch.testing.assert_close(whole, part, rtol=1e-12, atol=1e-14)
-    assert torch.all(whole[1][~counted] == 0)
+    is_target = labels != -100
+    all_rows = with_gradients(cross_entropy_sum(hidden, weight, labels, form=form), hidden, weight)
+    target_rows = with_gradients(
+        cross_entropy_sum(hidden[is_target], weight, labels[is_target], form=form), hidden, weight
+    )
+    torch.testing.assert_close(all_rows, target_rows, rtol=1e-12, atol=1e-14)
+    assert torch.all(all_rows[1][~is_target] == 0)
 
 
 @pytest.mark.parametrize("form", ["plain", "chunked"])
@@ -104,16 +106,16 @@ def test_all_rows_ignored_is_zero_with_zero_gradients(form: str) -> None:
     assert all(torch.equal(g, torch.zeros_like(g)) for g in gradients)
 
 
-def test_without_gradients_the_sum_is_the_same_and_nothing_is_kept() -> None:
+def test_sum_is_the_same_under_no_grad() -> None:
     hidden, weight, labels = case()
     total = cross_entropy_sum(hidden, weight, labels, form="chunked")
     with torch.no_grad():
-        alone = cross_entropy_sum(hidden, weight, labels, form="chunked")
-    torch.testing.assert_close(alone, total.detach(), rtol=1e-14, atol=0)
-    assert not alone.requires_grad
+        without_grad = cross_entropy_sum(hidden, weight, labels, form="chunked")
+    torch.testing.assert_close(without_grad, total.detach(), rtol=1e-14, atol=0)
+    assert not without_grad.requires_grad
 
 
-def test_gradients_of_one_input_alone() -> None:
+def test_gradient_with_respect_to_a_single_input() -> None:
     hidden, weight, labels = case()
     expected = with_gradients(definition(hidden, weight, labels), hidden, weight)
     only_hidden = with_gradients(cross_entropy_sum(hidden, weight.detach(), labels, form="chunked"), hidden)
@@ -121,7 +123,7 @@ def test_gradients_of_one_input_alone() -> None:
     torch.testing.assert_close((only_hidden[1], only_weight[1]), expected[1:], rtol=1e-12, atol=1e-13)
 
 
-def test_whole_logits_never_exist(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_logits_are_never_materialized(monkeypatch: pytest.MonkeyPatch) -> None:
     largest = 0
 
     class Watch(torch.utils._python_dispatch.TorchDispatchMode):
@@ -135,40 +137,38 @@ def test_whole_logits_never_exist(monkeypatch: pytest.MonkeyPatch) -> None:
     hidden, weight, labels = case()
     with Watch():
         chunked_cross_entropy_sum(hidden, weight, labels, chunk_rows=5).backward()
-    assert largest == V * C  # the weight and its gradient; a slice of logits is V · 5, whole ones are V · 23
+    assert largest == V * C  # the weight and its gradient; a chunk of logits is V · 5, all logits V · 23
 
 
-def test_a_second_derivative_is_refused_with_the_way_out() -> None:
+def test_double_backward_is_rejected_with_a_hint() -> None:
     hidden, weight, labels = case()
     total = cross_entropy_sum(hidden, weight, labels, form="chunked")
-    with pytest.raises(RuntimeError, match=r"chunked cross-entropy has a first derivative only.*loss=plain"):
+    with pytest.raises(RuntimeError, match=r"chunked cross-entropy .*double backward.*loss=plain"):
         torch.autograd.grad(total, hidden, create_graph=True)
 
 
-def test_a_second_backward_through_the_same_graph_is_refused() -> None:
+def test_second_backward_through_the_same_graph_is_rejected() -> None:
     hidden, weight, labels = case()
     total = cross_entropy_sum(hidden, weight, labels, form="chunked")
     total.backward(retain_graph=True)
-    with pytest.raises(RuntimeError, match="keeps its gradients for one backward"):
+    with pytest.raises(RuntimeError, match="called twice"):
         total.backward()
 
 
 @pytest.mark.parametrize("native", [True, False])
-def test_under_bfloat16_autocast_the_error_is_no_larger_than_that_of_the_plain_form(
-    native: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_chunked_is_as_accurate_as_plain_under_bfloat16(native: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (linear, losses):
         monkeypatch.setattr(module, "cpu_multiplies_bfloat16", lambda: native)
     hidden, weight, labels = case(torch.float32)
-    wide = [t.detach().double().requires_grad_() for t in (hidden, weight)]
-    truth = with_gradients(definition(*wide, labels), *wide)
+    float64_inputs = [t.detach().double().requires_grad_() for t in (hidden, weight)]
+    truth = with_gradients(definition(*float64_inputs, labels), *float64_inputs)
     errors = {}
     for form in ("plain", "chunked"):
         with torch.autocast("cpu", dtype=torch.bfloat16):
             total = cross_entropy_sum(hidden, weight, labels, form=form)
         assert total.dtype == torch.float32
-        found = with_gradients(total, hidden, weight)
-        errors[form] = [((a - b).norm() / b.norm()).item() for a, b in zip(found, truth, strict=True)]
+        actual = with_gradients(total, hidden, weight)
+        errors[form] = [((a - b).norm() / b.norm()).item() for a, b in zip(actual, truth, strict=True)]
     assert all(chunked < 1.25 * plain + 1e-4 for chunked, plain in zip(errors["chunked"], errors["plain"], strict=True))
 
 
@@ -179,9 +179,9 @@ def test_the_sum_of_a_batch_is_the_sum_over_its_rows() -> None:
     torch.testing.assert_close(batch, rows[:20].sum(), rtol=1e-12, atol=0)
 
 
-def test_the_loss_of_a_sure_target_keeps_its_digits_beside_large_logits() -> None:
+def test_small_loss_stays_precise_with_large_logits() -> None:
     hidden, weight = torch.zeros(1, 1, 4), torch.zeros(8, 4)
-    hidden[..., 0], weight[:, 0] = 1.0, 64.0  # what all logits have in common
+    hidden[..., 0], weight[:, 0] = 1.0, 64.0  # offset shared by all logits
     weight[1:, 0] -= 7.0
     loss = target_losses(hidden, weight, torch.zeros(1, 1, dtype=torch.long))
     assert float(loss) == pytest.approx(math.log1p(7 * math.exp(-7)), rel=1e-4)

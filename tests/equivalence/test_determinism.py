@@ -1,4 +1,4 @@
-"""Deterministic mode at the shapes that are trained: some kernels are repeatable only while they are small."""
+"""Deterministic mode at realistic shapes, because some kernels are deterministic only for small inputs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REPETITIONS = 3
 
 
 def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
-    """SHA-256 of all gradients of one full micro-batch, computed again and again."""
+    """Compute the gradients of one full micro-batch repeatedly, and return their SHA-256 digests."""
     from llama_c4.data.batch import Batch
     from llama_c4.run.build import engine_of
     from llama_c4.run.estimate import plan_of
@@ -28,7 +28,7 @@ def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
     shape = (config.training.micro_batch_size, config.model.context_length)
     ids = torch.randint(0, config.model.vocab_size, (*shape,), generator=torch.Generator().manual_seed(0))
     batch = Batch(tokens=ids.to(runtime.device), targets=ids.roll(-1, 1).to(runtime.device), num_targets=ids.numel())
-    found = []
+    digests = []
     for _ in range(REPETITIONS):
         engine.accumulate(batch, plan.update(0))
         digest = hashlib.sha256()
@@ -36,8 +36,8 @@ def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
             assert p.grad is not None
             digest.update(p.grad.cpu().numpy().tobytes())
             p.grad = None
-        found.append(digest.hexdigest())
-    return found
+        digests.append(digest.hexdigest())
+    return digests
 
 
 @pytest.mark.slow
@@ -45,17 +45,15 @@ def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
     ("device", "micro_batch_size"),
     [
         ("cpu", 4),
-        pytest.param(
-            "cuda", 32, marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="there is no CUDA device")
-        ),
+        pytest.param("cuda", 32, marks=pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")),
     ],
 )
-def test_gradients_at_the_published_width_vocabulary_and_context_are_bitwise_repeatable(
+def test_gradients_at_published_shapes_are_bitwise_reproducible(
     device: str, micro_batch_size: int, tmp_path: Path
 ) -> None:
     size = ["model=20m", "model.num_layers=1", f"training.micro_batch_size={micro_batch_size}", "optim.lr=1e-3"]
     machine = ["runtime=deterministic", f"runtime.device={device}", "data=markov"]
-    # A process of its own: determinism, threads and the allocator belong to the process.
+    # Use a separate process, because determinism, thread and allocator settings are process-wide.
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        found = pool.apply(digests_of_gradients, ([*size, *machine], tmp_path))
-    assert len(found) == REPETITIONS and len(set(found)) == 1
+        digests = pool.apply(digests_of_gradients, ([*size, *machine], tmp_path))
+    assert len(digests) == REPETITIONS and len(set(digests)) == 1

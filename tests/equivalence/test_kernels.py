@@ -1,4 +1,4 @@
-"""Ways to compute the same run: optimizer kernels, compilation, repetition, and a loop written from scratch."""
+"""Optimizer kernels, torch.compile and repeated runs agree with each other and with a reference loop."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal, t
 PLAN = tiny_plan(total_tokens=280, epoch_tokens=40)  # 21 updates
 
 
-def from_scratch(optim: Any) -> tuple[list[float], dict[str, Tensor]]:
-    """The same run by whole batches, torch.autograd.grad and AdamW written out."""
+def run_reference_loop(optim: Any) -> tuple[list[float], dict[str, Tensor]]:
+    """Train with full batches, torch.autograd.grad and an explicit AdamW."""
     model, losses = tiny_llama(), []
     params = dict(model.named_parameters())
     m, v = ({name: torch.zeros_like(p) for name, p in params.items()} for _ in range(2))
@@ -40,9 +40,9 @@ def from_scratch(optim: Any) -> tuple[list[float], dict[str, Tensor]]:
 
 
 @pytest.mark.parametrize("kernel", ["auto", "foreach", "plain"])
-def test_every_kernel_trains_as_the_loop_written_from_scratch(kernel: str) -> None:
+def test_every_kernel_matches_the_reference_loop(kernel: str) -> None:
     optim = adamw(grad_clip=0.5)
-    expected_losses, expected = from_scratch(optim)
+    expected_losses, expected = run_reference_loop(optim)
     engine = llama_engine(tiny_llama(), optim, kernel=kernel)
     outcomes = run_plan(engine, PLAN)
     assert [float(o.loss) for o in outcomes] == pytest.approx(expected_losses, rel=1e-11)
@@ -50,13 +50,13 @@ def test_every_kernel_trains_as_the_loop_written_from_scratch(kernel: str) -> No
         torch.testing.assert_close(p, expected[name], rtol=1e-9, atol=1e-10)
 
 
-def test_window_1_of_accum_adamw_trains_as_the_loop_written_from_scratch() -> None:
-    expected_losses, _ = from_scratch(optim := accum_adamw(window=1))
+def test_accum_adamw_with_window_1_matches_the_reference_loop() -> None:
+    expected_losses, _ = run_reference_loop(optim := accum_adamw(window=1))
     outcomes = run_plan(llama_engine(tiny_llama(), optim), PLAN)
     assert [float(o.loss) for o in outcomes] == pytest.approx(expected_losses, rel=1e-11)
 
 
-def test_a_second_run_in_the_same_process_is_bitwise_the_first() -> None:
+def test_repeated_run_in_one_process_is_bitwise_identical() -> None:
     states = []
     for _ in range(2):
         engine = llama_engine(tiny_llama(dtype=torch.float32), adamw(), kernel="auto", precision="float32")
@@ -81,7 +81,7 @@ def test_deterministic_gradients_are_bitwise_equal_over_5_repeats() -> None:
     ("loss", "mode", "precision", "tolerance"),
     [("plain", "default", "float64", 1e-10), ("chunked", "reduce-overhead", "bfloat16", 0.03)],
 )
-def test_compiled_model_trains_as_the_eager_one(loss: Any, mode: str, precision: str, tolerance: float) -> None:
+def test_compiled_training_matches_eager_training(loss: Any, mode: str, precision: str, tolerance: float) -> None:
     torch._dynamo.reset()
     losses = []
     for compile_mode in (None, mode):

@@ -1,4 +1,4 @@
-"""One update, however it is split: the same gradient, loss and step, with the real model."""
+"""Gradient accumulation with the real model: gradient, loss and step do not depend on the micro-batch split."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.tiny_training import TinyStream, adamw, tiny_plan, weights
 
 PLAN = tiny_plan(total_tokens=16, epoch_tokens=16)  # one update of 4 blocks
 STREAM = TinyStream(ignored=0.4)
-FORMS: list[Any] = ["plain", "chunked"]
+LOSSES: list[Any] = ["plain", "chunked"]
 
 
 def accumulated(split: int, *, loss: Any) -> dict[str, Any]:
@@ -23,8 +23,8 @@ def accumulated(split: int, *, loss: Any) -> dict[str, Any]:
     return engine.state_dict()["accumulated"]
 
 
-@pytest.mark.parametrize("loss", FORMS)
-def test_gradients_of_1x4_2x2_and_4x1_with_unequal_targets_agree_with_autograd_of_the_mean(loss: Any) -> None:
+@pytest.mark.parametrize("loss", LOSSES)
+def test_every_split_with_unequal_target_counts_gives_the_mean_gradient(loss: Any) -> None:
     model, batch = tiny_llama(), STREAM.batch(0, 4)
     per_block = [int((row != IGNORED).sum()) for row in batch.targets]
     assert len(set(per_block)) > 1 and sum(per_block) == batch.num_targets < 16
@@ -41,7 +41,7 @@ def test_gradients_of_1x4_2x2_and_4x1_with_unequal_targets_agree_with_autograd_o
             torch.testing.assert_close(gradient, p.grad, rtol=1e-12, atol=1e-14)
 
 
-@pytest.mark.parametrize("loss", FORMS)
+@pytest.mark.parametrize("loss", LOSSES)
 def test_trained_weights_do_not_depend_on_the_split(loss: Any) -> None:
     plan = tiny_plan(total_tokens=400, epoch_tokens=40)  # 30 updates, a third of them shortened
     results = []
@@ -55,7 +55,7 @@ def test_trained_weights_do_not_depend_on_the_split(loss: Any) -> None:
 
 
 def _gradient(model: Any, counts: list[int]) -> Tensor:
-    """The flat accumulated gradient of 1,000 blocks in micro-batches of these sizes."""
+    """Return the flat gradient of 1,000 blocks, accumulated in micro-batches of the given sizes."""
     plan = tiny_plan(total_tokens=4_000, epoch_tokens=4_000, batch_tokens=4_000)
     engine, first = llama_engine(model, adamw(), precision="float32"), 0
     stream = TinyStream()

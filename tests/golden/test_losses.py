@@ -1,6 +1,6 @@
-"""Numbers that must not change unseen: 20 updates of the real model at the smallest shape, in float64.
+"""Golden losses and gradient norms: 20 updates of a tiny Llama in float64.
 
-`pytest tests/golden --update-golden` writes them anew; the commit then says why they moved.
+`pytest tests/golden --update-golden` regenerates them. The commit message must then explain why they changed.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ import torch
 from tests.tiny_llama import llama_engine, run_plan, tiny_llama
 from tests.tiny_training import accum_adamw, adamw, tiny_plan
 
-# Without AVX2 torch draws the initial weights by other roundings of float32.
+# Without AVX2, torch rounds differently when it draws the float32 initial weights.
 ROUNDING = 1e-9 if torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512") else 1e-6
 GOLDEN = Path(__file__).with_name("losses_float64.json")
-PLAN = tiny_plan(total_tokens=268, epoch_tokens=40)  # 20 updates, shortened ones at the ends of seven epochs
+PLAN = tiny_plan(total_tokens=268, epoch_tokens=40)  # 20 updates, with a shorter update at the end of each of 7 epochs
 RUNS = {
     "adamw": (adamw(grad_clip=0.5), 0.0),
     "adamw_without_clipping": (adamw(grad_clip=None), 0.0),
@@ -27,7 +27,7 @@ RUNS = {
 }
 
 
-def measured(name: str) -> dict[str, list[float]]:
+def measure(name: str) -> dict[str, list[float]]:
     optim, ignored = RUNS[name]
     outcomes = run_plan(llama_engine(tiny_llama(), optim), PLAN, ignored=ignored)
     return {"loss": [float(o.loss) for o in outcomes], "grad_norm": [float(o.grad_norm) for o in outcomes]}
@@ -35,12 +35,12 @@ def measured(name: str) -> dict[str, list[float]]:
 
 @pytest.mark.parametrize("name", RUNS)
 def test_20_updates_have_the_committed_losses_and_norms(name: str, request: pytest.FixtureRequest) -> None:
-    found = measured(name)
-    assert len(found["loss"]) == 20
+    actual = measure(name)
+    assert len(actual["loss"]) == 20
     golden: dict[str, Any] = json.loads(GOLDEN.read_text()) if GOLDEN.exists() else {}
     if request.config.getoption("--update-golden"):
-        GOLDEN.write_text(json.dumps(golden | {name: found}, indent=1, sort_keys=True) + "\n")
+        GOLDEN.write_text(json.dumps(golden | {name: actual}, indent=1, sort_keys=True) + "\n")
         return
-    # 1e-9: sums in another order on another CPU differ by 1e-16, and 20 Adam steps amplify that.
+    # 1e-9: a different summation order on another CPU changes results by 1e-16, which 20 Adam steps amplify.
     for key, values in golden[name].items():
-        assert found[key] == pytest.approx(values, rel=ROUNDING), key
+        assert actual[key] == pytest.approx(values, rel=ROUNDING), key

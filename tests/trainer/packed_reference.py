@@ -1,4 +1,4 @@
-"""Packed training in plain loops over workers and tensors, written from the formulas; for comparison."""
+"""Reference implementation of packed training: plain loops over workers and tensors, written from the formulas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Weights = dict[str, Tensor]
 
 
 def weight(name: str, n: int, t: int, i: int, j: int) -> float:
-    """Entry (i, j) of the mixing matrix of update t, for the topologies of the recipe."""
+    """Return entry (i, j) of the mixing matrix of update t."""
     if n == 1 or name == "identity":
         return float(i == j)
     if name == "complete":
@@ -34,7 +34,7 @@ def weight(name: str, n: int, t: int, i: int, j: int) -> float:
 
 @dataclass
 class Worker:
-    """Parameters, moments and recipe of one worker."""
+    """Parameters, moments and hyperparameters of one worker."""
 
     model: Llama
     lr: float = 0.01
@@ -53,20 +53,20 @@ class Worker:
         return {name: p.detach().clone() for name, p in self.model.named_parameters()}
 
     def gradient(self, tokens: Tensor, targets: Tensor) -> Weights:
-        """Of the mean over the worker's own targets, clipped by its own norm."""
-        counted = int((targets != IGNORED).sum())
+        """Compute the clipped gradient of the worker's mean loss."""
+        num_targets = int((targets != IGNORED).sum())
         log_p = self.model(tokens).log_softmax(-1)
         picked = log_p.gather(-1, targets.clamp(min=0)[..., None])[..., 0]
-        loss = -(picked * (targets != IGNORED)).sum() / counted
+        loss = -(picked * (targets != IGNORED)).sum() / num_targets
         names, params = zip(*self.model.named_parameters(), strict=True)
-        found = dict(zip(names, torch.autograd.grad(loss, params), strict=True))
+        gradients = dict(zip(names, torch.autograd.grad(loss, params), strict=True))
         self.loss = float(loss.detach())
-        self.norm = math.sqrt(sum(float(g.square().sum()) for g in found.values()))
+        self.norm = math.sqrt(sum(float(g.square().sum()) for g in gradients.values()))
         scale = 1.0 if self.grad_clip is None else min(1.0, self.grad_clip / (self.norm + 1e-6))
-        return {name: g * scale for name, g in found.items()}
+        return {name: g * scale for name, g in gradients.items()}
 
     def direction(self, g: Weights) -> Weights:
-        """AdamW's u by bias-corrected moments; they stay with this worker."""
+        """Update the local moments and return AdamW's bias-corrected direction."""
         self.count += 1
         u: Weights = {}
         for name, grad in g.items():
@@ -77,7 +77,7 @@ class Worker:
         return u
 
     def shrink(self, name: str, lr: float) -> float:
-        """1 - ηλ for matrices, 1 for norm scales."""
+        """Return the weight decay factor: 1 - ηλ for matrices, 1 for norm scales."""
         return 1 - lr * self.weight_decay if self.model.get_parameter(name).dim() >= 2 else 1.0
 
     def set(self, x: Weights) -> None:
@@ -87,15 +87,15 @@ class Worker:
 
 
 def workers_of(packed: Llama, **recipes: Sequence[Any]) -> list[Worker]:
-    """Independent ordinary models with the weights of a packed one; a recipe has an entry for each worker."""
-    found = []
+    """Split a packed model into independent models. Each hyperparameter has one entry per worker."""
+    workers = []
     for i in range(packed.num_workers or 0):
         model = build_model(
             packed.config, seed=0, device="cpu", dtype=torch.float64, attention="reference", loss="plain"
         )
         model.load_state_dict({name: p[i] for name, p in packed.state_dict().items()})
-        found.append(Worker(model, **{name: values[i] for name, values in recipes.items()}))
-    return found
+        workers.append(Worker(model, **{name: values[i] for name, values in recipes.items()}))
+    return workers
 
 
 def update(
@@ -107,7 +107,7 @@ def update(
     multiplier: float,
     gamma: float = 1.0,
 ) -> None:
-    """One update of all workers; `batch` is [N, B, T], `matrix` the mixing weights, `multiplier` that of the lr."""
+    """Update all workers on a batch [N, B, T], with the given mixing matrix and learning-rate multiplier."""
     n = len(workers)
     w = [[gamma * matrix[i][j] + (1 - gamma) * (i == j) for j in range(n)] for i in range(n)]
     x = [worker.x() for worker in workers]

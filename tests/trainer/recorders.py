@@ -1,4 +1,4 @@
-"""Partners of the loop that write down what they are asked."""
+"""Test doubles that record the training loop's calls."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.tiny_training import TinyStream
 
 
 class Recorder:
-    """Stream, checkpoints, logger and stop request in one; `stop_at` says at which event somebody asks to stop."""
+    """Fake stream, checkpointer, logger and stop signal. `stop_at` selects the event that triggers a stop request."""
 
     def __init__(self, engine: Engine, *, stop_at: Callable[[str], bool] = lambda event: False) -> None:
         self.engine, self.stop_at, self._stream = engine, stop_at, TinyStream()
@@ -67,7 +67,7 @@ class Recorder:
 
 
 class EpochProbe:
-    """Due at epoch ends; measures nothing but where it is."""
+    """Probe that reports only the update number, at epoch ends."""
 
     def due(self, update: Update) -> bool:
         return update.ends_epoch

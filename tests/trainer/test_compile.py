@@ -1,4 +1,4 @@
-"""Compilation: the full shape alone, the same numbers, the same names, and never again after warm-up."""
+"""torch.compile: only the full shape is compiled, once, with unchanged numbers and state dict keys."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.compiler import needs_compiler
 from tests.tiny_training import TinyModel, TinyStream, bitwise_equal, tiny_engine, tiny_plan, weights
 
 pytestmark = pytest.mark.slow
-PLAN = tiny_plan(total_tokens=1_000, epoch_tokens=36)  # 84 updates; the third of every epoch is one block
+PLAN = tiny_plan(total_tokens=1_000, epoch_tokens=36)  # 84 updates; the third update of every epoch has one block
 
 
 @pytest.fixture(autouse=True)
@@ -60,7 +60,7 @@ def _inputs(count: int) -> tuple[torch.Tensor, torch.Tensor]:
 
 
 @needs_compiler
-def test_only_the_full_shape_takes_the_compiled_function() -> None:
+def test_only_the_full_shape_is_compiled() -> None:
     shapes = []
 
     def loss_sum(tokens: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -85,7 +85,7 @@ def test_compiled_training_equals_eager_and_state_names_have_no_prefix() -> None
 
 
 @needs_compiler
-def test_compiled_eager_and_compiled_again_continue_from_one_another() -> None:
+def test_compiled_and_eager_runs_resume_from_each_other() -> None:
     state = None
     for position, mode in enumerate(("default", "default", None, "default")):
         engine = tiny_engine(model=TinyModel(seed=position), compile_mode=mode)
@@ -97,17 +97,15 @@ def test_compiled_eager_and_compiled_again_continue_from_one_another() -> None:
         assert not any("_orig_mod" in name for name in [*state["model"], *state["optimizer"]["parameters"]])
 
 
-def test_a_machine_that_cannot_compile_says_so_with_the_way_out(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_missing_compiler_error_suggests_a_fix(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))
     dispatch = compile_for_shape(lambda tokens, targets: (tokens * 2.5 + targets).sum(), shape=(2, 4), mode="default")
     no_compiler = torch._inductor.config.patch({"cpp.cxx": ("no-such-compiler",), "force_disable_caches": True})
-    with no_compiler, pytest.raises(ConfigError, match=r"set runtime\.compile=false.* remove TORCHINDUCTOR_CACHE_DIR="):
+    with no_compiler, pytest.raises(ConfigError, match=r"runtime\.compile=false.*TORCHINDUCTOR_CACHE_DIR="):
         dispatch(*_inputs(2))
 
 
-def test_memory_that_runs_out_while_kernels_are_tried_is_no_fault_of_the_compiler(
+def test_out_of_memory_during_autotuning_is_not_a_compilation_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def compiled(tokens: Tensor, targets: Tensor) -> Tensor:
@@ -115,9 +113,9 @@ def test_memory_that_runs_out_while_kernels_are_tried_is_no_fault_of_the_compile
 
     monkeypatch.setattr(torch, "compile", lambda function, **settings: compiled)
     dispatch = compile_for_shape(lambda tokens, targets: tokens.sum(), shape=(2, 4), mode="default")
-    with pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory") as found:
+    with pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory") as raised:
         dispatch(*_inputs(2))
-    assert failure_class(found.value) == "device_memory"
+    assert failure_class(raised.value) == "device_memory"
 
 
 def test_many_shapes_compile_in_one_process_and_no_graph_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,7 +143,7 @@ def test_many_shapes_compile_in_one_process_and_no_graph_is_discarded(monkeypatc
 
 def test_torch_2_10_compiles_without_mix_order_reductions(monkeypatch: pytest.MonkeyPatch) -> None:
     settings, real_compile = {}, torch.compile
-    monkeypatch.setattr(torch, "compile", lambda f, **given: settings.update(given) or real_compile(f, **given))
+    monkeypatch.setattr(torch, "compile", lambda f, **kwargs: settings.update(kwargs) or real_compile(f, **kwargs))
     monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.10.0+cu128"))
     compile_for_shape(lambda tokens: tokens.sum(), shape=(2,), mode="reduce-overhead")
     assert settings["options"] == {"triton.cudagraphs": True, "triton.mix_order_reduction": False}

@@ -1,4 +1,4 @@
-"""Whole updates in one graph: the run is that of the ordinary engine, whatever does not fit into the graph."""
+"""CUDA graph engines match the eager engines, including for updates that cannot be replayed."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ PLAN = tiny_plan(total_tokens=320, epoch_tokens=104)  # 21 updates of 4 blocks, 
 NO_CUDA = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 
 
-class Replays:
-    """A graph on a CPU: recording computes nothing, and a replay does the same work on the same memory."""
+class FakeCapture:
+    """CPU stand-in for graph capture: capturing runs nothing, and each replay reruns the work on the same tensors."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -56,29 +56,29 @@ class Replays:
         return replay
 
 
-def sync_engine(kind: Any = SyncEngine, device: str = "cpu", optim: Any = None, kernel: str = "fused") -> Any:
+def sync_engine(engine_class: Any = SyncEngine, device: str = "cpu", optim: Any = None, kernel: str = "fused") -> Any:
     model = tiny_llama(dtype=torch.float32).to(device)
     runtime = {"precision": "float32", "is_asynchronous": True, "device": torch.device(device)}
-    return llama_engine(model, optim or adamw(grad_clip=0.5), kernel=kernel, kind=kind, **runtime)
+    return llama_engine(model, optim or adamw(grad_clip=0.5), kernel=kernel, kind=engine_class, **runtime)
 
 
 def workers(name: str = "one_peer_exponential", scheme: Any = "awc", **settings: Any) -> Callable[..., Any]:
-    """Eight, whose exponential graph has a cycle of three rounds."""
+    """Return a factory for engines with eight workers, whose exponential graph has a cycle of three rounds."""
 
-    def made(kind: Any = PackedEngine, device: str = "cpu") -> Any:
+    def build_engine(engine_class: Any = PackedEngine, device: str = "cpu") -> Any:
         model = packed_llama(8, seed=range(8), dtype=torch.float32).to(device)
         optim = adamw(grad_clip=0.5, lr=(0.5, *[0.25] * 7))
         runtime = {"precision": "float32", "is_asynchronous": True, "device": torch.device(device)}
         topology = packed_config(name, 8, scheme=scheme)
-        return packed_engine(model, topology, optim=optim, kernel="fused", kind=kind, **settings, **runtime)
+        return packed_engine(model, topology, optim=optim, kernel="fused", kind=engine_class, **settings, **runtime)
 
-    return made
+    return build_engine
 
 
 def full_batch(accumulator: str) -> Callable[..., Any]:
-    def made(kind: Any = FullBatchEngine, device: str = "cpu") -> Any:
+    def build_engine(engine_class: Any = FullBatchEngine, device: str = "cpu") -> Any:
         model, optim = tiny_llama(dtype=torch.float32).to(device), adamw(grad_clip=0.5)
-        engine = kind(
+        engine = engine_class(
             model,
             build_optimizer(optim, model, kernel="fused"),
             tiny_runtime(precision="float32", is_asynchronous=True, device=torch.device(device)),
@@ -87,18 +87,18 @@ def full_batch(accumulator: str) -> Callable[..., Any]:
             micro_batch_shape=(1, T),
             num_micro_batches=4,
         )
-        engine.calibrate(engine.gradient_of(moved(TinyStream().batch(0, 1), device))[1])
+        engine.calibrate(engine.gradient_of(to_device(TinyStream().batch(0, 1), device))[1])
         return engine
 
-    return made
+    return build_engine
 
 
-def moved(batch: Batch, device: str) -> Batch:
+def to_device(batch: Batch, device: str) -> Batch:
     return Batch(batch.tokens.to(device), batch.targets.to(device), batch.num_targets)
 
 
 def batches(engine: Any, update: Update) -> Iterator[Batch]:
-    """Micro-steps of 3 blocks and 1; workers get four times as much at once, and a fixed set is the same each time."""
+    """Yield micro-batches: 3 + 1 blocks, one 4x larger batch for packed workers, or a constant fixed set."""
     first, count = update.first_block, update.num_blocks
     if isinstance(engine, PackedEngine):
         yield dealt(4 * first, 4 * count, 8)
@@ -111,16 +111,16 @@ def batches(engine: Any, update: Update) -> Iterator[Batch]:
 
 
 def train(engine: Any, *, device: str = "cpu", reloaded_in: int | None = None) -> list[Any]:
-    """The plan; in one of the updates, and after it, the engine goes on from its own state."""
+    """Train on the plan, reloading the engine's state during and after update `reloaded_in`."""
     losses = []
     for update in PLAN.remaining(Progress()):
         for index, batch in enumerate(batches(engine, update)):
-            engine.accumulate(moved(batch, device), update)
+            engine.accumulate(to_device(batch, device), update)
             if update.index == reloaded_in and index == 0:
                 state = deepcopy(engine.state_dict())
                 assert state["accumulated"] is not None
                 engine.load_state_dict(state)
-        # A graph has it in float32, where these are exact.
+        # Graphs receive the learning rate as float32, in which these values are exact.
         outcome = engine.apply((32 - update.index) / 4096, update)
         outcome.check()
         losses.append((outcome.loss.tolist(), outcome.grad_norm.tolist(), outcome.clipped.tolist(), outcome.details()))
@@ -129,14 +129,14 @@ def train(engine: Any, *, device: str = "cpu", reloaded_in: int | None = None) -
     return losses
 
 
-FULL = sum(update.num_blocks == 4 for update in PLAN.remaining(Progress()))
+NUM_FULL_UPDATES = sum(update.num_blocks == 4 for update in PLAN.remaining(Progress()))
 
 
 RUNS = {
     "sync": (sync_engine, GraphedSyncEngine),
     "another optimizer": (partial(sync_engine, optim=accum_adamw(), kernel="foreach"), GraphedSyncEngine),
     "awc": (workers(), GraphedPackedEngine),
-    "atc in turns": (workers(scheme="atc", batch_workers=False), GraphedPackedEngine),
+    "atc, sequential workers": (workers(scheme="atc", batch_workers=False), GraphedPackedEngine),
     "adaptive consensus": (workers(gamma=lambda t: 1 - t / 32), GraphedPackedEngine),
     "complete": (workers("complete"), GraphedPackedEngine),
     "random matching": (workers("random_matching"), GraphedPackedEngine),
@@ -146,32 +146,32 @@ RUNS = {
 
 
 @pytest.mark.parametrize("run", RUNS)
-def test_a_run_by_graphs_is_the_ordinary_one_in_every_bit(run: str) -> None:
-    build, kind = RUNS[run]
-    engine, plain = build(partial(kind, record=(replays := Replays()))), build()
+def test_graphed_run_matches_eager_run_bitwise(run: str) -> None:
+    build, engine_class = RUNS[run]
+    engine, plain = build(partial(engine_class, record=(replays := FakeCapture()))), build()
     assert train(engine) == train(plain)
     assert bitwise_equal(engine.state_dict(), plain.state_dict())
-    # Of a fixed set, with the one that calibrates; the ragged micro-batch has none.
+    # Full batch: includes the calibration gradient; the ragged micro-batch is never replayed.
     gradients = 3 * PLAN.num_updates + 1
-    assert replays.count == (gradients if kind is GraphedFullBatchEngine else FULL) - WARMUP
-    again = build(partial(kind, record=Replays()))
-    train(again, reloaded_in=11)
-    assert bitwise_equal(again.state_dict(), plain.state_dict())
+    assert replays.count == (gradients if engine_class is GraphedFullBatchEngine else NUM_FULL_UPDATES) - WARMUP
+    resumed = build(partial(engine_class, record=FakeCapture()))
+    train(resumed, reloaded_in=11)
+    assert bitwise_equal(resumed.state_dict(), plain.state_dict())
 
 
-def test_a_lane_is_saved_with_the_micro_step_that_waits_for_its_graph() -> None:
-    graphed, plain = workers("identity")(partial(GraphedPackedEngine, record=Replays())), workers("identity")()
+def test_lane_state_includes_queued_micro_step() -> None:
+    graphed, plain = workers("identity")(partial(GraphedPackedEngine, record=FakeCapture())), workers("identity")()
     for engine in (graphed, plain):
         engine.accumulate(dealt(0, 16, 8), PLAN.update(0))
-    found, expected = (Lane(engine, 3).state_dict() for engine in (graphed, plain))
-    assert expected["accumulated"] is not None and bitwise_equal(found, expected)
+    actual, expected = (Lane(engine, 3).state_dict() for engine in (graphed, plain))
+    assert expected["accumulated"] is not None and bitwise_equal(actual, expected)
 
 
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw()])
-def test_an_observer_sees_the_updates_that_it_wants_as_without_a_graph(optim: Any) -> None:
+def test_observer_sees_the_same_updates_with_and_without_graphs(optim: Any) -> None:
     seen = []
-    for kind in (partial(GraphedSyncEngine, record=Replays()), SyncEngine):
-        engine = sync_engine(kind, optim=optim, kernel="auto")
+    for engine_class in (partial(GraphedSyncEngine, record=FakeCapture()), SyncEngine):
+        engine = sync_engine(engine_class, optim=optim, kernel="auto")
         engine.observer = SimpleNamespace(
             wants=lambda update: update.index % 5 == 4,
             before_step=lambda update, gradients, lr, loss: seen.append(
@@ -186,34 +186,35 @@ def test_an_observer_sees_the_updates_that_it_wants_as_without_a_graph(optim: An
 @pytest.mark.cuda
 @NO_CUDA
 @pytest.mark.parametrize("run", RUNS)
-def test_graphs_of_the_device_make_the_ordinary_run(run: str) -> None:
-    build, kind = RUNS[run]
-    engine, plain = build(kind, "cuda"), build(device="cuda")
+def test_real_cuda_graphs_match_eager_run(run: str) -> None:
+    build, engine_class = RUNS[run]
+    engine, plain = build(engine_class, "cuda"), build(device="cuda")
     pairs = zip(train(engine, device="cuda"), train(plain, device="cuda"), strict=True)
     assert all(
-        found[:2] == (pytest.approx(loss, rel=1e-5), pytest.approx(norm, rel=1e-4)) for found, (loss, norm, *_) in pairs
+        actual[:2] == (pytest.approx(loss, rel=1e-5), pytest.approx(norm, rel=1e-4))
+        for actual, (loss, norm, *_) in pairs
     )
     expected = weights(plain.evaluation_model())
     for name, p in weights(engine.evaluation_model()).items():
         torch.testing.assert_close(p, expected[name], rtol=1e-4, atol=1e-5)
 
 
-def test_no_gradient_node_lives_on_in_garbage_when_a_recording_begins(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_autograd_nodes_are_collected_before_capture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "CUDAGraph", lambda: SimpleNamespace(replay=None))
     monkeypatch.setattr(torch.cuda, "current_stream", lambda: None)
     monkeypatch.setattr(torch.cuda, "stream", nullcontext)
     monkeypatch.setattr(torch.cuda, "graph", lambda *_, **__: nullcontext())
     weight = torch.ones((), requires_grad=True)
     loss: Any = 2 * weight
-    loss.itself, left = loss, weakref.ref(loss)
+    loss.itself, reference = loss, weakref.ref(loss)
     del loss
-    assert left() is not None
+    assert reference() is not None
     record_cuda_graph(lambda: None, None)
-    assert left() is None
+    assert reference() is None
 
 
-def test_a_replayed_update_that_is_not_finite_is_told_with_its_own_number_and_lr() -> None:
-    engine = sync_engine(partial(GraphedSyncEngine, record=Replays()))
+def test_replayed_divergence_reports_its_update_and_lr() -> None:
+    engine = sync_engine(partial(GraphedSyncEngine, record=FakeCapture()))
     for index in range(8):
         if index == 6:
             engine.evaluation_model().norm.weight.data[3] = torch.inf
@@ -223,14 +224,13 @@ def test_a_replayed_update_that_is_not_finite_is_told_with_its_own_number_and_lr
         outcome.check()
 
 
-def failing(work: Callable[[], None], pool: Any) -> Callable[[], None]:
-    """A recording that the optimizer's step ends, when gradients are there and no weight has changed. There are two
-    errors, as from torch: ending the recording is the second."""
+def failing_capture(work: Callable[[], None], pool: Any) -> Callable[[], None]:
+    """Fail the capture at the optimizer step, before any weight changes. Like torch, raise a second error on exit."""
 
-    def refuse(*_: Any) -> None:
+    def raise_capture_error(*_: Any) -> None:
         raise RuntimeError("operation not permitted when stream is capturing\nmore")
 
-    hook = register_optimizer_step_pre_hook(refuse)
+    hook = register_optimizer_step_pre_hook(raise_capture_error)
     try:
         work()
     finally:
@@ -238,24 +238,24 @@ def failing(work: Callable[[], None], pool: Any) -> Callable[[], None]:
         raise RuntimeError("operation failed due to a previous error during capture")
 
 
-def test_a_run_whose_update_cannot_be_recorded_is_the_ordinary_one_and_says_why_once() -> None:
-    told: list[str] = []
-    engine, plain = sync_engine(partial(GraphedSyncEngine, record=failing)), sync_engine()
-    engine.recorder.tell = told.append
+def test_failed_capture_falls_back_to_eager_and_logs_once() -> None:
+    messages: list[str] = []
+    engine, plain = sync_engine(partial(GraphedSyncEngine, record=failing_capture)), sync_engine()
+    engine.recorder.tell = messages.append
     assert train(engine, reloaded_in=10) == train(plain)
     assert_same(engine.state_dict(), plain.state_dict())
-    reason = "operation not permitted when stream is capturing"
-    assert told == [f"runtime.cuda_graph: the update cannot be recorded ({reason}); the run goes on without a graph"]
+    (message,) = messages
+    assert "runtime.cuda_graph" in message and "(operation not permitted when stream is capturing)" in message
 
 
-def test_where_nobody_is_told_what_cannot_be_recorded_is_an_error_that_names_the_setting() -> None:
-    engine = sync_engine(partial(GraphedSyncEngine, record=failing))
-    with pytest.raises(ConfigError, match=r"not permitted when stream is capturing\); set runtime.cuda_graph=false"):
+def test_failed_capture_without_log_raises_config_error() -> None:
+    engine = sync_engine(partial(GraphedSyncEngine, record=failing_capture))
+    with pytest.raises(ConfigError, match=r"not permitted when stream is capturing.*runtime.cuda_graph=false"):
         train(engine)
 
 
 @pytest.mark.parametrize(
-    ("words", "expected"),
+    ("overrides", "expected"),
     [
         (["training.micro_batch_size=4"], True),
         (["training.micro_batch_size=32"], False),
@@ -265,15 +265,15 @@ def test_where_nobody_is_told_what_cannot_be_recorded_is_an_error_that_names_the
         (["training.micro_batch_size=2", "topology=packed8_awc", "training.batch_tokens=16384"], True),
     ],
 )
-def test_auto_takes_a_graph_where_little_goes_through_the_model_at_once(
-    words: list[str], expected: bool, monkeypatch: pytest.MonkeyPatch
+def test_auto_uses_graphs_for_small_micro_batches(
+    overrides: list[str], expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     runtime = tiny_runtime(device=torch.device("cuda"))
     monkeypatch.setattr(build, "build_runtime", lambda *_, **__: runtime)
     common = ["model=20m", "model.context_length=1024"]
-    assert build.runtime_of(compose_config([*common, "runtime.cuda_graph=auto", *words])).cuda_graph is expected
-    assert not build.runtime_of(compose_config([*common, *words])).cuda_graph
+    assert build.runtime_of(compose_config([*common, "runtime.cuda_graph=auto", *overrides])).cuda_graph is expected
+    assert not build.runtime_of(compose_config([*common, *overrides])).cuda_graph
 
 
-def test_auto_takes_no_graph_on_a_cpu() -> None:
+def test_auto_uses_no_graph_on_cpu() -> None:
     assert not build.runtime_of(compose_config(["model=20m", "runtime=cpu", "runtime.cuda_graph=auto"])).cuda_graph

@@ -1,4 +1,4 @@
-"""A device for which the host would have to wait: nobody waits between records, and nothing bad is told or kept."""
+"""Deferred divergence checks: no host synchronization between log records, and nothing diverged is logged or saved."""
 
 from __future__ import annotations
 
@@ -24,21 +24,21 @@ from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal, t
 from tests.trainer.recorders import Recorder
 
 PLAN = tiny_plan(total_tokens=320, epoch_tokens=320)  # 20 updates of 4 blocks
-READING = {Tensor.tolist, Tensor.item, Tensor.cpu, Tensor.numpy}
-READING |= {Tensor.__float__, Tensor.__int__, Tensor.__bool__, Tensor.__index__}
+HOST_READS = {Tensor.tolist, Tensor.item, Tensor.cpu, Tensor.numpy}
+HOST_READS |= {Tensor.__float__, Tensor.__int__, Tensor.__bool__, Tensor.__index__}
 
 
 class HostReads(TorchFunctionMode):
-    """Counts what would wait for a device: on a CPU, reads of numbers, and operations whose result has their shape."""
+    """Counts the operations that would force a host synchronization on a GPU: value reads and data-dependent shapes."""
 
     count = 0
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        self.count += func in READING
+        self.count += func in HOST_READS
         return func(*args, **(kwargs or {}))
 
     def inside(self) -> TorchDispatchMode:
-        """Counts those that begin below Python's names too."""
+        """Return a dispatch mode that also counts reads made below the Python level."""
         reads, names = self, {"aten::_local_scalar_dense", "aten::nonzero", "aten::masked_select"}
 
         class Inside(TorchDispatchMode):
@@ -49,7 +49,7 @@ class HostReads(TorchFunctionMode):
         return Inside()
 
 
-class Counting(Recorder):
+class CountingRecorder(Recorder):
     """Counts host reads between records of a real logger."""
 
     def __init__(self, engine: Any, path: Path, batches: list[Batch], reads: HostReads) -> None:
@@ -60,8 +60,8 @@ class Counting(Recorder):
     def batch(self, first: int, count: int) -> Batch:
         return self.batches[first // count]
 
-    def log_update(self, *told: Any) -> None:
-        self.logger.log_update(*told)
+    def log_update(self, *args: Any) -> None:
+        self.logger.log_update(*args)
         self.counts.append(self.reads.count)
 
     def save_final(self, progress: Progress) -> None: ...
@@ -79,20 +79,20 @@ def gossip_engine(**runtime: Any) -> Any:
 
 @pytest.mark.parametrize("is_asynchronous", [True, False])
 @pytest.mark.parametrize(("engine_of", "size"), [(sync_engine, 2), (gossip_engine, 4)])
-def test_between_two_records_the_host_never_waits_for_an_asynchronous_device(
+def test_no_host_sync_between_log_records_on_asynchronous_device(
     engine_of: Callable[..., Any], size: int, is_asynchronous: bool, tmp_path: Path
 ) -> None:
     deal = TinyStream().batch if size == 2 else lambda first, count: dealt(first, count, 4)
     batches, reads = [deal(first, size) for first in range(0, 80, size)], HostReads()
-    loop = Counting(engine_of(is_asynchronous=is_asynchronous), tmp_path / "metrics.jsonl", batches, reads)
+    loop = CountingRecorder(engine_of(is_asynchronous=is_asynchronous), tmp_path / "metrics.jsonl", batches, reads)
     with reads, reads.inside():
         train(
             loop.engine, loop, PLAN, Progress(), micro_batch_size=size, lr_of=lambda update: 0.01,
             checkpoints=loop, logger=loop, probes=[], stop=loop,
         )  # fmt: skip
-    each = [after - before for before, after in zip(loop.counts, loop.counts[1:], strict=False)]
-    assert each[9] > 0 and each[19] > 0
-    assert (sum(each[:9]) + sum(each[10:19]) == 0) == is_asynchronous
+    reads_per_update = [after - before for before, after in zip(loop.counts, loop.counts[1:], strict=False)]
+    assert reads_per_update[9] > 0 and reads_per_update[19] > 0
+    assert (sum(reads_per_update[:9]) + sum(reads_per_update[10:19]) == 0) == is_asynchronous
 
 
 def train_on(engine: Any, index: int, *, lr: float = 0.003) -> Any:
@@ -102,31 +102,31 @@ def train_on(engine: Any, index: int, *, lr: float = 0.003) -> Any:
 
 
 def poison(engine: Any) -> dict[str, Tensor]:
-    """A weight of the model, or of worker 2, becomes infinite. Returns the weights."""
-    found = engine.worker_weights(2) if hasattr(engine, "arena") else weights(engine.evaluation_model())
-    live = found if hasattr(engine, "arena") else dict(engine.evaluation_model().named_parameters())
+    """Set one weight of the model (or of worker 2) to infinity, and return a copy of the weights."""
+    parameters = engine.worker_weights(2) if hasattr(engine, "arena") else weights(engine.evaluation_model())
+    live = parameters if hasattr(engine, "arena") else dict(engine.evaluation_model().named_parameters())
     with torch.no_grad():
         live["norm.weight"][3] = math.inf
     return {name: p.detach().clone() for name, p in live.items()}
 
 
 @pytest.mark.parametrize("engine_of", [sync_engine, gossip_engine])
-def test_what_was_not_finite_is_told_as_at_once_by_whoever_reads_and_each_time(engine_of: Callable[..., Any]) -> None:
-    engine, witness = engine_of(is_asynchronous=True), engine_of()
-    for each in (engine, witness):
-        train_on(each, 0)
-        poison(each)
-    with pytest.raises(DivergedError, match="update 2 is not finite") as at_once:
-        train_on(witness, 1)
+def test_deferred_error_matches_immediate_error_on_every_read(engine_of: Callable[..., Any]) -> None:
+    engine, reference = engine_of(is_asynchronous=True), engine_of()
+    for trained in (engine, reference):
+        train_on(trained, 0)
+        poison(trained)
+    with pytest.raises(DivergedError, match="update 2 is not finite") as immediate:
+        train_on(reference, 1)
     for index in (1, 2, 3):
         outcome = train_on(engine, index, lr=0.003 if index == 1 else 0.5)
     for read in (outcome.check, engine.state_dict, engine.evaluation_model, outcome.check):
-        with pytest.raises(DivergedError) as later:
+        with pytest.raises(DivergedError) as deferred:
             read()
-        assert str(later.value) == str(at_once.value)
+        assert str(deferred.value) == str(immediate.value)
 
 
-def test_the_device_leaves_out_the_steps_from_the_first_bad_update_on() -> None:
+def test_device_skips_all_steps_after_divergence() -> None:
     engine = sync_engine(is_asynchronous=True)
     train_on(engine, 0)
     model, before = engine.evaluation_model(), poison(engine)
@@ -140,17 +140,17 @@ def test_the_device_leaves_out_the_steps_from_the_first_bad_update_on() -> None:
     assert [state["step"] for state in engine.optimizer.state.values()] == steps
 
 
-def test_an_optimizer_that_cannot_leave_a_step_out_is_waited_for() -> None:
+def test_optimizer_that_cannot_skip_steps_is_checked_immediately() -> None:
     engine = llama_engine(tiny_llama(), accum_adamw(), is_asynchronous=True)
     poison(engine)
     with pytest.raises(DivergedError, match="update 1 is not finite"):
         train_on(engine, 0)
 
 
-def test_no_state_is_saved_of_a_run_that_has_diverged_unseen() -> None:
+def test_undetected_divergence_is_never_checkpointed() -> None:
     engine = sync_engine(is_asynchronous=True)
     loop = Recorder(engine, stop_at=lambda event: event == "blocks 12+4")
-    loop.log_update = lambda *told: None  # type: ignore[method-assign]
+    loop.log_update = lambda *args: None  # type: ignore[method-assign]
     poison(engine)
     with pytest.raises(DivergedError, match="update 1 is not finite"):
         train(

@@ -1,4 +1,4 @@
-"""The full-batch engine: the exact gradient of the set, in any order, through any interruption."""
+"""The full-batch engine computes the exact gradient of the fixed set, in any order and across interruptions."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def update(index: int = 0) -> Update:
     return Update(index, index * BLOCKS, BLOCKS, epoch=1, ends_epoch=False, context_length=T)
 
 
-def engine_of(accumulator: str = "float32", *, dtype: torch.dtype = torch.float64, **optim: Any) -> FullBatchEngine:
+def build_engine(accumulator: str = "float32", *, dtype: torch.dtype = torch.float64, **optim: Any) -> FullBatchEngine:
     model = TinyModel(dtype=dtype)
     engine = FullBatchEngine(
         model,
@@ -59,7 +59,7 @@ def engine_of(accumulator: str = "float32", *, dtype: torch.dtype = torch.float6
 
 
 def micro_batch(index: int) -> Batch:
-    """The same in every update, with very different numbers of targets."""
+    """Return a micro-batch of the fixed set. Target counts differ widely between micro-batches."""
     return TinyStream(ignored=0.7 if index == 1 else 0.2).batch(index * SIZE, min(SIZE, BLOCKS - index * SIZE))
 
 
@@ -75,8 +75,8 @@ def train(engine: Any, *, updates: int = 3, order: Sequence[int] = range(COUNT))
     return outcomes
 
 
-class Watcher:
-    """Keeps all that it is shown."""
+class RecordingObserver:
+    """Observer that stores everything it receives."""
 
     def __init__(self) -> None:
         self.seen: dict[tuple[int, int], tuple[list[Tensor], float, int]] = {}
@@ -104,61 +104,62 @@ def concatenated() -> Batch:
     return Batch(tokens, targets, sum(p.num_targets for p in parts))
 
 
-def distance(a: Sequence[Tensor], b: Sequence[Tensor]) -> float:
-    """Relative."""
+def relative_error(a: Sequence[Tensor], b: Sequence[Tensor]) -> float:
+    """Compute |a - b| / |b| over all tensors."""
     difference, size = (
         sum(float(t.square().sum()) for t in ts) for ts in ([x - y for x, y in zip(a, b, strict=True)], b)
     )
     return (difference / size) ** 0.5
 
 
-def test_the_mean_gradient_is_that_of_one_concatenated_batch_and_not_the_mean_of_means() -> None:
-    engine = engine_of("float64")
+def test_gradient_is_the_mean_over_targets_not_the_mean_of_means() -> None:
+    engine = build_engine("float64")
     _: Engine = engine
-    engine.observer = watcher = Watcher()
-    __: UpdateObserver = watcher
-    whole = concatenated()
+    engine.observer = observer = RecordingObserver()
+    __: UpdateObserver = observer
+    batch = concatenated()
     model = TinyModel()
-    loss = model.loss_sum(whole.tokens, whole.targets) / whole.num_targets
+    loss = model.loss_sum(batch.tokens, batch.targets) / batch.num_targets
     exact = torch.autograd.grad(loss, list(model.parameters()))
     outcome = train(engine, updates=1)[0]
-    assert distance(watcher.means[0], exact) < 1e-12
+    assert relative_error(observer.means[0], exact) < 1e-12
     assert float(outcome.loss) == pytest.approx(float(loss.detach()), rel=1e-14)
-    shown = [watcher.seen[0, k] for k in range(COUNT)]
-    means = [torch.stack([g[i] / n for g, _, n in shown]).mean(0) for i in range(3)]
-    assert distance(means, exact) > 1e-2  # micro-batches are ragged, so each must weigh what it holds
+    observed = [observer.seen[0, k] for k in range(COUNT)]
+    means = [torch.stack([g[i] / n for g, _, n in observed]).mean(0) for i in range(3)]
+    assert relative_error(means, exact) > 1e-2  # micro-batches are ragged, so they must be weighted by target count
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_with_a_plain_sum_it_is_the_synchronous_engine_in_every_bit(dtype: torch.dtype) -> None:
+def test_plain_sum_matches_sync_engine_bitwise(dtype: torch.dtype) -> None:
     engine, other = (
-        engine_of(dtype=dtype, grad_clip=0.05),
+        build_engine(dtype=dtype, grad_clip=0.05),
         tiny_engine(model=TinyModel(dtype=dtype), optim=adamw(grad_clip=0.05)),
     )
-    for mine, theirs in zip(train(engine), train(other), strict=True):
-        assert float(mine.loss) == pytest.approx(float(theirs.loss), rel=1e-15) and bool(mine.clipped)
-        assert float(mine.grad_norm) == float(theirs.grad_norm)
+    for actual, expected in zip(train(engine), train(other), strict=True):
+        assert float(actual.loss) == pytest.approx(float(expected.loss), rel=1e-15) and bool(actual.clipped)
+        assert float(actual.grad_norm) == float(expected.grad_norm)
     assert bitwise_equal(weights(engine.evaluation_model()), weights(other.evaluation_model()))
 
 
-def test_any_order_of_the_micro_batches_makes_the_same_run_in_fixed_point() -> None:
+def test_fixed_point_run_is_independent_of_micro_batch_order() -> None:
     runs = {}
     for name in ("float32", "int64"):
-        one, other = engine_of(name, dtype=torch.float32), engine_of(name, dtype=torch.float32)
+        in_order, other = build_engine(name, dtype=torch.float32), build_engine(name, dtype=torch.float32)
         losses = [
             [float(o.loss) for o in train(e, updates=5, order=k)]
-            for e, k in ((one, range(COUNT)), (other, (3, 2, 0, 1)))
+            for e, k in ((in_order, range(COUNT)), (other, (3, 2, 0, 1)))
         ]
         runs[name] = (
-            bitwise_equal(weights(one.evaluation_model()), weights(other.evaluation_model())) and losses[0] == losses[1]
+            bitwise_equal(weights(in_order.evaluation_model()), weights(other.evaluation_model()))
+            and losses[0] == losses[1]
         )
     assert runs == {"float32": False, "int64": True}
 
 
 @pytest.mark.parametrize(("name", "done"), [*product(ACCUMULATORS, ([0], [0, 1, 2])), ("int64", [3, 1])])
-def test_a_state_between_two_micro_batches_goes_on_to_the_same_bits(name: str, done: list[int]) -> None:
-    whole, first, second = (engine_of(name, dtype=torch.float32) for _ in range(3))
-    train(whole)
+def test_resume_between_micro_batches_is_bitwise_exact(name: str, done: list[int]) -> None:
+    uninterrupted, first, second = (build_engine(name, dtype=torch.float32) for _ in range(3))
+    train(uninterrupted)
     train(first, updates=2)
     for k in done:
         first.add(k, micro_batch(k), update(2))
@@ -167,128 +168,122 @@ def test_a_state_between_two_micro_batches_goes_on_to_the_same_bits(name: str, d
     for k in set(range(COUNT)) - set(done):
         second.add(k, micro_batch(k), update(2))
     second.apply(0.01, update(2))
-    assert bitwise_equal(weights(second.evaluation_model()), weights(whole.evaluation_model()))
-    assert torch.equal(second.micro_batches.loss_sums, whole.micro_batches.loss_sums)
+    assert bitwise_equal(weights(second.evaluation_model()), weights(uninterrupted.evaluation_model()))
+    assert torch.equal(second.micro_batches.loss_sums, uninterrupted.micro_batches.loss_sums)
 
 
-def test_a_sum_of_other_weights_and_a_micro_batch_that_is_done_are_refused() -> None:
-    engine = engine_of()
+def test_duplicate_and_missing_micro_batches_and_mismatched_weights_are_rejected() -> None:
+    engine = build_engine()
     engine.accumulate(micro_batch(0), update())
-    with pytest.raises(ValueError, match="micro-batch 0 is done already"):
+    with pytest.raises(ValueError, match="micro-batch 0"):
         engine.add(0, micro_batch(0), update())
-    with pytest.raises(RuntimeError, match="update 1 lacks 3 micro-batches"):
+    with pytest.raises(RuntimeError, match=r"update 1 .* 3 micro-batches"):
         engine.apply(0.01, update())
     state = deepcopy(engine.state_dict())
     state["model"]["norm"][2] += 1e-7
-    with pytest.raises(CheckpointError, match="accumulated at other weights than it holds"):
-        engine_of().load_state_dict(state)
+    with pytest.raises(CheckpointError, match=r"gradients .* weights"):
+        build_engine().load_state_dict(state)
 
 
 @pytest.mark.parametrize("name", ACCUMULATORS)
-def test_an_observer_sees_every_micro_batch_once_and_changes_no_bit(name: str) -> None:
-    watched, alone = engine_of(name), engine_of(name)
-    watched.observer = watcher = Watcher()
-    train(watched)
-    train(alone)
-    assert bitwise_equal(weights(watched.evaluation_model()), weights(alone.evaluation_model()))
-    assert set(watcher.seen) == {(index, k) for index in (0, 2) for k in range(COUNT)}
-    assert [n for _, _, n in watcher.seen.values()] == 2 * [micro_batch(k).num_targets for k in range(COUNT)]
+def test_observer_sees_each_micro_batch_once_and_changes_nothing(name: str) -> None:
+    observed, unobserved = build_engine(name), build_engine(name)
+    observed.observer = observer = RecordingObserver()
+    train(observed)
+    train(unobserved)
+    assert bitwise_equal(weights(observed.evaluation_model()), weights(unobserved.evaluation_model()))
+    assert set(observer.seen) == {(index, k) for index in (0, 2) for k in range(COUNT)}
+    assert [n for _, _, n in observer.seen.values()] == 2 * [micro_batch(k).num_targets for k in range(COUNT)]
 
 
-def test_a_gradient_that_is_not_the_same_twice_is_named() -> None:
-    engine = engine_of()
+def test_nondeterministic_gradient_is_identified() -> None:
+    engine = build_engine()
     assert unrepeatable(engine, micro_batch(0)) == []
     noise = torch.Generator().manual_seed(0)
     engine.evaluation_model().get_parameter("layer").register_hook(lambda g: g + 1e-9 * torch.rand((), generator=noise))
     assert unrepeatable(engine, micro_batch(0)) == ["layer"]
 
 
-def test_recomputed_losses_are_held_against_the_record() -> None:
-    engine, told = engine_of(), list[str]()
+def test_recomputed_losses_are_compared_with_recorded_losses() -> None:
+    engine, messages = build_engine(), list[str]()
     for k in (0, 1, 2):
         engine.add(k, micro_batch(k), update())
-    known = engine.micro_batches.loss_sums.numpy()
+    recorded = engine.micro_batches.loss_sums.numpy()
 
-    def check(known: np.ndarray) -> None:
+    def check(recorded: np.ndarray) -> None:
         compare(
-            engine, micro_batch, known, [0, 2], update=update(), stop_requested=lambda: False, tell=told.append
+            engine, micro_batch, recorded, [0, 2], update=update(), stop_requested=lambda: False, log=messages.append
         )  # fmt: skip
 
-    check(known)
-    assert told == ["the losses of 2 micro-batches are the recorded ones in every bit"]
-    check(known * (1 + 1e-9))
-    assert "first different: micro-batch 0): this machine" in told[1] and "not bit for bit" in told[1]
-    with pytest.raises(
-        CheckpointError, match=r"over 2 micro-batches of update 1 is .* are not those that were trained"
-    ):
-        check(known * 1.01)
+    check(recorded)
+    assert len(messages) == 1 and "2 micro-batches match" in messages[0]
+    check(recorded * (1 + 1e-9))
+    assert "micro-batch 0" in messages[1] and "not bit-exactly" in messages[1]
+    with pytest.raises(CheckpointError, match=r"2 micro-batches of update 1 .*trainer\.rechecked_micro_batches=0"):
+        check(recorded * 1.01)
 
 
-def test_what_is_compared_is_spread_over_what_is_known() -> None:
+def test_rechecked_micro_batches_are_evenly_spaced() -> None:
     assert evenly_spaced([1, 2, 4, 5, 7], 2) == [1, 4]
     assert evenly_spaced([1, 2, 4], 8) == evenly_spaced([1, 2, 4], None) == [1, 2, 4]
     assert evenly_spaced([1, 2, 4], 0) == evenly_spaced([], 8) == []
 
 
-def start(engine: FullBatchEngine, progress: Progress, run_dir: Path, **changes: Any) -> list[str]:
-    """What a process tells that goes on from this state."""
-    told: list[str] = []
+def run_checks(engine: FullBatchEngine, progress: Progress, run_dir: Path, **changes: Any) -> list[str]:
+    """Run the checks of a new attempt at this position, and return the logged messages."""
+    messages: list[str] = []
     plan = tiny_plan(total_tokens=2 * BLOCKS * T, epoch_tokens=BLOCKS * T, batch_tokens=BLOCKS * T)
-    options = {"rechecked": None, "is_deterministic": False, "stop_requested": lambda: False} | changes
+    options = {"is_deterministic": False, "stop_requested": lambda: False} | changes
     make_sure(
-        engine, TinyStream(ignored=0.2), plan, progress, micro_batch_size=SIZE, run_dir=run_dir, tell=told.append,
-        **options,
+        engine, TinyStream(ignored=0.2), plan, progress, micro_batch_size=SIZE, run_dir=run_dir, rechecked=None,
+        tell=messages.append, **options,
     )  # fmt: skip
-    return told
+    return messages
 
 
-def test_a_stop_ends_the_comparison_before_the_next_micro_batch_and_leaves_the_record(tmp_path: Path) -> None:
-    engine, asked = engine_of(), iter([False, True])
+def test_stop_interrupts_comparison_and_keeps_recorded_losses(tmp_path: Path) -> None:
+    engine, answers = build_engine(), iter([False, True])
     train(engine, updates=1)
     write_micro_batches(tmp_path, 1, engine.micro_batches)
     with pytest.raises(Stopped):
-        start(engine_of(), Progress(), tmp_path, stop_requested=lambda: next(asked))
-    assert next(asked, None) is None and read_micro_batches(tmp_path, 1) is not None
+        run_checks(build_engine(), Progress(), tmp_path, stop_requested=lambda: next(answers))
+    assert next(answers, None) is None and read_micro_batches(tmp_path, 1) is not None
 
 
-def test_a_compiler_that_a_stop_has_ended_is_no_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = engine_of()
+def test_compiler_killed_by_stop_is_not_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = build_engine()
 
     def gradient_of(batch: Batch) -> None:
         raise CompilationError("the compiler was killed")
 
     monkeypatch.setattr(engine, "gradient_of", gradient_of)
     with pytest.raises(Stopped):
-        start(engine, Progress(), tmp_path, stop_requested=lambda: True)
+        run_checks(engine, Progress(), tmp_path, stop_requested=lambda: True)
     with pytest.raises(CompilationError):
-        start(engine, Progress(), tmp_path)
+        run_checks(engine, Progress(), tmp_path)
 
 
-def test_between_two_updates_it_says_that_there_is_nothing_to_compare_with(tmp_path: Path) -> None:
-    """Also where a loss of power has emptied the file of the next update, which is done again."""
-    engine, progress = engine_of(), Progress()
+def test_resume_between_updates_skips_the_comparison(tmp_path: Path) -> None:
+    """This also holds if a power loss has left an empty file for the next update."""
+    engine, progress = build_engine(), Progress()
     train(engine, updates=1)
     write_micro_batches(tmp_path, 1, engine.micro_batches)
     progress.load_state_dict({"update": 1, "micro_step": 0, "sequences": BLOCKS, "observed": 1})
-    told = ["no loss is on record at the weights after update 1, so none is compared"]
-    assert start(engine, progress, tmp_path) == told
+    (message,) = run_checks(engine, progress, tmp_path)
+    assert "update 1" in message and "skipping" in message
     path_of(tmp_path, 2).touch()
-    assert start(engine, progress, tmp_path) == told
+    assert run_checks(engine, progress, tmp_path) == [message]
     assert path_of(tmp_path, 1).exists() and not path_of(tmp_path, 2).exists()
 
 
 @pytest.mark.parametrize("is_deterministic", [False, True])
-def test_a_device_that_is_not_deterministic_is_told_and_refused_where_the_run_must_be(
-    is_deterministic: bool, tmp_path: Path
-) -> None:
-    engine, noise = engine_of(), torch.Generator().manual_seed(0)
+def test_nondeterminism_is_logged_or_rejected_in_deterministic_mode(is_deterministic: bool, tmp_path: Path) -> None:
+    engine, noise = build_engine(), torch.Generator().manual_seed(0)
     engine.evaluation_model().get_parameter("norm").register_hook(lambda g: g + 1e-9 * torch.rand((), generator=noise))
 
     if is_deterministic:
-        with pytest.raises(
-            TrainingError, match=r"runtime\.deterministic=true, and the same gradient twice differs in 1 of"
-        ):
-            start(engine, Progress(), tmp_path, is_deterministic=True)
+        with pytest.raises(TrainingError, match=r"runtime\.deterministic=true.* 1 of 3 tensors: norm"):
+            run_checks(engine, Progress(), tmp_path, is_deterministic=True)
     else:
-        told = start(engine, Progress(), tmp_path)
-        assert "differs in 1 of 3 tensors: norm; a run that is stopped will differ" in told[0]
+        messages = run_checks(engine, Progress(), tmp_path)
+        assert "1 of 3 tensors: norm" in messages[0] and "runtime=deterministic" in messages[0]

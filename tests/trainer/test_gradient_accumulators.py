@@ -1,4 +1,4 @@
-"""Sums of thousands of gradients: within their bounds, and in fixed point the same for any order and any ranks."""
+"""Gradient accumulators meet their error bounds, and fixed-point sums are independent of order and ranks."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PARAMETERS = [torch.zeros(7, 5), torch.zeros(11)]
 
 
 def gradients(n: int = N, *, seed: int = 0) -> list[list[Tensor]]:
-    """Noise 50 times the mean, as between micro-batches; the second tensor's are 1000 times smaller."""
+    """Draw gradients whose noise is 50 times their mean. The second tensor's gradients are 1000 times smaller."""
     random = torch.Generator().manual_seed(seed)
     scales = (1.0, 1e-3)
     return [
@@ -42,63 +42,63 @@ def exact(terms: Sequence[Sequence[Tensor]]) -> list[Tensor]:
     ("name", "of_terms", "of_sum"), [("float32", N, 0), ("compensated", 2, 0), ("float64", 1e-5, 1), ("int64", 1e-3, 1)]
 )
 def test_the_error_is_within_its_bound(name: str, of_terms: float, of_sum: float) -> None:
-    """In units of 2^-24: n·Σ|g| for a plain sum of n float32 terms, 2·Σ|g| for Kahan's, |Σg| for an exact one."""
+    """Bounds in units of 2^-24: n·Σ|g| for a plain float32 sum of n terms, 2·Σ|g| for Kahan, |Σg| if exact."""
     terms = gradients()
-    for found, true, size in zip(
+    for actual, true, size in zip(
         summed(name, terms).total(), exact(terms), exact([[g.abs() for g in t] for t in terms]), strict=True
     ):
         bound = 2**-24 * (of_terms * size + of_sum * true.abs())
-        assert bool(((found.double() - true).abs() <= bound).all())
+        assert bool(((actual.double() - true).abs() <= bound).all())
 
 
 def test_a_plain_sum_depends_on_the_order_and_fixed_point_does_not() -> None:
     terms = gradients()
-    for name, is_free in (("float32", False), ("int64", True)):
-        one, other = (summed(name, order).total() for order in (terms, terms[::-1]))
-        assert all(torch.equal(a, b) for a, b in zip(one, other, strict=True)) is is_free
+    for name, is_order_independent in (("float32", False), ("int64", True)):
+        forward, backward = (summed(name, order).total() for order in (terms, terms[::-1]))
+        assert all(torch.equal(a, b) for a, b in zip(forward, backward, strict=True)) is is_order_independent
 
 
 @pytest.mark.parametrize("ranks", [2, 3, 4])
-def test_fixed_point_sums_of_any_number_of_ranks_add_up_to_the_same_bits(ranks: int) -> None:
+def test_fixed_point_sum_is_independent_of_the_number_of_ranks(ranks: int) -> None:
     terms = gradients(200)
-    alone = summed("int64", terms).state_dict()
+    single_rank = summed("int64", terms).state_dict()
     parts = [summed("int64", terms[rank::ranks]).state_dict() for rank in range(ranks)]
-    for i, whole in enumerate(alone["sums"]):
-        assert torch.equal(sum(part["sums"][i] for part in parts), whole)
-    assert torch.equal(torch.stack([part["peaks"] for part in parts]).amax(0), alone["peaks"])
+    for i, expected in enumerate(single_rank["sums"]):
+        assert torch.equal(sum(part["sums"][i] for part in parts), expected)
+    assert torch.equal(torch.stack([part["peaks"] for part in parts]).amax(0), single_rank["peaks"])
 
 
-def test_the_exponents_of_the_next_update_depend_on_no_order() -> None:
+def test_recalibrated_exponents_are_independent_of_order() -> None:
     terms = gradients(50)
-    one, other = summed("int64", terms), summed("int64", terms[::-1])
-    before = one.calibration
-    one.total()
-    other.total()
-    assert one.calibration == other.calibration != before
+    forward, backward = summed("int64", terms), summed("int64", terms[::-1])
+    before = forward.calibration
+    forward.total()
+    backward.total()
+    assert forward.calibration == backward.calibration != before
 
 
-def test_fixed_point_refuses_what_it_cannot_hold_and_passes_on_what_is_not_finite() -> None:
+def test_fixed_point_rejects_overflow_and_propagates_nan() -> None:
     terms = gradients(3)
     growing = summed("int64", terms)
     growing.add([4 * FixedPointSum.GROWTH * g for g in terms[0]])
-    with pytest.raises(TrainingError, match=r"trainer\.accumulator=int64: a gradient is more than 1024 times as large"):
+    with pytest.raises(TrainingError, match=r"trainer\.accumulator=int64.* 1024 .*trainer\.accumulator=float64"):
         growing.total()
-    for odd in (float("nan"), float("inf")):
+    for non_finite in (float("nan"), float("inf")):
         broken = summed("int64", terms)
-        broken.add([torch.full_like(p, odd) for p in PARAMETERS])
+        broken.add([torch.full_like(p, non_finite) for p in PARAMETERS])
         assert all(bool(total.isnan().all()) for total in broken.total())
 
 
 @pytest.mark.parametrize("name", ACCUMULATORS)
-def test_a_sum_saved_in_the_middle_goes_on_to_the_same_bits(name: str) -> None:
+def test_resumed_sum_is_bitwise_exact(name: str) -> None:
     terms = gradients(20)
-    whole, first = summed(name, terms), summed(name, terms[:7])
+    expected, first = summed(name, terms), summed(name, terms[:7])
     saved: dict[str, Any] = first.state_dict()
     second = ACCUMULATORS[name](PARAMETERS, N)
     second.calibration = first.calibration
     second.load_state_dict(saved)
     for term in terms[7:]:
         second.add(term)
-    assert all(torch.equal(a, b) for a, b in zip(second.total(), whole.total(), strict=True))
+    assert all(torch.equal(a, b) for a, b in zip(second.total(), expected.total(), strict=True))
     second.clear()
     assert not any(total.any() for total in second.total())

@@ -1,4 +1,4 @@
-"""An update reads no number of the device: the host would wait for it on a GPU."""
+"""An update reads no tensor values, which would force a host synchronization on a GPU."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def workers(**runtime: Any) -> Any:
 
 
 def train(build: Callable[..., Any], shape: tuple[int, ...], *, is_asynchronous: bool) -> None:
-    """Two updates with tensors that have shapes and no numbers."""
+    """Run two updates on fake tensors, which have shapes but no values."""
     with FakeTensorMode():
         engine = build(is_asynchronous=is_asynchronous)
         for update in PLAN.remaining(Progress()):
@@ -37,11 +37,9 @@ def train(build: Callable[..., Any], shape: tuple[int, ...], *, is_asynchronous:
             engine.apply(0.01, update)
 
 
-@pytest.mark.filterwarnings("ignore:Accessing the data pointer")  # which no tensor has here
+@pytest.mark.filterwarnings("ignore:Accessing the data pointer")  # fake tensors have no data
 @pytest.mark.parametrize(("build", "shape"), [(one_model, (4, T)), (workers, (4, 1, T))])
-def test_an_update_reads_no_number_unless_the_host_shall_look(
-    build: Callable[..., Any], shape: tuple[int, ...]
-) -> None:
+def test_update_reads_no_values_when_checks_are_deferred(build: Callable[..., Any], shape: tuple[int, ...]) -> None:
     train(build, shape, is_asynchronous=True)
     with pytest.raises(DataDependentOutputException):
         train(build, shape, is_asynchronous=False)

@@ -1,4 +1,4 @@
-"""A lane of a pack is the lone run: its state moves between the two, at any moment."""
+"""A lane of a pack equals a standalone run, and state can move between the two at any point."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ CLIPS = (None, 0.1)
 OPTIMS = [adamw, lambda **changes: accum_adamw(window=2, **changes)]
 
 
-def pack(optim: Any) -> PackedEngine:
+def build_pack(optim: Any) -> PackedEngine:
     return packed_engine(packed_llama(2), packed_config("identity", 2), optim=optim(grad_clip=CLIPS))
 
 
-def lone(optim: Any, lane: int) -> SyncEngine:
+def standalone_engine(optim: Any, lane: int) -> SyncEngine:
     return llama_engine(tiny_llama(), optim(grad_clip=CLIPS[lane]))
 
 
@@ -34,7 +34,7 @@ def lane_batch(batch: Batch, lane: int) -> Batch:
 
 
 def train(engine: Any, updates: range, *, lane: int | None = None, half: bool = False) -> None:
-    """Updates of two micro-steps each; `half` leaves out the first micro-step of the first, or trains it alone."""
+    """Run updates of two micro-steps each. With `half`, the very first micro-step is assumed done and is skipped."""
     for t in updates:
         for first in (8 * t + 4,) if half and t == updates[0] else (8 * t, 8 * t + 4):
             batch = dealt(first, 4, 2)
@@ -45,24 +45,24 @@ def train(engine: Any, updates: range, *, lane: int | None = None, half: bool = 
 @pytest.mark.parametrize("is_inside_update", [False, True])
 @pytest.mark.parametrize("optim", OPTIMS)
 @pytest.mark.parametrize("lane", [0, 1])
-def test_a_lane_is_continued_alone(lane: int, optim: Any, is_inside_update: bool) -> None:
-    packed, alone = pack(optim), lone(optim, lane)
+def test_lane_resumes_as_standalone_run(lane: int, optim: Any, is_inside_update: bool) -> None:
+    packed, standalone = build_pack(optim), standalone_engine(optim, lane)
     train(packed, range(3))
     if is_inside_update:
         packed.accumulate(dealt(24, 4, 2), update_at(3, 4))
-    alone.load_state_dict(copy.deepcopy(Lane(packed, lane).state_dict()))
+    standalone.load_state_dict(copy.deepcopy(Lane(packed, lane).state_dict()))
     train(packed, range(3, 5), half=is_inside_update)
-    train(alone, range(3, 5), lane=lane, half=is_inside_update)
-    for name, p in alone.evaluation_model().named_parameters():
+    train(standalone, range(3, 5), lane=lane, half=is_inside_update)
+    for name, p in standalone.evaluation_model().named_parameters():
         torch.testing.assert_close(packed.worker_weights(lane)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
 @pytest.mark.parametrize("is_inside_update", [False, True])
 @pytest.mark.parametrize("optim", OPTIMS)
 @pytest.mark.parametrize("updates", [0, 3])
-def test_lone_runs_are_continued_in_a_pack(updates: int, optim: Any, is_inside_update: bool) -> None:
-    packed, runs = pack(optim), [lone(optim, lane) for lane in range(2)]
-    train(packed, range(1))  # what it held before must not count
+def test_standalone_runs_resume_in_a_pack(updates: int, optim: Any, is_inside_update: bool) -> None:
+    packed, runs = build_pack(optim), [standalone_engine(optim, lane) for lane in range(2)]
+    train(packed, range(1))  # loading must overwrite this state
     for lane, run in enumerate(runs):
         train(run, range(updates), lane=lane)
         if is_inside_update:
@@ -75,20 +75,20 @@ def test_lone_runs_are_continued_in_a_pack(updates: int, optim: Any, is_inside_u
             torch.testing.assert_close(packed.worker_weights(lane)[name], p.detach(), rtol=1e-12, atol=1e-13)
 
 
-def test_states_have_the_words_of_the_lone_run() -> None:
-    packed, alone = pack(adamw), lone(adamw, 0)
+def test_lane_state_has_the_keys_of_a_standalone_run() -> None:
+    packed, standalone = build_pack(adamw), standalone_engine(adamw, 0)
     train(packed, range(2))
-    train(alone, range(2), lane=0)
+    train(standalone, range(2), lane=0)
     lane = Lane(packed, 0).state_dict()
-    assert lane.keys() == alone.state_dict().keys()
-    assert lane["model"].keys() == alone.state_dict()["model"].keys()
-    states, expected = lane["optimizer"]["parameters"], alone.state_dict()["optimizer"]["parameters"]
+    assert lane.keys() == standalone.state_dict().keys()
+    assert lane["model"].keys() == standalone.state_dict()["model"].keys()
+    states, expected = lane["optimizer"]["parameters"], standalone.state_dict()["optimizer"]["parameters"]
     assert {name: state.keys() for name, state in states.items()} == {name: s.keys() for name, s in expected.items()}
     assert all(torch.equal(state["step"], expected[name]["step"]) for name, state in states.items())
 
 
-def test_what_does_not_fit_is_refused_and_other_lanes_stay() -> None:
-    packed = pack(adamw)
+def test_mismatched_state_is_rejected_and_other_lanes_are_unchanged() -> None:
+    packed = build_pack(adamw)
     train(packed, range(2))
     before = copy.deepcopy(packed.state_dict())
     good = copy.deepcopy(Lane(packed, 0).state_dict())

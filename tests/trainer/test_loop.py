@@ -1,4 +1,4 @@
-"""The loop: what happens in which order, where it may stop, and that going on is as if it had not stopped."""
+"""The training loop: order of events, stop points, and exact resumption."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def run(
     )
 
 
-def test_an_update_is_its_micro_steps_then_the_record_the_probes_and_the_checkpoint() -> None:
+def test_update_runs_micro_steps_then_logging_probes_and_checkpoint() -> None:
     recorder = Recorder(tiny_engine())
     assert run(recorder, Progress(), plan=tiny_plan(total_tokens=24, epoch_tokens=24))
     assert recorder.events == [
@@ -60,11 +60,11 @@ def test_an_update_is_its_micro_steps_then_the_record_the_probes_and_the_checkpo
     ]  # fmt: skip
 
 
-def test_the_last_micro_step_of_an_update_takes_what_is_left() -> None:
+def test_last_micro_step_takes_the_remainder() -> None:
     recorder = Recorder(tiny_engine())
     run(recorder, Progress(), micro_batch_size=3, plan=tiny_plan(total_tokens=40))
-    asked = [event for event in recorder.events if event.startswith("blocks")]
-    assert asked == ["blocks 0+3", "blocks 3+1", "blocks 4+3", "blocks 7+1", "blocks 8+2"]
+    requested = [event for event in recorder.events if event.startswith("blocks")]
+    assert requested == ["blocks 0+3", "blocks 3+1", "blocks 4+3", "blocks 7+1", "blocks 8+2"]
 
 
 def test_learning_rate_is_taken_at_the_targets_consumed_after_the_update() -> None:
@@ -75,9 +75,9 @@ def test_learning_rate_is_taken_at_the_targets_consumed_after_the_update() -> No
 
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw(window=3), adamw(grad_clip=None)])
 @pytest.mark.parametrize("first_block", range(0, 20, 2))
-def test_a_run_stopped_after_any_micro_step_continues_bitwise(first_block: int, optim: Any) -> None:
-    whole = Recorder(tiny_engine(optim=optim))
-    assert run(whole, Progress())
+def test_resume_after_any_micro_step_is_bitwise_exact(first_block: int, optim: Any) -> None:
+    uninterrupted = Recorder(tiny_engine(optim=optim))
+    assert run(uninterrupted, Progress())
 
     first = Recorder(tiny_engine(optim=optim), stop_at=lambda event: event == f"blocks {first_block}+2")
     assert not run(first, Progress())
@@ -87,27 +87,27 @@ def test_a_run_stopped_after_any_micro_step_continues_bitwise(first_block: int, 
     second.engine.load_state_dict(state)
     assert run(second, position)
 
-    assert first.lrs + second.lrs == whole.lrs
-    assert first.losses + second.losses == whole.losses
-    assert bitwise_equal(second.saved[-1][1], whole.saved[-1][1])
+    assert first.lrs + second.lrs == uninterrupted.lrs
+    assert first.losses + second.losses == uninterrupted.losses
+    assert bitwise_equal(second.saved[-1][1], uninterrupted.saved[-1][1])
 
 
-def test_a_resume_without_the_accumulated_gradient_is_another_run() -> None:
-    whole, first = Recorder(tiny_engine()), Recorder(tiny_engine(), stop_at=lambda event: event == "blocks 4+2")
-    run(whole, Progress())
+def test_resume_without_accumulated_gradient_differs() -> None:
+    uninterrupted, first = Recorder(tiny_engine()), Recorder(tiny_engine(), stop_at=lambda event: event == "blocks 4+2")
+    run(uninterrupted, Progress())
     run(first, Progress())
     position, state = first.saved[-1]
     second = Recorder(tiny_engine())
     second.engine.load_state_dict(state | {"accumulated": None})
     run(second, position)
-    assert not bitwise_equal(second.saved[-1][1], whole.saved[-1][1])
+    assert not bitwise_equal(second.saved[-1][1], uninterrupted.saved[-1][1])
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("after", [1, 3, 5])
-def test_learning_rates_of_a_resumed_run_are_those_of_the_uninterrupted(schedule: Any, after: int) -> None:
-    whole = Recorder(tiny_engine())
-    run(whole, Progress(), schedule=schedule)
+def test_resumed_run_has_the_same_learning_rates(schedule: Any, after: int) -> None:
+    uninterrupted = Recorder(tiny_engine())
+    run(uninterrupted, Progress(), schedule=schedule)
     first = Recorder(tiny_engine(), stop_at=lambda event: event == f"save? {after}")
     run(first, Progress(), schedule=schedule)
     position, state = first.saved[-1]
@@ -115,17 +115,17 @@ def test_learning_rates_of_a_resumed_run_are_those_of_the_uninterrupted(schedule
     second = Recorder(tiny_engine())
     second.engine.load_state_dict(state)
     run(second, position, schedule=schedule)
-    assert first.lrs + second.lrs == whole.lrs and len(first.lrs) == after
+    assert first.lrs + second.lrs == uninterrupted.lrs and len(first.lrs) == after
 
 
-def test_a_signal_during_a_probe_that_does_not_look_is_acted_on_after_it() -> None:
+def test_stop_during_uninterruptible_probe_takes_effect_after_it() -> None:
     recorder = Recorder(tiny_engine(), stop_at=lambda event: event == "begin evaluation")
     assert not run(recorder, Progress())
     assert recorder.events[-5:] == ["begin evaluation", "end evaluation", "record 3", "save? 3", "rescue 3.0"]
 
 
-class ImpatientProbe(EpochProbe):
-    """Stops measuring when somebody asks to, as validation does between its batches."""
+class InterruptibleProbe(EpochProbe):
+    """Probe that honours a stop request, as validation does between batches."""
 
     def measure(self, engine: Any, progress: Progress) -> Any:
         if self.recorder.requested:
@@ -136,46 +136,46 @@ class ImpatientProbe(EpochProbe):
         self.recorder = recorder
 
 
-def test_a_probe_that_was_cut_short_measures_anew_before_anything_else_happens() -> None:
+def test_interrupted_probes_rerun_first_on_resume() -> None:
     first = Recorder(tiny_engine(), stop_at=lambda event: event == "update 3")
-    assert not run(first, Progress(), probes=[EpochProbe(), ImpatientProbe(first)])
+    assert not run(first, Progress(), probes=[EpochProbe(), InterruptibleProbe(first)])
     assert first.events[-4:] == ["update 3", "begin evaluation", "end evaluation", "rescue 3.0"]  # no record, no save
     position, state = first.saved[-1]
     assert (position.update, position.observed) == (3, 2)
     second = Recorder(tiny_engine())
     second.engine.load_state_dict(state)
-    assert run(second, position, probes=[EpochProbe(), ImpatientProbe(second)])
+    assert run(second, position, probes=[EpochProbe(), InterruptibleProbe(second)])
     assert second.events[:6] == [
         "begin evaluation", "end evaluation", "record 3", "record 3", "save? 3", "blocks 10+2",
     ]  # fmt: skip
 
 
-def test_a_stop_after_the_last_micro_step_leaves_the_update_to_the_next_process() -> None:
+def test_stop_after_last_micro_step_defers_the_optimizer_step() -> None:
     recorder = Recorder(tiny_engine(), stop_at=lambda event: event == "blocks 2+2")
     assert not run(recorder, Progress())
     assert recorder.events == ["blocks 0+2", "rescue?", "blocks 2+2", "rescue 0.2"]
 
 
-def test_another_micro_batch_size_may_continue_inside_an_update() -> None:
-    whole = Recorder(tiny_engine())
-    run(whole, Progress())
+def test_resume_with_a_different_micro_batch_size() -> None:
+    uninterrupted = Recorder(tiny_engine())
+    run(uninterrupted, Progress())
     first = Recorder(tiny_engine(), stop_at=lambda event: event == "update 1")
     run(first, Progress())
     position, state = first.saved[-1]
     second = Recorder(tiny_engine())
     second.engine.load_state_dict(state)
     assert run(second, position, micro_batch_size=1)
-    final, expected = second.saved[-1][1]["model"], whole.saved[-1][1]["model"]
+    final, expected = second.saved[-1][1]["model"], uninterrupted.saved[-1][1]["model"]
     assert max(float((final[k] - expected[k]).abs().max()) for k in final) < 1e-12
 
 
-def test_a_finished_run_only_writes_its_final_state() -> None:
+def test_finished_run_only_saves_final_checkpoint() -> None:
     recorder = Recorder(tiny_engine())
     assert run(recorder, Progress(update=6, sequences=20, observed=6))
     assert recorder.events == ["final 6.0"]
 
 
-def test_a_run_that_cannot_go_on_saves_nothing() -> None:
+def test_diverged_run_saves_nothing() -> None:
     model = TinyModel()
     model.layer.data[0, 0] = float("nan")
     recorder = Recorder(tiny_engine(model=model))

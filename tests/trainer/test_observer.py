@@ -1,4 +1,4 @@
-"""An observer is shown the mean gradient and the weights on both sides of a step, and changes nothing."""
+"""An observer sees the mean gradient and the weights before and after a step, and changes nothing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PLAN = tiny_plan()
 
 
 class Observer:
-    """Keeps what it is shown of every second update."""
+    """Stores what it observes in every second update."""
 
     def __init__(self, engine: SyncEngine) -> None:
         self.model = engine.evaluation_model()
@@ -31,7 +31,7 @@ class Observer:
     def micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
-        raise AssertionError("a synchronous engine holds no micro-batch apart")
+        raise AssertionError("the synchronous engine has no per-micro-batch gradients")
 
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
         self.before[update.index], self.gradients[update.index] = weights(self.model), gradients
@@ -42,34 +42,34 @@ class Observer:
 
 
 def run(engine: SyncEngine, *, updates: int = 4) -> list[dict[str, Tensor]]:
-    """Weights after each update."""
-    found = []
+    """Train and return the weights after each update."""
+    history = []
     for index in range(updates):
         update = PLAN.update(index)
         engine.accumulate(TinyStream().batch(update.first_block, update.num_blocks), update)
         engine.apply(0.01, update)
-        found.append(weights(engine.evaluation_model()))
-    return found
+        history.append(weights(engine.evaluation_model()))
+    return history
 
 
-def test_it_sees_the_mean_gradient_before_clipping_between_the_right_weights() -> None:
+def test_observer_sees_unclipped_mean_gradient_and_weights_around_the_step() -> None:
     engine = tiny_engine(optim=adamw(grad_clip=1e-3))
     engine.observer = observer = Observer(engine)
     _: UpdateObserver = observer
-    found = run(engine)
+    history = run(engine)
     assert observer.before.keys() == observer.after.keys() == {1, 3}
-    assert bitwise_equal(observer.before[3], found[2]) and bitwise_equal(observer.after[3], found[3])
+    assert bitwise_equal(observer.before[3], history[2]) and bitwise_equal(observer.after[3], history[3])
     model = engine.evaluation_model()
-    model.load_state_dict(found[2])
+    model.load_state_dict(history[2])
     batch = TinyStream().batch(PLAN.update(3).first_block, PLAN.update(3).num_blocks)
     loss = model.loss_sum(batch.tokens, batch.targets) / batch.num_targets  # type: ignore[operator]
     assert abs(observer.losses[3] - loss.item()) < 1e-13
-    for mine, exact in zip(observer.gradients[3], torch.autograd.grad(loss, list(model.parameters())), strict=True):
-        torch.testing.assert_close(mine, exact, rtol=1e-13, atol=1e-16)
+    for actual, exact in zip(observer.gradients[3], torch.autograd.grad(loss, list(model.parameters())), strict=True):
+        torch.testing.assert_close(actual, exact, rtol=1e-13, atol=1e-16)
 
 
-def test_the_updates_are_bitwise_those_without_an_observer() -> None:
-    watched = tiny_engine()
-    watched.observer = Observer(watched)
-    for mine, other in zip(run(watched), run(tiny_engine()), strict=True):
-        assert bitwise_equal(mine, other)
+def test_observer_does_not_change_the_updates() -> None:
+    observed = tiny_engine()
+    observed.observer = Observer(observed)
+    for actual, other in zip(run(observed), run(tiny_engine()), strict=True):
+        assert bitwise_equal(actual, other)

@@ -1,4 +1,4 @@
-"""The packed engine against plain loops, the synchronous engine and solo runs; divergence, states, refusals."""
+"""The packed engine against a reference, the synchronous engine and standalone runs; divergence and checkpoints."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama,
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal
 from tests.trainer.packed_reference import Worker, update, weight, workers_of
 
-SEEDS_TOPOLOGIES = ("complete", "one_peer_ring", "one_peer_exponential", "identity")
-BEYOND = ("reciprocal_ring", "reciprocal_exponential", "static_ring", "static_exponential", "random_matching")
+REFERENCE_TOPOLOGIES = ("complete", "one_peer_ring", "one_peer_exponential", "identity")
+OTHER_TOPOLOGIES = ("reciprocal_ring", "reciprocal_exponential", "static_ring", "static_exponential", "random_matching")
 
 
 def assert_workers_equal(engine: PackedEngine, workers: list[Worker], *, rtol: float = 1e-12) -> None:
     for i, worker in enumerate(workers):
         for name, p in worker.model.named_parameters():
             torch.testing.assert_close(engine.worker_weights(i)[name], p.detach(), rtol=rtol, atol=1e-14)
-        for key, mine in (("exp_avg", worker.m), ("exp_avg_sq", worker.v)):
+        for key, moments in (("exp_avg", worker.m), ("exp_avg_sq", worker.v)):
             row = engine.arena.layout.worker(engine.optimizers.storages[key], i)
-            for name, moment in mine.items():
+            for name, moment in moments.items():
                 torch.testing.assert_close(row[name], moment, rtol=rtol, atol=1e-16)
 
 
@@ -46,7 +46,7 @@ def compare(
     ignored: float = 0.0,
     gamma: float = 1.0,
 ) -> None:
-    """A few updates of both, with local batches of 2, 1 and 2 blocks, and another learning rate each time."""
+    """Train engine and reference with local batches of 2, 1 and 2 blocks and a changing learning rate, and compare."""
     n, first, peak = len(workers), 0, max(worker.lr for worker in workers)
     for t, local in enumerate(blocks):
         batch = dealt(first, n * local, n, ignored=ignored)
@@ -62,19 +62,19 @@ def compare(
 
 
 @pytest.mark.parametrize("n", [1, 2, 3, 4, 6, 8])
-@pytest.mark.parametrize("name", SEEDS_TOPOLOGIES)
+@pytest.mark.parametrize("name", REFERENCE_TOPOLOGIES)
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
-def test_updates_equal_plain_loops_for_every_scheme_topology_and_number(scheme: str, name: str, n: int) -> None:
+def test_updates_match_reference(scheme: str, name: str, n: int) -> None:
     model = packed_llama(n, seed=list(range(n)))
     workers = workers_of(model)
     engine = packed_engine(model, packed_config(name, n, scheme=scheme))
     compare(engine, workers, lambda n, t, i, j: weight(name, n, t, i, j), scheme=scheme)
 
 
-@pytest.mark.parametrize("name", BEYOND)
+@pytest.mark.parametrize("name", OTHER_TOPOLOGIES)
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("n", [2, 4])
-def test_the_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) -> None:
+def test_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) -> None:
     from llama_c4.topology.graphs import build_topology
 
     config = packed_config(name, n, scheme=scheme)
@@ -93,7 +93,7 @@ def test_the_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: i
 )
 @pytest.mark.parametrize("clip", [0.3, None])
 @pytest.mark.parametrize("batch_workers", [True, False])
-def test_ignored_targets_weak_mixing_clipping_and_every_form_and_kernel(
+def test_ignored_targets_weak_mixing_and_clipping_match_reference_with_every_kernel(
     scheme: str, attention: str, loss: Literal["plain", "chunked"], kernel: str, clip: float | None, batch_workers: bool
 ) -> None:
     model = packed_llama(4, seed=[1, 2, 3, 4], attention=attention, loss=loss)
@@ -116,7 +116,7 @@ def test_ignored_targets_weak_mixing_clipping_and_every_form_and_kernel(
     )
 
 
-def test_recipes_of_their_own_reach_every_worker() -> None:
+def test_per_worker_hyperparameters_match_reference() -> None:
     recipes = {
         "lr": (0.01, 0.02, 0.005),
         "beta1": (0.9, 0.8, 0.0),
@@ -135,21 +135,21 @@ def test_recipes_of_their_own_reach_every_worker() -> None:
 
 @pytest.mark.parametrize("optim", [adamw(grad_clip=0.5), accum_adamw(window=2), accum_adamw(window=1)])
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
-def test_one_worker_is_the_synchronous_trainer(optim: Any, scheme: str) -> None:
-    alone = llama_engine(tiny_llama(), optim)
+def test_single_worker_matches_sync_engine(optim: Any, scheme: str) -> None:
+    standalone = llama_engine(tiny_llama(), optim)
     packed = packed_engine(packed_llama(1), packed_config(num_workers=1, scheme=scheme), optim=optim)
     for t in range(5):
-        alone.accumulate(TinyStream().batch(2 * t, 2), update_at(t, 2))
+        standalone.accumulate(TinyStream().batch(2 * t, 2), update_at(t, 2))
         packed.accumulate(dealt(2 * t, 2, 1), update_at(t, 2))
         lr = 0.01 * (1 - t / 10)
-        expected, found = alone.apply(lr, update_at(t, 2)), packed.apply(lr, update_at(t, 2))
-        assert found.loss.item() == pytest.approx(expected.loss.item(), rel=1e-13)
-    for name, p in alone.evaluation_model().named_parameters():
+        expected, actual = standalone.apply(lr, update_at(t, 2)), packed.apply(lr, update_at(t, 2))
+        assert actual.loss.item() == pytest.approx(expected.loss.item(), rel=1e-13)
+    for name, p in standalone.evaluation_model().named_parameters():
         torch.testing.assert_close(packed.worker_weights(0)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
 @pytest.mark.parametrize("optim", [adamw, accum_adamw])
-def test_without_mixing_every_worker_is_its_solo_run(optim: Any) -> None:
+def test_identity_mixing_matches_independent_runs(optim: Any) -> None:
     changes = {"lr": (0.01, 0.03), "beta1": (0.9, 0.5), "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1)}
     packed = packed_engine(packed_llama(2, seed=[42, 42]), packed_config("identity", 2), optim=optim(**changes))
     solos = [
@@ -167,7 +167,7 @@ def test_without_mixing_every_worker_is_its_solo_run(optim: Any) -> None:
             torch.testing.assert_close(packed.worker_weights(i)[name], p.detach(), rtol=1e-12, atol=1e-14)
 
 
-def test_complete_averaging_makes_all_workers_equal_at_the_mix() -> None:
+def test_complete_averaging_makes_workers_equal() -> None:
     for scheme in ("atc", "awc"):
         engine = packed_engine(packed_llama(4, seed=[1, 2, 3, 4]), packed_config("complete", 4, scheme=scheme))
         for t in range(3):
@@ -175,14 +175,14 @@ def test_complete_averaging_makes_all_workers_equal_at_the_mix() -> None:
             engine.apply(0.01, update_at(t, 8))
             rows = engine.arena.parameters
             are_equal = all(torch.equal(row, rows[0]) for row in rows)
-            assert are_equal == (scheme == "atc"), "awc: the local updates behind the mixing part them again"
+            assert are_equal == (scheme == "atc"), "with awc, the local steps after mixing separate them again"
 
 
 def test_moments_are_not_mixed_and_padding_stays_zero() -> None:
     engine = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("complete", 3))
     is_padding = torch.ones(engine.arena.layout.width, dtype=torch.bool)
-    for place in engine.arena.layout.places.values():
-        is_padding[place.offset : place.offset + place.size] = False
+    for columns in engine.arena.layout.places.values():
+        is_padding[columns.offset : columns.offset + columns.size] = False
     for t in range(3):
         engine.accumulate(dealt(6 * t, 6, 3), update_at(t, 6))
         engine.apply(0.01, update_at(t, 6))
@@ -192,7 +192,7 @@ def test_moments_are_not_mixed_and_padding_stays_zero() -> None:
     assert not torch.equal(moments[0], moments[1])
 
 
-def test_an_edit_of_a_moment_changes_the_next_step() -> None:
+def test_editing_a_moment_changes_the_next_step() -> None:
     engines = [packed_engine(packed_llama(2), packed_config("identity", 2)) for _ in range(2)]
     for t in range(2):
         for engine in engines:
@@ -216,8 +216,8 @@ def test_a_step_without_decay_scales_with_the_learning_rate_in_every_worker() ->
     torch.testing.assert_close(moved[1], 3 * moved[0], rtol=1e-9, atol=1e-14)
 
 
-class Operations(TorchDispatchMode):
-    """Counts the tensor operations that are done inside."""
+class OperationCounter(TorchDispatchMode):
+    """Counts tensor operations."""
 
     count = 0
 
@@ -226,11 +226,11 @@ class Operations(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def test_edits_of_the_arena_between_updates_are_new_weights_and_leave_nothing_behind() -> None:
+def test_editing_the_arena_equals_loading_weights_and_adds_no_work() -> None:
     edited, loaded = (packed_engine(packed_llama(4), packed_config()) for _ in range(2))
     counts = []
     for t in range(16):
-        with Operations() as operations:
+        with OperationCounter() as operations:
             edited.accumulate(dealt(8 * t, 8, 4), update_at(t, 8))
             edited.apply(0.001, update_at(t, 8))
         counts.append(operations.count)
@@ -243,44 +243,44 @@ def test_edits_of_the_arena_between_updates_are_new_weights_and_leave_nothing_be
             edited.arena.parameters.mul_(0.999)
         if t < 3:
             assert bitwise_equal(edited.state_dict(), loaded.state_dict())
-    assert counts[2:] == counts[2:4] * 7, "an update takes as many operations as an earlier one of its phase"
+    assert counts[2:] == counts[2:4] * 7, "updates in the same phase take equally many operations"
 
 
 # --- divergence -------------------------------------------------------------------------------------------------------
 
 
-def poisoned(engine: PackedEngine, worker: int) -> None:
-    """The weights of a worker become such that its loss is not a number."""
+def poison(engine: PackedEngine, worker: int) -> None:
+    """Corrupt a worker's weights so that its loss is NaN."""
     with torch.no_grad():
         engine.worker_weights(worker)["norm.weight"].fill_(math.nan)
 
 
-def test_without_mixing_a_worker_that_diverges_stands_still_and_the_others_go_on() -> None:
+def test_without_mixing_diverged_worker_is_frozen_and_others_continue() -> None:
     engine = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("identity", 3))
-    witness = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("identity", 3))
-    poisoned(engine, 1)
-    found = []
+    healthy = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("identity", 3))
+    poison(engine, 1)
+    outcomes = []
     for t in range(3):
-        for each in (engine, witness):
-            each.accumulate(dealt(6 * t, 6, 3), update_at(t, 6))
-        found.append(engine.apply(0.01, update_at(t, 6)))
-        witness.apply(0.01, update_at(t, 6))
+        for trained in (engine, healthy):
+            trained.accumulate(dealt(6 * t, 6, 3), update_at(t, 6))
+        outcomes.append(engine.apply(0.01, update_at(t, 6)))
+        healthy.apply(0.01, update_at(t, 6))
         if t == 0:
-            stood = engine.arena.parameters[1].clone()
-    assert [list(outcome.diverged) for outcome in found] == [[1], [], []] and engine.diverged == {1}
-    for outcome in found:
+            frozen = engine.arena.parameters[1].clone()
+    assert [list(outcome.diverged) for outcome in outcomes] == [[1], [], []] and engine.diverged == {1}
+    for outcome in outcomes:
         assert outcome.loss.isnan().tolist() == [False, True, False]
         assert outcome.grad_norm.isnan().tolist() == [False, True, False]
-    assert torch.equal(engine.arena.parameters[[0, 2]], witness.arena.parameters[[0, 2]])
-    assert torch.equal(engine.arena.parameters[1].nan_to_num(7), stood.nan_to_num(7))
+    assert torch.equal(engine.arena.parameters[[0, 2]], healthy.arena.parameters[[0, 2]])
+    assert torch.equal(engine.arena.parameters[1].nan_to_num(7), frozen.nan_to_num(7))
     assert engine.optimizers.counts == [3, 0, 3]
     assert [worker for worker, _ in engine.worker_models()] == [0, 2]
-    again = packed_engine(packed_llama(3), packed_config("identity", 3))
-    again.load_state_dict(copy.deepcopy(engine.state_dict()))
-    assert again.diverged == {1} and again.optimizers.counts == [3, 0, 3]
+    resumed = packed_engine(packed_llama(3), packed_config("identity", 3))
+    resumed.load_state_dict(copy.deepcopy(engine.state_dict()))
+    assert resumed.diverged == {1} and resumed.optimizers.counts == [3, 0, 3]
 
 
-def test_in_float32_four_recipes_of_which_one_diverges_are_their_solo_runs() -> None:
+def test_float32_workers_match_independent_runs_when_one_diverges() -> None:
     changes = {
         "lr": (0.01, 0.003, 1e30, 0.02),
         "beta1": (0.9, 0.5, 0.9, 0.95),
@@ -310,22 +310,22 @@ def test_in_float32_four_recipes_of_which_one_diverges_are_their_solo_runs() -> 
     assert packed.diverged == {2}
 
 
-def test_when_the_last_worker_diverges_the_run_ends() -> None:
+def test_run_ends_when_last_worker_diverges() -> None:
     engine = packed_engine(packed_llama(2), packed_config("identity", 2))
-    poisoned(engine, 0)
+    poison(engine, 0)
     engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
     engine.apply(0.01, update_at(0, 4))
-    poisoned(engine, 1)
+    poison(engine, 1)
     engine.accumulate(dealt(4, 4, 2), update_at(1, 4))
     with pytest.raises(DivergedError, match=r"update 2 is not finite \(worker 1"):
         engine.apply(0.01, update_at(1, 4))
 
 
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
-def test_under_gossip_a_worker_that_diverges_ends_the_run_before_anything_changes(scheme: str) -> None:
+def test_divergence_under_gossip_ends_the_run_before_any_change(scheme: str) -> None:
     optim = adamw(lr=(0.01, 0.02, 0.03, 0.04))
     engine = packed_engine(packed_llama(4), packed_config(scheme=scheme), optim=optim)
-    poisoned(engine, 2)
+    poison(engine, 2)
     before = engine.arena.parameters.nan_to_num(7).clone()
     engine.accumulate(dealt(0, 8, 4), update_at(0, 8))
     with pytest.raises(DivergedError, match=r"loss of update 1 is not finite \(worker 2, loss nan.* lr 0\.03\)"):
@@ -333,20 +333,20 @@ def test_under_gossip_a_worker_that_diverges_ends_the_run_before_anything_change
     assert torch.equal(engine.arena.parameters.nan_to_num(7), before) and engine.optimizers.counts == [0] * 4
 
 
-def test_a_worker_without_a_target_that_counts_is_named() -> None:
+def test_worker_without_targets_is_reported() -> None:
     engine = packed_engine(packed_llama(2), packed_config("identity", 2))
     batch = dealt(0, 4, 2)
     targets = batch.targets.clone()
     targets[1] = IGNORED
     engine.accumulate(Batch(batch.tokens, targets, 8), update_at(0, 4))
-    with pytest.raises(TrainingError, match="no target that counts for worker 1"):
+    with pytest.raises(TrainingError, match=r"no targets .*worker 1"):
         engine.apply(0.01, update_at(0, 4))
 
 
 # --- evaluation and records -------------------------------------------------------------------------------------------
 
 
-def test_the_evaluation_model_is_the_mean_and_showing_models_changes_nothing() -> None:
+def test_evaluation_model_is_the_mean_and_has_no_side_effects() -> None:
     engine: Engine = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("one_peer_ring", 3))
     assert isinstance(engine, PackedEngine)
     before, state = engine.arena.parameters.clone(), torch.get_rng_state()
@@ -359,7 +359,7 @@ def test_the_evaluation_model_is_the_mean_and_showing_models_changes_nothing() -
     assert torch.equal(engine.arena.parameters, before) and torch.equal(torch.get_rng_state(), state)
 
 
-def test_the_details_of_a_record_are_phase_strength_and_distance() -> None:
+def test_outcome_reports_phase_mixing_strength_and_consensus_distance() -> None:
     engine = packed_engine(packed_llama(4, seed=[1, 2, 3, 4]), packed_config(), gamma=lambda update: 1 / (1 + update))
     for t in range(3):
         engine.accumulate(dealt(8 * t, 8, 4), update_at(t, 8))
@@ -368,21 +368,19 @@ def test_the_details_of_a_record_are_phase_strength_and_distance() -> None:
         distance = math.sqrt(((x - x.mean(0)) ** 2).sum(1).mean())
         assert details["mixing_gamma"] == 1 / (1 + t) and details["topology_phase"] == t % 2
         assert details["consensus_distance"] == pytest.approx(distance, rel=1e-12)
-    each = engine.consensus_distances()
-    assert set(each) == set(engine.arena.layout.places)
-    assert math.sqrt(sum(value**2 for value in each.values())) == pytest.approx(distance, rel=1e-12)
+    distances = engine.consensus_distances()
+    assert set(distances) == set(engine.arena.layout.places)
+    assert math.sqrt(sum(value**2 for value in distances.values())) == pytest.approx(distance, rel=1e-12)
 
 
-# --- states -----------------------------------------------------------------------------------------------------------
+# --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 @pytest.mark.parametrize("optim", [adamw(), accum_adamw(window=3)])
 @pytest.mark.parametrize("stop", [0, 1, 2, 3])
 @pytest.mark.parametrize("batch_workers", [True, False])
-def test_a_resume_at_every_update_and_inside_one_is_bitwise_the_uninterrupted_run(
-    scheme: str, optim: Any, stop: int, batch_workers: bool
-) -> None:
+def test_mid_update_resume_is_bitwise_exact(scheme: str, optim: Any, stop: int, batch_workers: bool) -> None:
     def fresh() -> PackedEngine:
         return packed_engine(packed_llama(4), packed_config(scheme=scheme), optim=optim, batch_workers=batch_workers)
 
@@ -393,17 +391,17 @@ def test_a_resume_at_every_update_and_inside_one_is_bitwise_the_uninterrupted_ru
             engine.accumulate(dealt(16 * t + 8, 8, 4), update_at(t, 16))
             engine.apply(0.01 * (1 - t / 10), update_at(t, 16))
 
-    whole = fresh()
-    run(whole, 0, 4)
+    uninterrupted = fresh()
+    run(uninterrupted, 0, 4)
     first, second = fresh(), fresh()
     run(first, 0, stop)
     first.accumulate(dealt(16 * stop, 8, 4), update_at(stop, 16))
     second.load_state_dict(copy.deepcopy(first.state_dict()))
     run(second, stop, 4, is_half_done=True)
-    assert bitwise_equal(second.state_dict(), whole.state_dict())
+    assert bitwise_equal(second.state_dict(), uninterrupted.state_dict())
 
 
-def test_a_state_holds_each_storage_once_and_loads_without_leaving_the_arena() -> None:
+def test_state_holds_each_storage_once_and_loads_in_place() -> None:
     engine = packed_engine(packed_llama(2), packed_config(num_workers=2))
     pointers = [engine.arena.parameters.data_ptr(), *(s.data_ptr() for s in engine.optimizers.storages.values())]
     state = engine.state_dict()
@@ -465,7 +463,7 @@ def _lost_moment(state: dict[str, Any]) -> None:
     "damage",
     [_other_layout, _one_row, _rounded, _other_rule, _too_few_counts, _half_counts, _lost_moment, _other_matrices],
 )
-def test_a_state_that_does_not_fit_is_refused_and_changes_nothing(damage: Any) -> None:
+def test_mismatched_state_is_rejected_without_changes(damage: Any) -> None:
     engine = packed_engine(packed_llama(2), packed_config(num_workers=2))
     engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
     engine.apply(0.01, update_at(0, 4))
@@ -477,17 +475,17 @@ def test_a_state_that_does_not_fit_is_refused_and_changes_nothing(damage: Any) -
     assert bitwise_equal(engine.state_dict(), before)
 
 
-def test_a_model_that_left_its_arena_is_not_trained_on() -> None:
+def test_model_detached_from_its_arena_is_rejected() -> None:
     engine = packed_engine(packed_llama(2), packed_config(num_workers=2))
     state = {name: p.detach().clone() for name, p in engine.arena.model.named_parameters()}
     engine.arena.model.load_state_dict(state, assign=True)
-    with pytest.raises(RuntimeError, match="no longer lies in its arena"):
+    with pytest.raises(RuntimeError, match="arena"):
         engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
 
 
 @needs_compiler
 @pytest.mark.parametrize("batch_workers", [True, False])
-def test_compiled_equals_eager_and_the_full_shape_is_compiled_once_whatever_rates_and_mixing(
+def test_compiled_matches_eager_and_compiles_once(
     batch_workers: bool,
 ) -> None:
     torch._dynamo.reset()
@@ -510,5 +508,5 @@ def test_compiled_equals_eager_and_the_full_shape_is_compiled_once_whatever_rate
             graphs.append(torch._dynamo.utils.counters["stats"]["unique_graphs"])
         assert set(graphs) == {graphs[0]}
         rows.append(engine.arena.parameters.clone())
-    assert graphs[0] == 1  # for all workers, also where they take turns
+    assert graphs[0] == 1  # one graph for all workers, even if they run sequentially
     torch.testing.assert_close(rows[0], rows[1], rtol=2e-4, atol=2e-5)

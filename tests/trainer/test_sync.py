@@ -1,4 +1,4 @@
-"""The synchronous engine: denominators, clipping, refusal of bad numbers, state."""
+"""The synchronous engine: loss normalization, clipping, divergence and checkpoints."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ PLAN = tiny_plan()  # 6 updates of 4, 4, 2 | 4, 4, 2 blocks
 def one_update(
     engine: SyncEngine, *, split: int, index: int = 0, ignored: float = 0.0, lr: float = 0.01
 ) -> StepOutcome:
-    """One update of the plan in micro-batches of `split` blocks."""
+    """Run one update of the plan in micro-batches of `split` blocks."""
     update, stream = PLAN.update(index), TinyStream(ignored=ignored)
     for first in range(update.first_block, update.end_block, split):
         engine.accumulate(stream.batch(first, min(split, update.end_block - first)), update)
@@ -42,23 +42,23 @@ def one_update(
 
 
 def exact_gradient(model: TinyModel, batch: Batch) -> tuple[float, dict[str, Tensor]]:
-    """Mean loss and its gradient over the whole batch in one pass, by autograd on log-softmax."""
+    """Compute the mean loss and its gradient over the whole batch in one pass."""
     log_p = model(batch.tokens).log_softmax(-1)
-    counted = batch.targets != IGNORED
+    is_target = batch.targets != IGNORED
     picked = log_p.gather(-1, batch.targets.clamp(min=0)[..., None])[..., 0]
-    loss = -(picked * counted).sum() / counted.sum()
+    loss = -(picked * is_target).sum() / is_target.sum()
     names, params = zip(*model.named_parameters(), strict=True)
     return float(loss.detach()), dict(zip(names, torch.autograd.grad(loss, params), strict=True))
 
 
-def test_it_is_an_engine() -> None:
+def test_sync_engine_implements_engine() -> None:
     engine: Engine = tiny_engine()
     assert isinstance(engine.evaluation_model(), TinyModel)
 
 
 @pytest.mark.parametrize("split", [1, 2, 3, 4])
 @pytest.mark.parametrize("ignored", [0.0, 0.4])
-def test_update_of_any_split_is_the_step_along_the_whole_batchs_mean_gradient(split: int, ignored: float) -> None:
+def test_update_is_independent_of_micro_batch_split(split: int, ignored: float) -> None:
     expected = TinyModel()
     loss, gradient = exact_gradient(expected, TinyStream(ignored=ignored).batch(0, 4))
     norm = math.sqrt(sum(float(g.square().sum()) for g in gradient.values()))
@@ -74,11 +74,11 @@ def test_update_of_any_split_is_the_step_along_the_whole_batchs_mean_gradient(sp
         torch.testing.assert_close(p, expected.get_parameter(name), rtol=1e-12, atol=1e-13)
 
 
-def test_a_micro_batch_without_targets_adds_nothing_and_an_update_without_any_is_an_error() -> None:
+def test_empty_micro_batch_adds_nothing_and_empty_update_is_an_error() -> None:
     engine, update = tiny_engine(), PLAN.update(2)
     tokens, nothing = torch.zeros(1, 4, dtype=torch.int64), torch.full((1, 4), IGNORED)
     engine.accumulate(Batch(tokens, nothing, 0), update)
-    with pytest.raises(TrainingError, match="update 3 has no target that counts"):
+    with pytest.raises(TrainingError, match="update 3 has no targets"):
         engine.apply(0.01, update)
     engine.accumulate(batch := TinyStream().batch(8, 2), update)
     loss = exact_gradient(TinyModel(), batch)[0]
@@ -86,7 +86,7 @@ def test_a_micro_batch_without_targets_adds_nothing_and_an_update_without_any_is
 
 
 @pytest.mark.parametrize("split", [1, 4])
-def test_clipping_comes_after_accumulation_and_the_norm_is_of_the_whole_batch_before_it(split: int) -> None:
+def test_clipping_applies_to_the_accumulated_gradient(split: int) -> None:
     def norm(**clip: Any) -> StepOutcome:
         return one_update(tiny_engine(optim=adamw(**clip)), split=split)
 
@@ -95,7 +95,7 @@ def test_clipping_comes_after_accumulation_and_the_norm_is_of_the_whole_batch_be
     assert [bool(o.clipped) for o in (free, loose, tight)] == [False, False, True]
 
 
-def test_without_clipping_or_inside_the_threshold_the_update_is_the_same() -> None:
+def test_norm_below_threshold_matches_no_clipping() -> None:
     results = []
     for clip in (None, 1e3):
         engine = tiny_engine(optim=adamw(grad_clip=clip))
@@ -104,20 +104,20 @@ def test_without_clipping_or_inside_the_threshold_the_update_is_the_same() -> No
     assert bitwise_equal(*results)
 
 
-def test_each_gradient_of_an_accumulation_window_is_clipped_by_itself() -> None:
+def test_each_gradient_in_an_accumulation_window_is_clipped_separately() -> None:
     clip, model, n = 0.05, TinyModel(), 3
     engine = tiny_engine(model=model, optim=accum_adamw(grad_clip=clip, window=n + 1))
-    expected, of_mean = torch.zeros(8, 8, dtype=torch.float64), torch.zeros(8, 8, dtype=torch.float64)
+    expected, unclipped_mean = torch.zeros(8, 8, dtype=torch.float64), torch.zeros(8, 8, dtype=torch.float64)
     for index in range(n):
         update = PLAN.update(index)
         _, gradient = exact_gradient(model, TinyStream().batch(update.first_block, update.num_blocks))
         norm = math.sqrt(sum(float(g.square().sum()) for g in gradient.values()))
         expected += gradient["layer"] * min(1, clip / (norm + 1e-6)) / (n + 1)
-        of_mean += gradient["layer"] / (n + 1)
+        unclipped_mean += gradient["layer"] / (n + 1)
         one_update(engine, split=2, index=index)
     buffer = engine.state_dict()["optimizer"]["parameters"]["layer"]["window_mean"]
     torch.testing.assert_close(buffer, expected, rtol=1e-12, atol=1e-15)
-    assert float((buffer / of_mean).std()) > 1e-3  # clipping the mean would give a multiple of it
+    assert float((buffer / unclipped_mean).std()) > 1e-3  # clipping the mean would give a multiple of it
 
 
 def _poison_loss(model: TinyModel) -> None:
@@ -130,23 +130,21 @@ def _poison_gradient(model: TinyModel) -> None:
 
 @pytest.mark.parametrize("poison", [_poison_loss, _poison_gradient])
 @pytest.mark.parametrize("optim", [adamw(), adamw(grad_clip=None), accum_adamw()])
-def test_a_non_finite_loss_or_norm_stops_before_the_update_and_changes_no_bit(
-    poison: Callable[[TinyModel], None], optim: Any
-) -> None:
+def test_divergence_is_raised_before_anything_changes(poison: Callable[[TinyModel], None], optim: Any) -> None:
     model = TinyModel()
     engine = tiny_engine(model=model, optim=optim, kernel="auto")
     one_update(engine, split=2)
     poison(model)
-    before, moments = weights(model), _copied(engine.state_dict()["optimizer"])
+    before, moments = weights(model), _clone(engine.state_dict()["optimizer"])
     with pytest.raises(TrainingError, match=r"update 2 is not finite \(worker 0, .*lr 0.003\)"):
         one_update(engine, split=2, index=1, lr=0.003)
     assert bitwise_equal(weights(model), before)
     assert bitwise_equal(engine.state_dict()["optimizer"], moments)
 
 
-def _copied(tree: Any) -> Any:
+def _clone(tree: Any) -> Any:
     if isinstance(tree, dict):
-        return {key: _copied(value) for key, value in tree.items()}
+        return {key: _clone(value) for key, value in tree.items()}
     return tree.clone() if isinstance(tree, Tensor) else tree
 
 
@@ -181,7 +179,7 @@ def test_learning_rate_reaches_every_group() -> None:
         torch.testing.assert_close(changes[1][name], 4 * changes[0][name], rtol=1e-10, atol=1e-16)
 
 
-def test_state_inside_an_update_holds_the_accumulated_sums_and_between_updates_none() -> None:
+def test_state_holds_accumulated_sums_only_mid_update() -> None:
     engine, stream = tiny_engine(), TinyStream()
     assert engine.state_dict()["accumulated"] is None
     engine.accumulate(batch := stream.batch(0, 2), PLAN.update(0))
@@ -198,7 +196,7 @@ def _state(**changes: Any) -> dict[str, Any]:
     engine = tiny_engine(model=TinyModel(seed=3))
     one_update(engine, split=2)
     engine.accumulate(TinyStream().batch(4, 2), PLAN.update(1))
-    return _copied(engine.state_dict()) | changes
+    return _clone(engine.state_dict()) | changes
 
 
 def _without(tree: dict[str, Any], *path: str) -> dict[str, Any]:
@@ -212,8 +210,8 @@ def _without(tree: dict[str, Any], *path: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("reason", "damage"),
     [
-        ("odd or missing tensors layer", lambda: _without(_state(), "model", "layer")),
-        ("odd or missing tensors more", lambda: _state(model=_state()["model"] | {"more": torch.ones(1)})),
+        ("missing tensors layer", lambda: _without(_state(), "model", "layer")),
+        ("unexpected .*tensors more", lambda: _state(model=_state()["model"] | {"more": torch.ones(1)})),
         ("norm is", lambda: _state(model=_state()["model"] | {"norm": torch.ones(9, dtype=torch.float64)})),
         ("float32", lambda: _state(model=_state()["model"] | {"norm": torch.ones(8)})),
         ("accumulated gradient", lambda: _without(_state(), "accumulated", "gradients", "norm")),
@@ -222,30 +220,28 @@ def _without(tree: dict[str, Any], *path: str) -> dict[str, Any]:
             lambda: _state(optimizer=tiny_engine(optim=accum_adamw()).state_dict()["optimizer"]),
         ),
         ("'window': 5", lambda: _state(optimizer={"name": "AdamW", "rule": {"window": 5}, "parameters": {}})),
-        ("state of other", lambda: _state(optimizer={"name": "AdamW", "rule": {}, "parameters": {"other": {}}})),
+        ("state for other", lambda: _state(optimizer={"name": "AdamW", "rule": {}, "parameters": {"other": {}}})),
     ],
 )
-def test_a_state_that_does_not_fit_is_refused_and_changes_nothing(
-    reason: str, damage: Callable[[], dict[str, Any]]
-) -> None:
+def test_mismatched_state_is_rejected_without_changes(reason: str, damage: Callable[[], dict[str, Any]]) -> None:
     engine = tiny_engine()
     one_update(engine, split=2)
-    before = _copied(engine.state_dict())
+    before = _clone(engine.state_dict())
     with pytest.raises(CheckpointError, match=reason):
         engine.load_state_dict(damage())
     assert bitwise_equal(engine.state_dict(), before)
 
 
-def test_loading_copies_so_the_saved_state_stays_what_it_was() -> None:
+def test_loading_copies_the_saved_tensors() -> None:
     engine, saved = tiny_engine(), _state()
-    kept = _copied(saved)
+    original = _clone(saved)
     engine.load_state_dict(saved)
     engine.accumulate(TinyStream().batch(6, 2), PLAN.update(1))
     engine.apply(0.01, PLAN.update(1))
-    assert bitwise_equal(saved, kept)
+    assert bitwise_equal(saved, original)
 
 
-def test_a_learning_rate_of_another_kernel_is_not_brought_back_by_a_state() -> None:
+def test_loading_does_not_restore_learning_rate_or_kernel() -> None:
     model = TinyModel()
     first = build_optimizer(adamw(lr=0.5), model, kernel="fused")
     set_lr(first, 0.125)
@@ -255,33 +251,33 @@ def test_a_learning_rate_of_another_kernel_is_not_brought_back_by_a_state() -> N
     assert engine._optimizer.param_groups[0]["lr"] == 0.01
 
 
-class CutShort(TinyModel):
-    """Whose compiler is ended at its first use."""
+class InterruptedModel(TinyModel):
+    """Model whose compiler is killed on first use."""
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         raise CompilationError("the compiler was killed")
 
 
-class Pair:
-    """What the engine asks of two ranks, one of which was cut short in its first micro-step."""
+class OutOfSyncRanks:
+    """Fake group of two ranks, one of which was interrupted in its first micro-step."""
 
     size = 2
 
     def __init__(self) -> None:
-        self.told: list[int] = []
+        self.micro_steps: list[int] = []
 
     def agree(self, micro_step: int) -> bool:
-        self.told.append(micro_step)
+        self.micro_steps.append(micro_step)
         return False
 
 
-def test_where_a_rank_was_cut_short_there_is_no_state_with_what_another_has_done() -> None:
-    pair = Pair()
-    cut, whole = tiny_engine(model=CutShort(), ranks=pair), tiny_engine(ranks=pair)
+def test_out_of_sync_ranks_cannot_save_a_checkpoint() -> None:
+    ranks = OutOfSyncRanks()
+    interrupted, completed = tiny_engine(model=InterruptedModel(), ranks=ranks), tiny_engine(ranks=ranks)
     with pytest.raises(CompilationError):
-        cut.accumulate(TinyStream().batch(0, 2), PLAN.update(0))
-    whole.accumulate(TinyStream().batch(2, 2), PLAN.update(0))
-    for engine in (cut, whole):
+        interrupted.accumulate(TinyStream().batch(0, 2), PLAN.update(0))
+    completed.accumulate(TinyStream().batch(2, 2), PLAN.update(0))
+    for engine in (interrupted, completed):
         with pytest.raises(OutOfStep):
             engine.state_dict()
-    assert pair.told == [0, 1]
+    assert ranks.micro_steps == [0, 1]
