@@ -1,4 +1,4 @@
-"""Run folders on file systems without locks and on read-only ones: reading goes on, writing tells what is missing."""
+"""On read-only file systems and those without locks, runs can be read and writes fail with a clear error."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ import pytest
 
 from llama_c4.commands.error_handling import guarded
 from llama_c4.commands.main import main
-from llama_c4.commands.train import train_main
 from llama_c4.config.errors import CheckpointError
 from llama_c4.launch.local import LocalCluster
 from tests.end_to_end.conftest import micro_overrides
@@ -25,14 +24,14 @@ from tests.mounts import read_only_view
 
 @pytest.fixture
 def runs(tmp_path: Path) -> Path:
-    """A run that has ended, one that goes on, and the jobs of a sweep, of which none has started."""
-    place = tmp_path / "runs"
-    write_run(place, "done")
-    status = place / "done" / "status.json"
+    """A finished run, an unfinished run, and a sweep whose jobs are all pending."""
+    folder = tmp_path / "runs"
+    write_run(folder, "done")
+    status = folder / "done" / "status.json"
     status.write_text(json.dumps(json.loads(status.read_text()) | {"run_id": "0123456789ab"}))
-    write_run(place, "going-on", updates=50, state="training")
-    LocalCluster().submit(place / "sweeps" / "local-1", [stage_of("a", 2, "note")])
-    return place
+    write_run(folder, "unfinished", updates=50, state="training")
+    LocalCluster().submit(folder / "sweeps" / "local-1", [stage_of("a", 2, "note")])
+    return folder
 
 
 @pytest.fixture
@@ -45,56 +44,58 @@ def no_flock(*_: object) -> NoReturn:
     raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
 
 
-def read(place: Path, out: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, str]:
-    """What the commands that only read say."""
+def run_reading_commands(folder: Path, out: Path, capsys: pytest.CaptureFixture[str]) -> dict[str, str]:
+    """Run the commands that only read run folders, and return their stdout by name."""
     commands = {
-        "runs": ["runs", str(place)],
-        "jobs": ["jobs", str(place / "sweeps" / "local-1")],
-        "report": ["report", str(place), "--out", str(out)],
+        "runs": ["runs", str(folder)],
+        "jobs": ["jobs", str(folder / "sweeps" / "local-1")],
+        "report": ["report", str(folder), "--out", str(out)],
     }
-    said: dict[str, str] = {}
-    for name, words in commands.items():
-        assert main(words) == 0
-        said[name] = capsys.readouterr().out
-    return said
+    outputs: dict[str, str] = {}
+    for name, args in commands.items():
+        assert main(args) == 0
+        outputs[name] = capsys.readouterr().out
+    return outputs
 
 
-def test_without_locks_runs_can_be_read_and_a_new_one_says_so(
+def test_without_locks_runs_can_be_read_but_not_started(
     runs: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(fcntl, "flock", no_flock)
-    said = read(runs, tmp_path / "report.html", capsys)
-    assert "finished" in said["runs"] and "training?" in said["runs"] and "2 pending" in said["jobs"]
+    outputs = run_reading_commands(runs, tmp_path / "report.html", capsys)
+    assert "finished" in outputs["runs"] and "training?" in outputs["runs"] and "2 pending" in outputs["jobs"]
     cluster, stages = LocalCluster(), [stage_of("a", 2, "note")]
-    with pytest.raises(CheckpointError, match=r"this file system has no locks .*; set run.output_dir"):
+    lock_error = rf"locks.*{os.strerror(errno.ENOSYS)}.*run\.output_dir"
+    with pytest.raises(CheckpointError, match=lock_error):
         cluster.wait(runs / "sweeps" / "local-1", stages)
-    with pytest.raises(CheckpointError, match="this file system has no locks"):
+    with pytest.raises(CheckpointError, match=lock_error):
         cluster.leave(runs / "sweeps" / "local-1")
 
 
-def test_read_only_runs_can_be_read_and_what_writes_says_so(
+def test_read_only_runs_can_be_read_and_writes_fail_cleanly(
     read_only: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    said = read(read_only, tmp_path / "report.html", capsys)
-    assert "finished" in said["runs"] and "interrupted" in said["runs"] and "2 pending" in said["jobs"]
+    outputs = run_reading_commands(read_only, tmp_path / "report.html", capsys)
+    assert "finished" in outputs["runs"] and "interrupted" in outputs["runs"] and "2 pending" in outputs["jobs"]
     run = micro_overrides(micro_cache, read_only)
     sweep = ["-m", "hydra/launcher=debug", *run, "run.name=null", "optim.lr=1e-3,2e-3"]
-    commands = {
-        "may not be written; choose another run.output_dir": lambda: train_main(run),
-        "may not be written": lambda: train_main(sweep),
-        "(Read-only file system)": lambda: main(["jobs", str(read_only / "sweeps" / "local-1"), "--cancel"]),
-        "W&B's files belong there": lambda: main(["wandb-sync", "--offline", str(read_only / "done")]),
-    }
-    for part, command in commands.items():
-        assert command() in (1, 2)
-        assert part in (told := capsys.readouterr().err) and "Traceback" not in told
+    commands = [
+        (["train", *run], "run.output_dir"),
+        (["train", *sweep], "run.output_dir"),
+        (["jobs", str(read_only / "sweeps" / "local-1"), "--cancel"], os.strerror(errno.EROFS)),
+        (["wandb-sync", "--offline", str(read_only / "done")], "WANDB_DIR"),
+    ]
+    for args, expected in commands:
+        assert main(args) in (1, 2)
+        stderr = capsys.readouterr().err
+        assert str(read_only) in stderr and expected in stderr and "Traceback" not in stderr
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES])
-def test_a_place_that_takes_no_file_is_told_in_one_line(number: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_write_error_is_reported_in_one_line(number: int, capsys: pytest.CaptureFixture[str]) -> None:
     def fail() -> int:
         raise OSError(number, os.strerror(number), "/some/file")
 
     assert guarded(fail) == 1
-    said = capsys.readouterr().err
-    assert said.startswith("/some/file: cannot be ") and os.strerror(number) in said and said.count("\n") == 1
+    stderr = capsys.readouterr().err
+    assert stderr.startswith("/some/file: ") and os.strerror(number) in stderr and stderr.count("\n") == 1

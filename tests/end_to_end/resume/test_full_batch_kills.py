@@ -1,4 +1,4 @@
-"""The published full-batch run survived 106 preemptions. So does this one, at moments that nobody chose."""
+"""A full-batch run survives 106 kills at random moments, the number of preemptions of the published run."""
 
 from __future__ import annotations
 
@@ -25,22 +25,25 @@ RUN = [
 
 
 @pytest.mark.slow
-def test_a_run_killed_106_times_ends_in_the_same_bits_with_every_row_once(micro: list[str], tmp_path: Path) -> None:
-    """While it starts, between two micro-batches, in a step, in the middle of writing a state, a row or a file."""
+def test_run_killed_106_times_is_bit_identical_and_repeats_no_record(micro: list[str], tmp_path: Path) -> None:
+    """Kills hit startup, gradient accumulation, optimizer steps, and writes of checkpoints, records and files."""
     command = [sys.executable, "-m", "tests.end_to_end.killed_runs", str(KILLS), *micro, *RUN]
     subprocess.run(command, cwd=ROOT, env=quiet_environment(), check=True)
-    folder, whole = tmp_path / "runs" / "micro", tmp_path / "runs" / "whole"
-    starts = [json.loads(line) for line in (folder / "lineage.jsonl").read_text().splitlines()]
-    assert len({start["resumed_from"] for start in starts}) > KILLS / 3  # it got on between the kills
-    assert_same(final_parts(folder), final_parts(whole))
-    assert without_times(folder) == without_times(whole)
-    found, expected = measured(folder), measured(whole)
-    assert found.keys() == expected.keys() and {name.split("/")[0] for name in found} == set(FOLDERS)
-    assert [name for name in found if found[name] != expected[name]] == []
+    folder, reference = tmp_path / "runs" / "micro", tmp_path / "runs" / "whole"
+    attempts = [json.loads(line) for line in (folder / "lineage.jsonl").read_text().splitlines()]
+    assert len({attempt["resumed_from"] for attempt in attempts}) > KILLS / 3  # it made progress between kills
+    assert_same(final_parts(folder), final_parts(reference))
+    assert without_times(folder) == without_times(reference)
+    actual, expected = measured(folder), measured(reference)
+    assert actual.keys() == expected.keys() and {name.split("/")[0] for name in actual} == set(FOLDERS)
+    assert [name for name in actual if actual[name] != expected[name]] == []
     assert [row["update"] for row in records(folder) if row["kind"] == "train"] == list(range(1, UPDATES + 1))
     names = [f"update_{number:08d}.npz" for number in range(1, UPDATES + 1)]
     assert sorted(path.name for path in (folder / "micro_batches").iterdir()) == names
     for name in names:
-        with np.load(folder / "micro_batches" / name) as ours, np.load(whole / "micro_batches" / name) as theirs:
-            assert len(ours["loss_sum"]) == MICRO_BATCHES and ours["num_targets"].sum() == 560
-            assert all(np.array_equal(ours[key], theirs[key]) for key in theirs)
+        with (
+            np.load(folder / "micro_batches" / name) as sums,
+            np.load(reference / "micro_batches" / name) as reference_sums,
+        ):
+            assert len(sums["loss_sum"]) == MICRO_BATCHES and sums["num_targets"].sum() == 560
+            assert all(np.array_equal(sums[key], reference_sums[key]) for key in reference_sums)

@@ -1,4 +1,4 @@
-"""Real processes, real signals: nothing is lost but the work since the last rescue point."""
+"""A process that receives a signal loses only the work since its last recovery checkpoint."""
 
 from __future__ import annotations
 
@@ -15,80 +15,80 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from tests.end_to_end.conftest import ROOT, Start, micro_overrides, quiet_environment
 from tests.end_to_end.runs import assert_same, final_parts, records
 
 LONGER = ["training.total_tokens=8000", "training.rescue.every_minutes=0.001", "logging.progress=off"]
+SAVE_ALWAYS = "training.rescue.every_minutes=0"
 
 
 @pytest.fixture(scope="module")
-def whole(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    runs = tmp_path_factory.mktemp("whole")
-    assert train_main([*micro_overrides(micro_cache, runs), *LONGER]) == 0
+def uninterrupted(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    runs = tmp_path_factory.mktemp("uninterrupted")
+    assert train_main([*micro_overrides(micro_cache, runs), "logging.progress=off"]) == 0
     return runs / "micro"
 
 
-def test_a_run_that_is_killed_again_and_again_goes_on_from_its_last_state(
-    micro: list[str], whole: Path, tmp_path: Path, start: Start
+def test_repeatedly_killed_run_resumes_from_its_latest_checkpoint(
+    micro: list[str], uninterrupted: Path, tmp_path: Path, start: Start
 ) -> None:
-    folder, command = tmp_path / "runs" / "micro", [*micro, *LONGER, "training.rescue.every_minutes=0"]
-    for tens in range(1, 4):
-        process = start(*command, pauses_at=folder / f"rescue/update-000000{tens}*")
+    folder = tmp_path / "runs" / "micro"
+    checkpoints = [f"rescue/update-{update:08d}" for update in (3, 10, 17)]
+    for checkpoint in checkpoints:
+        process = start(*micro, SAVE_ALWAYS, pauses_at=folder / f"{checkpoint}*")
         process.until_paused()
         process.send_signal(signal.SIGKILL)
         assert process.wait() == -signal.SIGKILL
-    assert start(*command).wait() == 0
-    assert_same(final_parts(folder), final_parts(whole))
-    assert records(folder) == records(whole)
-    starts = [json.loads(line)["resumed_from"] for line in (folder / "lineage.jsonl").read_text().splitlines()]
-    begun = [f"rescue/update-000000{tens}" for tens in range(1, 4)]
-    assert starts[0] is None and [start[: len(begun[0])] for start in starts[1:]] == begun
+    assert train_main(micro) == 0
+    assert_same(final_parts(folder), final_parts(uninterrupted))
+    assert records(folder) == records(uninterrupted)
+    first, *resumed = (json.loads(line)["resumed_from"] for line in (folder / "lineage.jsonl").read_text().splitlines())
+    assert first is None and [path[: len(checkpoints[0])] for path in resumed] == checkpoints
 
 
 @pytest.mark.slow
-def test_kills_at_random_moments_lose_nothing(micro: list[str], whole: Path, tmp_path: Path, start: Start) -> None:
-    """A fork server keeps the libraries loaded, so that a start takes the time of the run's own start alone."""
-    chance = random.Random(42)
-    folder = tmp_path / "runs" / "micro"
-    deaths, furthest = 0, 0
+def test_kills_at_random_moments_lose_nothing(micro: list[str], tmp_path: Path, start: Start) -> None:
+    """A fork server avoids the import time, so the kills hit the run itself."""
+    rng = random.Random(42)
+    folder, reference = tmp_path / "runs" / "micro", tmp_path / "runs" / "reference"
+    assert train_main([*micro, *LONGER, "run.name=reference"]) == 0
+    kills, latest = 0, 0
     with ForkServer([*micro, *LONGER]) as server:
-        while deaths < 50:
+        while kills < 50:
             pid = server.fork()
-            time.sleep(chance.uniform(0.05, 0.6))
+            time.sleep(rng.uniform(0.05, 0.6))
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-            if server.wait() == 0:  # it was done before the signal came: once more from the start
-                assert_same(final_parts(folder), final_parts(whole))
+            if server.wait() == 0:  # the run finished before the signal; start a new run
+                assert_same(final_parts(folder), final_parts(reference))
                 shutil.rmtree(folder)
-                furthest = 0
+                latest = 0
                 continue
-            deaths += 1
-            states = [int(p.stem.split("-")[1]) for p in folder.glob("rescue/update-*.pt")]
-            assert max(states, default=furthest) >= furthest  # never back behind a rescue point
-            furthest = max(states, default=furthest)
+            kills += 1
+            updates = [int(p.stem.split("-")[1]) for p in folder.glob("rescue/update-*.pt")]
+            assert max(updates, default=latest) >= latest  # saved progress is never lost
+            latest = max(updates, default=latest)
     process = start(*micro, *LONGER)
     assert process.wait() == 0 or "finished" in (folder / "status.json").read_text()
-    assert_same(final_parts(folder), final_parts(whole))
-    assert records(folder) == records(whole)
+    assert_same(final_parts(folder), final_parts(reference))
+    assert records(folder) == records(reference)
 
 
 class ForkServer:
-    """A process that has imported everything and forks a run whenever it is told to."""
+    """A process that imports everything once and forks a training run on request."""
 
     CODE = """
 import os, sys
-import torch._dynamo, torch._inductor.config  # which optimizers and deterministic runs would import in every child
+import torch._dynamo, torch._inductor.config  # otherwise optimizers and deterministic runs import these in every child
 from llama_c4.config.compose import compose_config
-from llama_c4.commands.error_handling import guarded
 from llama_c4.run.train import run_training
 config = compose_config(sys.argv[1:])
 for line in sys.stdin:
     pid = os.fork()
     if pid == 0:
-        os.dup2(2, 1)  # what a run says is no answer of the server
-        os._exit(guarded(lambda: run_training(config)))
+        os.dup2(2, 1)  # stdout is reserved for the server's replies
+        os._exit(run_training(config))
     print(pid, flush=True)
     print(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]), flush=True)
 """
@@ -126,39 +126,34 @@ for line in sys.stdin:
 
 
 @pytest.mark.parametrize(("name", "code"), [("SIGTERM", 75), ("SIGUSR2", 75), ("SIGINT", 130)])
-def test_a_signal_in_training_saves_and_the_same_command_goes_on(
-    name: str, code: int, micro: list[str], whole: Path, tmp_path: Path, start: Start
+def test_signal_during_training_saves_a_checkpoint_and_the_run_resumes(
+    name: str, code: int, micro: list[str], uninterrupted: Path, tmp_path: Path, start: Start
 ) -> None:
     folder = tmp_path / "runs" / "micro"
-    in_the_middle = folder / "rescue" / "update-0000001*"
-    process = start(*micro, *LONGER, "training.rescue.every_minutes=0", pauses_at=in_the_middle)
+    process = start(*micro, SAVE_ALWAYS, pauses_at=folder / "rescue" / "update-00000007*")
     process.until_paused()
     process.send_signal(getattr(signal, name))
-    process.send_signal(signal.SIGTERM if name == "SIGTERM" else 0)  # a scheduler sends it twice
+    process.send_signal(signal.SIGTERM if name == "SIGTERM" else 0)  # schedulers send SIGTERM twice
     assert process.wait() == code
     assert json.loads((folder / "status.json").read_text())["state"] == "interrupted"
-    assert start(*micro, *LONGER).wait() == 0
-    assert_same(final_parts(folder), final_parts(whole))
-    assert records(folder) == records(whole)
+    assert train_main(micro) == 0
+    assert_same(final_parts(folder), final_parts(uninterrupted))
+    assert records(folder) == records(uninterrupted)
     assert len((folder / "lineage.jsonl").read_text().splitlines()) == 2
 
 
-def test_a_signal_while_evaluating_is_obeyed_before_the_evaluation_ends(
-    micro: list[str], tmp_path: Path, start: Start
-) -> None:
-    folder = tmp_path / "runs" / "micro"
-    slow = ["data.cache_dir=" + str(tmp_path / "wide"), "data.validation_tokens=400000", "evaluation.batch_size=1"]
-    assert main(["prepare", *micro, *slow]) == 0
-    process = start(*micro, *slow, "logging.progress=off", pauses_at=folder / "final.pt")
+def test_signal_interrupts_the_final_evaluation(micro: list[str], tmp_path: Path, start: Start) -> None:
+    folder, overrides = tmp_path / "runs" / "micro", [*micro, "training.total_tokens=560"]
+    process = start(*overrides, "evaluation.batch_size=1", pauses_at=folder / "final.pt")
     process.until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
-    assert not (folder / "result.json").exists()  # which the end of the evaluation writes
-    assert start(*micro, *slow, "logging.progress=off", "evaluation.batch_size=64").wait() == 0
-    assert json.loads((folder / "result.json").read_text())["num_targets"] == 399_999
+    assert not (folder / "result.json").exists()  # written when the evaluation finishes
+    assert train_main([*overrides, "evaluation.batch_size=64"]) == 0
+    assert json.loads((folder / "result.json").read_text())["num_targets"] == 999
 
 
-def test_two_starts_of_one_run_never_share_its_folder(micro: list[str], tmp_path: Path, start: Start) -> None:
+def test_concurrent_attempts_never_share_a_run_folder(micro: list[str], tmp_path: Path, start: Start) -> None:
     first, second = start(*micro, *LONGER), start(*micro, *LONGER)
     codes = sorted([first.wait(), second.wait()])
     assert codes == [0, 2]

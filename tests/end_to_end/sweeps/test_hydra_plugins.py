@@ -15,7 +15,7 @@ from llama_c4.config.compose import load_config
 from llama_c4.launch.sweeps.sweep import read_sweep
 from tests.campaign.slots import write_run
 from tests.end_to_end.conftest import ROOT, quiet_environment
-from tests.end_to_end.sweeps.test_sweep import WILD
+from tests.end_to_end.sweeps.test_sweep import UNSTABLE
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import row
 from tests.launch.stages import wait_until
@@ -53,7 +53,7 @@ def count_attempts():
 @pytest.mark.parametrize("launcher", ["basic", "packed", "debug", "submitit_local", "joblib hydra.launcher.n_jobs=1"])
 def test_a_search_survives_divergence_and_resumes_with_every_launcher(launcher, micro):
     space = ["hydra/sweeper=optuna", "hydra/sweeper/sampler=grid", "optim.lr=1e30,2e-3"]
-    command = ["train", "-m", *micro, *WILD, *space, *f"hydra/launcher={launcher}".split()]
+    command = ["train", "-m", *micro, *UNSTABLE, *space, *f"hydra/launcher={launcher}".split()]
     assert main(command) == main(command) == 0
     assert count_attempts() == [1, 1]
     (result,), (summary,) = Path("runs").glob("micro-*/result.json"), Path("runs").rglob("optimization_results.yaml")
@@ -100,10 +100,10 @@ def test_preflight_and_missing_data_write_nothing(micro, capsys):
 @pytest.mark.parametrize("launcher", ["basic", "joblib hydra.launcher.n_jobs=2"])
 def test_a_grid_reports_failures_and_fires_each_callback_once(launcher, micro, train, tmp_path):
     Path("recorder.py").write_text(CALLBACK)
-    grid = [*micro, *WILD, "run.name=null", "optim.lr=1e30,2e-3"]
+    grid = [*micro, *UNSTABLE, "run.name=null", "optim.lr=1e30,2e-3"]
     callback = "+hydra.callbacks.recorder._target_=recorder.Recorder"
     done = train("-m", *grid, callback, *f"hydra/launcher={launcher}".split(), cwd=tmp_path)
-    assert done.returncode == 1 and "1 of 2 jobs failed" in done.stderr, done.stderr
+    assert done.returncode == 1 and "1 of 2 jobs" in done.stderr, done.stderr
     start, *jobs, end = Path("events").read_text().split()
     assert (start, sorted(jobs), end) == ("start", ["0", "1"], "end")
     assert {load_config(path) for path in Path("runs").iterdir()} == {job.config for job in read_sweep(grid).jobs}

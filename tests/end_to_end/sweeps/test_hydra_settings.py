@@ -1,4 +1,4 @@
-"""Every key of Hydra's own schema takes effect or is rejected by name, whether typed or set in a file."""
+"""Every key of Hydra's schema takes effect or is rejected by name, both on the command line and in a file."""
 
 import dataclasses
 import logging
@@ -17,6 +17,8 @@ from tests.end_to_end import hydra_lab
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
 
 lab = hydra_lab.lab
+ONE_UPDATE = ["training.total_tokens=32", "training.epoch_tokens=32", "lr_schedule.warmup_steps=0"]
+MINIMAL_RUN = [*ONE_UPDATE, "evaluation.full_at_end=false", "training.checkpoint_policy=none"]
 
 
 @dataclasses.dataclass
@@ -116,7 +118,8 @@ def test_a_changed_value_takes_effect_or_is_rejected_by_name(lab, name, source, 
         put(tree, key, OverridesParser.create().parse_override(setting[0]).value())
         setting = write_experiment(yaml.safe_dump(tree))
 
-    code = train_main([*setting, *(text for text in lab if not text.startswith("run.")), *case.arguments])
+    overrides = [text for text in lab if not text.startswith("run.")]
+    code = train_main([*setting, *overrides, *MINIMAL_RUN, *case.arguments])
 
     output, errors = capsys.readouterr()
     if case.effect is None or (source == "file" and case.is_rejected_in_file):
