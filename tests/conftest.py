@@ -1,6 +1,7 @@
-"""Fixtures that every test may use.
+"""Fixtures shared by all tests.
 
-No module imports what starts processes: a fixture that is imported there is another one, and starts them again.
+Do not import a fixture that starts processes into a test module: pytest would treat it as a second fixture and start
+the processes again.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ __all__ = ["outputs", "slurm", "slurm_daemons", "slurm_daemons_without_accounts"
 
 ROOT = Path(__file__).resolve().parents[1]
 
-# The same examples everywhere, and none of them against the clock.
+# Hypothesis uses the same examples on every machine, without time limits.
 settings.register_profile("everywhere", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("everywhere")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--update-golden", action="store_true", help="write the golden numbers anew; say why in the commit"
+        "--update-golden", action="store_true", help="regenerate the golden values; explain why in the commit"
     )
 
 
 def pytest_configure() -> None:
-    """A shell starts what runs in its background deaf to Ctrl-C, and the processes of the tests would inherit that."""
+    """Restore SIGINT, which shells ignore in background jobs, and clear the W&B environment variables."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     for name in [name for name in os.environ if name.startswith("WANDB_")]:
@@ -48,7 +49,7 @@ def pytest_configure() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Where processes take one file after another, those with slow tests come first: all end at about the same time."""
+    """Under xdist, schedule files with slow tests first, so that the workers finish at about the same time."""
     if hasattr(config, "workerinput"):
         slow = {item.path for item in items if item.get_closest_marker("slow")}
         items.sort(key=lambda item: item.path not in slow)
@@ -56,35 +57,35 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.fixture(scope="session")
 def shared() -> Path:
-    """The folder of real data and tools beside the checkout; where it is missing, the test is skipped."""
-    place = Path(os.environ.get("LLAMA_C4_SHARED", ROOT.parent / "shared"))
-    if not place.is_dir():
-        pytest.skip(f"needs the shared data folder; none at {place} (set LLAMA_C4_SHARED)")
-    return place
+    """The folder of real data and tools next to the checkout. Skips the test if it is missing."""
+    path = Path(os.environ.get("LLAMA_C4_SHARED", ROOT.parent / "shared"))
+    if not path.is_dir():
+        pytest.skip(f"needs the shared data folder; none at {path} (set LLAMA_C4_SHARED)")
+    return path
 
 
 @pytest.fixture(scope="session")
 def warm() -> Iterator[WarmStart]:
-    """Starts commands as processes without their seconds of imports."""
+    """A fork server that starts commands without the import time."""
     with WarmStart() as warm:
         yield warm
 
 
 @pytest.fixture(scope="session")
 def micro_cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The prepared token cache of the micro run; made once."""
+    """The token cache of the micro run, prepared once per session."""
     from llama_c4.api.preparation import run_preparation
     from llama_c4.config.compose import compose_config
     from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 
-    place = tmp_path_factory.mktemp("caches") / "markov"
-    assert run_preparation(compose_config([*SHAPE, *DATA, *BUDGET, f"data.cache_dir={place}"]), verify=False) == 0
-    return place
+    path = tmp_path_factory.mktemp("caches") / "markov"
+    assert run_preparation(compose_config([*SHAPE, *DATA, *BUDGET, f"data.cache_dir={path}"]), verify=False) == 0
+    return path
 
 
 @pytest.fixture
 def wandb_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[WandbServer]:
-    """A server on this machine that this process and its children take for W&B's."""
+    """A local mock W&B server, used by this process and its children."""
     with WandbServer() as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         monkeypatch.setenv("WANDB_BASE_URL", server.url)
@@ -98,7 +99,7 @@ def wandb_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Wa
 
 @pytest.fixture(autouse=True)
 def _one_thread_and_clean_determinism() -> object:
-    """One torch thread in a test, and the framework's deterministic switch as it was before."""
+    """Run each test with one torch thread, and restore torch's deterministic mode afterwards."""
     import torch
 
     threads, deterministic = torch.get_num_threads(), torch.are_deterministic_algorithms_enabled()

@@ -1,4 +1,4 @@
-"""Control groups as Linux shows them to a process, out of files of our own."""
+"""Fake cgroup files, laid out as Linux presents them to a process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MACHINES = {
         {"memory": "rw,memory", "cpu": "rw,cpu,cpuacct", "unified": "rw"},
     ),
 }
-"""Version → the file that names a process's groups; mounts and their options. Version 1 has the other one beside it."""
+"""cgroup version → (text of /proc/self/cgroup, mount name → options). Version 1 is a hybrid with a v2 mount."""
 
 
 def show_groups(
@@ -26,12 +26,12 @@ def show_groups(
     path: str = "/",
     root: str = "/",
 ) -> None:
-    """Let the process find these groups around it.
+    """Write a fake cgroup hierarchy and make llama_c4 read it.
 
     Args:
-        files: Path below `folder`, with the name of the mount first → text.
-        path: The process's own group.
-        root: The part of the tree that a container sees.
+        files: Path relative to `folder`, starting with the mount name → text.
+        path: The cgroup of the process.
+        root: The subtree that is visible in a container.
     """
     groups, mounts = MACHINES[version]
     (folder / "cgroup").write_text(groups.format(path=path))

@@ -1,4 +1,4 @@
-"""The same files behind a mount that takes no writes; root would pass over permissions."""
+"""Read-only bind mounts. File permissions would not stop tests that run as root."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 
 @contextmanager
 def read_only_view(folder: Path) -> Iterator[Path]:
-    """A folder beside another one with its files; the test is skipped where none can be mounted."""
+    """Mount `folder` read-only at a sibling path. Skips the test if mounting is not permitted."""
     view = folder.with_name(f"{folder.name}-view")
     view.mkdir()
-    for words in (["--bind", str(folder), str(view)], ["-o", "remount,ro,bind", str(view)]):
-        done = subprocess.run(["mount", *words], capture_output=True, text=True, check=False)
-        if done.returncode:
+    for args in (["--bind", str(folder), str(view)], ["-o", "remount,ro,bind", str(view)]):
+        process = subprocess.run(["mount", *args], capture_output=True, text=True, check=False)
+        if process.returncode:
             subprocess.run(["umount", "--lazy", str(view)], capture_output=True, check=False)
-            pytest.skip(f"a read-only mount is not permitted here: {done.stderr.strip()}")
+            pytest.skip(f"a read-only mount is not permitted here: {process.stderr.strip()}")
     try:
         yield view
     finally:

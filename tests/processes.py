@@ -1,4 +1,4 @@
-"""Other processes, as Linux shows them. Any may end at any moment: its files are gone then, or cannot be read."""
+"""Inspect other processes through /proc. A process may exit at any moment, which makes its files unreadable."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 
 def has_ended(pid: int) -> bool:
-    """Whether a process is gone, or a zombie that nobody has waited for."""
+    """Check whether a process has exited, including zombies."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] in "ZX"
     except OSError:
@@ -17,19 +17,19 @@ def has_ended(pid: int) -> bool:
 
 
 def command(pid: int) -> bytes:
-    """The command line of a process, once it has one; empty where it has ended."""
+    """Wait for the command line of a process and return it, or empty bytes if the process has exited."""
     while not has_ended(pid):
         with suppress(OSError):
-            if found := Path(f"/proc/{pid}/cmdline").read_bytes():
-                return found
+            if cmdline := Path(f"/proc/{pid}/cmdline").read_bytes():
+                return cmdline
         time.sleep(0.01)
     return b""
 
 
 def shown_on(terminal: int) -> str:
-    """All that is written to a pseudo-terminal, read at its master's end, until the last process has closed it."""
+    """Read the master side of a pseudo-terminal until the last process closes the terminal."""
     text = b""
-    with suppress(OSError):  # which is how Linux says so
+    with suppress(OSError):  # Linux reports the end with EIO
         while part := os.read(terminal, 65_536):
             text += part
     os.close(terminal)
@@ -37,10 +37,10 @@ def shown_on(terminal: int) -> str:
 
 
 def children(pid: int) -> list[int]:
-    """Those that a process has started, from whichever of its threads."""
-    found: list[int] = []
+    """List the child processes of all threads of a process."""
+    pids: list[int] = []
     with suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(OSError):
-                found += map(int, (thread / "children").read_text().split())
-    return found
+                pids += map(int, (thread / "children").read_text().split())
+    return pids

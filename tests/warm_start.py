@@ -1,8 +1,8 @@
-"""Commands as processes of their own, without the seconds that each takes to import torch.
+"""A fork server that runs commands in separate processes without importing torch each time.
 
-One process has imported what a run needs and forks a child for every command. The child has the arguments, environment,
-working directory, output, signals and end of a fresh start. What an interpreter does before it has imported anything is
-tested elsewhere, by real starts.
+The server imports what a run needs and forks one child per command. The child's arguments, environment, working
+directory, output, signals and exit code behave as in a fresh process. Other tests cover interpreter startup with real
+subprocesses.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from llama_c4.commands.train import train_main
 from llama_c4.config.compose import defaults_of
 from llama_c4.runtime.stop_signals import StopRequest
 
-for data in "markov", "c4_files":  # what nearly all runs of the tests choose; composed once, it is kept
+for data in "markov", "c4_files":  # cache the config defaults that nearly all tests use
     defaults_of(["model=tiny", f"data={data}", "runtime=cpu"])
 
 gc.freeze()
 
-def pause_at(pattern, told):
-    asked = StopRequest.requested.fget
+def pause_at(pattern, marker):
+    is_requested = StopRequest.requested.fget
 
     has_paused = False
 
@@ -45,14 +45,14 @@ def pause_at(pattern, told):
         nonlocal has_paused
         if glob.glob(pattern) and not has_paused:
             has_paused = True
-            open(told, "w").close()
-            while not asked(stop) and os.path.exists(told):
+            open(marker, "w").close()
+            while not is_requested(stop) and os.path.exists(marker):
                 time.sleep(0.001)
-        return asked(stop)
+        return is_requested(stop)
 
     StopRequest.requested = property(requested)
 
-def become(request):
+def run_command(request):
     if request["pauses_at"]:
         pause_at(request["pauses_at"], request["paused"])
     os.environ.clear()
@@ -60,11 +60,11 @@ def become(request):
     os.chdir(request["folder"])
     for number, name in enumerate(("/dev/null", request["stdout"], request["stderr"])):
         os.dup2(os.open(name, os.O_RDWR), number)
-    sys.argv = request["words"]
-    program, *words = sys.argv
-    return train_main(words) if program == "train.py" else main(words)
+    sys.argv = request["argv"]
+    program, *args = sys.argv
+    return train_main(args) if program == "train.py" else main(args)
 
-signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those who wait for the commands
+signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisor of each command automatically
 for line in sys.stdin:
     if os.fork():
         continue
@@ -77,8 +77,8 @@ for line in sys.stdin:
             file.write(str(code))
         os.rename(request["status"] + ".partial", request["status"])
         os._exit(0)
-    code = become(request)
-    # The end of an interpreter but for taking a million objects apart, which takes longer than most of the commands.
+    code = run_command(request)
+    # Shut down like the interpreter, but skip object finalization, which takes longer than most commands.
     threading._shutdown()
     atexit._run_exitfuncs()
     sys.stdout.flush()
@@ -88,7 +88,7 @@ for line in sys.stdin:
 
 
 class WarmStart:
-    """The process that forks. Use as a context."""
+    """The fork server. Use it as a context manager."""
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory(prefix="llama_c4-warm-")
@@ -106,39 +106,40 @@ class WarmStart:
 
     def __exit__(self, *_: object) -> None:
         for command in self._started:
-            command.send_signal(signal.SIGKILL)  # of a test that failed
+            command.send_signal(signal.SIGKILL)  # left running by a failed test
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()
         self._folder.cleanup()
 
     def start(
-        self, words: Sequence[str], *, cwd: Path, environment: Mapping[str, str], pauses_at: Path | None = None
+        self, args: Sequence[str], *, cwd: Path, environment: Mapping[str, str], pauses_at: Path | None = None
     ) -> Started:
-        """Begin `train.py WORD…` or `llama-c4 WORD…`.
+        """Start `train.py ARG…` or `llama-c4 ARG…`.
 
-        Where the command looks for a request to stop and a file `pauses_at` is there, a path or a pattern, it waits for
-        a signal or `Started.go_on`: that finds it at work, however fast it is. See `Started.until_paused`.
+        `pauses_at` is a path or glob pattern. Once it matches, the command pauses at its next check for a stop request,
+        until
+        it receives a signal or is resumed. A test can thus interrupt even the fastest command.
         """
         assert self._process.stdin is not None and self._process.stdout is not None
-        place = Path(self._folder.name) / str(len(self._started))
-        place.mkdir()
+        folder = Path(self._folder.name) / str(len(self._started))
+        folder.mkdir()
         for name in ("stdout", "stderr"):
-            (place / name).touch()
-        files = {name: str(place / name) for name in ("stdout", "stderr", "status", "paused")}
-        request = {"words": list(words), "folder": str(cwd), "environment": dict(environment), **files}
+            (folder / name).touch()
+        files = {name: str(folder / name) for name in ("stdout", "stderr", "status", "paused")}
+        request = {"argv": list(args), "folder": str(cwd), "environment": dict(environment), **files}
         request["pauses_at"] = "" if pauses_at is None else str(pauses_at)
         self._process.stdin.write(json.dumps(request) + "\n")
         self._process.stdin.flush()
-        self._started.append(Started(int(self._process.stdout.readline()), place, words))
+        self._started.append(Started(int(self._process.stdout.readline()), folder, args))
         return self._started[-1]
 
 
 class Started:
-    """A command that runs or has ended, in the words of `subprocess.Popen`."""
+    """A running or finished command, with an interface like `subprocess.Popen`."""
 
-    def __init__(self, pid: int, place: Path, words: Sequence[str]) -> None:
-        self.pid, self.args, self._place = pid, words, place
+    def __init__(self, pid: int, folder: Path, args: Sequence[str]) -> None:
+        self.pid, self.args, self._place = pid, args, folder
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
@@ -148,13 +149,13 @@ class Started:
         return self.returncode
 
     def wait(self) -> int:
-        """Its exit code, or minus the signal that ended it; how long to wait is for the limit of the test to say."""
+        """Return the exit code, or the negated signal number. Only the test's timeout limits the wait."""
         while (code := self.poll()) is None:
             time.sleep(0.002)
         return code
 
     def until_paused(self) -> None:
-        """Until it has come to where it was to pause; it is an error if it does not."""
+        """Wait until the command pauses. Fails if it exits first."""
         while not (self._place / "paused").exists():
             assert self.poll() is None, self.output()
             time.sleep(0.002)
@@ -164,15 +165,15 @@ class Started:
         (self._place / "paused").unlink()
 
     def output(self) -> tuple[str, str]:
-        """What it has printed so far, and said to stderr."""
+        """Return stdout and stderr so far."""
         return (self._place / "stdout").read_text(), (self._place / "stderr").read_text()
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signum: int) -> None:
         if self.poll() is None:
-            with suppress(ProcessLookupError):  # it has just ended
-                os.kill(self.pid, number)
+            with suppress(ProcessLookupError):  # it has just exited
+                os.kill(self.pid, signum)
 
     def completed(self) -> subprocess.CompletedProcess[str]:
-        """Wait for the end."""
+        """Wait for the command to exit, and return its exit code and output."""
         code = self.wait()
         return subprocess.CompletedProcess(self.args, code, *self.output())

@@ -1,4 +1,4 @@
-"""The import contract that a linter of layers cannot say: which file may speak to which library."""
+"""Import rules that a layer linter cannot express: which files may use which libraries."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import ast
 import re
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGE = ROOT / "llama_c4"
 
-# library → the files that may import it; one adapter a library.
+# Library → the adapter files that may import it.
 ADAPTERS = {
     "wandb": {"metrics/wandb/process.py"},
     "tensorboard": {"metrics/tensorboard_sink.py"},
@@ -60,8 +61,9 @@ TORCH_FREE = [
 ]
 
 
-def imports_of(path: Path) -> set[str]:
-    """Top-level names of every import in a file, late ones too."""
+@cache
+def find_imports(path: Path) -> set[str]:
+    """Return the top-level packages that a file imports, including imports inside functions."""
     names: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -75,13 +77,13 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 
 
 @pytest.mark.parametrize("library", ADAPTERS)
-def test_a_library_is_imported_by_its_adapter_alone(library: str) -> None:
-    users = {str(f.relative_to(PACKAGE)) for f in FILES if library in imports_of(f)}
+def test_library_is_imported_only_by_its_adapter(library: str) -> None:
+    users = {str(f.relative_to(PACKAGE)) for f in FILES if library in find_imports(f)}
     assert users <= ADAPTERS[library] | {f for f in users if f.startswith(("benchmark/", "tuning/"))}
 
 
 def test_training_code_does_not_import_hydra() -> None:
-    users = {str(f.relative_to(PACKAGE)) for f in FILES if {"hydra", "omegaconf"} & imports_of(f)}
+    users = {str(f.relative_to(PACKAGE)) for f in FILES if {"hydra", "omegaconf"} & find_imports(f)}
     allowed = ("config/", "launch/", "commands/", "run/hydra/", "api/")
     assert [user for user in users if not user.startswith(allowed)] == []
 
@@ -107,12 +109,12 @@ def test_only_the_runtime_reads_the_environment() -> None:
     } | {f for f in users if f.startswith(("benchmark/", "tuning/", "launch/"))}
 
 
-def test_files_that_must_last_are_written_by_one_module() -> None:
+def test_durable_writes_go_through_atomic_io() -> None:
     users = {str(f.relative_to(PACKAGE)) for f in FILES if re.search(r"\bos\.(fsync|replace|rename)\(", f.read_text())}
-    assert users == {"runtime/atomic_io.py", "metrics/sinks.py"}  # the journal grows by lines and is never renamed
+    assert users == {"runtime/atomic_io.py", "metrics/sinks.py"}  # the metrics file is append-only
 
 
-def test_parts_get_their_branch_and_never_the_root_of_the_configuration() -> None:
+def test_components_take_their_config_section_not_the_root_config() -> None:
     users = {str(f.relative_to(PACKAGE)) for f in FILES if "RunConfig" in f.read_text()}
     assert {u.split("/")[0] for u in users} <= {
         "config",
@@ -128,10 +130,10 @@ def test_parts_get_their_branch_and_never_the_root_of_the_configuration() -> Non
     }
 
 
-def test_torch_free_modules_import_neither_torch_nor_any_other_heavy_library() -> None:
+def test_torch_free_modules_import_no_heavy_library() -> None:
     heavy = {"torch", "datasets", "wandb", "transformers", "matplotlib", "pandas", "submitit"}
     code = (
         f"import sys, importlib; [importlib.import_module(m) for m in {TORCH_FREE}]; print({heavy} & set(sys.modules))"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
-    assert done.stdout.strip() == "set()", done.stdout + done.stderr
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=ROOT)
+    assert process.stdout.strip() == "set()", process.stdout + process.stderr

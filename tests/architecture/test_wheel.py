@@ -1,4 +1,4 @@
-"""What is installed from a wheel: the package with its configuration files, and the command."""
+"""The wheel installs the package, its config files and the command."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ SOURCES = (".gitignore", "pyproject.toml", "README.md", "LICENSE", "conf", "swee
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, built without a network from the sdist of a copy of the sources."""
     pytest.importorskip("hatchling", reason="building needs hatchling, one of the development tools")
-    place = tmp_path_factory.mktemp("wheel")
+    folder = tmp_path_factory.mktemp("wheel")
     for name in SOURCES:
         if (ROOT / name).is_dir():
-            shutil.copytree(ROOT / name, place / "source" / name, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(ROOT / name, folder / "source" / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
-            (place / "source").mkdir(exist_ok=True)
-            shutil.copy2(ROOT / name, place / "source" / name)
-    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "sdist"], cwd=place / "source", check=True)
-    (sdist,) = (place / "source/dist").iterdir()
-    options = ["--no-deps", "--no-build-isolation", "--no-index", "--quiet", "--wheel-dir", str(place / "out")]
+            (folder / "source").mkdir(exist_ok=True)
+            shutil.copy2(ROOT / name, folder / "source" / name)
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "sdist"], cwd=folder / "source", check=True)
+    (sdist,) = (folder / "source/dist").iterdir()
+    options = ["--no-deps", "--no-build-isolation", "--no-index", "--quiet", "--wheel-dir", str(folder / "out")]
     command = [sys.executable, "-m", "pip", "wheel", "--no-cache-dir", *options, str(sdist)]
-    done = subprocess.run(command, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
-    (built,) = (place / "out").iterdir()
+    process = subprocess.run(command, capture_output=True, text=True)
+    assert process.returncode == 0, process.stdout + process.stderr
+    (built,) = (folder / "out").iterdir()
     return built
 
 
 @pytest.mark.slow
-def test_a_wheel_holds_every_module_every_configuration_file_and_the_command(wheel: Path) -> None:
+def test_wheel_contains_all_modules_config_files_and_the_command(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
         (entry_points,) = [n for n in names if n.endswith(".dist-info/entry_points.txt")]
@@ -56,7 +56,7 @@ def test_a_wheel_holds_every_module_every_configuration_file_and_the_command(whe
 
 
 @pytest.mark.slow
-def test_what_a_wheel_installs_composes_a_configuration_far_from_a_checkout(wheel: Path, tmp_path: Path) -> None:
+def test_installed_wheel_composes_a_config_outside_a_checkout(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path / "installed")
     code = (
@@ -66,8 +66,8 @@ def test_what_a_wheel_installs_composes_a_configuration_far_from_a_checkout(whee
     )
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "installed")}
     command = [sys.executable, "-c", code]
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
-    assert done.stdout.startswith(f"{tmp_path / 'installed' / 'llama_c4' / 'conf'} "), done.stderr
+    process = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
+    assert process.stdout.startswith(f"{tmp_path / 'installed' / 'llama_c4' / 'conf'} "), process.stderr
 
 
 PLAIN_HYDRA = """
@@ -105,9 +105,9 @@ def test_plain_hydra_finds_the_config_packages(installed: bool, wheel: Path, tmp
     (tmp_path / "app.py").write_text(PLAIN_HYDRA)
     command = [sys.executable, "app.py", "hydra.searchpath=[pkg://llama_c4.sweeps]", "sweep=demo_lr"]
     environment = {**os.environ, "PYTHONPATH": str(root), "HOME": str(tmp_path)}
-    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
+    process = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
     expected = ["3", "demo_lr", str(conf), str(tuned / "runtime/tuned.yaml"), source_sha256()]
-    assert done.stdout.splitlines() == expected, done.stderr
+    assert process.stdout.splitlines() == expected, process.stderr
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Runs of training on the null device; skipped where it is not set up."""
+"""Fixtures that train on the null device. Tests are skipped unless it is set up."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Device = Callable[..., str]
 
 @pytest.fixture(scope="session")
 def device(tmp_path_factory: pytest.TempPathFactory) -> Device:
-    """`device(file or -m module, words)` runs a program on the null device and returns what it printed."""
+    """`device(*args)` runs Python with these arguments on the null device and returns its stdout."""
     libraries = DEVICE / "torch/lib"
     if not (libraries / "libcuda.so.1").exists():
         pytest.skip("needs the null device: make null-device")
@@ -28,27 +28,27 @@ def device(tmp_path_factory: pytest.TempPathFactory) -> Device:
         "PYTHONPATH": f"{DEVICE}:{ROOT}",
         "PYTHONDONTWRITEBYTECODE": "",
         "TRITON_LIBCUDA_PATH": str(libraries),
-        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.mktemp("compiled")),  # what a run has compiled serves the next
+        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path_factory.mktemp("compiled")),  # shared by all runs
         "TRITON_CACHE_DIR": str(tmp_path_factory.mktemp("triton")),  # instead of ~/.triton
         "OMP_NUM_THREADS": "1",
     }
 
-    def run(*words: str, **variables: str) -> str:
-        done = subprocess.run(
-            [sys.executable, *words], env=os.environ | environment | variables, capture_output=True, text=True
+    def run(*args: str, **variables: str) -> str:
+        process = subprocess.run(
+            [sys.executable, *args], env=os.environ | environment | variables, capture_output=True, text=True
         )
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        assert process.returncode == 0, process.stderr
+        return process.stdout
 
     return run
 
 
 @pytest.fixture(scope="session")
 def trained(device: Device) -> Callable[..., dict[str, Any]]:
-    """`trained(updates, words)` trains, once for all tests, and returns what `updates.py` found."""
+    """`trained(updates, overrides)` returns the output of `updates.py`, cached for the session."""
 
     @cache
-    def run(updates: int, words: str) -> dict[str, Any]:
-        return json.loads(device(str(Path(__file__).with_name("updates.py")), str(updates), *words.split()))
+    def run(updates: int, overrides: str) -> dict[str, Any]:
+        return json.loads(device(str(Path(__file__).with_name("updates.py")), str(updates), *overrides.split()))
 
     return run

@@ -1,10 +1,10 @@
-// A CUDA device that computes nothing: it stands in for NVIDIA's driver, runtime and cuBLAS.
+// A CUDA device that computes nothing: a stub for NVIDIA's driver, runtime and cuBLAS.
 //
-// Its memory is memory of the host. Copies are made; kernels are counted and not run, so what they would have written
-// stays as it was. What may not happen while a graph is captured is refused, as CUDA documents it. The functions that
-// are missing here do nothing and report success: `set_up.py` writes them.
+// Device memory is host memory. Copies are performed; kernels are counted but not run, so their outputs stay
+// unchanged. Calls that CUDA forbids during graph capture fail as documented. `set_up.py` generates all other
+// functions as no-ops that return success.
 //
-// It is an H200, unless NULL_DEVICE_SM (compute capability, such as 75) and NULL_DEVICE_MIB (memory) are set.
+// It reports an H200, unless NULL_DEVICE_SM (compute capability, such as 75) and NULL_DEVICE_MIB (memory) are set.
 
 #include <cuda.h>
 #include <cuda_runtime_api.h>
@@ -21,15 +21,15 @@
 #pragma GCC visibility push(default)
 
 extern "C" {  // read by the tests
-std::atomic<long> null_launches;  // kernels, copies and fills that the host gave to the device, one by one
-std::atomic<long> null_waits;     // for the device
-std::atomic<long> null_replays;   // of graphs
-std::atomic<long> null_faults;    // what may not happen while a graph is captured
+std::atomic<long> null_launches;  // kernels, copies and fills launched individually by the host
+std::atomic<long> null_waits;     // host synchronizations
+std::atomic<long> null_replays;   // graph replays
+std::atomic<long> null_faults;    // forbidden calls during graph capture
 }
 
 namespace {
 
-struct Stream { long capture = 0; };  // the capture that it belongs to, if that is still going on
+struct Stream { long capture = 0; };  // id of the capture that the stream last joined
 struct Event { long capture = 0; };
 struct Block { size_t bytes; cudaMemoryType type; };
 
@@ -41,7 +41,7 @@ int shared_bytes() { return (capability() >= 90 ? 227 : capability() >= 80 ? 99 
 std::atomic<size_t> used_bytes;
 std::atomic<bool> is_invalidated;  // a forbidden call was made during the current capture
 Stream legacy_stream;
-std::atomic<long> captures, current_capture, captured;  // captured: launches of the current one
+std::atomic<long> captures, current_capture, captured;  // captured: launches in the current capture
 thread_local bool began_capture = false;
 thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
 thread_local cudaStream_t product_stream = nullptr;
@@ -62,7 +62,7 @@ cudaError_t refuse(const char* what, cudaError_t error = cudaErrorStreamCaptureU
   fprintf(stderr, "null device: %s while a graph is captured\n", what);
   return error;
 }
-// Calls that CUDA forbids to the thread that captures, unless it has asked for the relaxed mode.
+// Calls that CUDA forbids on the capturing thread, except in relaxed capture mode.
 cudaError_t unsafe(const char* what) {
   bool is_forbidden = current_capture && began_capture && capture_mode != cudaStreamCaptureModeRelaxed;
   return is_forbidden ? refuse(what) : cudaSuccess;
@@ -105,7 +105,7 @@ cudaMemoryType type_of(const void* place) {
   auto [start, block] = *--next;
   return place < start + block.bytes ? block.type : cudaMemoryTypeUnregistered;
 }
-// Small ones are made, for the numbers that a host reads. Large ones hold what no kernel wrote, and would take memory.
+// Only small copies are performed, for values that the host reads. Large copies would commit memory for unused data.
 bool is_made(size_t bytes) { return bytes <= 1 << 20; }
 
 int attribute(int name) {
@@ -204,7 +204,7 @@ cudaError_t cudaMemsetAsync(void* place, int value, size_t bytes, cudaStream_t s
 }
 cudaError_t cudaMemset(void* place, int value, size_t bytes) { return cudaMemsetAsync(place, value, bytes, nullptr); }
 
-// Streams and events. All that is timed takes a second: whoever tries kernels tries each of them once.
+// Streams and events. Every timing is one second, so that autotuners run each kernel only once.
 cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
   *stream = reinterpret_cast<cudaStream_t>(new Stream);
   return cudaSuccess;
@@ -285,7 +285,7 @@ cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
 cudaError_t cudaGraphGetNodes(cudaGraph_t, cudaGraphNode_t*, size_t* count) { *count = captured; return cudaSuccess; }
 cudaError_t cudaGraphLaunch(cudaGraphExec_t, cudaStream_t) { null_replays++; return cudaSuccess; }
 
-// Kernels of torch. What stands between <<< and >>> is pushed, and popped by the function that launches.
+// torch kernels. The <<<...>>> launch configuration is pushed, then popped by the launch function.
 unsigned __cudaPushCallConfiguration(dim3 grid, dim3 block, size_t shared, cudaStream_t stream) {
   call = {grid, block, shared, stream};
   return 0;
@@ -317,7 +317,7 @@ cudaError_t cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* count, c
   return cudaSuccess;
 }
 
-// Kernels of Triton, by the driver.
+// Triton kernels, launched through the driver API.
 CUresult cuDeviceGetCount(int* count) { *count = 1; return CUDA_SUCCESS; }
 CUresult cuDeviceGetAttribute(int* value, CUdevice_attribute name, CUdevice) {
   *value = attribute(name);
@@ -341,7 +341,7 @@ CUresult cuLaunchKernelEx(const CUlaunchConfig* config, CUfunction, void**, void
   return static_cast<CUresult>(launch(config->hStream));
 }
 
-// Products: `set_up.py` lets each function of cuBLAS that multiplies call the first.
+// Matmuls: `set_up.py` routes every cuBLAS gemm, gemv and dot to null_product.
 int null_product() { return launch(product_stream); }
 int cublasSetStream_v2(void*, cudaStream_t stream) { product_stream = stream; return 0; }
 int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, void*, int, void*, int* count) {

@@ -1,8 +1,8 @@
-"""Makes the null device: a CUDA build of torch, and a library that stands in for all of NVIDIA's.
+"""Build the null device: a CUDA build of torch, and one stub library that replaces all NVIDIA libraries.
 
     make null-device
 
-Takes a folder. Both go into it; the rest of torch's requirements is that of the environment which runs this.
+Both are installed into the folder given as the argument. torch's other dependencies come from the current environment.
 """
 
 from __future__ import annotations
@@ -14,36 +14,36 @@ from pathlib import Path
 
 PACKAGES = ("torch==2.14.1", "triton==3.8.0")
 NVIDIA = re.compile(r" U ((?:_*cuda|cu[A-Z]|cublas|cudnn|cufft|cupti|curand|cusolver|cusparse|nccl|nvrtc|nvshmem)\w+)")
-MULTIPLIES = re.compile(r"cublas.*(gemm|gemv|dot)", re.IGNORECASE)
+MATMUL = re.compile(r"cublas.*(gemm|gemv|dot)", re.IGNORECASE)
 
 
 def set_up(folder: Path) -> None:
-    """Install torch without NVIDIA's packages, and put the library in their place."""
+    """Install torch without the NVIDIA packages, and link the stub library under their names."""
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]
     subprocess.run([*pip, "--no-deps", "--upgrade", "--target", folder, *PACKAGES], check=True)
-    include, own = folder / "triton/backends/nvidia/include", folder / "torch/lib"
-    libraries = [*own.glob("*.so"), *(folder / "torch").glob("_C*.so")]
-    listed = _output("nm", "-D", *libraries)
-    names = set(NVIDIA.findall(listed)) | set(re.findall(r"\bcu[A-Z]\w+", (include / "cuda.h").read_text()))
-    others = folder / "others.c"
-    others.write_text(
+    include, lib_dir = folder / "triton/backends/nvidia/include", folder / "torch/lib"
+    libraries = [*lib_dir.glob("*.so"), *(folder / "torch").glob("_C*.so")]
+    symbols = _output("nm", "-D", *libraries)
+    names = set(NVIDIA.findall(symbols)) | set(re.findall(r"\bcu[A-Z]\w+", (include / "cuda.h").read_text()))
+    stubs = folder / "others.c"
+    stubs.write_text(
         "int null_product(void);\n"
         + "".join(
-            f"__attribute__((weak)) int {name}() {{ return {'null_product()' if MULTIPLIES.match(name) else 0}; }}\n"
+            f"__attribute__((weak)) int {name}() {{ return {'null_product()' if MATMUL.match(name) else 0}; }}\n"
             for name in sorted(names)
         )
     )
-    source, device = Path(__file__).with_name("null_device.cpp"), own / "libcuda.so.1"
-    subprocess.run(["gcc", "-w", "-fPIC", "-c", others, "-o", folder / "others.o"], check=True)
+    source, device = Path(__file__).with_name("null_device.cpp"), lib_dir / "libcuda.so.1"
+    subprocess.run(["gcc", "-w", "-fPIC", "-c", stubs, "-o", folder / "others.o"], check=True)
     subprocess.run(
         ["g++", "-std=c++17", "-O1", "-shared", "-fPIC", f"-I{include}", "-Wl,-soname,libcuda.so.1",
          source, folder / "others.o", "-o", device],
         check=True,
     )  # fmt: skip
-    wanted = set(re.findall(r"NEEDED.*\[(lib(?:cu|nccl|nv)\S+)\]", _output("readelf", "-d", *libraries)))
-    for name in wanted - {device.name}:
-        (own / name).unlink(missing_ok=True)
-        (own / name).symlink_to(device.name)
+    needed = set(re.findall(r"NEEDED.*\[(lib(?:cu|nccl|nv)\S+)\]", _output("readelf", "-d", *libraries)))
+    for name in needed - {device.name}:
+        (lib_dir / name).unlink(missing_ok=True)
+        (lib_dir / name).symlink_to(device.name)
 
 
 def _output(*command: str | Path) -> str:

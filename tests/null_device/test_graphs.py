@@ -1,4 +1,4 @@
-"""Updates of every engine as CUDA graphs: little is left to the host, and nothing breaks the rules of capture."""
+"""CUDA graphs in every engine: few launches remain on the host, and no call violates the capture rules."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ COMPILED = "model=20m model.num_layers=2 topology.num_workers=8 training.micro_b
 RUNS = {
     "gossip of 4": (f"{SMALL} topology=packed4_awc", 1, 8, 0),
     "gossip of 8, compiled": (f"{COMPILED} topology=packed4_awc", 1, 8, 0),
-    "gossip of 8, in turns": (f"{SMALL} topology=packed8_awc runtime.batch_workers=false", 1, 8, 0),
-    "no gossip": (f"{SMALL} topology=packed4_identity", 1, 68, 1),  # the host looks who has diverged
+    "gossip of 8, sequential": (f"{SMALL} topology=packed8_awc runtime.batch_workers=false", 1, 8, 0),
+    "no gossip": (f"{SMALL} topology=packed4_identity", 1, 68, 1),  # the host checks for diverged workers
     "muon": (f"{SMALL} optim=muon", 1, 116, 1),
     "full batch": (f"{SMALL} trainer=full_batch data.fixed_tokens=8192 training.micro_batch_size=8", 4, 49, 2),
 }
-"""Run → its words; replays of an update, most kernels, copies and fills beside them, times that the host waits."""
+"""Name → (overrides, graph replays, maximum launches outside graphs, host syncs), each per update."""
 
 
 @pytest.mark.parametrize("run", RUNS)
-def test_a_graph_leaves_little_to_the_host(trained: Callable[..., dict[str, Any]], run: str) -> None:
-    words, replays, launches, waits = RUNS[run]
-    *updates, last = trained(8, f"{words} runtime.cuda_graph=true")["updates"]
+def test_cuda_graph_leaves_few_launches_and_host_syncs(trained: Callable[..., dict[str, Any]], run: str) -> None:
+    overrides, replays, launches, waits = RUNS[run]
+    *updates, last = trained(8, f"{overrides} runtime.cuda_graph=true")["updates"]
     assert (last["replays"], last["waits"]) == (replays, waits)
     assert last["launches"] <= launches
     assert not any(update["faults"] for update in [*updates, last])

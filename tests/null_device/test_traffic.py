@@ -1,4 +1,4 @@
-"""The counter of bytes and the kernels that torch.compile makes."""
+"""Memory traffic counts of the kernels that torch.compile generates."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ for work in works:
 
 @pytest.mark.null_device
 @pytest.mark.slow
-def test_a_generated_kernel_counts_with_the_part_that_it_reads(device: Callable[..., str]) -> None:
+def test_generated_kernel_counts_only_the_bytes_that_it_accesses(device: Callable[..., str]) -> None:
     number, index = 4, 8
     assert [int(line) for line in device("-c", PROGRAM).split()] == [
         2 * 1024 * 1024 * number,

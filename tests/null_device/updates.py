@@ -1,4 +1,4 @@
-"""Trains on the null device, and prints as JSON what each update asked of it: `updates.py NUMBER WORDS…`."""
+"""Train on the null device and print its counters per update as JSON: `updates.py NUM_UPDATES OVERRIDE…`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ COUNTED = ("launches", "waits", "replays", "faults")
 
 
 def main() -> None:
-    number, *words = sys.argv[1:]
-    config = compose_config(["data=markov", "runtime=gpu", *words])
+    num_updates, *overrides = sys.argv[1:]
+    config = compose_config(["data=markov", "runtime=gpu", *overrides])
     device = ctypes.CDLL("libcuda.so.1")  # torch has loaded it
     counts = {name: ctypes.c_long.in_dll(device, f"null_{name}") for name in COUNTED}
     updates: list[dict[str, int]] = []
@@ -31,14 +31,14 @@ def main() -> None:
         for count in counts.values():
             count.value = 0
 
-    train_briefly(config, build_runtime(config.runtime), int(number), after)
-    found = {
+    train_briefly(config, build_runtime(config.runtime), int(num_updates), after)
+    result = {
         "updates": updates,
         "graph_breaks": sum(counters["graph_break"].values()),
         "peak_bytes": torch.cuda.max_memory_allocated(),
         "estimated_bytes": memory_bytes(config, "cuda"),
     }
-    print(json.dumps(found))
+    print(json.dumps(result))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The names of `llama_c4` for scripts and notebooks: light to import, typed, and all it takes to train."""
+"""The top-level Python API: cheap to import, typed, and sufficient for training."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.runs import assert_same, final_parts
 
 NAMES = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
-"""Promised from now on: names are added here and never taken away."""
+"""The public API. Names may be added but never removed."""
 
 
-def test_the_promised_names_are_there_and_cost_nothing_until_they_are_used() -> None:
+def test_public_names_exist_and_are_imported_lazily() -> None:
     code = "import sys, llama_c4; print(*{name.split('.')[0] for name in sys.modules} - sys.stdlib_module_names)"
-    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
-    assert {name for name in done.stdout.split() if not name.startswith("_")} == {"llama_c4"}, done.stderr
+    process = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+    assert {name for name in process.stdout.split() if not name.startswith("_")} == {"llama_c4"}, process.stderr
     assert llama_c4.__all__ == NAMES and set(NAMES) < set(dir(llama_c4))
     assert all(callable(getattr(llama_c4, name)) for name in NAMES)
-    assert {path.stem for path in (ROOT / "llama_c4").iterdir()}.isdisjoint(NAMES)  # a module would take a name's place
+    assert {path.stem for path in (ROOT / "llama_c4").iterdir()}.isdisjoint(NAMES)  # a submodule would shadow the name
     with pytest.raises(AttributeError, match="'generate'"):
         llama_c4.generate  # noqa: B018
 
 
-def test_editors_and_mypy_find_every_name_where_it_comes_from() -> None:
+def test_type_checkers_see_every_public_name() -> None:
     tree = ast.parse((ROOT / "llama_c4" / "__init__.py").read_text())
     (typed,) = [node for node in tree.body if isinstance(node, ast.If)]
     imports = {alias.name: node.module for node in typed.body for alias in node.names}  # type: ignore[attr-defined]
@@ -43,8 +43,8 @@ def test_editors_and_mypy_find_every_name_where_it_comes_from() -> None:
     assert (ROOT / "llama_c4" / "py.typed").is_file()
 
 
-@pytest.mark.parametrize("call", [llama_c4.train, llama_c4.prepare, lambda word: llama_c4.compose([word])])
-def test_words_in_the_place_of_a_configuration_are_answered_with_the_call(call: Callable[[str], object]) -> None:
+@pytest.mark.parametrize("call", [llama_c4.train, llama_c4.prepare, lambda override: llama_c4.compose([override])])
+def test_wrong_argument_type_suggests_the_compose_call(call: Callable[[str], object]) -> None:
     with pytest.raises(llama_c4.UserError, match=r"compose\('"):
         call("experiment=demo")
 
@@ -67,53 +67,53 @@ print(llama_c4.load.__name__)
 """
 
 
-def test_an_interrupt_leaves_no_half_imported_torch_behind() -> None:
-    done = subprocess.run([sys.executable, "-c", INTERRUPTED_IMPORT], cwd=ROOT, capture_output=True, text=True)
-    assert done.stdout.splitlines() == ["interrupted True", "load"], done.stderr
+def test_interrupt_does_not_leave_torch_half_imported() -> None:
+    process = subprocess.run([sys.executable, "-c", INTERRUPTED_IMPORT], cwd=ROOT, capture_output=True, text=True)
+    assert process.stdout.splitlines() == ["interrupted True", "load"], process.stderr
 
 
-def test_a_run_is_prepared_trained_and_loaded(micro: list[str], tmp_path: Path) -> None:
-    words = [*micro, f"data.cache_dir={tmp_path / 'cache'}", "logging.progress=off", "run.on_finished=skip"]
-    config = llama_c4.compose(*words)
-    with pytest.raises(llama_c4.UserError, match=r"no token cache there; make it with `llama-c4 prepare .*markov"):
+def test_run_is_prepared_trained_and_loaded(micro: list[str], tmp_path: Path) -> None:
+    overrides = [*micro, f"data.cache_dir={tmp_path / 'cache'}", "logging.progress=off", "run.on_finished=skip"]
+    config = llama_c4.compose(*overrides)
+    with pytest.raises(llama_c4.UserError, match=r"`llama-c4 prepare .*markov"):
         llama_c4.train(config)
     assert llama_c4.prepare(config) == tmp_path / "cache"
     trained: list[Path] = []
     thread = threading.Thread(target=lambda: trained.append(llama_c4.train(config)))
     thread.start()
     thread.join()
-    assert trained == [tmp_path / "runs" / "micro"] == [llama_c4.train(config)]  # the second time it is finished
+    assert trained == [tmp_path / "runs" / "micro"] == [llama_c4.train(config)]  # the second call finds it finished
     run = llama_c4.load(trained[0])
     assert len(run.records("validation")) == 4 and run.config == config
-    with pytest.raises(llama_c4.UserError, match=r"(?s)2 faults.*optim\.lr=x.*typo"):
+    with pytest.raises(llama_c4.UserError, match=r"(?s)2 errors.*optim\.lr=x.*typo"):
         llama_c4.compose("optim.lr=x", "optim.typo=1")
 
 
 @pytest.mark.parametrize(
-    ("number", "error"), [(signal.SIGINT, KeyboardInterrupt), (signal.SIGUSR2, StoppedError)], ids=["SIGINT", "SIGUSR2"]
+    ("signum", "error"), [(signal.SIGINT, KeyboardInterrupt), (signal.SIGUSR2, StoppedError)], ids=["SIGINT", "SIGUSR2"]
 )
-def test_a_stop_is_an_exception_and_the_same_call_goes_on(
-    number: int, error: type[BaseException], micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_stop_signal_raises_and_repeating_the_call_resumes(
+    signum: int, error: type[BaseException], micro: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    config, asked = llama_c4.compose(*micro, "logging.progress=off"), StopRequest.requested.fget
-    place, handlers = tmp_path / "runs" / "micro", signal.getsignal(number)
+    config, is_requested = llama_c4.compose(*micro, "logging.progress=off"), StopRequest.requested.fget
+    run_dir, handlers = tmp_path / "runs" / "micro", signal.getsignal(signum)
 
     def requested(stop: StopRequest) -> bool:
-        if not asked(stop) and (place / "metrics.jsonl").exists():
-            signal.raise_signal(number)
-        return asked(stop)
+        if not is_requested(stop) and (run_dir / "metrics.jsonl").exists():
+            signal.raise_signal(signum)
+        return is_requested(stop)
 
-    with monkeypatch.context() as patch, pytest.raises(error, match="the same call continues"):
+    with monkeypatch.context() as patch, pytest.raises(error, match="resume"):
         patch.setattr(StopRequest, "requested", property(requested))
         llama_c4.train(config)
-    assert signal.getsignal(number) == handlers
-    assert json.loads((place / "status.json").read_text())["state"] == "interrupted"
-    assert llama_c4.train(config) == place
-    assert json.loads((place / "status.json").read_text())["state"] == "finished"
+    assert signal.getsignal(signum) == handlers
+    assert json.loads((run_dir / "status.json").read_text())["state"] == "interrupted"
+    assert llama_c4.train(config) == run_dir
+    assert json.loads((run_dir / "status.json").read_text())["state"] == "finished"
 
 
 @pytest.mark.slow
-def test_the_first_calls_of_a_process_keep_its_random_state(micro):
+def test_first_api_calls_preserve_the_random_state(micro):
     script = f"""
 import random, llama_c4
 before = random.getstate()

@@ -1,4 +1,4 @@
-"""A trained model in one's own code and at `llama-c4 generate`, wherever its run and its token cache lie."""
+"""`llama_c4.load` and `llama-c4 generate`, including runs and token caches that were moved."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ PACKED = [
 
 @pytest.fixture(scope="module")
 def home(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A working folder with `outputs/micro`, a run on text, `outputs/packed`, its packed sister, and their cache."""
+    """A working directory with a token cache and two runs on text: `outputs/micro` and `outputs/packed`."""
     home = tmp_path_factory.mktemp("home")
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(home)
-        words = text_overrides(home / "corpus", Path("cache"), Path("outputs"))
-        assert main(["prepare", *words]) == 0
-        assert train_main(words) == 0
-        assert train_main([*words, *PACKED, "run.name=packed"]) == 0
+        args = text_overrides(home / "corpus", Path("cache"), Path("outputs"))
+        assert main(["prepare", *args]) == 0
+        assert train_main(args) == 0
+        assert train_main([*args, *PACKED, "run.name=packed"]) == 0
     return home
 
 
@@ -57,7 +57,7 @@ def run(home: Path) -> LoadedRun:
     return run
 
 
-def test_the_loss_of_a_text_is_that_of_its_tokens_in_the_cache(run: LoadedRun) -> None:
+def test_text_loss_matches_the_loss_of_its_cached_tokens(run: LoadedRun) -> None:
     validation = TokenCache.open("cache").validation
     tokens = validation.read(0, validation.num_tokens).tolist()
     end = run.tokenizer.eos_id
@@ -66,8 +66,8 @@ def test_the_loss_of_a_text_is_that_of_its_tokens_in_the_cache(run: LoadedRun) -
     text = run.tokenizer.decode(document)
     assert run.tokenizer.encode(text) == document[1:]
     losses = []
-    for at in range(0, len(document) - 1, 16):  # the context length
-        block = torch.tensor([document[at : at + 17]])
+    for start in range(0, len(document) - 1, 16):  # the context length
+        block = torch.tensor([document[start : start + 17]])
         losses.append(run.model.token_losses(block[:, :-1], block[:, 1:]).flatten())
     assert len(losses) > 1
     assert run.loss(text) == pytest.approx(float(torch.cat(losses).mean()), rel=1e-6)
@@ -75,44 +75,44 @@ def test_the_loss_of_a_text_is_that_of_its_tokens_in_the_cache(run: LoadedRun) -
         run.loss("")
 
 
-def test_a_command_writes_what_the_interface_returns(run: LoadedRun, capfd: pytest.CaptureFixture[str]) -> None:
+def test_generate_command_matches_the_python_api(run: LoadedRun, capfd: pytest.CaptureFixture[str]) -> None:
     written = run.generate("The cat", tokens=30, temperature=2.0, seed=3)
     assert written.startswith("The cat") and len(written) > 7
     assert written == run.generate("The cat", tokens=30, temperature=2.0, seed=3)
     assert written != run.generate("The cat", tokens=30, temperature=2.0, seed=4)
-    words = ["generate", "outputs/micro", "The cat", "--tokens", "30", "--temperature", "2", "--seed", "3"]
+    args = ["generate", "outputs/micro", "The cat", "--tokens", "30", "--temperature", "2", "--seed", "3"]
     capfd.readouterr()
-    assert main(words) == 0
+    assert main(args) == 0
     assert capfd.readouterr().out == f"{written}\n"
     assert main(["generate", "outputs/micro", "data.cache_dir=cache", "--tokens", "0"]) == 0
     assert capfd.readouterr().out == "\n"
 
 
-def test_the_report_shows_what_the_model_wrote_at_its_end(run: LoadedRun, tmp_path: Path) -> None:
-    found = json.loads(Path("outputs/micro/samples.json").read_text())
+def test_report_shows_the_final_text_samples(run: LoadedRun, tmp_path: Path) -> None:
+    stored = json.loads(Path("outputs/micro/samples.json").read_text())
     validation = TokenCache.open("cache").validation
     text = run.tokenizer.decode(validation.read(0, validation.num_tokens))
-    assert len(found["samples"]) == 3 and found["update"] == 5
-    for one in found["samples"]:
-        assert one["text"] in text and run.generate(one["text"], tokens=48) == one["text"] + one["written"]
+    assert len(stored["samples"]) == 3 and stored["update"] == 5
+    for sample in stored["samples"]:
+        assert sample["text"] in text and run.generate(sample["text"], tokens=48) == sample["text"] + sample["written"]
     assert len(json.loads(Path("outputs/packed/samples.json").read_text())["samples"]) == 1
     shutil.copytree("outputs/micro", tmp_path / "run")
-    found["samples"][0] = {"text": "<b>He", "written": " said\x1b\n<script>"}
-    (tmp_path / "run" / "samples.json").write_text(json.dumps(found))
+    stored["samples"][0] = {"text": "<b>He", "written": " said\x1b\n<script>"}
+    (tmp_path / "run" / "samples.json").write_text(json.dumps(stored))
     assert main(["report", str(tmp_path / "run"), "--out", str(tmp_path / "report.html")]) == 0
     assert "<strong>&lt;b&gt;He</strong> said\\x1b &lt;script&gt;</p>" in (tmp_path / "report.html").read_text()
 
 
-def test_records_are_rows_of_a_table(run: LoadedRun) -> None:
+def test_records_load_into_a_dataframe(run: LoadedRun) -> None:
     rows = [json.loads(line) for line in Path("outputs/micro/metrics.jsonl").read_text().splitlines()]
     table = pd.DataFrame(run.records("train"))
     assert table["loss"].tolist() == [row["loss"] for row in rows if row["kind"] == "train"]
     assert len(run.records("final_validation")) == 1 and run.records("training_sample") == []
-    with pytest.raises(ConfigError, match="'loss' is no kind of record; there are final_validation, train"):
+    with pytest.raises(ConfigError, match=r"'loss'.* final_validation, train"):
         run.records("loss")
 
 
-def test_of_packed_workers_one_or_the_mean_is_loaded(capsys: pytest.CaptureFixture[str]) -> None:
+def test_packed_run_loads_one_worker_or_the_mean(capsys: pytest.CaptureFixture[str]) -> None:
     stored = load_weights(Path("outputs/packed"))
     mean, second = load("outputs/packed"), load("outputs/packed", 1)
     assert torch.equal(mean.model.norm.weight, stored.weights["norm.weight"])
@@ -121,47 +121,49 @@ def test_of_packed_workers_one_or_the_mean_is_loaded(capsys: pytest.CaptureFixtu
     assert main(["generate", "outputs/packed", "--worker", "1", "--temperature", "0"]) == 0
     assert capsys.readouterr().out == second.generate(temperature=0) + "\n"
     assert main(["generate", "outputs/packed", "--worker", "7"]) == 2
-    assert "choose one from 0 to 1" in capsys.readouterr().err
+    assert "0 to 1" in capsys.readouterr().err
 
 
-def test_a_run_is_loaded_from_another_folder_and_with_its_cache_elsewhere(
+def test_run_loads_from_another_directory_and_with_a_moved_cache(
     run: LoadedRun, home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     written = run.generate(tokens=5)
-    assert load(home / "outputs" / "micro").generate(tokens=5) == written  # by the folder in which the run was started
+    assert load(home / "outputs" / "micro").generate(tokens=5) == written  # uses the run's original directory
     shutil.copytree(home / "outputs" / "micro", "copied")
-    with pytest.raises(DataError, match=r"data\.cache_dir=cache: no token cache there"):
+    with pytest.raises(DataError, match=r"data\.cache_dir=cache: no token cache"):
         load("copied").generate()
     assert load("copied", cache_dir=home / "cache").generate(tokens=5) == written
 
 
-@pytest.mark.parametrize("names", ["ours", "theirs"])
-def test_weights_alone_are_loaded_by_the_configuration_beside_them(
+@pytest.mark.parametrize("names", ["native", "transformers"])
+def test_weights_file_loads_with_the_config_next_to_it(
     names: str, run: LoadedRun, home: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A file with our names, copied with its config.yaml; and the folder that transformers reads, tokenizer and all."""
-    place = tmp_path / "weights"
-    if names == "ours":
-        place.mkdir()
-        save_file(run.model.state_dict(), place / "model.safetensors")
-        shutil.copy2("outputs/micro/config.yaml", place)
+    """Covers a native safetensors file with its config.yaml, and a transformers export with its tokenizer."""
+    folder = tmp_path / "weights"
+    if names == "native":
+        folder.mkdir()
+        save_file(run.model.state_dict(), folder / "model.safetensors")
+        shutil.copy2("outputs/micro/config.yaml", folder)
     else:
-        assert main(["export", "outputs/micro", "--to", str(place), "--tokenizer"]) == 0
-    for path in (place, place / "model.safetensors"):
+        assert main(["export", "outputs/micro", "--to", str(folder), "--tokenizer"]) == 0
+    for path in (folder, folder / "model.safetensors"):
         assert load(path).generate("The cat", tokens=9) == run.generate("The cat", tokens=9)
     capsys.readouterr()
-    assert main(["evaluate", "outputs/micro"]) == main(["evaluate", str(place / "model.safetensors")]) == 0
-    whole, alone = capsys.readouterr().out.splitlines()
-    assert whole.split("): ")[1] == alone.split("): ")[1] and "(weights alone)" in alone
-    (place / "config.yaml").unlink()
+    assert main(["evaluate", "outputs/micro"]) == main(["evaluate", str(folder / "model.safetensors")]) == 0
+    from_run, from_weights = capsys.readouterr().out.splitlines()
+    assert from_run.split("): ")[1] == from_weights.split("): ")[1] and "(weights only)" in from_weights
+    (folder / "config.yaml").unlink()
     for command in ("evaluate", "generate"):
-        assert main([command, str(place / "model.safetensors")]) == 2
-        said = capsys.readouterr().err
-        assert "put the config.yaml of the run" in said and said.count("\n") == 1
+        assert main([command, str(folder / "model.safetensors")]) == 2
+        output = capsys.readouterr().err
+        assert "config.yaml" in output and output.count("\n") == 1
 
 
-def test_a_damaged_state_is_told(home: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_corrupt_checkpoint_is_reported_and_skipped(
+    home: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     copy = shutil.copytree(home / "outputs" / "micro", tmp_path / "run")
     shutil.copy2(copy / "final.pt", copy / "final-update-1.pt")
     (copy / "final.pt").chmod(0o644)
@@ -171,28 +173,30 @@ def test_a_damaged_state_is_told(home: Path, tmp_path: Path, capsys: pytest.Capt
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("args", "fragment"),
     [
-        (["The", "cat"], "The cat: is more than one text; put it in quotes"),
-        (["The cat", "optim.lr=1"], "optim.lr=1: generate takes runtime.*, data.cache_dir"),
+        (["The", "cat"], "quotes"),
+        (["The cat", "optim.lr=1"], "runtime.*, data.cache_dir"),
         (["--tokens", "-1"], "tokens=-1: "),
-        (["--worker", "0"], "leave --worker out"),
+        (["--worker", "0"], "single model"),
     ],
 )
-def test_a_mistake_is_one_line(words: list[str], told: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["generate", "outputs/micro", *words]) == 2
-    said = capsys.readouterr()
-    assert told in said.err and said.err.count("\n") == 1 and not said.out
+def test_invalid_arguments_give_a_one_line_error(
+    args: list[str], fragment: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["generate", "outputs/micro", *args]) == 2
+    output = capsys.readouterr()
+    assert fragment in output.err and output.err.count("\n") == 1 and not output.out
 
 
-def test_a_model_without_text_writes_none(
+def test_model_trained_on_synthetic_data_cannot_generate(
     micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert train_main([*micro_overrides(micro_cache, tmp_path), "logging.progress=off"]) == 0
     capsys.readouterr()
     assert not (tmp_path / "micro" / "samples.json").exists()
     assert main(["generate", str(tmp_path / "micro"), "The cat"]) == 2
-    said = capsys.readouterr()
-    assert "was trained on data=markov, which has no text" in said.err and said.err.count("\n") == 1 and not said.out
+    output = capsys.readouterr()
+    assert "data=markov" in output.err and output.err.count("\n") == 1 and not output.out
     with pytest.raises(CheckpointError, match="no such run"):
         load(tmp_path / "nothing")

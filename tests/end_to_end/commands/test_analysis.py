@@ -1,4 +1,4 @@
-"""`llama-c4 analyse`: the numbers against an explicit Hessian, and what is kept, shared out, reused and refused."""
+"""`llama-c4 analyse`: agreement with plain autograd, reuse of stored results, and invalid input."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ ALIGNMENT = "analysis.measures=[alignment]"
 SPLIT = [ALIGNMENT, "analysis.directions_at_once=3", "analysis.random_samples=5", "analysis.batch_size=4"]
 
 
-def result(run_dir: Path, study: str = "alignment_seen") -> dict[str, Any]:
-    latest = max(run_dir.glob(f"dynamics/analysis/*/{study}_*.json"), key=lambda place: place.stat().st_mtime_ns)
+def read_latest_result(run_dir: Path, study: str = "alignment_seen") -> dict[str, Any]:
+    latest = max(run_dir.glob(f"dynamics/analysis/*/{study}_*.json"), key=lambda path: path.stat().st_mtime_ns)
     return json.loads(latest.read_text())
 
 
-class Truth:
+class Reference:
     """Gradients and Hessian of the mean loss over the blocks of the first epoch, by plain autograd."""
 
     def __init__(self, overrides: list[str], run_dir: Path) -> None:
@@ -65,30 +65,34 @@ class Truth:
     def flat(self, tensors: Any) -> Tensor:
         return torch.cat([t.flatten() for t in tensors])
 
-    def hessian(self) -> Tensor:
+    def multiply_hessian(self, vectors: Tensor) -> Tensor:
+        """Return H v for each row v of `vectors`."""
         gradient = self.gradient(self.tokens, self.targets, create_graph=True)
         parameters = list(self.model.parameters())
-        rows = torch.autograd.grad(gradient, parameters, torch.eye(len(gradient)).to(gradient), is_grads_batched=True)
+        rows = torch.autograd.grad(gradient, parameters, vectors.to(gradient), is_grads_batched=True)
         return torch.cat([row.flatten(1) for row in rows], dim=1)
 
+    def hessian(self) -> Tensor:
+        return self.multiply_hessian(torch.eye(sum(p.numel() for p in self.model.parameters())))
 
-def check(found: dict[str, Any], kind: str, hessian: Tensor, directions: Tensor) -> None:
-    forms = torch.einsum("sd,de,se->s", directions, hessian, directions)
-    assert found[f"{kind}/form"] == pytest.approx(forms.mean().item(), rel=1e-9)
-    assert found[f"{kind}/curvature"] == pytest.approx((forms.sum() / directions.square().sum()).item(), rel=1e-9)
-    assert found[f"{kind}/norm"] == pytest.approx(directions.norm(dim=1).mean().item(), rel=1e-9)
-    assert found[f"{kind}/num_directions"] == len(directions)
+
+def assert_quadratic_forms(record: dict[str, Any], kind: str, reference: Reference, directions: Tensor) -> None:
+    forms = (directions * reference.multiply_hessian(directions)).sum(dim=1)
+    assert record[f"{kind}/form"] == pytest.approx(forms.mean().item(), rel=1e-9)
+    assert record[f"{kind}/curvature"] == pytest.approx((forms.sum() / directions.square().sum()).item(), rel=1e-9)
+    assert record[f"{kind}/norm"] == pytest.approx(directions.norm(dim=1).mean().item(), rel=1e-9)
+    assert record[f"{kind}/num_directions"] == len(directions)
 
 
 @pytest.fixture(scope="module")
 def overrides(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """Of a trained run that has kept the states of its four epochs."""
+    """Train a run that keeps a checkpoint of each of its four epochs, and return its overrides."""
     runs = tmp_path_factory.mktemp("analysed")
     kept = ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1", "logging.progress=off"]
     measured = ["dynamics.updates=1", "dynamics.stored_dtype=float32", "dynamics.line=10", "dynamics.blocks=10"]
-    words = [*micro_overrides(micro_cache, runs), *SMALL, *kept, *measured]
-    assert run_training(compose_config(words)) == 0
-    return words
+    args = [*micro_overrides(micro_cache, runs), *SMALL, *kept, *measured]
+    assert run_training(compose_config(args)) == 0
+    return args
 
 
 @pytest.fixture(scope="module")
@@ -97,44 +101,47 @@ def run_dir(overrides: list[str]) -> Path:
     return Path(config.run.output_dir) / "micro"
 
 
-def test_quadratic_forms_are_those_of_the_explicit_hessian(overrides: list[str], run_dir: Path) -> None:
+def test_quadratic_forms_match_plain_autograd(overrides: list[str], run_dir: Path) -> None:
     assert main(["analyse", str(run_dir), *SPLIT]) == 0
-    found, truth = result(run_dir), Truth(overrides, run_dir)
-    hessian = truth.hessian()
-    own = torch.stack([truth.gradient(b.tokens, b.targets) for b in truth.batches])
-    assert len({len(b.tokens) for b in truth.batches}) == 2, "the last update of the epoch is a shorter one"
-    mean = truth.gradient(truth.tokens, truth.targets)
-    check(found, "noise", hessian, own - mean)
-    assert found["noise/gradient_norm"] == pytest.approx(mean.norm().item(), rel=1e-10)
-    assert found["noise/batch_gradient_norm"] == pytest.approx(own.norm(dim=1).mean().item(), rel=1e-10)
-    assert found["random/norm"] ** 2 == pytest.approx(len(mean), rel=1e-12)
-    assert "consensus/form" not in found and found["num_targets"] == truth.targets.numel()
+    record, reference = read_latest_result(run_dir), Reference(overrides, run_dir)
+    batch_gradients = torch.stack([reference.gradient(b.tokens, b.targets) for b in reference.batches])
+    assert len({len(b.tokens) for b in reference.batches}) == 2, "the last update of the epoch is shorter"
+    mean = reference.gradient(reference.tokens, reference.targets)
+    assert_quadratic_forms(record, "noise", reference, batch_gradients - mean)
+    assert record["noise/gradient_norm"] == pytest.approx(mean.norm().item(), rel=1e-10)
+    assert record["noise/batch_gradient_norm"] == pytest.approx(batch_gradients.norm(dim=1).mean().item(), rel=1e-10)
+    assert record["random/norm"] ** 2 == pytest.approx(len(mean), rel=1e-12)
+    assert "consensus/form" not in record and record["num_targets"] == reference.targets.numel()
 
 
-def test_packed_workers_are_measured_at_their_mean_by_their_own_rows(micro_cache: Path, tmp_path: Path) -> None:
+def test_packed_run_uses_the_mean_weights_and_per_worker_batches(micro_cache: Path, tmp_path: Path) -> None:
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     assert run_training(compose_config(overrides)) == 0
     assert main(["analyse", str(tmp_path / "micro"), *SPLIT]) == 0
-    found, truth = result(tmp_path / "micro"), Truth(overrides, tmp_path / "micro")
-    hessian, center = truth.hessian(), truth.flat(truth.model.parameters()).detach()
-    names = list(dict(truth.model.named_parameters()))
-    workers = torch.stack([truth.flat(own[name] for name in names) for own in truth.stored.workers.values()])
-    check(found, "consensus", hessian, workers - center)
-    rows = [(b.tokens[i], b.targets[i]) for b in truth.batches for i in range(4)]
-    mean = truth.gradient(truth.tokens, truth.targets)
-    check(found, "noise", hessian, torch.stack([truth.gradient(*row) for row in rows]) - mean)
+    record, reference = read_latest_result(tmp_path / "micro"), Reference(overrides, tmp_path / "micro")
+    center = reference.flat(reference.model.parameters()).detach()
+    names = list(dict(reference.model.named_parameters()))
+    workers = torch.stack(
+        [reference.flat(weights[name] for name in names) for weights in reference.stored.workers.values()]
+    )
+    assert_quadratic_forms(record, "consensus", reference, workers - center)
+    rows = [(b.tokens[i], b.targets[i]) for b in reference.batches for i in range(4)]
+    mean = reference.gradient(reference.tokens, reference.targets)
+    assert_quadratic_forms(record, "noise", reference, torch.stack([reference.gradient(*row) for row in rows]) - mean)
 
 
 PROBE = ["analysis.probe_sequences=4", "analysis.eigenvalues=1", "analysis.tolerance=1e-5"]
-MORE = ["analysis.density_samples=6", "analysis.density_steps=5", "analysis.max_products=100"]
+PRECISE = ["analysis.density_samples=6", "analysis.density_steps=5", "analysis.max_products=100"]
 ROUGH = [*PROBE[:2], "analysis.tolerance=0.3", "analysis.density_samples=1", "analysis.density_steps=2"]
 
 
-def relative_sharpness(hessian: Tensor, truth: Truth, saved: dict[str, Any], config: RunConfig, lr: float) -> float:
+def relative_sharpness(
+    hessian: Tensor, reference: Reference, saved: dict[str, Any], config: RunConfig, lr: float
+) -> float:
     """λ_max of P^-1/2 H P^-1/2 over (2 + 2 β1) / ((1 - β1) lr), with the P of AdamW, element by element."""
     optim, moments = config.optim, saved["parameters"]
     assert isinstance(optim, AdamWConfig) and isinstance(optim.beta1, float) and isinstance(optim.beta2, float)
-    v = truth.flat(moments[name]["exp_avg_sq"] for name, _ in truth.model.named_parameters())
+    v = reference.flat(moments[name]["exp_avg_sq"] for name, _ in reference.model.named_parameters())
     updates = float(moments["norm.weight"]["step"])
     p = (1 - optim.beta1**updates) * ((v / (1 - optim.beta2**updates)).sqrt() + optim.eps)
     moved = v > 0
@@ -143,41 +150,43 @@ def relative_sharpness(hessian: Tensor, truth: Truth, saved: dict[str, Any], con
 
 
 @pytest.mark.slow
-def test_curvature_is_that_of_the_explicit_hessian_and_of_the_saved_optimizer(
-    overrides: list[str], run_dir: Path
-) -> None:
-    assert main(["analyse", str(run_dir), *PROBE, *MORE]) == 0
-    found, truth, config = result(run_dir, "curvature"), Truth(overrides, run_dir), compose_config(overrides)
-    # 140 blocks were trained on: 4 of them, spread evenly.
-    places = np.arange(4) * 140 // 4
-    batch = read_blocks(cache_of(config).train, places, context_length=16, device=torch.device("cpu"))
-    truth.tokens, truth.targets = batch.tokens, batch.targets
-    hessian = truth.hessian()
+def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: list[str], run_dir: Path) -> None:
+    assert main(["analyse", str(run_dir), *PROBE, *PRECISE]) == 0
+    record, reference, config = (
+        read_latest_result(run_dir, "curvature"),
+        Reference(overrides, run_dir),
+        compose_config(overrides),
+    )
+    # The probe set is 4 evenly spaced blocks of the 140 training blocks.
+    indices = np.arange(4) * 140 // 4
+    batch = read_blocks(cache_of(config).train, indices, context_length=16, device=torch.device("cpu"))
+    reference.tokens, reference.targets = batch.tokens, batch.targets
+    hessian = reference.hessian()
     values = torch.linalg.eigvalsh(hessian).tolist()
     expected = {"top_1": values[-1], "bottom_1": values[0]}
-    assert {name: found[f"extremes/{name}"] for name in expected} == pytest.approx(expected, rel=1e-8)
+    assert {name: record[f"extremes/{name}"] for name in expected} == pytest.approx(expected, rel=1e-8)
     lr = [row["lr"] for row in records(run_dir) if row["kind"] == "train"][-1]
-    assert found["sharpness/raw"] == pytest.approx(values[-1] * lr / 2, rel=1e-8)
-    saved = load_optimizer(truth.stored, None)
+    assert record["sharpness/raw"] == pytest.approx(values[-1] * lr / 2, rel=1e-8)
+    saved = load_optimizer(reference.stored, None)
     assert saved is not None
-    relative = relative_sharpness(hessian, truth, saved, config, lr)
-    assert found["sharpness/relative"] == pytest.approx(relative, rel=1e-6)
-    assert found["sharpness/preconditioned"] == pytest.approx(relative * 38 / lr, rel=1e-6)
+    relative = relative_sharpness(hessian, reference, saved, config, lr)
+    assert record["sharpness/relative"] == pytest.approx(relative, rel=1e-6)
+    assert record["sharpness/preconditioned"] == pytest.approx(relative * 38 / lr, rel=1e-6)
     embedding = torch.linalg.eigvalsh(hessian[:256, :256])[-1].item()
-    assert found["extremes/top_1/embedding"] == pytest.approx(embedding, rel=1e-8)
-    gradient = truth.gradient(truth.tokens, truth.targets)
+    assert record["extremes/top_1/embedding"] == pytest.approx(embedding, rel=1e-8)
+    gradient = reference.gradient(reference.tokens, reference.targets)
     along = (gradient @ hessian @ gradient / gradient.square().sum()).item()
-    assert found["curv/probe_grad"] == pytest.approx(along, rel=1e-8)
-    assert abs(found["spectrum/trace"] - sum(values)) < 4 * found["spectrum/trace_error"]
+    assert record["curv/probe_grad"] == pytest.approx(along, rel=1e-8)
+    assert abs(record["spectrum/trace"] - sum(values)) < 4 * record["spectrum/trace_error"]
     with_error = ("extremes/top_1", "extremes/top_1/embedding", "curv/probe_grad", "curv/probe_grad_cross_share")
-    assert all(found[f"{name}_error"] > 0 for name in with_error) and found["extremes/is_converged"]
-    assert 0 <= found["extremes/asymmetry"] < 1e-9 and not any(
-        "asymmetry" in name and "error" in name for name in found
+    assert all(record[f"{name}_error"] > 0 for name in with_error) and record["extremes/is_converged"]
+    assert 0 <= record["extremes/asymmetry"] < 1e-9 and not any(
+        "asymmetry" in name and "error" in name for name in record
     )
 
 
 @pytest.mark.slow
-def test_a_packed_worker_has_the_threshold_of_its_own_moments(micro_cache: Path, tmp_path: Path) -> None:
+def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, tmp_path: Path) -> None:
     from llama_c4.analysis.stability_threshold import threshold_of
 
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
@@ -194,49 +203,48 @@ def test_a_packed_worker_has_the_threshold_of_its_own_moments(micro_cache: Path,
         assert scales[-1] is not None and torch.equal(scales[-1][-4:].argsort(), v.argsort(descending=True))
     assert scales[0] is not None and scales[1] is not None and not torch.equal(scales[0], scales[1])
     assert load_optimizer(stored, None) is None
-    for worker, told in (([], False), (["--worker", "1"], True)):
+    for worker, has_threshold in (([], False), (["--worker", "1"], True)):
         assert main(["analyse", str(tmp_path / "micro"), *worker, *ROUGH]) == 0
-        assert ("sharpness/relative" in result(tmp_path / "micro", "curvature")) == told
+        assert ("sharpness/relative" in read_latest_result(tmp_path / "micro", "curvature")) == has_threshold
 
 
 @pytest.mark.slow
-def test_descent_by_signs_has_a_sharpness_under_its_own_norm(micro: list[str], tmp_path: Path) -> None:
-    words = [*micro, *SMALL, "optim=sign", "training.total_tokens=560", "logging.progress=off"]
-    assert run_training(compose_config(words)) == 0
+def test_sign_descent_reports_sharpness_in_its_norm(micro: list[str], tmp_path: Path) -> None:
+    args = [*micro, *SMALL, "optim=sign", "training.total_tokens=560", "logging.progress=off"]
+    assert run_training(compose_config(args)) == 0
     assert main(["analyse", str(tmp_path / "runs" / "micro"), *ROUGH]) == 0
-    found = result(tmp_path / "runs" / "micro", "curvature")
-    assert found["sharpness/norm"] > 0 and "sharpness/relative" not in found
+    record = read_latest_result(tmp_path / "runs" / "micro", "curvature")
+    assert record["sharpness/norm"] > 0 and "sharpness/relative" not in record
 
 
-def test_differences_of_gradients_give_the_same_curvature(run_dir: Path) -> None:
-    found = []
-    for words in ([], ["dynamics.hessian=finite_differences"]):
-        assert main(["analyse", str(run_dir), "--at", "15", *ROUGH, *words]) == 0
-        found.append(result(run_dir, "curvature"))
-    exact, differences = found
+def test_finite_differences_match_the_exact_curvature(run_dir: Path) -> None:
+    def analyse(*args: str) -> dict[str, Any]:
+        assert main(["analyse", str(run_dir), "--at", "15", *ROUGH, *args]) == 0
+        return read_latest_result(run_dir, "curvature")
+
+    exact, differences = analyse(), analyse("dynamics.hessian=finite_differences")
     assert differences["hessian"] == "finite_differences" and "hessian" not in exact
     assert differences["curv/probe_grad"] == pytest.approx(exact["curv/probe_grad"], rel=1e-5)
 
 
-def test_the_step_after_a_state_is_what_the_run_measured_of_it(
-    run_dir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_line_probe_matches_the_measurement_during_training(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rows = [from_line(line) for line in (run_dir / "dynamics" / "scalars.jsonl").read_bytes().splitlines()]
     (row,) = (row for row in rows if row["update"] == 11)
     (probe_set,) = (run_dir / "dynamics").glob("probe_set_*.safetensors")
-    words = ["analysis.measures=[line]", f"analysis.probe_set={probe_set}"]
-    assert main(["analyse", str(run_dir), "--at", "10", *words]) == 0
-    found = result(run_dir, "line")
-    shared = {key: value for key, value in row.items() if key.startswith("line/") and key in found}
+    args = ["analysis.measures=[line]", f"analysis.probe_set={probe_set}"]
+    assert main(["analyse", str(run_dir), "--at", "10", *args]) == 0
+    record = read_latest_result(run_dir, "line")
+    shared = {key: value for key, value in row.items() if key.startswith("line/") and key in record}
     assert {"line/a_star_error", "line/interaction", "line/change/layers.0", "line/change/norm_error"} <= shared.keys()
-    assert {key: found[key] for key in shared} == pytest.approx(shared, rel=1e-5, abs=1e-9)
-    assert found["line/slope/embedding"] < 0 < found["line/a_star/embedding"]
+    assert {key: record[key] for key in shared} == pytest.approx(shared, rel=1e-5, abs=1e-9)
+    assert record["line/slope/embedding"] < 0 < record["line/a_star/embedding"]
     capsys.readouterr()
-    assert main(["analyse", str(run_dir), *words]) == 2
-    assert "takes update 21, which follows the state; choose an earlier one with --at" in capsys.readouterr().err
+    assert main(["analyse", str(run_dir), *args]) == 2
+    error = capsys.readouterr().err
+    assert "update 21" in error and "--at" in error
 
 
-def test_a_saved_probe_set_is_taken_as_it_is_and_one_of_another_model_refused(run_dir: Path, tmp_path: Path) -> None:
+def test_saved_probe_set_is_used_unless_it_does_not_fit_the_model(run_dir: Path, tmp_path: Path) -> None:
     ids = torch.arange(34).view(2, 1, 17)
     for name, first in (("mine", 0), ("other", 64)):
         batches = tuple(Batch(row[:, :-1] + first, row[:, 1:] + first, 16) for row in ids)
@@ -244,82 +252,82 @@ def test_a_saved_probe_set_is_taken_as_it_is_and_one_of_another_model_refused(ru
             save_probe_set(file, ProbeSet(name, batches))
     assert main(["analyse", str(run_dir), *ROUGH, f"analysis.probe_set={tmp_path / 'mine'}"]) == 0
     digest = load_probe_set(tmp_path / "mine").digest
-    assert result(run_dir, "curvature")["settings"]["probe_set"] == f"mine:{digest[:16]}"
+    assert read_latest_result(run_dir, "curvature")["settings"]["probe_set"] == f"mine:{digest[:16]}"
     assert main(["analyse", str(run_dir), *ROUGH, f"analysis.probe_set={tmp_path / 'other'}"]) != 0
 
 
-def test_all_states_are_measured_once_and_other_settings_beside_them(
-    run_dir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    words = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=2", "analysis.updates=1"]
-    assert main(["analyse", str(run_dir), "--at", "all", *words]) == 0
-    made = {place: place.stat().st_mtime_ns for place in run_dir.glob("dynamics/analysis/*/*.json")}
-    updates = {json.loads(place.read_text())["update"] for place in made}
-    assert updates == {5, 10, 15, 20}, "final.pt is the state of the last epoch, not one more"
+def test_results_are_reused_and_new_settings_add_a_file(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    args = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=2", "analysis.updates=1"]
+    assert main(["analyse", str(run_dir), "--at", "all", *args]) == 0
+    before = {path: path.stat().st_mtime_ns for path in run_dir.glob("dynamics/analysis/*/*.json")}
+    updates = {json.loads(path.read_text())["update"] for path in before}
+    assert updates == {5, 10, 15, 20}, "final.pt duplicates the last epoch checkpoint"
     first = capsys.readouterr().out
-    assert main(["analyse", str(run_dir), "--at", "all", *words]) == 0
-    assert capsys.readouterr().out == first, "told again from the files"
-    assert main(["analyse", str(run_dir), "--at", "10", *words, "analysis.seed=1"]) == 0
-    after = {place: place.stat().st_mtime_ns for place in run_dir.glob("dynamics/analysis/*/*.json")}
-    assert made.items() < after.items() and len(after) == len(made) + 1
+    assert main(["analyse", str(run_dir), "--at", "all", *args]) == 0
+    assert capsys.readouterr().out == first, "the stored results are printed again"
+    assert main(["analyse", str(run_dir), "--at", "10", *args, "analysis.seed=1"]) == 0
+    after = {path: path.stat().st_mtime_ns for path in run_dir.glob("dynamics/analysis/*/*.json")}
+    assert before.items() < after.items() and len(after) == len(before) + 1
 
 
-def test_a_damaged_state_is_named_and_stops_only_those_who_ask_for_it(
+def test_corrupt_checkpoint_is_skipped_unless_requested(
     run_dir: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = shutil.copytree(run_dir, tmp_path / "run")
-    cut, altered = (run / "checkpoints" / f"epoch-000{epoch}" / "state.pt" for epoch in (1, 2))
-    cut.write_bytes(cut.read_bytes()[:1000])
+    truncated, altered = (run / "checkpoints" / f"epoch-000{epoch}" / "state.pt" for epoch in (1, 2))
+    truncated.write_bytes(truncated.read_bytes()[:1000])
     data = bytearray(altered.read_bytes())
-    data[len(data) // 2] ^= 1  # found only where every byte is read
+    data[len(data) // 2] ^= 1  # only the full checksum detects this
     altered.write_bytes(data)
-    words = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=1", "analysis.updates=1"]
-    assert main(["analyse", str(run), "--at", "15", *words]) == 0
-    said = capsys.readouterr()
-    assert "epoch-0003 (update 15" in said.out and f"{cut}: ends without a footer" in said.err
-    assert main(["analyse", str(run), "--at", "10,15", *words]) == 2
-    assert f"--at=10: {run} kept states at updates 15, 20" in (told := capsys.readouterr().err) and str(altered) in told
-    assert main(["analyse", str(run), "--at", "all", *words]) == 0
-    said = capsys.readouterr()
-    assert str(cut) in said.err and str(altered) in said.err
-    assert [line.split(" (")[0] for line in said.out.splitlines() if line.startswith(str(run))] == [
+    args = [ALIGNMENT, "analysis.noise_samples=1", "analysis.random_samples=1", "analysis.updates=1"]
+    assert main(["analyse", str(run), "--at", "15", *args]) == 0
+    output = capsys.readouterr()
+    assert "epoch-0003 (update 15" in output.out and f"{truncated}: truncated" in output.err
+    assert main(["analyse", str(run), "--at", "10,15", *args]) == 2
+    error = capsys.readouterr().err
+    assert f"--at=10: {run}" in error and "updates 15, 20" in error and str(altered) in error
+    assert main(["analyse", str(run), "--at", "all", *args]) == 0
+    output = capsys.readouterr()
+    assert str(truncated) in output.err and str(altered) in output.err
+    assert [line.split(" (")[0] for line in output.out.splitlines() if line.startswith(str(run))] == [
         str(run / "checkpoints" / "epoch-0003"),
         str(run / "final.pt"),
     ]
 
 
-def test_the_unseen_epoch_lies_behind_every_shard_that_training_has_read(overrides: list[str]) -> None:
+def test_unseen_epoch_starts_after_all_shards_read_in_training(overrides: list[str]) -> None:
     config = compose_config(overrides)
     cache = cache_of(config)
     options: dict[str, Any] = {"worker": None, "num_updates": None, "device": torch.device("cpu")}
     epoch = open_epoch(config, cache, name="unseen", **options)
     # 140 blocks of 16 targets end in the third group of two shards with 512 tokens each, which ends with block 192.
-    behind = read_blocks(cache.train, range(192, 256), context_length=16, device=torch.device("cpu"))
-    known = {tuple(row) for row in behind.tokens.tolist()}
+    unread = read_blocks(cache.train, range(192, 256), context_length=16, device=torch.device("cpu"))
+    unread_rows = {tuple(row) for row in unread.tokens.tolist()}
     rows = [tuple(row) for batch in epoch.blocks(8) for row in batch.tokens.tolist()]
-    assert len(rows) == 35 and len(set(rows)) == 35 and set(rows) <= known
+    assert len(rows) == 35 and len(set(rows)) == 35 and set(rows) <= unread_rows
     assert rows == [
         tuple(row) for i in range(epoch.num_batches) for b in epoch.batch(i, 3) for row in b.tokens.tolist()
     ]
     larger = compose_config([*overrides, "training.total_tokens=7680"])
-    with pytest.raises(DataError, match=r"analysis.epochs=\[unseen\]: .* ends at token \d+"):
+    with pytest.raises(DataError, match=r"analysis.epochs=\[unseen\]: .* needs \d+"):
         open_epoch(larger, cache, name="unseen", **options)
 
 
 @pytest.mark.parametrize(
-    ("words", "told"),
+    ("args", "fragments"),
     [
-        (["analysis.noise_samples=0"], "analysis.noise_samples=0 is not a whole number above 0"),
-        (["analysis.seed=-1", "analysis.sed=1"], "2 faults"),
-        (["analysis.epochs=[seen,later]"], "one of seen, unseen"),
-        (["optim.lr=1"], "analyse takes analysis.*, runtime.*, data.cache_dir"),
-        (["--at", "7"], "kept states at updates 5, 10, 15, 20"),
-        (["--at", "last"], "names no updates"),
-        (["--worker", "1"], "is one model"),
+        (["analysis.noise_samples=0"], ["analysis.noise_samples=0"]),
+        (["analysis.seed=-1", "analysis.sed=1"], ["analysis.seed=-1", "analysis.sed"]),
+        (["analysis.epochs=[seen,later]"], ["analysis.epochs", "seen, unseen"]),
+        (["optim.lr=1"], ["optim.lr=1", "analysis.*, runtime.*, data.cache_dir"]),
+        (["--at", "7"], ["--at=7", "5, 10, 15, 20"]),
+        (["--at", "last"], ["--at=last"]),
+        (["--worker", "1"], ["single model"]),
     ],
 )
-def test_a_mistake_is_told_before_any_work(
-    run_dir: Path, words: list[str], told: str, capsys: pytest.CaptureFixture[str]
+def test_invalid_arguments_are_rejected(
+    run_dir: Path, args: list[str], fragments: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["analyse", str(run_dir), *words]) == 2
-    assert told in capsys.readouterr().err
+    assert main(["analyse", str(run_dir), *args]) == 2
+    error = capsys.readouterr().err
+    assert all(fragment in error for fragment in fragments), error

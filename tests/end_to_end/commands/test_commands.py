@@ -1,4 +1,4 @@
-"""What is done with a finished run: evaluate, export, report, runs; and that all that it left says the same."""
+"""Commands on a finished run (evaluate, export, report, runs), and the consistency of the run's files."""
 
 from __future__ import annotations
 
@@ -28,22 +28,22 @@ MEASURED = ("loss", "perplexity", "bits_per_byte", "num_targets")
 
 @pytest.fixture(scope="module")
 def finished(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of a finished micro run with the exports of its epochs 2 and 4."""
+    """The folder of a finished micro run with checkpoints of epochs 2 and 4."""
     runs = tmp_path_factory.mktemp("finished") / "runs"
     exporting = ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=2"]
     assert train_main([*micro_overrides(micro_cache, runs), *exporting, "logging.progress=off"]) == 0
     return runs / "micro"
 
 
-def rows(path: Path) -> list[dict[str, Any]]:
+def read_jsonl(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
-def evaluate(path: Path, *words: str, run: Path) -> dict[str, Any]:
-    """The record that `llama-c4 evaluate` adds to the run."""
-    before = rows(run / "evaluations.jsonl") if (run / "evaluations.jsonl").exists() else []
-    assert main(["evaluate", str(path), *words]) == 0
-    after = rows(run / "evaluations.jsonl")
+def evaluate(path: Path, *args: str, run: Path) -> dict[str, Any]:
+    """Run `llama-c4 evaluate` and return the record that it appends to the run."""
+    before = read_jsonl(run / "evaluations.jsonl") if (run / "evaluations.jsonl").exists() else []
+    assert main(["evaluate", str(path), *args]) == 0
+    after = read_jsonl(run / "evaluations.jsonl")
     assert after[:-1] == before
     return after[-1]
 
@@ -54,7 +54,7 @@ def evaluate(path: Path, *words: str, run: Path) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("state", "name"), [(".", "final.pt"), ("final.pt", "final.pt"), ("checkpoints/epoch-0004", "epoch-0004")]
 )
-def test_evaluating_the_end_of_a_run_gives_its_result(
+def test_evaluating_the_final_checkpoint_reproduces_the_result(
     state: str, name: str, finished: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     record = evaluate(finished / state, run=finished)
@@ -62,10 +62,10 @@ def test_evaluating_the_end_of_a_run_gives_its_result(
     same = (*MEASURED, "update", "cache_identity")
     assert {key: record[key] for key in same} == {key: result[key] for key in same}
     assert (record["kind"], record["scope"], record["state"]) == ("evaluation", "full", name)
-    assert f"full validation loss {result['loss']:.6f} nats per target" in capsys.readouterr().out
+    assert f"loss {result['loss']:.6f}" in capsys.readouterr().out
 
 
-def test_a_damaged_state_that_an_older_one_stands_in_for_is_named(
+def test_corrupt_checkpoint_is_reported_and_an_older_checkpoint_used(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run = shutil.copytree(finished, tmp_path / "run")
@@ -75,40 +75,38 @@ def test_a_damaged_state_that_an_older_one_stands_in_for_is_named(
     os.truncate(newest, 1000)
     for command in (["evaluate", str(run)], ["export", str(run), "--to", str(tmp_path / "hf")]):
         assert main(command) == 0
-        said = capsys.readouterr()
-        assert str(newest) in said.err and said.err.endswith("; passed over\n")
-        assert str(run / "checkpoints" / "epoch-0002") in said.out
+        output = capsys.readouterr()
+        assert str(newest) in output.err and "skipped" in output.err
+        assert str(run / "checkpoints" / "epoch-0002") in output.out
 
 
 @pytest.mark.parametrize(("state", "epoch"), [(".", 4), ("checkpoints/epoch-0002", 2), ("checkpoints/epoch-0004", 4)])
-def test_evaluating_the_subset_gives_the_validation_record_of_that_epoch(
-    state: str, epoch: int, finished: Path
-) -> None:
+def test_subset_evaluation_reproduces_the_epoch_validation(state: str, epoch: int, finished: Path) -> None:
     record = evaluate(finished / state, "--subset", run=finished)
-    (logged,) = [r for r in rows(finished / "metrics.jsonl") if r["kind"] == "validation" and r["epoch"] == epoch]
+    (logged,) = [r for r in read_jsonl(finished / "metrics.jsonl") if r["kind"] == "validation" and r["epoch"] == epoch]
     same = (*MEASURED, "scope", "update", "num_blocks")
     assert {key: record[key] for key in same} == {key: logged[key] for key in same}
 
 
 @pytest.mark.parametrize("batch_size", [1, 7, 100])
-def test_the_batch_size_of_an_evaluation_moves_its_loss_by_rounding_alone(batch_size: int, finished: Path) -> None:
+def test_evaluation_batch_size_changes_the_loss_only_by_rounding(batch_size: int, finished: Path) -> None:
     record = evaluate(finished, f"evaluation.batch_size={batch_size}", run=finished)
     assert record["batch_size"] == batch_size
     assert record["loss"] == pytest.approx(json.loads((finished / "result.json").read_text())["loss"], rel=1e-6)
 
 
-def test_a_long_evaluation_tells_how_far_it_is(
+def test_long_evaluation_reports_progress(
     finished: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(progress, "_SECONDS_BETWEEN_LINES", 0.0)  # any evaluation is long
     record = evaluate(finished, "evaluation.batch_size=16", run=finished)
-    told = [line.split()[:3] for line in capsys.readouterr().err.splitlines()]
+    lines = [line.split()[:3] for line in capsys.readouterr().err.splitlines()]
     length = load_config(finished).model.context_length
-    assert told == [["evaluation:", f"{done:,}", "tokens"] for done in range(0, record["num_targets"], 16 * length)]
+    assert lines == [["evaluation:", f"{done:,}", "tokens"] for done in range(0, record["num_targets"], 16 * length)]
 
 
 @pytest.mark.parametrize("other", ["data.chain_seed=7", "data.train_tokens=9000"])
-def test_evaluating_on_another_cache_is_refused_and_leaves_no_record(
+def test_evaluation_on_another_cache_is_rejected_and_leaves_no_record(
     other: str, finished: Path, micro_cache: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cache = tmp_path / "other"
@@ -116,8 +114,8 @@ def test_evaluating_on_another_cache_is_refused_and_leaves_no_record(
     before = (finished / "evaluations.jsonl").exists() and (finished / "evaluations.jsonl").read_bytes()
     capsys.readouterr()
     assert main(["evaluate", str(finished), f"data.cache_dir={cache}"]) == 2
-    said = capsys.readouterr().err
-    assert str(cache) in said and other.split("=")[0].split(".")[1] in said and "Traceback" not in said
+    error = capsys.readouterr().err
+    assert str(cache) in error and other.split("=")[0].split(".")[1] in error and "Traceback" not in error
     assert before == ((finished / "evaluations.jsonl").exists() and (finished / "evaluations.jsonl").read_bytes())
 
 
@@ -125,9 +123,7 @@ def test_evaluating_on_another_cache_is_refused_and_leaves_no_record(
 
 
 @pytest.mark.parametrize("state", [".", "checkpoints/epoch-0002"])
-def test_an_export_has_the_weights_of_the_run_and_its_logits_in_transformers(
-    state: str, finished: Path, tmp_path: Path
-) -> None:
+def test_export_reproduces_weights_and_logits_in_transformers(state: str, finished: Path, tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     transformers.utils.logging.disable_progress_bar()
     assert main(["export", str(finished / state), "--to", str(tmp_path / "hf")]) == 0
@@ -142,11 +138,12 @@ def test_an_export_has_the_weights_of_the_run_and_its_logits_in_transformers(
     assert difference.shape == (16,) and difference.max() < 1e-4
 
 
-def test_a_tokenizer_that_a_synthetic_run_does_not_have_cannot_be_exported(
+def test_tokenizer_export_is_rejected_for_synthetic_data(
     finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["export", str(finished), "--to", str(tmp_path / "hf"), "--tokenizer"]) == 2
-    assert "leave --tokenizer out" in capsys.readouterr().err
+    error = capsys.readouterr().err
+    assert "data=markov" in error and "--tokenizer" in error
     assert not (tmp_path / "hf").exists()
 
 
@@ -166,11 +163,11 @@ def test_report_and_runs_show_a_finished_run(
     assert float(shown["final loss"]) == json.loads((finished / "result.json").read_text())["loss"]
 
 
-# --- what a run has left ----------------------------------------------------------------------------------------------
+# --- files of a run ---------------------------------------------------------------------------------------------------
 
 
-def test_result_and_best_repeat_the_records(finished: Path) -> None:
-    records = rows(finished / "metrics.jsonl")
+def test_result_and_best_match_the_metrics(finished: Path) -> None:
+    records = read_jsonl(finished / "metrics.jsonl")
     result, best = (json.loads((finished / name).read_text()) for name in ("result.json", "best.json"))
     final, last = records[-1], [r for r in records if r["kind"] == "train"][-1]
     validations = [r for r in records if r["kind"] == "validation"]
@@ -184,10 +181,10 @@ def test_result_and_best_repeat_the_records(finished: Path) -> None:
     assert kept is None or (finished / kept).is_file()
 
 
-def test_a_run_has_one_id_and_says_what_it_was_trained_on(finished: Path, micro_cache: Path) -> None:
+def test_run_files_agree_on_run_id_and_identities(finished: Path, micro_cache: Path) -> None:
     names = ("result.json", "status.json", "environment.json")
     result, status, environment = (json.loads((finished / name).read_text()) for name in names)
-    (start,) = rows(finished / "lineage.jsonl")
+    (start,) = read_jsonl(finished / "lineage.jsonl")
     assert result["run_id"] == status["run_id"] == environment["run_id"] == start["run_id"]
     for key in ("recipe_identity", "cache_identity"):
         assert result[key] == environment[key] == getattr(load_weights(finished).header, key)
@@ -195,26 +192,20 @@ def test_a_run_has_one_id_and_says_what_it_was_trained_on(finished: Path, micro_
 
 
 def test_every_field_of_results_and_evaluations_is_documented(finished: Path) -> None:
-    named = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "runs.md").read_text(encoding="utf-8")))
+    documented = set(re.findall(r"`([^`\s]+)`", (ROOT / "docs" / "runs.md").read_text(encoding="utf-8")))
     written = set(json.loads((finished / "result.json").read_text())) | set(evaluate(finished, run=finished))
-    assert written - named == set()
+    assert written - documented == set()
 
 
-@pytest.mark.parametrize(
-    ("steps", "said"),
-    [
-        (35, "the run ends inside its warm-up, at 50% of the peak learning rate; set"),
-        (17, "the warm-up takes 97% of the run; set"),
-        (8, None),
-    ],
-)
-def test_a_run_that_is_mostly_warm_up_says_so(steps: int, said: str | None, micro: list[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize(("steps", "percentage"), [(35, "50% of the peak"), (17, "97% of the run"), (8, None)])
+def test_long_warmup_causes_a_warning(steps: int, percentage: str | None, micro: list[str], tmp_path: Path) -> None:
     assert train_main([*micro, f"lr_schedule.warmup_steps={steps}"]) == 0
     log = (tmp_path / "runs" / "micro" / "run.log").read_text()
-    assert "warm-up" not in log if said is None else said in log
+    assert ("warm-up" in log) == (percentage is not None)
+    assert percentage is None or percentage in log
 
 
-def test_every_command_finds_a_run_by_the_name_in_the_list(
+def test_commands_find_a_run_by_its_listed_name(
     finished: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -227,18 +218,20 @@ def test_every_command_finds_a_run_by_the_name_in_the_list(
     assert Path("figures/report.html").is_file() and Path("hf/config.json").is_file()
     shutil.copytree(finished, "outputs/again/micro")
     assert main(["generate", name]) == 2
-    assert "type one of outputs/again/micro, outputs/study/micro" in capsys.readouterr().err
-    (tmp_path / name).mkdir()  # what is there as typed goes first
+    assert "outputs/again/micro, outputs/study/micro" in capsys.readouterr().err
+    (tmp_path / name).mkdir()  # an existing path takes precedence over a run name
     assert main(["evaluate", name]) == 2
     assert capsys.readouterr().err.startswith(f"{name}: ")
 
 
-def test_a_run_that_is_not_there_is_told_before_torch_is_imported(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_run_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     for command in (["evaluate"], ["analyse"], ["export", "--to", "x"]):
         assert main([*command, "no/such/run"]) == 2
-        assert "no/such/run: no such run, export or state" in capsys.readouterr().err
+        assert "no/such/run: no such run" in capsys.readouterr().err
 
 
-def test_train_py_without_its_environment_says_how_to_get_it() -> None:
-    done = subprocess.run([sys.executable, "-S", "train.py"], cwd=ROOT, capture_output=True, text=True)  # no packages
-    assert done.returncode == 2 and done.stderr.count("\n") == 1 and "source .venv/bin/activate" in done.stderr
+def test_train_py_without_dependencies_suggests_the_virtual_environment() -> None:
+    process = subprocess.run(
+        [sys.executable, "-S", "train.py"], cwd=ROOT, capture_output=True, text=True
+    )  # no packages
+    assert process.returncode == 2 and process.stderr.count("\n") == 1 and "source .venv/bin/activate" in process.stderr

@@ -1,4 +1,4 @@
-"""Runs of a sweep, alone and in a pack, as `llama-c4 compare` sees them."""
+"""`llama-c4 compare` on real runs, trained separately and in a pack."""
 
 import json
 
@@ -13,12 +13,18 @@ from tests.end_to_end.conftest import micro_overrides
 
 @pytest.fixture(scope="module")
 def runs(micro_cache, tmp_path_factory):
-    """Two learning rates with two seeds: of one alone, of the other in a pack."""
+    """Two learning rates with two seeds each. The first is trained run by run, the second in a pack."""
     folder = tmp_path_factory.mktemp("compared")
 
-    def config(lr, seed, *more):
-        words = [f"optim.lr={lr}", f"runtime.seed={seed}", f"run.name=lr{lr}-s{seed}", "logging.progress=off", *more]
-        return compose_config([*micro_overrides(micro_cache, folder), *words])
+    def config(lr, seed, *extra):
+        overrides = [
+            f"optim.lr={lr}",
+            f"runtime.seed={seed}",
+            f"run.name=lr{lr}-s{seed}",
+            "logging.progress=off",
+            *extra,
+        ]
+        return compose_config([*micro_overrides(micro_cache, folder), *overrides])
 
     for seed in (1, 2):
         run_training(config(1e-3, seed))
@@ -26,19 +32,23 @@ def runs(micro_cache, tmp_path_factory):
     return folder
 
 
-def test_runs_of_the_same_seed_are_pairs_wherever_they_were_trained(runs, capsys):
+def test_runs_with_the_same_seed_are_paired_across_packs(runs, capsys):
     capsys.readouterr()
     assert main(["compare", str(runs)]) == 0
-    assert "2 (seeds 1 2): same initial weights, same blocks in the same order" in capsys.readouterr().out
-    starts = [json.loads((run / "lineage.jsonl").read_text()) for run in sorted(runs.iterdir())]
-    assert len({start["initial_weights"] for start in starts}) == len({start["blocks"] for start in starts}) == 2
+    assert "2 (seeds 1 2): same initial weights, same data order" in capsys.readouterr().out
+    attempts = [json.loads((run / "lineage.jsonl").read_text()) for run in sorted(runs.iterdir())]
+    assert (
+        len({attempt["initial_weights"] for attempt in attempts})
+        == len({attempt["blocks"] for attempt in attempts})
+        == 2
+    )
 
 
-def test_an_evaluation_adds_what_other_text_would_change(runs, capsys):
+def test_evaluate_restores_the_validation_sampling_error(runs, capsys):
     def row():
         capsys.readouterr()
         assert main(["compare", str(runs)]) == 0
-        return next(line for line in capsys.readouterr().out.splitlines() if "other text" in line)
+        return next(line for line in capsys.readouterr().out.splitlines() if "eval noise" in line)
 
     expected = row()
     assert "95% CI" in expected

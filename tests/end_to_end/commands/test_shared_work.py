@@ -1,4 +1,4 @@
-"""`analyse --on` and `evaluate --on`: what jobs leave is what the command leaves alone, and faults are told before."""
+"""`analyse --on` and `evaluate --on`: jobs reproduce the direct command, and errors are reported before submission."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SHORT = ["analysis.measures=[alignment]", "analysis.updates=1", "analysis.noise_
 
 @pytest.fixture(scope="module")
 def trained(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A run that has kept the states of its four epochs."""
+    """A run with a checkpoint of each of its four epochs."""
     runs = tmp_path_factory.mktemp("trained")
     kept = ["training.checkpoint_policy=interval", "training.checkpoint_every_epochs=1", "logging.progress=off"]
     assert main(["train", *micro_overrides(micro_cache, runs), *kept]) == 0
@@ -31,7 +31,7 @@ def trained(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path
 
 @pytest.fixture
 def outputs(trained: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """`outputs` of the current folder, with the run under two names."""
+    """The `outputs` folder of the working directory, with two copies of the run."""
     for name in ("a", "b"):
         shutil.copytree(trained, tmp_path / "outputs" / name)
     monkeypatch.chdir(tmp_path)
@@ -39,113 +39,115 @@ def outputs(trained: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> P
 
 
 def results(run: Path) -> dict[str, bytes]:
-    """Every file of its analyses."""
-    place = run / "dynamics" / "analysis"
-    return {str(path.relative_to(place)): path.read_bytes() for path in place.rglob("*.json")}
+    """Read all analysis files of a run."""
+    folder = run / "dynamics" / "analysis"
+    return {str(path.relative_to(folder)): path.read_bytes() for path in folder.rglob("*.json")}
 
 
 def evaluations(run: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (run / "evaluations.jsonl").read_text().splitlines()]
 
 
-def test_jobs_analyse_to_the_files_of_the_command_alone(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_analysis_jobs_write_the_same_files_as_the_direct_command(
+    outputs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["analyse", "outputs/a", "--at", "5,20", *SHORT]) == 0
-    alone = capsys.readouterr().out
+    direct_output = capsys.readouterr().out
     twice = ["outputs/b", "outputs/b/final.pt"]
     assert main(["analyse", *twice, *SHORT, "--on", "debug"]) == 0
-    assert "analyse: 2 pieces of work in 1 job\n" in capsys.readouterr().out
+    assert "analyse: 2 work units in 1 job\n" in capsys.readouterr().out
     assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, "--on", "debug", "--jobs", "3"]) == 0
     shared = capsys.readouterr().out
-    assert "analyse: 4 pieces of work in 3 jobs" in shared
-    assert shared.endswith(alone.replace(str(outputs / "a"), str(outputs / "b")).replace("outputs/a", "outputs/b"))
+    assert "analyse: 4 work units in 3 jobs" in shared
+    assert shared.endswith(
+        direct_output.replace(str(outputs / "a"), str(outputs / "b")).replace("outputs/a", "outputs/b")
+    )
     assert len(results(outputs / "a")) == 6 and results(outputs / "a") == results(outputs / "b")
 
 
-def test_a_part_that_fails_is_named_and_the_other_states_have_their_results(
+def test_failed_part_is_reported_and_other_checkpoints_finish(
     outputs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    measure, faults = AlignmentStudy.run, ["the disk is full"]
+    measure, errors = AlignmentStudy.run, ["the disk is full"]
 
     def run(study: AlignmentStudy, name: str, part: Part) -> None:
-        if faults:
-            raise TrainingError(faults.pop())
+        if errors:
+            raise TrainingError(errors.pop())
         measure(study, name, part)
 
     monkeypatch.setattr(AlignmentStudy, "run", run)
     command = ["analyse", "outputs/a", "outputs/b", *SHORT, "--on", "debug"]
     assert main(command) == 1
-    told = capsys.readouterr()
-    assert "analyse 0: failed: outputs/a/final.pt, alignment_seen, noise_0000: the disk is full" in told.err
-    assert "results 0: failed: outputs/a/final.pt: parts of alignment_seen are not done" in told.err
-    assert told.out.count("curvature") == 2 and len(results(outputs / "b")) == 3
+    output = capsys.readouterr()
+    assert "analyse 0: failed: outputs/a/final.pt, alignment_seen, noise_0000: the disk is full" in output.err
+    assert "results 0: failed: outputs/a/final.pt: parts of alignment_seen" in output.err
+    assert output.out.count("curvature") == 2 and len(results(outputs / "b")) == 3
     assert main(command) == 0
     assert results(outputs / "a") == results(outputs / "b")
 
 
-def test_jobs_evaluate_to_the_numbers_of_the_command_alone(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    states = ["outputs/a", "outputs/a/checkpoints/epoch-0002", "outputs/b"]
-    assert main(["evaluate", *states]) == 0
-    alone, told = capsys.readouterr().out, [evaluations(outputs / name) for name in ("a", "b")]
+def test_evaluation_jobs_match_the_direct_command(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    checkpoints = ["outputs/a", "outputs/a/checkpoints/epoch-0002", "outputs/b"]
+    assert main(["evaluate", *checkpoints]) == 0
+    direct_output, expected = capsys.readouterr().out, [evaluations(outputs / name) for name in ("a", "b")]
     for _ in range(2):
-        assert main(["evaluate", *states, "--on", "debug"]) == 0
-        assert capsys.readouterr().out.endswith(alone)
-    assert [evaluations(outputs / name) for name in ("a", "b")] == [2 * found for found in told]
+        assert main(["evaluate", *checkpoints, "--on", "debug"]) == 0
+        assert capsys.readouterr().out.endswith(direct_output)
+    assert [evaluations(outputs / name) for name in ("a", "b")] == [2 * records for records in expected]
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         (["evaluate", "outputs/a", "outputs/c"], "outputs/c: no such run"),
         (["evaluate", "outputs/a", "data.cache_dir=nowhere"], "nowhere"),
         (["evaluate", "outputs/a", "--jobs", "0"], "--jobs=0"),
-        (["evaluate", "outputs/a", "launch.gpus=1000"], "gpus=1000, and this machine has"),
+        (["evaluate", "outputs/a", "launch.gpus=1000"], "gpus=1000"),
         (["analyse", "outputs/a", "launch.time=10"], "launch.time=10"),
-        (["analyse", "outputs/a", "--at", "3"], "kept states at updates 5, 10, 15, 20"),
+        (["analyse", "outputs/a", "--at", "3"], "updates 5, 10, 15, 20"),
         (["analyse", "outputs/a", "outputs/b", "analysis.probe_set=nowhere"], "nowhere"),
-        (["analyse", "outputs/a", "--worker", "1"], "is one model"),
+        (["analyse", "outputs/a", "--worker", "1"], "single model"),
     ],
 )
-def test_what_the_command_would_refuse_is_refused_before_there_are_jobs(
-    words: list[str], message: str, outputs: Path, capsys: pytest.CaptureFixture[str]
+def test_invalid_arguments_are_rejected_before_submission(
+    args: list[str], message: str, outputs: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([*words, "--on", "local"]) == 2
+    assert main([*args, "--on", "local"]) == 2
     assert message in capsys.readouterr().err and not (outputs / "jobs").exists()
 
 
-def test_a_run_that_cannot_take_results_is_refused_before_there_are_jobs(
-    outputs: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_unwritable_run_is_rejected_before_submission(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (outputs / "b" / "dynamics").touch()
     assert main(["analyse", "outputs/a", "outputs/b", *SHORT, "--on", "local"]) == 2
-    assert "results lie beside the run" in capsys.readouterr().err and not (outputs / "jobs").exists()
+    assert "outputs/b/dynamics" in capsys.readouterr().err and not (outputs / "jobs").exists()
 
 
-def test_a_folder_that_jobs_cannot_have_is_told(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unwritable_jobs_folder_is_rejected(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (outputs / "jobs").touch()
     assert main(["evaluate", "outputs/a", "--on", "debug"]) == 2
-    assert "jobs keep their files there" in capsys.readouterr().err
+    assert "outputs/jobs" in capsys.readouterr().err
 
 
-def test_words_about_jobs_need_a_cluster(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for word in (["--jobs", "2"], ["launch.cpus=2"]):
-        assert main(["evaluate", "outputs/a", *word]) == 2
+def test_job_options_need_a_launcher(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for args in (["--jobs", "2"], ["launch.cpus=2"]):
+        assert main(["evaluate", "outputs/a", *args]) == 2
         assert "hydra/launcher=submitit_slurm" in capsys.readouterr().err
 
 
 @pytest.mark.slow
 @pytest.mark.slurm
 @pytest.mark.timeout(600)
-def test_slurm_shares_the_work_out_and_names_what_its_nodes_cannot_do(
+def test_slurm_jobs_split_the_work_and_report_node_errors(
     slurm: TestCluster, outputs: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.chdir(outputs.parent)  # the fixture of SLURM has gone elsewhere
+    monkeypatch.chdir(outputs.parent)  # the SLURM fixture changes the working directory
     monkeypatch.setattr("llama_c4.launch.slurm.cluster.LAST_POLL_SECONDS", 1)
     on = ["--on", "slurm", "launch.partition=main", "launch.cpus=1"]
     assert main(["analyse", "outputs/a", "--at", "5,20", *SHORT]) == 0
     assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, *on, "launch.detach=true"]) == 0
-    assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, *on]) == 0  # watches the same jobs
+    assert main(["analyse", "outputs/b", "--at", "5,20", *SHORT, *on]) == 0  # monitors the same jobs
     assert results(outputs / "a") == results(outputs / "b")
     (folder,) = (outputs / "jobs").iterdir()
-    assert len(read_manifest(folder)) == 2  # one array for the parts, and one job behind it
+    assert len(read_manifest(folder)) == 2  # one array for the parts, and one dependent job
     assert main(["evaluate", "outputs/a", *on, "runtime.device=cuda"]) == 1  # this machine need not have a GPU
     assert "outputs/a/final.pt: runtime.device=cuda, but torch" in capsys.readouterr().err

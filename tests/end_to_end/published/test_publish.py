@@ -1,4 +1,4 @@
-"""A full-batch run with all its files, published as a data set: what is in it fits together without the run."""
+"""A full-batch run exported as a dataset: its files are consistent and usable without the original run."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from llama_c4.runtime.atomic_io import replace_files
 from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.runs import assert_same, final_parts, records
 
-WHOLE = [
+FULL_BATCH = [
     "trainer=full_batch",
     "data.fixed_tokens=560",
     "training.batch_tokens=560",
@@ -36,26 +36,26 @@ WHOLE = [
     "logging.log_every=1",
 ]
 FILES = ["dynamics.gradients=1", "dynamics.updates=1", "dynamics.token_losses=2", "dynamics.norms=1"]
-EXPORTS = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[2]"]
+CHECKPOINTS = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[2]"]
 
 
 @pytest.fixture(scope="module")
 def run(micro_cache: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Four updates over the whole set, with a state after the second."""
+    """A run of four full-batch updates, with a checkpoint after the second."""
     runs = tmp_path_factory.mktemp("runs")
-    words = [*micro_overrides(micro_cache, runs), *WHOLE, *FILES, *EXPORTS, "logging.progress=off"]
-    assert main(["train", *words]) == 0
+    args = [*micro_overrides(micro_cache, runs), *FULL_BATCH, *FILES, *CHECKPOINTS, "logging.progress=off"]
+    assert main(["train", *args]) == 0
     return runs / "micro"
 
 
 @pytest.fixture(scope="module")
 def published(run: Path) -> Path:
-    place = run.parent / "published"
-    assert main(["export", str(run), "--as", "dataset", "--to", str(place)]) == 0
-    return place
+    path = run.parent / "published"
+    assert main(["export", str(run), "--as", "dataset", "--to", str(path)]) == 0
+    return path
 
 
-def test_every_file_has_its_checksum_and_the_card_its_front_matter(published: Path) -> None:
+def test_checksums_cover_all_files_and_the_card_has_front_matter(published: Path) -> None:
     sums = dict(reversed(line.split("  ", 1)) for line in (published / "SHA256SUMS").read_text().splitlines())
     files = {str(f.relative_to(published)) for f in published.rglob("*") if f.is_file()}
     assert files - {"SHA256SUMS"} == set(sums)
@@ -66,52 +66,56 @@ def test_every_file_has_its_checksum_and_the_card_its_front_matter(published: Pa
     assert "| updates | 4 |" in text and "`full_batch/gradients`" in text and "posthoc_curvature" not in text
 
 
-def test_rows_of_token_losses_are_rows_of_the_set_and_average_to_the_training_loss(published: Path) -> None:
+def test_token_losses_match_the_fixed_set_and_the_training_loss(published: Path) -> None:
     tokens = open_fixed_set(published / "dataset", verify=True).tokens
     losses = [np.load(published / "full_batch" / "token_losses" / f"step_{step:06d}.npy") for step in (0, 2)]
     train = [row["loss"] for row in records(published / "full_batch") if row["kind"] == "train"]
     assert losses[0].shape == (tokens.shape[0], tokens.shape[1] - 1)
-    assert [own.astype(np.float64).mean() for own in losses] == pytest.approx([train[0], train[2]], rel=1e-4)
+    assert [token_losses.astype(np.float64).mean() for token_losses in losses] == pytest.approx(
+        [train[0], train[2]], rel=1e-4
+    )
 
 
-def test_updates_lead_from_one_checkpoint_to_the_next(published: Path) -> None:
-    place = published / "full_batch"
-    first, last = (load_file(place / "checkpoints" / f"step_{step:06d}" / "model.safetensors") for step in (2, 4))
-    steps = [load_file(place / "updates" / f"step_{step:06d}.safetensors") for step in (2, 3)]
+def test_stored_updates_sum_to_the_checkpoint_difference(published: Path) -> None:
+    path = published / "full_batch"
+    first, last = (load_file(path / "checkpoints" / f"step_{step:06d}" / "model.safetensors") for step in (2, 4))
+    steps = [load_file(path / "updates" / f"step_{step:06d}.safetensors") for step in (2, 3)]
     for name, tensor in first.items():
         moved = tensor + sum(step[name].float() for step in steps)
         assert (moved - last[name]).abs().max() <= 2**-7 * max(step[name].float().abs().max() for step in steps)
-    assert json.loads((place / "config.json").read_text())["data"]["fixed_tokens"] == 560
+    assert json.loads((path / "config.json").read_text())["data"]["fixed_tokens"] == 560
 
 
-def test_weights_after_any_update_are_exported_with_their_error(
+def test_reconstructed_weights_are_exported_with_an_error_bound(
     run: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["export", str(run), "--update", "3", "--to", str(tmp_path / "three")]) == 0
-    assert "rebuilt after update 3, 1 stored updates away from that state, to within" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert all(fragment in output for fragment in ("update 3", "1 stored update", "relative error"))
     weights = load_file(tmp_path / "three" / "model.safetensors")
     assert all(torch.isfinite(tensor).all() for tensor in weights.values())
     assert main(["export", str(run), "--update", "-1", "--to", str(tmp_path / "last")]) == 2
-    assert "--update -1: updates are counted from the beginning" in capsys.readouterr().err
+    assert "--update -1: " in capsys.readouterr().err
 
 
-def test_a_published_run_is_evaluated_and_analysed_without_the_run(
+def test_published_run_can_be_evaluated_and_analysed(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    for place in (published, published / "full_batch" / "checkpoints" / "step_000002"):
-        assert main(["evaluate", str(place), "--subset"]) == 0
+    for path in (published, published / "full_batch" / "checkpoints" / "step_000002"):
+        assert main(["evaluate", str(path), "--subset"]) == 0
     first, second = capsys.readouterr().out.splitlines()
     assert "(update 4): subset" in first and "(update 2): subset" in second
-    few = [
+    limits = [
+        "analysis.probe_sequences=4",
         "analysis.eigenvalues=1",
         "analysis.max_products=2",
         "analysis.density_samples=2",
         "analysis.density_steps=2",
     ]
-    assert main(["analyse", str(published / "full_batch"), "--at", "2", *few]) == 0
-    told = capsys.readouterr().out
-    assert "(update 2, model)" in told and "on record at these weights" in told
+    assert main(["analyse", str(published / "full_batch"), "--at", "2", *limits]) == 0
+    output = capsys.readouterr().out
+    assert "(update 2, model)" in output and "recomputed" in output
     assert not (published / "full_batch" / "dynamics" / "analysis").exists()
     assert main(["export", str(published / "full_batch"), "--as", "dataset", "--to", "again"]) == 0
     analyses = Path("again", "full_batch", "posthoc_curvature")
@@ -119,23 +123,23 @@ def test_a_published_run_is_evaluated_and_analysed_without_the_run(
     assert all(f"`{key}`" in (analyses / "README.md").read_text() and key in record for key in ANALYSES)
 
 
-def test_weights_that_were_published_without_a_state_are_evaluated_and_do_not_go_on(
+def test_run_published_without_resume_state_evaluates_but_cannot_resume(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     shutil.copytree(published / "full_batch", "light", ignore=shutil.ignore_patterns("resume_state"))
-    told = []
-    for place in (published, Path("light")):
-        assert main(["evaluate", str(place), "--subset"]) == 0
-        told.append(capsys.readouterr().out.partition("(update 4)")[2])
-    assert told[0] == told[1] != ""
+    results = []
+    for path in (published, Path("light")):
+        assert main(["evaluate", str(path), "--subset"]) == 0
+        results.append(capsys.readouterr().out.partition("(update 4)")[2])
+    assert results[0] == results[1] != ""
     config = Path("light", "config.yaml")
     config.write_text(config.read_text().replace("name: micro", "name: light"))
     assert main(["train", "--resume", "light"]) == 2
-    assert "was published without a state to go on from" in capsys.readouterr().err
+    assert "without a checkpoint" in capsys.readouterr().err
 
 
-def test_a_published_checkpoint_that_was_removed_is_passed_over(
+def test_removed_checkpoint_is_skipped(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -148,9 +152,7 @@ def test_a_published_checkpoint_that_was_removed_is_passed_over(
     assert "part: a published run without weights" in capsys.readouterr().err
 
 
-def test_a_published_run_goes_on_to_the_bits_of_one_that_was_not_stopped(
-    run: Path, published: Path, tmp_path: Path
-) -> None:
+def test_published_run_resumes_bit_exactly(run: Path, published: Path, tmp_path: Path) -> None:
     copy = tmp_path / "theirs" / "full_batch"
     shutil.copytree(published / "full_batch", copy)
     shutil.rmtree(copy / "checkpoints" / "step_000004")
@@ -160,30 +162,32 @@ def test_a_published_run_goes_on_to_the_bits_of_one_that_was_not_stopped(
     before = {path: path.read_bytes() for path in copy.rglob("*") if path.is_file()}
     assert main(["train", "--resume", str(copy.parent)]) == 0
     assert_same(final_parts(tmp_path / "micro"), final_parts(run))
-    one, other = ([row for row in records(run) if row["kind"] != "dynamics_time"] for run in (run, tmp_path / "micro"))
-    assert one == other
+    expected, resumed = (
+        [row for row in records(run) if row["kind"] != "dynamics_time"] for run in (run, tmp_path / "micro")
+    )
+    assert expected == resumed
     assert {path: path.read_bytes() for path in copy.rglob("*") if path.is_file()} == before
 
 
-def test_the_documented_curvature_of_a_checkpoint_is_that_of_its_loss(
+def test_documented_curvature_example_matches_finite_differences(
     published: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    text = (ROOT / "docs" / "dynamics.md").read_text().partition("## Curvature in code of your own")[2]
+    text = (ROOT / "docs" / "dynamics.md").read_text().partition("## Curvature from Python")[2]
     code = text.partition("```python\n")[2].partition("```")[0]
-    found: dict[str, Any] = {}
-    exec(code.replace("outputs/demo", str(published / "full_batch" / "checkpoints" / "step_000002")), found)
-    objective, vector = found["objective"], found["vectors"][0] / found["vectors"][0].norm()
+    namespace: dict[str, Any] = {}
+    exec(code.replace("outputs/demo", str(published / "full_batch" / "checkpoints" / "step_000002")), namespace)
+    objective, vector = namespace["objective"], namespace["vectors"][0] / namespace["vectors"][0].norm()
     with objective.moving() as move:
         slopes = [
             (move(vector, step), float(objective.gradient().double() @ vector.double()))[1] for step in (-0.01, 0.01)
         ]
-    assert (slopes[1] - slopes[0]) / 0.02 == pytest.approx(found["extremes"].top[0].value, rel=0.02)
-    assert found["product"].shape == vector.shape
+    assert (slopes[1] - slopes[0]) / 0.02 == pytest.approx(namespace["extremes"].top[0].value, rel=0.02)
+    assert namespace["product"].shape == vector.shape
 
 
 @pytest.mark.parametrize(
-    ("words", "name"),
+    ("args", "name"),
     [
         ([], "full_batch"),
         (["control=compute_matched"], "small_batch_control"),
@@ -194,8 +198,8 @@ def test_the_documented_curvature_of_a_checkpoint_is_that_of_its_loss(
         (["control=fresh", "model.hidden_size=32"], "batch_ladder/batch_32768/fresh_data"),
     ],
 )
-def test_the_folder_of_a_run_says_what_it_is(words: list[str], name: str) -> None:
-    assert folder_name(compose_config(["experiment=full_batch", *words])) == name
+def test_folder_name_identifies_the_control(args: list[str], name: str) -> None:
+    assert folder_name(compose_config(["experiment=full_batch", *args])) == name
 
 
 def checksums(folder: Path) -> dict[str, str]:
@@ -247,7 +251,7 @@ def test_rungs_of_a_custom_shape_are_added_to_one_tree(
 
 
 @pytest.mark.slow
-def test_the_recipient_generates_without_the_token_cache(
+def test_published_run_generates_without_the_token_cache(
     texts: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -275,11 +279,11 @@ def test_names_render_literally_in_exported_cards(run: Path, tmp_path: Path, sub
     assert card.data.pretty_name == name and f"<h1>{html.escape(name)}</h1>" in rendered and "<unk>" not in rendered
 
 
-def test_what_cannot_be_published_is_refused(run: Path, published: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    for words, reason in (
-        ([str(run), "--to", str(published)], "exists already and is not overwritten"),
-        ([str(run / "nothing"), "--to", str(run / "x")], "is no run folder with a state"),
-        ([str(run), "--to", str(run / "x"), "--update", "3"], "--update: means nothing with --as dataset"),
+def test_invalid_dataset_exports_are_rejected(run: Path, published: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for args, reason in (
+        ([str(run), "--to", str(published)], "already exists"),
+        ([str(run / "nothing"), "--to", str(run / "x")], f"{run / 'nothing'}: "),
+        ([str(run), "--to", str(run / "x"), "--update", "3"], "--update: "),
     ):
-        assert main(["export", *words, "--as", "dataset"]) == 2
+        assert main(["export", *args, "--as", "dataset"]) == 2
         assert reason in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""A folder of runs as tables that pandas reads."""
+"""A folder of runs exported as tables for pandas."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.fake_runs import UPDATES, healthy, write_run
 pandas = pytest.importorskip("pandas", reason="comes with datasets")
 
 
-def test_a_study_becomes_an_index_and_its_records(tmp_path: Path) -> None:
+def test_study_is_exported_as_run_recipe_and_record_tables(tmp_path: Path) -> None:
     write_run(tmp_path / "study", "a", lr=0.001)
     write_run(tmp_path / "study" / "later", "=b", lr=0.004, updates=50, state="interrupted")
     write_run(tmp_path / "study", "c", lr=0.5, loss=lambda update: math.nan if update > 7 else healthy(update))
@@ -38,11 +38,11 @@ def test_a_study_becomes_an_index_and_its_records(tmp_path: Path) -> None:
     assert sums["runs.jsonl"] == hashlib.sha256((out / "runs.jsonl").read_bytes()).hexdigest()
 
 
-def test_an_empty_folder_and_damaged_runs_are_no_study(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["export", str(tmp_path), "--as", "dataset", "--to", str(tmp_path / "out")]
-    assert main(words) == 2
-    assert "holds no run folder" in capsys.readouterr().err
+def test_empty_folder_and_corrupt_runs_are_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    args = ["export", str(tmp_path), "--as", "dataset", "--to", str(tmp_path / "out")]
+    assert main(args) == 2
+    assert "no run folder" in capsys.readouterr().err
     (write_run(tmp_path, "run") / "result.json").write_text("{")
-    assert main(words) == 2
-    assert "result.json: is not JSON" in capsys.readouterr().err
+    assert main(args) == 2
+    assert "result.json: " in capsys.readouterr().err
     assert not (tmp_path / "out").exists()

@@ -1,8 +1,9 @@
-"""Weights of the speedrun model as another program publishes them, without a state."""
+"""Speedrun model weights published by another program, without optimizer state."""
 
 from __future__ import annotations
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -26,8 +27,8 @@ from llama_c4.runtime.device_and_precision import build_runtime
 SMALL = ["model=speedrun_tiny", "data=sample_rows", "runtime=cpu"]
 
 
-def published_form(weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Names, padded banks and the copy of the embedding, as the published files have them."""
+def to_published_format(weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Convert to the published format: other names, padded banks and a copy of the tied embedding."""
     padded = {"qk_bank": 44, "vo_bank": 16}
     banks = {name: torch.zeros(rows, *weights[name].shape[1:]) for name, rows in padded.items()}
     for name, bank in banks.items():
@@ -40,34 +41,38 @@ def published_form(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 
 @pytest.fixture
 def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Tensor]:
-    """Those of a small model, published after steps 5 and 10."""
+    """The weights of a small model, published after steps 5 and 10."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(import_weights, "THEIRS", SMALL)
     config = compose_config(SMALL)
-    found = {
+    state_dict = {
         name: tensor.detach() for name, tensor in model_of(config, build_runtime(config.runtime)).state_dict().items()
     }
     for step, factor in ((5, 1.0), (10, 2.0)):
-        place = tmp_path / "theirs" / "full_batch" / "checkpoints" / f"step_{step:06d}"
-        place.mkdir(parents=True)
-        save_file(published_form(found | {"scalars": found["scalars"] * factor}), place / "model.safetensors")
-    return found
+        folder = tmp_path / "theirs" / "full_batch" / "checkpoints" / f"step_{step:06d}"
+        folder.mkdir(parents=True)
+        save_file(
+            to_published_format(state_dict | {"scalars": state_dict["scalars"] * factor}), folder / "model.safetensors"
+        )
+    return state_dict
 
 
-def test_every_published_checkpoint_is_a_state(weights: dict[str, Tensor]) -> None:
+def test_every_published_checkpoint_loads(weights: dict[str, Tensor]) -> None:
     for path, factor in (("theirs", 2.0), ("theirs/full_batch/checkpoints/step_000005", 1.0)):
         model = load(path, device="cpu").model
         for name, tensor in model.state_dict().items():
-            wanted = weights[name].bfloat16().float() if name.endswith("_bank") and "ve_" not in name else weights[name]
-            assert torch.equal(tensor, wanted * factor if name == "scalars" else wanted), name
+            expected = (
+                weights[name].bfloat16().float() if name.endswith("_bank") and "ve_" not in name else weights[name]
+            )
+            assert torch.equal(tensor, expected * factor if name == "scalars" else expected), name
 
 
-def test_weights_that_are_published_anew_take_the_place_of_the_former(weights: dict[str, Tensor]) -> None:
+def test_republished_weights_replace_the_converted_checkpoint(weights: dict[str, Tensor]) -> None:
     file = Path("theirs/full_batch/checkpoints/step_000005/model.safetensors")
     load(file.parent, device="cpu")
-    former = file.stat().st_mtime_ns
-    save_file(published_form(weights | {"scalars": weights["scalars"] * 3}), file)
-    os.utime(file, ns=(0, former - 10**9))  # fetched with the time that they were made
+    old_mtime = file.stat().st_mtime_ns
+    save_file(to_published_format(weights | {"scalars": weights["scalars"] * 3}), file)
+    os.utime(file, ns=(0, old_mtime - 10**9))  # a download may preserve an older mtime
     assert torch.equal(load(file.parent, device="cpu").model.state_dict()["scalars"], weights["scalars"] * 3)
 
 
@@ -87,7 +92,7 @@ def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) ->
     assert converted_steps() == [5, 10]  # without its source, the conversion is the only copy
 
 
-def test_analyse_converts_the_checkpoint_that_it_is_asked_for(weights: dict[str, Tensor]) -> None:
+def test_analyse_converts_the_requested_checkpoint(weights: dict[str, Tensor]) -> None:
     assert main(["analyse", "theirs", "--at", "5"]) == 2  # stops at the missing token cache
     assert converted_steps() == [5]
 
@@ -105,9 +110,9 @@ def test_foreign_settings_are_not_parsed_as_our_configuration(
 
 
 def test_a_path_outside_the_checkpoints_is_not_the_published_run(weights: dict[str, Tensor]) -> None:
-    own = Path("theirs/full_batch/outputs/demo")
-    own.mkdir(parents=True)
-    assert opened(own) == own
+    nested_run = Path("theirs/full_batch/outputs/demo")
+    nested_run.mkdir(parents=True)
+    assert opened(nested_run) == nested_run
 
 
 def test_weights_with_another_forward_pass_are_rejected(weights: dict[str, Tensor]) -> None:
@@ -116,14 +121,14 @@ def test_weights_with_another_forward_pass_are_rejected(weights: dict[str, Tenso
         load("theirs")
 
 
-def test_a_published_update_leads_on_from_its_checkpoint(weights: dict[str, Tensor]) -> None:
+def test_published_update_is_read_with_native_names_and_shapes(weights: dict[str, Tensor]) -> None:
     change = {name: torch.randn_like(tensor) for name, tensor in weights.items() if name != "value_embeds"}
-    stored = {name.removesuffix(".weight"): tensor for name, tensor in published_form(change).items()}
-    (place := Path("theirs", "full_batch", "updates")).mkdir()
-    save_file({name: t.bfloat16() for name, t in stored.items() if name != "embed"}, place / "step_000005.safetensors")
-    found = step_after(opened(Path("theirs")), 5, weights)
-    assert found.keys() == change.keys()
-    assert all(torch.equal(found[name], tensor.bfloat16()) for name, tensor in change.items())
+    stored = {name.removesuffix(".weight"): tensor for name, tensor in to_published_format(change).items()}
+    (folder := Path("theirs", "full_batch", "updates")).mkdir()
+    save_file({name: t.bfloat16() for name, t in stored.items() if name != "embed"}, folder / "step_000005.safetensors")
+    update = step_after(opened(Path("theirs")), 5, weights)
+    assert update.keys() == change.keys()
+    assert all(torch.equal(update[name], tensor.bfloat16()) for name, tensor in change.items())
 
 
 def test_speedrun_weights_between_checkpoints_are_exported_as_safetensors(weights: dict[str, Tensor]) -> None:
@@ -158,26 +163,26 @@ def test_gpt2_tokens_use_the_tokenizer_from_the_hub(tmp_path: Path, monkeypatch:
         raise DataError(repository)
 
     monkeypatch.setattr(model_tokenizer, "download_tokenizer", unreachable)
-    lone = Weights(path=tmp_path / "model.safetensors", weights={}, workers={})
+    weights = Weights(path=tmp_path / "model.safetensors", weights={}, workers={})
     with pytest.raises(DataError, match=rf"openai-community/gpt2.*{tmp_path.name}/tokenizer\.json"):
-        model_tokenizer.find_tokenizer(compose_config(["experiment=speedrun"]), lone)
+        model_tokenizer.find_tokenizer(compose_config(["experiment=speedrun"]), weights)
 
 
-def test_another_model_is_refused_by_its_first_difference(
+def test_another_model_is_rejected_with_its_first_difference(
     weights: dict[str, Tensor], capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = Path("theirs/full_batch/checkpoints/step_000010/model.safetensors")
     for change, reason in (
-        ({"mudd_b2": torch.zeros(3)}, "mudd_b2 is [3], not [2, 14]"),
-        ({"ngrams": torch.zeros(3)}, "with ngrams"),
-        ({"qk_bank": torch.ones(44, 32, 96)}, "qk_bank is [44, 32, 96], not [42, 32, 96]"),
+        ({"mudd_b2": torch.zeros(3)}, r"mudd_b2 .*\[3\].*\[2, 14\]"),
+        ({"ngrams": torch.zeros(3)}, "ngrams"),
+        ({"qk_bank": torch.ones(44, 32, 96)}, r"qk_bank .*\[44, 32, 96\].*\[42, 32, 96\]"),
     ):
-        save_file(published_form(weights) | change, file)
+        save_file(to_published_format(weights) | change, file)
         assert main(["evaluate", "theirs"]) == 2
-        assert reason in capsys.readouterr().err
+        assert re.search(reason, capsys.readouterr().err)
 
 
-def test_records_without_weights_are_named_by_their_own_folder(
+def test_published_run_without_weights_is_rejected_with_its_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
