@@ -94,7 +94,7 @@ class Subject:
 
 def subject_of(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> Subject:
     """Select a checkpoint's model, the mean of its packed workers, or one worker."""
-    check_is_one_model(topology, worker, place=stored.path)
+    check_is_one_model(topology, worker, source=stored.path)
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"
     run_dir = run_folder_of(stored.path) or stored.path.parent
