@@ -1,26 +1,26 @@
-# `make demo` and `make test` set everything up by themselves. PYTHON chooses the interpreter (3.11 or newer).
+# `make demo` and `make test` create .venv and install what they need. PYTHON selects the interpreter (3.11 or newer).
 PYTHON ?= python3
 BIN := .venv/bin
 WORKERS ?= 2
-# Name of the demo's run, and more overrides for it, such as DEMO="training.total_tokens=131072".
+# The demo's run name and extra overrides, such as DEMO="training.total_tokens=131072".
 DEMO_NAME ?= demo
 DEMO ?=
 INSTALLED := .venv/.installed
 SETUP := .venv/.set-up
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -n $(WORKERS)
-# Images often forbid Python to keep what it has compiled; every process would compile it all anew.
+# Container images often disable bytecode caching, which would make every process recompile its imports.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo compare full-batch test test-slow test-all test-fast null-device lint clean
+.PHONY: help setup demo compare full-batch test test-slow test-all test-fast null-device lint docs clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 12
 
-setup: $(SETUP)  ## make .venv and install the project with its development tools
+setup: $(SETUP)  ## create .venv and install the project with its development tools
 
-# What training needs. torch comes first and pinned: an unpinned one may bring gigabytes of another build. pip compiles
-# all of it, which takes a minute; the demo compiles the small part that it imports.
+# Runtime dependencies. A pinned torch is installed first, because an unpinned one may download gigabytes. --no-compile
+# saves a minute: the demo imports only a small part of these packages.
 $(INSTALLED): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "llama_c4 needs Python 3.11 or newer; set PYTHON=python3.12")'
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
@@ -30,51 +30,54 @@ $(INSTALLED): pyproject.toml constraints.txt
 
 $(SETUP): $(INSTALLED)
 	$(PIP) -e '.[dev]'
-	$(BIN)/python -m compileall -qq -j 0 .venv/lib || true  # some packages hold templates that are no Python
+	$(BIN)/python -m compileall -qq -j 0 .venv/lib || true  # some packages contain templates that are not valid Python
 	@touch $@
 
-demo: $(INSTALLED)  ## prepare, train, evaluate, draw and write: the whole way on two CPU cores, offline, in minutes
+demo: $(INSTALLED)  ## prepare data, train, write a report and generate text; offline, in minutes on two CPU cores
 	$(BIN)/llama-c4 prepare experiment=demo
 	$(BIN)/python train.py experiment=demo run.on_finished=restart $(DEMO) run.name=$(DEMO_NAME)
 	$(BIN)/llama-c4 report outputs/$(DEMO_NAME) --out outputs/$(DEMO_NAME)/report.html
 	$(BIN)/llama-c4 generate outputs/$(DEMO_NAME) "My fellow citizens"
 
-# Every sequence is one that all four see at the same place of the same stream.
+# All four runs read the same sequences in the same order.
 COMPARE := experiment=demo_packed run.output_dir=outputs/compare
-compare: $(INSTALLED)  ## one model against four packed workers with awc, atc and no mixing, at one batch and budget
+compare: $(INSTALLED)  ## compare synchronous training with four packed workers (AWC, ATC, no mixing)
 	$(BIN)/llama-c4 prepare experiment=demo
 	$(BIN)/python train.py -m $(COMPARE) topology=packed4_awc,packed4_atc,packed4_identity evaluation.per_worker=true
 	$(BIN)/python train.py $(COMPARE) topology=sync
 	$(BIN)/llama-c4 report outputs/compare --out outputs/compare.html
 
-full-batch: $(INSTALLED)  ## full batch against small batches and fresh data, with three seeds each
+full-batch: $(INSTALLED)  ## compare full-batch training with small batches and fresh data, three seeds each
 	$(BIN)/llama-c4 prepare sweep=full_batch control=none runtime.seed=42
 	$(BIN)/python train.py -m sweep=full_batch
 	$(BIN)/llama-c4 report outputs/full_batch --out outputs/full_batch.html
 
-test: $(SETUP)  ## what guards daily work: every part, a kill, a resume, a command of each kind
+test: $(SETUP)  ## run the fast tests: every package, every command, and a kill and resume for each engine
 	$(PYTEST) --dist worksteal -m 'not slow'
 
-# Clusters, caches and finished runs are made once for a file of slow tests, which therefore stays with one process.
-test-slow: $(SETUP)  ## the rest: random kills, compilers, a real SLURM, a browser, every documented command
+# The tests of a file share expensive fixtures (clusters, caches, finished runs), so each file runs in one worker.
+test-slow: $(SETUP)  ## run the slow tests: end-to-end runs, torch.compile, SLURM, a browser, documented commands
 	$(PYTEST) --dist loadfile --no-loadscope-reorder -m slow
 
-test-all: test test-slow  ## all tests
+test-all: test test-slow  ## run all tests
 
 test-fast: test
 
-# 2 GB: a CUDA build of torch without NVIDIA's libraries.
-null-device: .null_device/.made  ## a CUDA device that computes nothing, for tests of what training asks of a GPU
+# Downloads 2 GB: a CUDA build of torch without NVIDIA's libraries.
+null-device: .null_device/.made  ## build a mock CUDA device that counts kernel launches, synchronizations and memory
 
 .null_device/.made: $(SETUP) tests/null_device/set_up.py tests/null_device/null_device.cpp
 	$(BIN)/python tests/null_device/set_up.py .null_device
 	@touch $@
 
-lint: $(SETUP)  ## format, style, types, import contract
+lint: $(SETUP)  ## check formatting, style, types and import layers
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-clean:  ## remove the environment and what tools left; run folders stay
+docs: $(SETUP)  ## regenerate docs/reference/ from the config schema and the argument parser
+	$(BIN)/python scripts/generate_reference.py
+
+clean:  ## remove the environment and tool caches; run folders are kept
 	rm -rf .venv .null_device .pytest_cache .mypy_cache .ruff_cache .import_linter_cache build dist *.egg-info
