@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from llama_c4.studies.recipes import recipes
     from llama_c4.studies.trials.trial import trial
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 __all__ = ["TrainingError", "UserError", "compose", "load", "prepare", "recipes", "train", "trial"]
 
 _MODULES = {
