@@ -37,9 +37,9 @@ def __getattr__(name: str) -> Any:
 
     exit_on_windows()
     from llama_c4.runtime.process_state import library_call
-    from llama_c4.runtime.torch_import import uninterrupted
+    from llama_c4.runtime.torch_import import defer_interrupts
 
-    with library_call(), uninterrupted():
+    with library_call(), defer_interrupts():
         globals()[name] = value = getattr(import_module(_MODULES[name]), name)
     return value
 

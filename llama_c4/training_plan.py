@@ -194,10 +194,10 @@ def build_plan(
         ConfigError: Budget, epoch length, batch size and number of workers are inconsistent.
     """
     batch = training.batch_tokens
-    total = _targets(
+    total = _resolve_budget(
         training.total_tokens, training.total_updates, training.tokens_per_parameter, batch, num_parameters
     )
-    epoch = _targets(
+    epoch = _resolve_budget(
         training.epoch_tokens, training.epoch_updates, training.epoch_tokens_per_parameter, batch, num_parameters
     )
     batch_blocks = _count_batch_blocks(training.batch_tokens, context_length, num_workers)
@@ -209,7 +209,7 @@ def build_plan(
     return TrainingPlan(context_length=context_length, batch_blocks=batch_blocks, boundaries=boundaries)
 
 
-def _targets(
+def _resolve_budget(
     tokens: int | None, updates: int | None, per_parameter: float | None, batch_tokens: int, num_parameters: int
 ) -> Fraction:
     """Convert a budget to an unrounded number of targets. Floats are read as decimals, so 0.1 is exactly 1/10."""

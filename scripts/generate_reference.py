@@ -17,7 +17,7 @@ from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.commands.main import COMMAND_GROUPS, build_parser
 from llama_c4.config.composition.hydra_compose import compose_hydra
 from llama_c4.config.conf_files import conf_dir, group_choices
-from llama_c4.config.fields import Leaf, fields_of, leaves_of
+from llama_c4.config.fields import Leaf, get_fields, list_leaves
 from llama_c4.config.schema import RunConfig
 
 REFERENCE_DIR = Path(__file__).resolve().parents[1] / "docs" / "reference"
@@ -130,15 +130,15 @@ def format_section(section: str, leaves: Sequence[Leaf]) -> str:
 def generate_settings() -> str:
     """Generate the settings reference."""
     groups = [(f"`{group}`", format_code(list_choices(group))) for group in group_choices()]
-    leaves = leaves_of(RunConfig, "")
+    leaves = list_leaves(RunConfig, "")
     sections = [
         format_section(section, [leaf for leaf in leaves if leaf.key.partition(".")[0] == section])
-        for section in fields_of(RunConfig)
+        for section in get_fields(RunConfig)
     ]
     defaults = yaml.safe_load((conf_dir() / "analysis.yaml").read_text(encoding="utf-8"))
     analysis = [
         (f"`analysis.{leaf.key}`", leaf.doc, format_value(defaults[leaf.key]), leaf.rule)
-        for leaf in leaves_of(AnalysisConfig, "")
+        for leaf in list_leaves(AnalysisConfig, "")
     ]
     return "\n".join(
         [

@@ -39,17 +39,17 @@ def inf_at_60(update: int) -> float:
 
 
 @lru_cache
-def config_yaml(name: str, *, lr: float, seed: int, words: tuple[str, ...] = ()) -> str:
+def config_yaml(name: str, *, lr: float, seed: int, overrides: tuple[str, ...] = ()) -> str:
     """Compose the config.yaml that a real run would write."""
     budget = [
         f"training.total_tokens={TOTAL}",
         f"training.batch_tokens={BATCH_TOKENS}",
     ]
     choices = ["model=tiny", "data=sample", "lr_schedule.warmup_steps=10", f"optim.lr={lr}", f"runtime.seed={seed}"]
-    return to_yaml(compose_config([*choices, *budget, f"run.name='{name}'", *words]))
+    return to_yaml(compose_config([*choices, *budget, f"run.name='{name}'", *overrides]))
 
 
-def strict(record: Mapping[str, Any]) -> str:
+def to_strict_json(record: Mapping[str, Any]) -> str:
     """Serialize a record, writing a non-finite number as null plus a `<key>_nonfinite` entry."""
     encoded: dict[str, Any] = {}
     for key, value in record.items():
@@ -149,24 +149,24 @@ def write_run(
     seed: int = 42,
     host: str | None = None,
     starts: Sequence[int] = (0,),
-    words: tuple[str, ...] = (),
+    overrides: tuple[str, ...] = (),
 ) -> Path:
     """Write a run folder with `updates` finished updates and one attempt starting at each update in `starts`."""
     folder = parent / name
     folder.mkdir(parents=True)
     (folder / ".lock").touch()
-    (folder / "config.yaml").write_text(config_yaml(name, lr=lr, seed=seed, words=words))
+    (folder / "config.yaml").write_text(config_yaml(name, lr=lr, seed=seed, overrides=overrides))
     records = metrics(loss, updates=updates, lr=lr)
-    (folder / "metrics.jsonl").write_text("".join(strict(record) + "\n" for record in records))
+    (folder / "metrics.jsonl").write_text("".join(to_strict_json(record) + "\n" for record in records))
     status = {"state": state, "update": updates, "targets": updates * BATCH_TOKENS, "total_targets": TOTAL, "pid": 1}
     status |= {"host": host or socket.gethostname(), "time": "2026-01-01T00:00:00+00:00", "message": ""}
-    (folder / "status.json").write_text(strict(status))
-    (folder / "environment.json").write_text(strict(ENVIRONMENT))
+    (folder / "status.json").write_text(to_strict_json(status))
+    (folder / "environment.json").write_text(to_strict_json(ENVIRONMENT))
     lines = [lineage_line(start) for start in starts]
-    (folder / "lineage.jsonl").write_text("".join(strict(line) + "\n" for line in lines))
+    (folder / "lineage.jsonl").write_text("".join(to_strict_json(line) + "\n" for line in lines))
     if updates == UPDATES:
         (folder / "final.pt").touch()
-        (folder / "result.json").write_text(strict(result(records[-1], name)))
+        (folder / "result.json").write_text(to_strict_json(result(records[-1], name)))
     return folder
 
 
@@ -197,7 +197,7 @@ def write_dynamics(folder: Path, *, updates: int = UPDATES) -> None:
         points = np.array([0.5, 1.0, 2.0])
         arrays = {"line/points": points, "line/changes": -points + update / 100 * points**2}
         np.savez(folder / "dynamics" / "arrays" / f"update_{update:08d}.npz", **arrays)
-    (folder / "dynamics" / "scalars.jsonl").write_text("".join(strict(row) + "\n" for row in rows))
+    (folder / "dynamics" / "scalars.jsonl").write_text("".join(to_strict_json(row) + "\n" for row in rows))
     for update in (60, 120):
         analysis_dir = folder / "dynamics" / "analysis" / f"update_{update:08d}"
         analysis_dir.mkdir(parents=True)

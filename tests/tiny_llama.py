@@ -9,7 +9,7 @@ import torch
 
 from llama_c4.config.schema import LlamaConfig
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.model.ops.cross_entropy import LossForm
+from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.optim.build import build_optimizer
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.sync import SyncEngine
@@ -26,7 +26,7 @@ def llama_config(**changes: Any) -> LlamaConfig:
     return LlamaConfig(name="llama", **(values | changes))
 
 
-def tiny_llama(*, dtype: torch.dtype = torch.float64, loss: LossForm = "plain", attention: str = "reference") -> Llama:
+def tiny_llama(*, dtype: torch.dtype = torch.float64, loss: LossImpl = "plain", attention: str = "reference") -> Llama:
     return build_model(llama_config(), seed=42, device="cpu", dtype=dtype, attention=attention, loss=loss)
 
 

@@ -8,11 +8,11 @@ from typing import Any
 import torch
 
 from llama_c4.config.schema import PackedConfig
-from llama_c4.config.workers import entries
-from llama_c4.data.batch import Batch, for_workers
+from llama_c4.config.workers import broadcast_to_workers
+from llama_c4.data.batch import Batch, split_among_workers
 from llama_c4.model.arena import Arena
 from llama_c4.model.llama import Llama, build_model
-from llama_c4.optim.lr_schedule import worker_lrs
+from llama_c4.optim.lr_schedule import build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.topology.graphs import build_topology
 from llama_c4.trainer.packed import PackedEngine
@@ -66,8 +66,8 @@ def packed_engine(
         gamma=gamma,
         scheme=topology.scheme,
         is_mixing=topology.name != "identity",
-        lrs=worker_lrs(optim, n),
-        grad_clips=entries(optim.grad_clip, n),
+        lrs=build_worker_lrs(optim, n),
+        grad_clips=broadcast_to_workers(optim.grad_clip, n),
         micro_batch_shape=(n, local_batch, T),
         snapshot=lambda: build_model(
             model.config,
@@ -80,9 +80,9 @@ def packed_engine(
     )
 
 
-def dealt(first: int, count: int, num_workers: int, *, ignored: float = 0.0) -> Batch:
+def packed_batch(first: int, count: int, num_workers: int, *, ignored: float = 0.0) -> Batch:
     """Split blocks of the tiny stream among the workers: [N, count / N, T]."""
-    return for_workers(TinyStream(ignored=ignored).batch(first, count), num_workers)
+    return split_among_workers(TinyStream(ignored=ignored).batch(first, count), num_workers)
 
 
 def update_at(index: int, blocks: int) -> Update:

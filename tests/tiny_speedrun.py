@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
-from llama_c4.model.ops.cross_entropy import LossForm
+from llama_c4.model.ops.cross_entropy import LossImpl
 from llama_c4.model.speedrun import Speedrun, build_speedrun
 
 BEGIN = 63
@@ -26,7 +26,7 @@ def speedrun_config(**changes: Any) -> SpeedrunConfig:
 def tiny_speedrun(
     *,
     dtype: torch.dtype = torch.float64,
-    loss: LossForm = "plain",
+    loss: LossImpl = "plain",
     attention: str = "reference",
     seed: int = 42,
     **changes: Any,

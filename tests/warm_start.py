@@ -28,11 +28,11 @@ import llama_c4.data.preparation.prepare, llama_c4.data.fixed_set_files
 import llama_c4.launch.sweeps.packed_sweep, llama_c4.run.train
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
-from llama_c4.config.compose import defaults_of
+from llama_c4.config.compose import compose_defaults
 from llama_c4.runtime.stop_signals import StopRequest
 
 for data in "markov", "c4_files":  # cache the config defaults that nearly all tests use
-    defaults_of(["model=tiny", f"data={data}", "runtime=cpu"])
+    compose_defaults(["model=tiny", f"data={data}", "runtime=cpu"])
 
 gc.freeze()
 
@@ -154,13 +154,13 @@ class Started:
             time.sleep(0.002)
         return code
 
-    def until_paused(self) -> None:
+    def wait_until_paused(self) -> None:
         """Wait until the command pauses. Fails if it exits first."""
         while not (self._place / "paused").exists():
             assert self.poll() is None, self.output()
             time.sleep(0.002)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """End the pause."""
         (self._place / "paused").unlink()
 

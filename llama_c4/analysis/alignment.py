@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.analysis.epoch_data import Epoch
-from llama_c4.analysis.measurement import Findings, PartProgress
+from llama_c4.analysis.measurement import PartProgress, StudyResult
 from llama_c4.analysis.partial_results import Part
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.data.batch import Batch
@@ -36,7 +36,7 @@ from llama_c4.dynamics.linear_operators import random_signs
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 
 _ROUNDING_ULPS = 10
 """Noise within this many ULPs of the gradient norm is treated as zero: the batches contain the same tokens."""
@@ -62,13 +62,15 @@ class AlignmentStudy:
         config: AnalysisConfig,
         *,
         batch_size: int,
-        waiting: MeasurementProgress,
+        progress: MeasurementProgress,
         hessian: type[Hessian] = DoubleBackward,
     ) -> None:
-        self._model, self._epoch, self._workers, self._waiting = model, epoch, workers, waiting
-        self._seed, self._size, self._hessian = config.seed, batch_size, hessian
+        self._model, self._epoch, self._workers, self._progress = model, epoch, workers, progress
+        self._seed, self._batch_size, self._hessian = config.seed, batch_size, hessian
         self.name = f"alignment_{epoch.name}"
-        order = torch.randperm(epoch.num_batches, generator=generator(config.seed, "batches of an analysis")).tolist()
+        order = torch.randperm(
+            epoch.num_batches, generator=make_generator(config.seed, "batches of an analysis")
+        ).tolist()
         indices_by_kind: dict[str, Sequence[int]] = {
             "noise": sorted(order[: config.noise_samples]),
             "random": range(config.random_samples),
@@ -80,29 +82,29 @@ class AlignmentStudy:
             **{f"{kind}_directions": len(indices) for kind, indices in indices_by_kind.items()},
             "directions_at_once": config.directions_at_once,
         }
-        self._members = {
+        self._part_indices = {
             f"{kind}_{first:04d}": indices[first : first + config.directions_at_once]
             for kind, indices in indices_by_kind.items()
             for first in range(0, len(indices), config.directions_at_once)
         }
-        self.parts = tuple(self._members)
+        self.parts = tuple(self._part_indices)
 
     def run(self, name: str, part: Part) -> None:
         """Accumulate v'Hv over the epoch for the directions of one part."""
-        indices, num_blocks = self._members[name], self._epoch.num_blocks
+        indices, num_blocks = self._part_indices[name], self._epoch.num_blocks
         saved = part.read() or {"num_blocks": 0, "sums": [0.0] * len(indices)}
         if saved["num_blocks"] == num_blocks:
             return
-        directions, saved["directions"] = self._directions(name.partition("_")[0], indices)
-        self._waiting.begin(f"{self.name}, {name}", steps=-(-(num_blocks - saved["num_blocks"]) // self._size))
-        for batch in self._epoch.blocks(self._size, first=saved["num_blocks"]):
-            self._waiting.step()
-            forms = self._hessian(self._objective(batch)).quadratic_forms(directions)
+        directions, saved["directions"] = self._build_directions(name.partition("_")[0], indices)
+        self._progress.begin(f"{self.name}, {name}", steps=-(-(num_blocks - saved["num_blocks"]) // self._batch_size))
+        for batch in self._epoch.blocks(self._batch_size, first=saved["num_blocks"]):
+            self._progress.step()
+            forms = self._hessian(self._build_objective(batch)).quadratic_forms(directions)
             saved["sums"] = [total + form * batch.num_targets for total, form in zip(saved["sums"], forms, strict=True)]
             saved["num_blocks"] += len(batch.tokens)
             part.save(saved, is_done=saved["num_blocks"] == num_blocks)
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
+    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
         """Summarize each kind as KIND/form, KIND/curvature and the other fields of `QuadraticForms`."""
         if any(saved.get("num_blocks") != self._epoch.num_blocks for saved in progress.values()):
             return None
@@ -117,13 +119,13 @@ class AlignmentStudy:
             if kind == "noise":
                 record["noise/batch_gradient_norm"] = fmean(entry["gradient_norm"] for entry in stats)
                 record["noise/gradient_norm"] = stats[0]["mean_gradient_norm"]
-        return Findings(record)
+        return StudyResult(record)
 
-    def _directions(self, kind: str, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
+    def _build_directions(self, kind: str, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
         """Build the direction vectors [D] and the statistics that are saved for each."""
         if kind == "noise":
-            return self._noise(indices)
-        objective = self._objective(next(iter(self._epoch.blocks(1))))
+            return self._build_noise_directions(indices)
+        objective = self._build_objective(next(iter(self._epoch.blocks(1))))
         if kind == "random":
             vectors = [random_signs(objective, self._seed, index) for index in indices]
         else:
@@ -131,12 +133,12 @@ class AlignmentStudy:
             vectors = [objective.layout.flatten(self._workers[worker]).to(center) - center for worker in indices]
         return vectors, [{"squared_norm": dot(v, v)} for v in vectors]
 
-    def _noise(self, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
+    def _build_noise_directions(self, indices: Sequence[int]) -> tuple[list[Tensor], DirectionStats]:
         """Compute g_k - ḡ for the sampled batches in one gradient pass over the epoch."""
         dtype = self._model.output_head.dtype
         total, num_targets, sampled = None, 0, dict[int, Tensor]()
         for index in range(self._epoch.num_batches):
-            gradient, batch_targets = self._gradient_sum(self._epoch.batch(index, self._size))
+            gradient, batch_targets = self._gradient_sum(self._epoch.batch(index, self._batch_size))
             if index in indices:
                 sampled[index] = gradient / batch_targets
             total, num_targets = gradient if total is None else total.add_(gradient), num_targets + batch_targets
@@ -158,12 +160,12 @@ class AlignmentStudy:
         """Compute the gradient of one batch's summed loss, [D] float64, and its number of targets."""
         total, num_targets = None, 0
         for chunk in chunks:
-            objective = self._objective(chunk)
+            objective = self._build_objective(chunk)
             total = objective.zeros() if total is None else total
-            objective.add(total, objective.gradients_of_sum(chunk), over=1)
+            objective.add(total, objective.gradients_of_sum(chunk), divisor=1)
             num_targets += chunk.num_targets
         assert total is not None
         return total, num_targets
 
-    def _objective(self, batch: Batch) -> Objective:
+    def _build_objective(self, batch: Batch) -> Objective:
         return Objective(self._model, ProbeSet(self._epoch.name, (batch,)))

@@ -10,18 +10,18 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from llama_c4.analysis.settings import At
-from llama_c4.checkpoint.epoch_checkpoint import verify_export
-from llama_c4.checkpoint.format import DamagedState, read_index, verify_state
+from llama_c4.analysis.settings import UpdateSelection
+from llama_c4.checkpoint.epoch_checkpoint import verify_epoch_checkpoint
+from llama_c4.checkpoint.format import CorruptCheckpointError, read_index, verify_checkpoint
 from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.paths import EXPORT_FOLDER, STATE_FILE, run_folder_of, state_files
+from llama_c4.checkpoint.paths import CHECKPOINTS_FOLDER, STATE_FILE, find_run_folder, list_checkpoints
 from llama_c4.checkpoint.weights import StoredWeights
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TopologyConfig
-from llama_c4.config.workers import check_is_one_model
+from llama_c4.config.workers import check_single_model
 
 
-def states_at(path: Path, at: At) -> tuple[list[Path], list[str]]:
+def find_checkpoints(path: Path, at: UpdateSelection) -> tuple[list[Path], list[str]]:
     """Find the checkpoints to analyze, sorted by update. For each update, the first intact checkpoint is used.
 
     Args:
@@ -41,13 +41,13 @@ def states_at(path: Path, at: At) -> tuple[list[Path], list[str]]:
         raise ConfigError(f"--at applies only to a run folder, but {path} is a single checkpoint. Remove --at.")
     by_update: dict[int, Path] = {}
     errors: list[str] = []
-    for file in state_files(path):
-        is_epoch_checkpoint = file.parent.parent.name == EXPORT_FOLDER
+    for file in list_checkpoints(path):
+        is_epoch_checkpoint = file.parent.parent.name == CHECKPOINTS_FOLDER
         try:
             update = Position.from_json(read_index(file).progress, file=str(file)).update
             if update not in by_update and (at == "all" or update in at):  # verify only the selected checkpoints
-                verify_export(file.parent) if is_epoch_checkpoint else verify_state(file)
-        except DamagedState as error:
+                verify_epoch_checkpoint(file.parent) if is_epoch_checkpoint else verify_checkpoint(file)
+        except CorruptCheckpointError as error:
             errors.append(str(error))
             continue
         by_update.setdefault(update, file.parent if is_epoch_checkpoint else file)
@@ -64,7 +64,7 @@ def states_at(path: Path, at: At) -> tuple[list[Path], list[str]]:
 
 
 @dataclass(frozen=True, eq=False)
-class Subject:
+class AnalyzedWeights:
     """The weights under analysis.
 
     Attributes:
@@ -92,17 +92,17 @@ class Subject:
         return digest.hexdigest()
 
 
-def subject_of(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> Subject:
+def select_weights(stored: StoredWeights, topology: TopologyConfig, worker: int | None) -> AnalyzedWeights:
     """Select a checkpoint's model, the mean of its packed workers, or one worker."""
-    check_is_one_model(topology, worker, source=stored.path)
+    check_single_model(topology, worker, source=stored.path)
     is_mean = worker is None and bool(stored.workers)
     name = "model" if not stored.workers else "mean" if worker is None else f"worker_{worker:03d}"
-    run_dir = run_folder_of(stored.path) or stored.path.parent
+    run_dir = find_run_folder(stored.path) or stored.path.parent
     folder_name = f"update_{stored.position.update:08d}" + ("" if worker is None else f"_{name}")
-    return Subject(
+    return AnalyzedWeights(
         name=name,
         update=stored.position.update,
-        weights=stored.of(worker),
+        weights=stored.select(worker),
         workers=list(stored.workers.values()) if is_mean else [],
         folder=run_dir / "dynamics" / "analysis" / folder_name,
     )

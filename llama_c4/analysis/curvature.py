@@ -26,7 +26,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from llama_c4.analysis.measurement import Findings, PartProgress
+from llama_c4.analysis.measurement import PartProgress, StudyResult
 from llama_c4.analysis.partial_results import Part
 from llama_c4.analysis.settings import AnalysisConfig
 from llama_c4.analysis.stability_threshold import Threshold
@@ -39,11 +39,11 @@ from llama_c4.dynamics.flat_params import by_layer, dot
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.lanczos import Extremes, extreme_eigenvalues
-from llama_c4.dynamics.linear_operators import DiagonalBlock, MatVec, Watched
+from llama_c4.dynamics.linear_operators import DiagonalBlock, HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.partial_result import SearchState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
-from llama_c4.dynamics.recording.second_order import described
+from llama_c4.dynamics.recording.second_order import summarize_density
 from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
 
@@ -77,9 +77,9 @@ class CurvatureStudy:
         *,
         hessian: type[Hessian] = DoubleBackward,
     ) -> None:
-        self._model, self._threshold, self._config, self._waiting = model, threshold, config, progress
-        self._make = hessian
-        self._sets = dict(zip(("whole", *HALVES), (probe_set, *probe_set.halves()), strict=True))
+        self._model, self._threshold, self._config, self._progress = model, threshold, config, progress
+        self._hessian_class = hessian
+        self._probe_sets = dict(zip(("whole", *HALVES), (probe_set, *probe_set.halves()), strict=True))
         self._layout = Objective(model, probe_set).layout
         names = ("probe_sequences", "eigenvalues", "tolerance", "max_products", "density_samples", "density_steps")
         self.settings: Mapping[str, Any] = {
@@ -90,33 +90,37 @@ class CurvatureStudy:
             **{name: getattr(config, name) for name in names},
         }
         searches: dict[str, Callable[[SearchState], JsonScalars]] = {}
-        for subset in self._sets:
-            searches[f"extremes_{subset}"] = partial(self._extremes, subset)
+        for subset in self._probe_sets:
+            searches[f"extremes_{subset}"] = partial(self._measure_extremes, subset)
             if threshold.scale is not None:
-                searches[f"relative_{subset}"] = partial(self._relative, subset)
+                searches[f"relative_{subset}"] = partial(self._measure_relative_sharpness, subset)
             if isinstance(threshold.preconditioner, Tensor):
-                searches[f"preconditioned_{subset}"] = partial(self._preconditioned, subset, threshold.preconditioner)
+                searches[f"preconditioned_{subset}"] = partial(
+                    self._measure_preconditioned_sharpness, subset, threshold.preconditioner
+                )
             if threshold.ball is not None:
-                searches[f"norm_{subset}"] = partial(self._norm, subset)
+                searches[f"norm_{subset}"] = partial(self._measure_norm_sharpness, subset)
             for block in by_layer(self._layout):
-                searches[f"block_{block}_{subset}"] = partial(self._block, block, subset)
-        self._searches = searches | {"spectrum": self._spectrum}
-        self._others: dict[str, Callable[[], JsonScalars]] = {"noise": self._noise}
-        self._others |= {f"gradient_{subset}": partial(self._gradient, subset) for subset in self._sets}
-        self.parts = (*self._searches, *self._others)
+                searches[f"block_{block}_{subset}"] = partial(self._measure_block, block, subset)
+        self._searches = searches | {"spectrum": self._measure_spectrum}
+        self._single_pass_parts: dict[str, Callable[[], JsonScalars]] = {"noise": self._measure_noise}
+        self._single_pass_parts |= {
+            f"gradient_{subset}": partial(self._measure_gradient_curvature, subset) for subset in self._probe_sets
+        }
+        self.parts = (*self._searches, *self._single_pass_parts)
 
     def run(self, name: str, part: Part) -> None:
         """Compute one part unless it is already done, resuming an interrupted search."""
         if part.read():
             return
-        self._waiting.begin(f"{self.name}, {name}")
-        if name in self._others:
-            part.save(to_strict(self._others[name]()), is_done=True)
+        self._progress.begin(f"{self.name}, {name}")
+        if name in self._single_pass_parts:
+            part.save(to_strict(self._single_pass_parts[name]()), is_done=True)
             return
         with part.search_state() as state:
             part.save(to_strict(self._searches[name](state)), is_done=True)
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
+    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
         """Merge the results of all parts and add split-half errors."""
         if not all(progress.values()):
             return None
@@ -137,18 +141,20 @@ class CurvatureStudy:
                 # A half may have fewer eigenvalues than requested.
                 if all(key in half for half in halves) and not any(marker in key for marker in DIAGNOSTIC_KEYS):
                     scalars[f"{key}_error"] = abs(halves[0][key] - halves[1][key]) / 2
-        return Findings(scalars, arrays)
+        return StudyResult(scalars, arrays)
 
-    def _hessian(self, subset: str = "whole") -> MatVec:
-        return Watched(self._make(Objective(self._model, self._sets[subset])), self._waiting.step)
+    def _build_hessian(self, subset: str = "whole") -> MatVec:
+        return HookedOperator(
+            self._hessian_class(Objective(self._model, self._probe_sets[subset])), self._progress.step
+        )
 
-    def _options(self) -> dict[str, Any]:
+    def _lanczos_options(self) -> dict[str, Any]:
         return {name: getattr(self._config, name) for name in ("tolerance", "max_products", "seed")}
 
-    def _extremes(self, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_extremes(self, subset: str, state: SearchState) -> JsonScalars:
         count = self._config.eigenvalues
         extremes, _ = extreme_eigenvalues(
-            self._hessian(subset), top=count, bottom=count, standing=state, **self._options()
+            self._build_hessian(subset), top=count, bottom=count, standing=state, **self._lanczos_options()
         )
         scalars: JsonScalars = {"sharpness/raw": extremes.top[0].value * self._threshold.lr / 2}
         for end, values in (("top", extremes.top), ("bottom", extremes.bottom)):
@@ -157,9 +163,11 @@ class CurvatureStudy:
                 scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
         return scalars | {"extremes/asymmetry": extremes.asymmetry} | _convergence_info("extremes", extremes)
 
-    def _relative(self, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_relative_sharpness(self, subset: str, state: SearchState) -> JsonScalars:
         assert self._threshold.scale is not None
-        extremes, _ = relative_sharpness(self._hessian(subset), self._threshold.scale, state=state, **self._options())
+        extremes, _ = relative_sharpness(
+            self._build_hessian(subset), self._threshold.scale, state=state, **self._lanczos_options()
+        )
         top = extremes.top[0]
         scalars = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
         if isinstance(shared_factor := self._threshold.preconditioner, float):
@@ -168,21 +176,21 @@ class CurvatureStudy:
             "sharpness", extremes
         )
 
-    def _preconditioned(self, subset: str, scale: Tensor, state: SearchState) -> JsonScalars:
+    def _measure_preconditioned_sharpness(self, subset: str, scale: Tensor, state: SearchState) -> JsonScalars:
         """Measure the preconditioned sharpness when the parameters differ in learning rate or momentum.
 
         Otherwise it is derived from the relative sharpness.
         """
-        extremes, _ = relative_sharpness(self._hessian(subset), scale, state=state, **self._options())
+        extremes, _ = relative_sharpness(self._build_hessian(subset), scale, state=state, **self._lanczos_options())
         top = extremes.top[0]
         scalars = {"sharpness/preconditioned": top.value, "sharpness/preconditioned_residual": top.residual}
         return {**scalars, "hessian_products": extremes.products}
 
-    def _norm(self, subset: str, state: SearchState) -> JsonScalars:
+    def _measure_norm_sharpness(self, subset: str, state: SearchState) -> JsonScalars:
         assert self._threshold.ball is not None
-        ball, gradient = self._threshold.ball, Objective(self._model, self._sets[subset]).gradient()
+        ball, gradient = self._threshold.ball, Objective(self._model, self._probe_sets[subset]).gradient()
         result = norm_sharpness(
-            self._hessian(subset),
+            self._build_hessian(subset),
             ball,
             starts=[gradient],
             random_starts=1,
@@ -193,16 +201,16 @@ class CurvatureStudy:
         relative = self._threshold.lr * result.value / (2 * dual_norm(ball, gradient))
         return {"sharpness/norm": relative, "hessian_products": result.products}
 
-    def _block(self, block: str, subset: str, state: SearchState) -> JsonScalars:
-        operator = DiagonalBlock(self._hessian(subset), self._layout, by_layer(self._layout)[block])
-        extremes, _ = extreme_eigenvalues(operator, top=1, bottom=0, standing=state, **self._options())
+    def _measure_block(self, block: str, subset: str, state: SearchState) -> JsonScalars:
+        operator = DiagonalBlock(self._build_hessian(subset), self._layout, by_layer(self._layout)[block])
+        extremes, _ = extreme_eigenvalues(operator, top=1, bottom=0, standing=state, **self._lanczos_options())
         top = extremes.top[0]
         scalars = {f"extremes/top_1/{block}": top.value, f"extremes/top_1/{block}_residual": top.residual}
         return {**scalars, f"extremes/asymmetry/{block}": extremes.asymmetry, "hessian_products": extremes.products}
 
-    def _gradient(self, subset: str) -> JsonScalars:
-        gradient, blocks = Objective(self._model, self._sets[subset]).gradient(), by_layer(self._layout)
-        curvature = curvature_by_block(self._hessian(subset), self._layout, blocks, gradient)
+    def _measure_gradient_curvature(self, subset: str) -> JsonScalars:
+        gradient, blocks = Objective(self._model, self._probe_sets[subset]).gradient(), by_layer(self._layout)
+        curvature = curvature_by_block(self._build_hessian(subset), self._layout, blocks, gradient)
         return {
             "curv/probe_grad": curvature.whole.normalised,
             "curv/probe_grad_cosine": curvature.whole.cosine,
@@ -210,13 +218,13 @@ class CurvatureStudy:
             "hessian_products": len(blocks),
         }
 
-    def _noise(self) -> JsonScalars:
-        objective = Objective(self._model, self._sets["whole"])
+    def _measure_noise(self) -> JsonScalars:
+        objective = Objective(self._model, self._probe_sets["whole"])
         squares, counts, total = [], [], objective.zeros()
         for gradient, batch in objective.batch_gradients():
             squares.append(dot(gradient, gradient))
             counts.append(batch.num_targets)
-            total.add_(gradient, alpha=batch.num_targets / self._sets["whole"].num_targets)
+            total.add_(gradient, alpha=batch.num_targets / self._probe_sets["whole"].num_targets)
         scale = noise_scale(np.array(squares), np.array(counts), dot(total, total))
         return {
             "gns/b_simple": scale.b_simple,
@@ -225,13 +233,13 @@ class CurvatureStudy:
             "gns/trace_error": scale.trace_error,
         }
 
-    def _spectrum(self, state: SearchState) -> JsonScalars:
+    def _measure_spectrum(self, state: SearchState) -> JsonScalars:
         samples, steps, seed = self._config.density_samples, self._config.density_steps, self._config.seed
-        density = spectral_density(self._hessian(), samples=samples, steps=steps, seed=seed, state=state)
-        summary = described(density)
-        products = int(summary.numbers.pop("spectrum/hessian_products"))
+        density = spectral_density(self._build_hessian(), samples=samples, steps=steps, seed=seed, state=state)
+        summary = summarize_density(density)
+        products = int(summary.scalars.pop("spectrum/hessian_products"))
         arrays = {name: values.tolist() for name, values in summary.arrays.items()}
-        return {**summary.numbers, **arrays, "hessian_products": products}
+        return {**summary.scalars, **arrays, "hessian_products": products}
 
 
 def _convergence_info(group: str, extremes: Extremes) -> JsonScalars:

@@ -16,13 +16,13 @@ import torch
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import DataConfig, RunConfig
-from llama_c4.config.workers import data_seed, dealt_workers, entries
+from llama_c4.config.workers import broadcast_to_workers, data_seed, num_data_shards
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader import BlockStream, build_stream
 from llama_c4.data.loading.loader_v2 import open_group_stream
 from llama_c4.data.loading.shuffle_order import GroupOrder, group_tokens_needed
-from llama_c4.run.estimate import plan_of, takes_whole_set
+from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
 from llama_c4.training_plan import TrainingPlan
 
 
@@ -55,14 +55,14 @@ class Epoch:
 
     def blocks(self, size: int, *, first: int = 0) -> Iterator[Batch]:
         """Iterate over the blocks from offset `first` in chunks of `size`. The last chunk may be smaller."""
-        return self._pieces(range(self.updates[0].start + first, self.updates[-1].stop), size, 0, 1)
+        return self._iter_chunks(range(self.updates[0].start + first, self.updates[-1].stop), size, 0, 1)
 
     def batch(self, index: int, size: int) -> Iterator[Batch]:
         """Iterate over one batch (one worker's blocks in one update) in chunks of `size`."""
         update, worker = divmod(index, self.num_workers)
-        return self._pieces(self.updates[update], size, worker, self.num_workers)
+        return self._iter_chunks(self.updates[update], size, worker, self.num_workers)
 
-    def _pieces(self, positions: range, size: int, start: int, stride: int) -> Iterator[Batch]:
+    def _iter_chunks(self, positions: range, size: int, start: int, stride: int) -> Iterator[Batch]:
         for first in range(positions.start, positions.stop, size * stride):
             chunk = self.stream.batch(first, min(size * stride, positions.stop - first))
             tokens, targets = chunk.tokens[start::stride], chunk.targets[start::stride]
@@ -89,12 +89,12 @@ def open_epoch(
     Raises:
         DataError: The cache has too few tokens. The message gives the required number.
     """
-    plan = plan_of(config)
+    plan = build_run_plan(config)
     max_updates = min(num_updates or plan.num_updates, plan.num_updates)
     first_epoch = takewhile(lambda update: update.epoch == 1, map(plan.update, range(max_updates)))
     updates = [range(update.first_block, update.end_block) for update in first_epoch]
-    workers = dealt_workers(config.topology)
-    seed = entries(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
+    workers = num_data_shards(config.topology)
+    seed = broadcast_to_workers(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
     if name == "seen":
         stream = build_stream(
             replace(config.data, prefetch=False),  # type: ignore[type-var]  # a pydantic dataclass
@@ -104,7 +104,7 @@ def open_epoch(
             total_blocks=plan.total_blocks,
             device=device,
             num_workers=workers,
-            takes_whole_set=takes_whole_set(config.data, config.training),
+            is_full_batch=is_batch_whole_set(config.data, config.training),
         )
     else:
         stream, start = _open_unseen(config.data, cache, plan, num_blocks=updates[-1].stop, seed=seed, device=device)
@@ -125,18 +125,18 @@ def _open_unseen(
         context_length=length,
         seed=None,
         complete=cache.train.complete,
-        distance=cache.train.distance(length),
+        stride=cache.train.block_stride(length),
     )
     # Loader v1 may have read into an incomplete last group, in which case no unseen group remains.
     last_block = min(trained_blocks, order.capacity) - 1
-    start = order.span(order.place_of(last_block)).end_position if last_block >= 0 else 0
+    start = order.span(order.find_span(last_block)).end_position if last_block >= 0 else 0
     if start + num_blocks > order.capacity:
         needed = group_tokens_needed(
             start + num_blocks,
             shard_tokens=data.shard_tokens,
             group_size=group_size,
             context_length=length,
-            distance=cache.train.distance(length),
+            stride=cache.train.block_stride(length),
         )
         raise DataError(
             f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from llama_c4.analysis.measurement import Findings, PartProgress
+from llama_c4.analysis.measurement import PartProgress, StudyResult
 from llama_c4.analysis.partial_results import Part
 from llama_c4.dynamics.estimators.line_probe import probe_line
 from llama_c4.dynamics.objective import Objective, ProbeSet
-from llama_c4.dynamics.recording.context import blocks_of
-from llama_c4.dynamics.recording.first_order import along
+from llama_c4.dynamics.recording.context import build_blocks
+from llama_c4.dynamics.recording.first_order import summarize_line
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.metrics.records import from_strict, to_strict
 from llama_c4.model.language_model import LanguageModel
@@ -36,9 +36,9 @@ class LineStudy:
     def __init__(
         self, model: LanguageModel, probe_set: ProbeSet, change: Tensor, progress: MeasurementProgress
     ) -> None:
-        self._model, self._objective, self._waiting = model, Objective(model, probe_set), progress
+        self._model, self._objective, self._progress = model, Objective(model, probe_set), progress
         self.settings: Mapping[str, Any] = {"probe_set": f"{probe_set.name}:{probe_set.digest[:16]}"}
-        self._change, self._blocks = change, blocks_of(self._objective.layout)
+        self._change, self._blocks = change, build_blocks(self._objective.layout)
         updated = {name for name, step in self._objective.layout.named_views(change) if step.any()}
         self.parts = tuple(block or WHOLE_STEP for block, names in self._blocks.items() if updated.intersection(names))
 
@@ -46,13 +46,13 @@ class LineStudy:
         """Run one line probe unless it is already done."""
         if part.read():
             return
-        self._waiting.begin(f"{self.name}, {name}")
+        self._progress.begin(f"{self.name}, {name}")
         block = name.removeprefix(WHOLE_STEP)
         step = self._objective.layout.masked(self._change, self._blocks[block])
-        result = along(probe_line(self._objective, step, self._model.token_losses), block)
-        part.save(to_strict({**result.numbers, **{k: a.tolist() for k, a in result.arrays.items()}}), is_done=True)
+        result = summarize_line(probe_line(self._objective, step, self._model.token_losses), block)
+        part.save(to_strict({**result.scalars, **{k: a.tolist() for k, a in result.arrays.items()}}), is_done=True)
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
+    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
         """Merge all line probes and add the interaction: the sum of per-block loss changes minus the joint change."""
         if not all(progress.values()):
             return None
@@ -60,4 +60,4 @@ class LineStudy:
         arrays = {key: np.array(value) for key, value in merged.items() if isinstance(value, list)}
         scalars = {key: value for key, value in merged.items() if key not in arrays}
         block_sum = math.fsum(scalars[f"line/change/{block}"] for block in self.parts if block != WHOLE_STEP)
-        return Findings(scalars | {"line/interaction": block_sum - scalars["line/change"]}, arrays)
+        return StudyResult(scalars | {"line/interaction": block_sum - scalars["line/change"]}, arrays)

@@ -11,14 +11,14 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from llama_c4.analysis.partial_results import Part, taken
+from llama_c4.analysis.partial_results import Part, try_lock_folder
 from llama_c4.config.errors import TrainingError
 from llama_c4.metrics.records import to_strict
-from llama_c4.runtime.atomic_io import replace_file, write_failure, write_json
+from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, write_json
 
 
 @dataclass(frozen=True)
-class Findings:
+class StudyResult:
     """Final result of a study.
 
     Attributes:
@@ -26,7 +26,7 @@ class Findings:
         arrays: Arrays keyed by `group/name`.
     """
 
-    numbers: Mapping[str, Any]
+    scalars: Mapping[str, Any]
     arrays: Mapping[str, np.ndarray] = field(default_factory=dict)
 
 
@@ -52,7 +52,7 @@ class Study(Protocol):
     def run(self, name: str, part: Part) -> None:
         """Compute the remaining work of a part, saving progress periodically."""
 
-    def collect(self, progress: Mapping[str, PartProgress]) -> Findings | None:
+    def collect(self, progress: Mapping[str, PartProgress]) -> StudyResult | None:
         """Combine the saved progress of all parts into the result. Returns None if any part is unfinished."""
 
 
@@ -71,19 +71,19 @@ def run_study(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path |
     if not _build_result_path(study, folder, metadata).exists():
         for name in study.parts:
             run_part(study, name, folder, metadata)
-    return put_together(study, folder, metadata)
+    return merge_parts(study, folder, metadata)
 
 
 def run_part(study: Study, name: str, folder: Path, metadata: Mapping[str, Any]) -> bool:
     """Finish one part. Returns False if another process has locked it."""
     part = Part(_build_result_path(study, folder, metadata).with_suffix(".parts") / name)
-    with part.taken() as acquired:
+    with part.try_lock() as acquired:
         if acquired:
             study.run(name, part)
     return acquired
 
 
-def put_together(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
+def merge_parts(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path | None:
     """Merge all parts and write the result. Returns its path, or None if other processes are not finished."""
     result_path = _build_result_path(study, folder, metadata)
     if result_path.exists():
@@ -96,11 +96,11 @@ def put_together(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Pat
         "kind": study.name,
         "identity": _compute_identity(study, metadata),
         **metadata,
-        **to_strict(result.numbers),
+        **to_strict(result.scalars),
     }
-    with taken(parts_dir) as acquired:  # several processes may finish at once
+    with try_lock_folder(parts_dir) as acquired:  # several processes may finish at once
         if acquired and not result_path.exists():
-            _write(result_path, {**record, "settings": dict(study.settings)}, result.arrays)
+            _write_result(result_path, {**record, "settings": dict(study.settings)}, result.arrays)
     return result_path if result_path.exists() else None
 
 
@@ -108,16 +108,16 @@ def _build_result_path(study: Study, folder: Path, metadata: Mapping[str, Any]) 
     return folder / f"{study.name}_{_compute_identity(study, metadata)[:8]}.json"
 
 
-def _write(result_path: Path, record: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
+def _write_result(result_path: Path, record: Mapping[str, Any], arrays: Mapping[str, np.ndarray]) -> None:
     """Write the arrays before the JSON record, whose existence marks the result as complete."""
     if arrays:
         path = result_path.with_suffix(".npz")
         try:
-            with replace_file(path) as file:
+            with atomic_write(path) as file:
                 np.savez(file, **arrays)  # type: ignore[arg-type]
         except OSError as error:
             needed = sum(array.nbytes for array in arrays.values())
-            raise TrainingError(write_failure(path, error, needed_bytes=needed)) from error
+            raise TrainingError(describe_write_error(path, error, needed_bytes=needed)) from error
     write_json(result_path, record)
 
 

@@ -12,11 +12,11 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
-from llama_c4.checkpoint.format import read_state, write_state
+from llama_c4.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.config.errors import CheckpointError
 from llama_c4.dynamics.recording.partial_result import SearchState
 from llama_c4.runtime.atomic_io import read_json, write_json
-from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 
 PROGRESS_FILE = "progress.json"
 SEARCH_FILE = "search.pt"
@@ -24,23 +24,23 @@ SAVE_SECONDS = 30.0
 
 
 @contextmanager
-def taken(folder: Path) -> Iterator[bool]:
+def try_lock_folder(folder: Path) -> Iterator[bool]:
     """Create a folder if needed and try to lock it. Yields False if another process holds the lock.
 
     Raises:
         CheckpointError: The folder cannot be created or locked.
     """
-    make_place(folder)
+    make_result_folder(folder)
     try:
         lock = FolderLock(folder)
-    except FolderBusy:
+    except FolderBusyError:
         yield False
         return
     with lock:
         yield True
 
 
-def make_place(folder: Path) -> None:
+def make_result_folder(folder: Path) -> None:
     """Create a result folder if needed, raising `CheckpointError` on failure."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -54,7 +54,7 @@ class Part:
     """Saved progress of one part, as JSON values. Only the process that holds the lock may write it."""
 
     def __init__(self, folder: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
-        self._folder, self._clock, self._saved = folder, clock, clock()
+        self._folder, self._clock, self._last_save_time = folder, clock, clock()
 
     def read(self) -> dict[str, Any]:
         """Return the last saved progress, or {} if there is none. Needs no lock."""
@@ -62,9 +62,9 @@ class Part:
         progress: dict[str, Any] = read_json(path) if path.exists() else {}
         return progress
 
-    def taken(self) -> AbstractContextManager[bool]:
+    def try_lock(self) -> AbstractContextManager[bool]:
         """Try to lock the part. The context manager yields False if another process holds the lock."""
-        return taken(self._folder)
+        return try_lock_folder(self._folder)
 
     @contextmanager
     def search_state(self) -> Iterator[SearchState]:
@@ -76,16 +76,16 @@ class Part:
             TrainingError: The state cannot be written.
         """
         path = self._folder / SEARCH_FILE
-        state: SearchState = read_state(path).parts["search"] if path.exists() else {}
+        state: SearchState = read_checkpoint(path).parts["search"] if path.exists() else {}
         try:
             yield state
         except (KeyboardInterrupt, SystemExit):
-            write_state(path, {"search": state}, header={}, progress={})
+            write_checkpoint(path, {"search": state}, header={}, progress={})
             raise
         path.unlink(missing_ok=True)
 
     def save(self, progress: dict[str, Any], *, is_done: bool) -> None:
         """Save the progress, at most once every `SAVE_SECONDS` unless the part is done."""
-        if is_done or self._clock() - self._saved > SAVE_SECONDS:
+        if is_done or self._clock() - self._last_save_time > SAVE_SECONDS:
             write_json(self._folder / PROGRESS_FILE, progress)
-            self._saved = self._clock()
+            self._last_save_time = self._clock()

@@ -22,13 +22,13 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.results.run_summary import read_run
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.micro_batch_records import read_micro_batches
-from llama_c4.trainer.reproducibility import MAX_DRIFT, evenly_spaced
+from llama_c4.trainer.reproducibility import MAX_DRIFT, select_evenly_spaced
 
 LossComparison = tuple[str, float, float]
 """(Description of the data, recomputed mean loss, recorded mean loss), in nats per target."""
 
 
-def compared_with_record(
+def check_recorded_loss(
     run_dir: Path, update: int, config: RunConfig, cache: TokenCache, model: LanguageModel, runtime: Runtime
 ) -> str | None:
     """Recompute a recorded loss with the run's forward pass and compare the two values.
@@ -71,7 +71,7 @@ def _recompute_micro_batch_loss(
     if rows is None or fixed_tokens is None:
         return None
     size, length = config.training.micro_batch_size, config.model.context_length
-    indices = evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
+    indices = select_evenly_spaced(range(len(rows["loss_sum"])), trainer.rechecked_micro_batches)
     loss_sums = []
     for index in indices:
         blocks = np.arange(index * size, min((index + 1) * size, fixed_tokens // length))

@@ -10,39 +10,41 @@ from typing import Any
 import torch
 
 from llama_c4.analysis.alignment import AlignmentStudy
-from llama_c4.analysis.checkpoints import Subject, states_at, subject_of
+from llama_c4.analysis.checkpoints import AnalyzedWeights, find_checkpoints, select_weights
 from llama_c4.analysis.curvature import CurvatureStudy
 from llama_c4.analysis.epoch_data import open_epoch
 from llama_c4.analysis.line_probe import LineStudy
 from llama_c4.analysis.measurement import Study, run_study
-from llama_c4.analysis.recorded_loss import compared_with_record
-from llama_c4.analysis.settings import AnalysisConfig, At
-from llama_c4.analysis.stability_threshold import threshold_of
-from llama_c4.checkpoint.paths import run_folder_of
-from llama_c4.checkpoint.rebuild_weights import step_after
+from llama_c4.analysis.recorded_loss import check_recorded_loss
+from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
+from llama_c4.analysis.stability_threshold import build_threshold
+from llama_c4.checkpoint.paths import find_run_folder
+from llama_c4.checkpoint.rebuild_weights import read_next_update
 from llama_c4.checkpoint.weights import StoredWeights, load_optimizer, load_weights
 from llama_c4.config.compose import parse_config
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.schema import HessianForm, RunConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.hvp_backends import HESSIANS, measured_by
+from llama_c4.dynamics.hvp_backends import HESSIANS, use_hvp_backend
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_files import load_probe_set
 from llama_c4.dynamics.probe_sets import spread_set
 from llama_c4.dynamics.recording.progress import MeasurementProgress
 from llama_c4.log import get_logger
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.run.build import model_of, trained_cache_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_run_model, open_trained_cache
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
-from llama_c4.runtime.stop_signals import ended_by_signals
+from llama_c4.runtime.stop_signals import exit_on_stop_signal
 
 logger = get_logger(__name__)
 
 
-def run_analysis(path: Path, settings: AnalysisConfig, overrides: list[str], *, at: At, worker: int | None) -> int:
+def run_analysis(
+    path: Path, settings: AnalysisConfig, overrides: list[str], *, at: UpdateSelection, worker: int | None
+) -> int:
     """Analyze checkpoints, print the results and save them in the run folder.
 
     Several processes running the same command share the work. The last to finish prints the complete results.
@@ -61,22 +63,22 @@ def run_analysis(path: Path, settings: AnalysisConfig, overrides: list[str], *, 
         DataError: The cache is missing or corrupt, or lacks the requested tokens.
         ConfigError: An override is invalid.
     """
-    with ended_by_signals():
-        for checkpoint in told_states(path, at):
+    with exit_on_stop_signal():
+        for checkpoint in select_checkpoints(path, at):
             analysis = open_analysis(checkpoint, settings, overrides, worker)
             print(analysis.heading, flush=True)
-            if loss_check := analysis.compared_with_record():
+            if loss_check := analysis.check_recorded_loss():
                 print(loss_check, flush=True)
             for study in analysis.studies:
-                with measured_by(analysis.hessian, analysis.model):
-                    result_path = run_study(study, analysis.folder, analysis.head)
-                print(told(study, result_path), flush=True)
+                with use_hvp_backend(analysis.hessian, analysis.model):
+                    result_path = run_study(study, analysis.folder, analysis.metadata)
+                print(format_result(study, result_path), flush=True)
     return 0
 
 
-def told_states(path: Path, at: At) -> list[Path]:
+def select_checkpoints(path: Path, at: UpdateSelection) -> list[Path]:
     """Find the checkpoints to analyze, and warn about corrupt ones."""
-    checkpoints, errors = states_at(path, at)
+    checkpoints, errors = find_checkpoints(path, at)
     _warn_skipped(errors)
     return checkpoints
 
@@ -97,57 +99,62 @@ class Analysis:
         heading: Human-readable description of the checkpoint.
     """
 
-    state: Path
+    checkpoint: Path
     model: LanguageModel
     hessian: HessianForm
     studies: Sequence[Study]
-    head: Mapping[str, Any]
+    metadata: Mapping[str, Any]
     folder: Path
     heading: str
-    compared_with_record: Callable[[], str | None]
+    check_recorded_loss: Callable[[], str | None]
 
 
 def open_analysis(
-    path: Path, settings: AnalysisConfig, overrides: list[str], worker: int | None, *, here: Sequence[str] = ()
+    path: Path,
+    settings: AnalysisConfig,
+    overrides: list[str],
+    worker: int | None,
+    *,
+    local_overrides: Sequence[str] = (),
 ) -> Analysis:
     """Load a checkpoint and build its studies.
 
     Args:
         path: See `run_analysis`.
-        here: Extra overrides for a machine that only plans the work for another machine.
+        local_overrides: Extra overrides for a machine that only plans the work for another machine.
 
     Raises:
         UserError: See `run_analysis`.
     """
     stored = load_weights(path)
-    _warn_skipped(stored.passed_over)
+    _warn_skipped(stored.skipped_errors)
     header = stored.header
     config = parse_config(header.config, overrides, source=stored.path)  # validate before local overrides mask errors
-    if here:
-        config = parse_config(header.config, [*overrides, *here], source=stored.path)
-    analyzed = subject_of(stored, config.topology, worker)
+    if local_overrides:
+        config = parse_config(header.config, [*overrides, *local_overrides], source=stored.path)
+    analyzed = select_weights(stored, config.topology, worker)
     training_runtime = build_runtime(config.runtime)
     # Second derivatives in bfloat16 are too inaccurate, so curvature is measured on the float32 loss.
     runtime = replace(
         training_runtime,
         precision="float32" if training_runtime.precision == "bfloat16" else training_runtime.precision,
     )
-    cache = trained_cache_of(config, header.cache_identity, state=stored.path)
-    model = model_of(config, training_runtime)  # a forced attention kernel may require bfloat16
+    cache = open_trained_cache(config, header.cache_identity, checkpoint=stored.path)
+    model = build_run_model(config, training_runtime)  # a forced attention kernel may require bfloat16
     model.load_state_dict(dict(analyzed.weights))
     inputs = _StudyInputs(settings, config, cache, runtime, stored, analyzed, model, worker)
 
     def check_loss() -> str | None:
-        run_dir = run_folder_of(stored.path)
-        message = run_dir and compared_with_record(run_dir, analyzed.update, config, cache, model, training_runtime)
+        run_dir = find_run_folder(stored.path)
+        message = run_dir and check_recorded_loss(run_dir, analyzed.update, config, cache, model, training_runtime)
         return f"  {message}" if message else None
 
     return Analysis(
-        state=stored.path,
+        checkpoint=stored.path,
         model=model,
         hessian=config.dynamics.hessian,
         studies=[study for measure in settings.measures for study in STUDIES[measure](inputs)],
-        head={
+        metadata={
             "state": stored.path.name,
             "update": analyzed.update,
             "targets": stored.position.sequences * config.model.context_length,
@@ -160,7 +167,7 @@ def open_analysis(
         },
         folder=analyzed.folder,
         heading=f"{stored.path} ({stored.position}, {analyzed.name.replace('_', ' ')})",
-        compared_with_record=check_loss,
+        check_recorded_loss=check_loss,
     )
 
 
@@ -173,7 +180,7 @@ class _StudyInputs:
     cache: TokenCache
     runtime: Runtime
     stored: StoredWeights
-    subject: Subject
+    analyzed: AnalyzedWeights
     model: LanguageModel
     worker: int | None
 
@@ -181,21 +188,21 @@ class _StudyInputs:
 def _build_curvature_studies(inputs: _StudyInputs) -> list[Study]:
     probe_set = _build_probe_set(inputs)
     optimizer_state = load_optimizer(inputs.stored, inputs.worker)
-    threshold = threshold_of(
-        inputs.config, inputs.model, optimizer_state, update=inputs.subject.update, worker=inputs.worker
+    threshold = build_threshold(
+        inputs.config, inputs.model, optimizer_state, update=inputs.analyzed.update, worker=inputs.worker
     )
     hessian = HESSIANS[inputs.config.dynamics.hessian]
-    return [CurvatureStudy(inputs.model, probe_set, threshold, inputs.settings, _waiting(), hessian=hessian)]
+    return [CurvatureStudy(inputs.model, probe_set, threshold, inputs.settings, _build_progress(), hessian=hessian)]
 
 
 def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
     """Build the line study. Raises `CheckpointError` if the update after the checkpoint is unavailable."""
-    path, analyzed, next_update = inputs.stored.path, inputs.subject, inputs.subject.update + 1
-    run_dir = run_folder_of(path)
+    path, analyzed, next_update = inputs.stored.path, inputs.analyzed, inputs.analyzed.update + 1
+    run_dir = find_run_folder(path)
     try:
         if run_dir is None or inputs.stored.workers:
             raise CheckpointError(f"{path}: not a single-model checkpoint inside its run folder")
-        step = step_after(run_dir, analyzed.update, analyzed.weights)
+        step = read_next_update(run_dir, analyzed.update, analyzed.weights)
     except CheckpointError as error:
         raise CheckpointError(
             f"analysis.measures=line needs update {next_update}, which follows the checkpoint. Choose an earlier "
@@ -206,8 +213,8 @@ def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
     full_step = {
         name: step.get(name, torch.zeros(())).double().expand_as(weight) for name, weight in analyzed.weights.items()
     }
-    change = FlatLayout.of_model(inputs.model).flatten(full_step)
-    return [LineStudy(inputs.model, _build_probe_set(inputs), change.to(inputs.model.output_head), _waiting())]
+    change = FlatLayout.from_model(inputs.model).flatten(full_step)
+    return [LineStudy(inputs.model, _build_probe_set(inputs), change.to(inputs.model.output_head), _build_progress())]
 
 
 def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
@@ -215,7 +222,7 @@ def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
         return _load_saved_probe_set(inputs, inputs.settings.probe_set)
     config, settings, cache = inputs.config, inputs.settings, inputs.cache
     length = config.model.context_length
-    trained_blocks = min(plan_of(config).total_blocks, cache.train.num_blocks(length))
+    trained_blocks = min(build_run_plan(config).total_blocks, cache.train.num_blocks(length))
     if config.data.fixed_tokens is not None:
         trained_blocks = config.data.fixed_tokens // length
     num_sequences = min(settings.probe_sequences, trained_blocks)
@@ -261,18 +268,18 @@ def _build_alignment_studies(inputs: _StudyInputs) -> list[Study]:
         )
         for name in settings.epochs
     ]
-    workers = inputs.subject.workers if settings.consensus else []
+    workers = inputs.analyzed.workers if settings.consensus else []
     batch_size = settings.batch_size or config.training.micro_batch_size
     hessian = HESSIANS[config.dynamics.hessian]
     return [
         AlignmentStudy(
-            inputs.model, epoch, workers, settings, batch_size=batch_size, waiting=_waiting(), hessian=hessian
+            inputs.model, epoch, workers, settings, batch_size=batch_size, progress=_build_progress(), hessian=hessian
         )
         for epoch in epochs
     ]
 
 
-def _waiting() -> MeasurementProgress:
+def _build_progress() -> MeasurementProgress:
     return MeasurementProgress(lambda text: logger.info(f"  {text}"))
 
 
@@ -286,7 +293,7 @@ PROBE_BATCHES = 8
 """Minimum number of batches in a probe set, for the split-half errors and the gradient noise scale."""
 
 
-def told(study: Study, result_path: Path | None) -> str:
+def format_result(study: Study, result_path: Path | None) -> str:
     """Format the result of a study for the console."""
     if result_path is None:
         return f"  {study.name}: other processes are still working on it; the last to finish prints the result"
@@ -301,10 +308,10 @@ def format_groups(record: Mapping[str, Any]) -> list[str]:
     probe results, only the loss change is shown.
     """
     groups = dict.fromkeys(key.partition("/")[0] for key in record if "/" in key)
-    return [f"{group}: {', '.join(_numbers(record, group))}" for group in groups]
+    return [f"{group}: {', '.join(_format_group(record, group))}" for group in groups]
 
 
-def _numbers(record: Mapping[str, Any], group: str) -> list[str]:
+def _format_group(record: Mapping[str, Any], group: str) -> list[str]:
     values = {key.partition("/")[2]: value for key, value in record.items() if key.startswith(f"{group}/")}
     return [
         f"{name.replace('_', ' ')} {_format_value(value)}{_format_error(values.get(f'{name}_error'))}"

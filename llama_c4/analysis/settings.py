@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, cast
 
-from llama_c4.config.auxiliary import SideGroup
+from llama_c4.config.auxiliary import AuxiliaryGroup
 from llama_c4.config.conf_files import conf_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import Seed, frozen, observation
@@ -59,34 +59,37 @@ class AnalysisConfig:
     """
 
 
-GROUP = SideGroup(
-    AnalysisConfig, head="analysis", noun="an analysis", single="an analysis cannot be swept. Write a list as [A,B]"
+GROUP = AuxiliaryGroup(
+    AnalysisConfig,
+    name="analysis",
+    subject="an analysis",
+    sweep_hint="an analysis cannot be swept. Write a list as [A,B]",
 )
 
 ANALYSIS_KEYS = ("runtime.", "data.cache_dir", "dynamics.hessian")
 """Prefixes of the run settings that an analysis may override."""
 
-At = tuple[int, ...] | Literal["all"] | None
+UpdateSelection = tuple[int, ...] | Literal["all"] | None
 """Updates whose checkpoints are analyzed. None selects the latest checkpoint."""
 
 
-def analysis_of_words(overrides: Sequence[str]) -> AnalysisConfig:
+def parse_analysis_config(overrides: Sequence[str]) -> AnalysisConfig:
     """Build the analysis config from `analysis.KEY=VALUE` overrides.
 
     Raises:
         ConfigError: Lists every invalid override.
     """
-    return GROUP.of_words(overrides, read_tree(conf_dir() / "analysis.yaml"))
+    return GROUP.parse_overrides(overrides, read_tree(conf_dir() / "analysis.yaml"))
 
 
-def parse_at(text: str | None) -> At:
+def parse_at(text: str | None) -> UpdateSelection:
     """Parse the value of `--at`: `120`, `40,80` or `all`.
 
     Raises:
         ConfigError: The value has another form.
     """
     if text is None or text == "all":
-        return cast("At", text)
+        return cast("UpdateSelection", text)
     items = text.split(",")
     if not all(item.isdecimal() for item in items):
         raise ConfigError(f"--at={text}: expected an update number (120), a list (40,80) or all.")

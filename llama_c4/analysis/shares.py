@@ -11,12 +11,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.analysis.measurement import put_together, run_part
-from llama_c4.analysis.partial_results import make_place
-from llama_c4.analysis.runner import Analysis, open_analysis, told, told_states
-from llama_c4.analysis.settings import GROUP, AnalysisConfig, At
+from llama_c4.analysis.measurement import merge_parts, run_part
+from llama_c4.analysis.partial_results import make_result_folder
+from llama_c4.analysis.runner import Analysis, format_result, open_analysis, select_checkpoints
+from llama_c4.analysis.settings import GROUP, AnalysisConfig, UpdateSelection
 from llama_c4.config.errors import TrainingError
-from llama_c4.dynamics.hvp_backends import measured_by
+from llama_c4.dynamics.hvp_backends import use_hvp_backend
 
 
 def shares(
@@ -24,9 +24,9 @@ def shares(
     settings: AnalysisConfig,
     overrides: list[str],
     *,
-    at: At,
+    at: UpdateSelection,
     worker: int | None,
-    here: Sequence[str],
+    local_overrides: Sequence[str],
 ) -> Iterator[tuple[Path, dict[str, Any], list[dict[str, str]]]]:
     """Load and validate each checkpoint, and list its work units.
 
@@ -35,17 +35,17 @@ def shares(
     Yields:
         The checkpoint path, the arguments of `state_result`, and the additional `measure_part` arguments for each part.
     """
-    for checkpoint in told_states(path, at):
-        analysis = open_analysis(checkpoint, settings, overrides, worker, here=here)
-        make_place(analysis.folder)
+    for checkpoint in select_checkpoints(path, at):
+        analysis = open_analysis(checkpoint, settings, overrides, worker, local_overrides=local_overrides)
+        make_result_folder(analysis.folder)
         arguments = {
-            "state": str(analysis.state),
+            "state": str(analysis.checkpoint),
             "settings": asdict(cast("Any", settings)),
             "overrides": overrides,
             "worker": worker,
         }
         yield (
-            analysis.state,
+            analysis.checkpoint,
             arguments,
             [{"study": study.name, "part": part} for study in analysis.studies for part in study.parts],
         )
@@ -59,8 +59,8 @@ def measure_part(*, study: str, part: str, **of_state: Any) -> str:
     """
     analysis = _open_from_arguments(**of_state)
     selected = next(candidate for candidate in analysis.studies if candidate.name == study)
-    with measured_by(analysis.hessian, analysis.model):
-        if not run_part(selected, part, analysis.folder, analysis.head):
+    with use_hvp_backend(analysis.hessian, analysis.model):
+        if not run_part(selected, part, analysis.folder, analysis.metadata):
             raise TrainingError(
                 "another process is working on this part. When it exits, run the same command to resume."
             )
@@ -74,14 +74,14 @@ def state_result(**of_state: Any) -> str:
         TrainingError: Some parts are unfinished.
     """
     analysis = _open_from_arguments(**of_state)
-    result_paths = {study.name: put_together(study, analysis.folder, analysis.head) for study in analysis.studies}
+    result_paths = {study.name: merge_parts(study, analysis.folder, analysis.metadata) for study in analysis.studies}
     if unfinished := [name for name, path in result_paths.items() if path is None]:
         raise TrainingError(f"parts of {', '.join(unfinished)} are unfinished. Run the same command to resume.")
-    results = [told(study, result_paths[study.name]) for study in analysis.studies]
-    return "\n".join([analysis.heading, *filter(None, [analysis.compared_with_record()]), *results])
+    results = [format_result(study, result_paths[study.name]) for study in analysis.studies]
+    return "\n".join([analysis.heading, *filter(None, [analysis.check_recorded_loss()]), *results])
 
 
 def _open_from_arguments(
     *, state: str, settings: Mapping[str, Any], overrides: list[str], worker: int | None
 ) -> Analysis:
-    return open_analysis(Path(state), GROUP.of_record(settings), overrides, worker)
+    return open_analysis(Path(state), GROUP.restore(settings), overrides, worker)

@@ -8,16 +8,16 @@ from typing import Any
 from torch import Tensor
 
 from llama_c4.config.schema import CustomOptimConfig, PackedConfig, RunConfig
-from llama_c4.config.workers import for_worker
+from llama_c4.config.workers import select_worker
 from llama_c4.dynamics.estimators.norm_sharpness import Ball
 from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.recording.second_order import ball_of
+from llama_c4.dynamics.recording.second_order import build_norm_ball
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.lr_schedule import lr_of
+from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.optim.named_state import load_optimizer_state
 from llama_c4.optim.stability_threshold import preconditioner, stability_scale
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.estimate import build_run_plan
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -37,7 +37,7 @@ class Threshold:
     preconditioner: float | Tensor | None = None
 
 
-def threshold_of(
+def build_threshold(
     config: RunConfig, model: LanguageModel, optimizer_state: dict[str, Any] | None, *, update: int, worker: int | None
 ) -> Threshold:
     """Rebuild the optimizer from a checkpoint and compute its stability threshold.
@@ -47,10 +47,10 @@ def threshold_of(
         update: Number of completed updates.
         worker: Packed worker whose optimizer settings to use.
     """
-    plan, optim = plan_of(config), config.optim
+    plan, optim = build_run_plan(config), config.optim
     if optimizer_state is not None and isinstance(config.topology, PackedConfig):
-        optim = for_worker(optim, worker or 0)
-    lr = lr_of(optim, config.lr_schedule, plan)(plan.update(max(update, 1) - 1))
+        optim = select_worker(optim, worker or 0)
+    lr = build_lr_function(optim, config.lr_schedule, plan)(plan.update(max(update, 1) - 1))
     # A custom optimizer has no known threshold, and its class may no longer be importable.
     if optimizer_state is None or isinstance(optim, CustomOptimConfig):
         return Threshold(lr)
@@ -59,7 +59,7 @@ def threshold_of(
     load_optimizer_state(optimizer, model, optimizer_state)
     set_lr(optimizer, lr)
     parameters = list(model.parameters())
-    ball = ball_of(optimizer, FlatLayout.of_model(model), parameters)
+    ball = build_norm_ball(optimizer, FlatLayout.from_model(model), parameters)
     try:
         return Threshold(lr, stability_scale(optimizer, parameters), ball, preconditioner(optimizer, parameters))
     except ValueError:  # no stability threshold is known for this optimizer

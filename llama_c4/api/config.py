@@ -13,9 +13,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.composition.dict_config import convert_dict_config
 from llama_c4.config.composition.hydra_compose import merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, reject_hydra_overrides
-from llama_c4.config.composition.search_path import joined
+from llama_c4.config.composition.search_path import join_config_dir_args
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.legacy_presets import as_begun
+from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
@@ -40,9 +40,9 @@ def compose(*words: str) -> RunConfig:
             "compose() takes each override as a separate string: compose('model=50m', 'optim.lr=1e-3'), or "
             "compose(*LIST)"
         )
-    overrides = joined(words)
+    overrides = join_config_dir_args(words)
     reject_hydra_overrides(overrides, "compose()", allowed=RUN_DIRS)
-    config = as_begun(compose_config(overrides), overrides)
+    config = apply_legacy_presets(compose_config(overrides), overrides)
     files = merge_defaults(read_overrides(overrides))[0].files
     keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
     if unused := sorted(key for key in keys - {*RUN_DIRS} if key.startswith("hydra.")):

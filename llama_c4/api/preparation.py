@@ -12,14 +12,14 @@ from llama_c4.api.config import to_run_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.config.schema import RunConfig, TokenFilesConfig
 from llama_c4.data.cache import describe_cache
-from llama_c4.data.cache_match import capacity_fault
+from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.cache_summary import summarize
-from llama_c4.data.fixed_set_files import SetRule, check_segments, make_fixed_set
+from llama_c4.data.fixed_set_files import FixedSetSpec, check_segments, make_fixed_set
 from llama_c4.data.loading.shuffle_order import tokens_needed
 from llama_c4.data.preparation.prepare import prepare as prepare_cache
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
-from llama_c4.run.data_checks import preparation
+from llama_c4.run.data_checks import format_prepare_command
 from llama_c4.runtime.process_state import library_call
 from llama_c4.training_plan import build_plan
 
@@ -77,17 +77,17 @@ def run_preparation(
     for warning in warnings:
         logger.warning(warning)
     if fixed_tokens is not None:
-        error = capacity_fault(
+        error = find_capacity_error(
             cache,
             config.data,
             needed_blocks=plan.total_blocks,
             context_length=context_length,
-            command=partial(preparation, overrides),
+            command=partial(format_prepare_command, overrides),
         )
         if error is not None:
             raise DataError(error)
     if fixed_set is not None and fixed_tokens is not None:
-        rule = SetRule.of(config.model, fixed_tokens=fixed_tokens)
+        rule = FixedSetSpec.from_model(config.model, fixed_tokens=fixed_tokens)
         digest = make_fixed_set(fixed_set, cache, rule)
         logger.info(f"{fixed_set}: {rule.num_rows} rows of {rule.context_length} targets, digest {digest}")
     return 0

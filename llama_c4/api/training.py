@@ -12,18 +12,18 @@ from pathlib import Path
 from omegaconf import DictConfig
 
 from llama_c4.api.config import to_run_config
-from llama_c4.checkpoint.paths import run_folder_of
+from llama_c4.checkpoint.paths import find_run_folder
 from llama_c4.config.compose import check_single_run, compose_config, load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, StoppedError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import as_begun
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.legacy_presets import apply_legacy_presets
+from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import check_first_job
 from llama_c4.runtime.process_state import library_call
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
-from llama_c4.runtime.torch_import import importing_torch, uninterrupted
-from llama_c4.runtime.torchrun_env import told_once
+from llama_c4.runtime.torch_import import defer_interrupts, fast_torch_import
+from llama_c4.runtime.torchrun_env import report_errors_on_rank_zero
 
 
 @library_call()
@@ -43,9 +43,9 @@ def train(config: RunConfig | DictConfig) -> Path:
 
     config, standalone = to_run_config("train", config), is_standalone_call()
     if standalone and is_sweep_point(config):
-        code, folder = train_point(config, lambda point: _train(point, standalone=True))
+        code, folder = train_point(config, lambda point: _train_config(point, standalone=True))
     else:
-        code, folder = _train(config, standalone=standalone), run_folder(config)
+        code, folder = _train_config(config, standalone=standalone), run_folder(config)
     if code == EXIT_INTERRUPTED:
         raise KeyboardInterrupt(f"{folder}: stopped; repeat the call to resume")
     if code:
@@ -53,37 +53,37 @@ def train(config: RunConfig | DictConfig) -> Path:
     return folder
 
 
-def _train(config: RunConfig, *, standalone: bool) -> int:
-    from llama_c4.run.data_checks import is_done, prepared
+def _train_config(config: RunConfig, *, standalone: bool) -> int:
+    from llama_c4.run.data_checks import is_done, open_run_inputs
     from llama_c4.run.hydra.job import describe_job, run_hydra_job
 
     work = overrides = None
     if not is_done(config):
         try:
-            overrides = overrides_of(config)
+            overrides = to_overrides(config)
         except ConfigError:  # not expressible as overrides, so messages cannot suggest a command
             overrides = None
-        work = None if overrides is None else prepared(config, overrides)
-    with uninterrupted():
+        work = None if overrides is None else open_run_inputs(config, overrides)
+    with defer_interrupts():
         run_training = _import_run_training()
         from llama_c4.runtime.torch_modes import default_torch_modes
     with default_torch_modes():
         return run_hydra_job(
-            describe_job(config, overrides or []), lambda: run_training(config, work=work, standalone=standalone)
+            describe_job(config, overrides or []), lambda: run_training(config, inputs=work, standalone=standalone)
         )
 
 
 def train_single_run(overrides: Sequence[str]) -> int:
     """Train the run that the overrides describe, and return the exit code."""
-    with told_once():
+    with report_errors_on_rank_zero():
         check_single_run(overrides)
-        config = as_begun(compose_config(overrides), overrides)
-        from llama_c4.run.data_checks import prepared
+        config = apply_legacy_presets(compose_config(overrides), overrides)
+        from llama_c4.run.data_checks import open_run_inputs
         from llama_c4.run.hydra.job import describe_job, run_hydra_job
         from llama_c4.run.wandb_agent import is_sweep_point, run_agent_command
 
         def train(config: RunConfig) -> int:
-            work = prepared(config, overrides)  # missing tokens are reported before torch is imported
+            work = open_run_inputs(config, overrides)  # missing tokens are reported before torch is imported
             job = describe_job(config, overrides)
             return run_hydra_job(job, lambda: _import_run_training()(config, work=work, standalone=True))
 
@@ -106,22 +106,22 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
     Raises:
         CheckpointError: The path is a checkpoint instead of a run folder, or the overrides change the recipe.
     """
-    from llama_c4.checkpoint.run_folder import tell_finished
+    from llama_c4.checkpoint.run_folder import log_already_finished
     from llama_c4.run.data_checks import is_finished
     from llama_c4.run.hydra.job import describe_resumed_job, run_hydra_job
-    from llama_c4.run.published.import_run import continued
+    from llama_c4.run.published.import_run import resolve_resume_folder
 
-    folder = continued(folder)
-    enclosing_run = None if (folder / "status.json").is_file() else run_folder_of(folder)
+    folder = resolve_resume_folder(folder)
+    enclosing_run = None if (folder / "status.json").is_file() else find_run_folder(folder)
     if enclosing_run is not None:
         raise CheckpointError(
             f"--resume={folder}: expected a run folder, because a run resumes from its latest checkpoint. "
             f"Use --resume {enclosing_run}"
         )
-    with told_once():
+    with report_errors_on_rank_zero():
         config = load_config(folder, ["run.on_finished=skip", *overrides])
         if config.run.on_finished != "restart" and is_finished(config, folder):  # the token cache may be gone
-            tell_finished(folder)
+            log_already_finished(folder)
             return 0
         return run_hydra_job(
             describe_resumed_job(config, folder), lambda: _import_run_training()(config, resume=folder, standalone=True)
@@ -130,7 +130,7 @@ def resume_run(folder: Path, overrides: Sequence[str]) -> int:
 
 def _import_run_training() -> Callable[..., int]:
     """Import and return `run.train.run_training`. This imports torch, which takes seconds."""
-    with importing_torch():
+    with fast_torch_import():
         import torch._dynamo  # noqa: F401  torch's optimizers import it
 
         from llama_c4.run.train import run_training

@@ -19,11 +19,11 @@ import torch
 from torch import nn
 
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.clipping import clip_scale, gradient_norm, step_scaled
-from llama_c4.run.build import model_of
-from llama_c4.tuning.cli import parser_of, report, times
-from llama_c4.tuning.interleave import Result, Turns, run_interleaved, timed_updates
-from llama_c4.tuning.workload import cpu_run
+from llama_c4.optim.clipping import clip_scale, gradient_norm, step_with_scaled_gradients
+from llama_c4.run.build import build_run_model
+from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.tuning.interleave import Result, Turns, run_interleaved, time_updates
+from llama_c4.tuning.workload import set_up_cpu_run
 
 GRAD_CLIP = 1.0
 
@@ -35,7 +35,7 @@ def _step_torch(parameters: list[nn.Parameter], optimizer: torch.optim.Optimizer
 
 def _step_ours(parameters: list[nn.Parameter], optimizer: torch.optim.Optimizer) -> None:
     gradients = [p.grad for p in parameters if p.grad is not None]
-    step_scaled(optimizer, gradients, clip_scale(gradient_norm(gradients), GRAD_CLIP))
+    step_with_scaled_gradients(optimizer, gradients, clip_scale(gradient_norm(gradients), GRAD_CLIP))
 
 
 STEPS: dict[str, Callable[[list[nn.Parameter], torch.optim.Optimizer], None]] = {
@@ -45,8 +45,8 @@ STEPS: dict[str, Callable[[list[nn.Parameter], torch.optim.Optimizer], None]] = 
 
 
 def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
-    config, runtime = cpu_run(options)
-    model = model_of(config, runtime)
+    config, runtime = set_up_cpu_run(options)
+    model = build_run_model(config, runtime)
     parameters, optimizer = list(model.parameters()), build_optimizer(config.optim, model, kernel="fused")
     rng = torch.Generator().manual_seed(0)
     gradients = [torch.randn(p.shape, generator=rng) for p in parameters]
@@ -59,19 +59,19 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
         seconds = time.process_time() - start
         return seconds, sum(float(p.detach().double().square().sum()) for p in parameters) ** 0.5
 
-    return timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
+    return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    options = parser_of(__doc__, model="20m", threads=1, rounds=50, warmup=5).parse_args(args)
+    options = build_benchmark_parser(__doc__, model="20m", threads=1, rounds=50, warmup=5).parse_args(args)
     results = run_interleaved({name: partial(_measure, name, options) for name in STEPS})
     columns = {
         "ms/step": lambda row: f"{1000 * median(row['seconds']):.2f}",
-        "time vs torch": lambda row: times(row, results["torch"]),
+        "time vs torch": lambda row: format_ratio(row, results["torch"]),
         "parameter norm": lambda row: f"{row['values'][-1]:.6f}",
     }
-    report("clipping", options, columns, results)
+    print_report("clipping", options, columns, results)
 
 
 if __name__ == "__main__":

@@ -33,36 +33,36 @@ from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.layers import SwiGLU
-from llama_c4.run.build import model_of
-from llama_c4.tuning.cli import parser_of, report
-from llama_c4.tuning.interleave import Result, Turns, median_ratio, run_interleaved_after, timed_updates
-from llama_c4.tuning.workload import cpu_run, random_batch
+from llama_c4.run.build import build_run_model
+from llama_c4.tuning.cli import build_benchmark_parser, print_report
+from llama_c4.tuning.interleave import Result, Turns, median_ratio, run_interleaved_after, time_updates
+from llama_c4.tuning.workload import random_batch, set_up_cpu_run
 
-PLAIN = ("runtime.attention=reference", "runtime.loss=plain")
+REFERENCE_BACKENDS = ("runtime.attention=reference", "runtime.loss=plain")
 TRAINING_BACKENDS = ("runtime.loss=chunked",)
 Product = Callable[[], Tensor]
 
 
-def _objective(options: argparse.Namespace, *backend_overrides: str) -> Objective:
+def _build_objective(options: argparse.Namespace, *backend_overrides: str) -> Objective:
     """Build the mean loss on random tokens at the initial weights."""
-    config, runtime = cpu_run(options, "runtime.seed=1", *backend_overrides)
+    config, runtime = set_up_cpu_run(options, "runtime.seed=1", *backend_overrides)
     batch = random_batch(config.model, options.micro_batch_size, torch.Generator().manual_seed(0))
-    return Objective(model_of(config, runtime), ProbeSet("random", (batch,)))
+    return Objective(build_run_model(config, runtime), ProbeSet("random", (batch,)))
 
 
 def _write_reference(options: argparse.Namespace, path: Path, turns: Turns) -> Result:
-    objective = _objective(options, *PLAIN, "runtime.precision=float64")
+    objective = _build_objective(options, *REFERENCE_BACKENDS, "runtime.precision=float64")
     torch.save(DoubleBackward(objective)(random_direction(objective, 0)), path)
     return {}
 
 
-def _gradient(backend_overrides: Sequence[str], options: argparse.Namespace, stack: ExitStack) -> Product:
-    objective = _objective(options, *backend_overrides)
+def _build_gradient(backend_overrides: Sequence[str], options: argparse.Namespace, stack: ExitStack) -> Product:
+    objective = _build_objective(options, *backend_overrides)
     return lambda: objective.layout.flatten(objective.gradients_of_sum(objective.probe_set.batches[0]))
 
 
 def _build_our_hvp(keeps_graph: bool, options: argparse.Namespace, stack: ExitStack) -> Product:
-    objective = _objective(options, *TRAINING_BACKENDS)
+    objective = _build_objective(options, *TRAINING_BACKENDS)
     operator, vector = DoubleBackward(objective), random_direction(objective, 0)
     stack.enter_context(twice_differentiable(objective.model))  # type: ignore[arg-type]
     if keeps_graph:
@@ -74,7 +74,7 @@ def _build_eigenthings_hvp(options: argparse.Namespace, stack: ExitStack) -> Pro
     """Build the exact HVP of hessian-eigenthings, which is a plain double backward."""
     from hessian_eigenthings.operators import HessianOperator
 
-    objective = _objective(options, *PLAIN)
+    objective = _build_objective(options, *REFERENCE_BACKENDS)
     batch = objective.probe_set.batches[0]
 
     def loss(model: Any, pair: tuple[Tensor, Tensor]) -> Tensor:
@@ -92,7 +92,7 @@ def _plain_gate(joint: Tensor) -> Tensor:
 def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> Product:
     from curvlinops import HessianLinearOperator
 
-    objective = _objective(options, *PLAIN)
+    objective = _build_objective(options, *REFERENCE_BACKENDS)
     batch, model = objective.probe_set.batches[0], cast(nn.Module, objective.model)
     for module in model.modules():
         if isinstance(module, SwiGLU):
@@ -120,8 +120,8 @@ def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> Prod
 
 
 CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], Product]] = {
-    "gradient": partial(_gradient, TRAINING_BACKENDS),
-    "gradient, plain forms": partial(_gradient, PLAIN),
+    "gradient": partial(_build_gradient, TRAINING_BACKENDS),
+    "gradient, plain forms": partial(_build_gradient, REFERENCE_BACKENDS),
     "llama_c4": partial(_build_our_hvp, False),
     "llama_c4, graph kept": partial(_build_our_hvp, True),
     "hessian-eigenthings": _build_eigenthings_hvp,
@@ -140,13 +140,15 @@ def _measure(name: str, options: argparse.Namespace, reference: Path, turns: Tur
             expected = torch.load(reference, mmap=True)
             return seconds, float((actual.double() - expected).norm() / expected.norm())
 
-        result = timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
+        result = time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
     return result | {"values": []} if name.startswith("gradient") else result  # a gradient has no HVP error
 
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    parser = parser_of(__doc__, model="20m", micro_batch_size=4, context_length=256, threads=1, rounds=5, warmup=1)
+    parser = build_benchmark_parser(
+        __doc__, model="20m", micro_batch_size=4, context_length=256, threads=1, rounds=5, warmup=1
+    )
     parser.add_argument("--candidates", nargs="+", choices=CANDIDATES, default=list(CANDIDATES))
     options = parser.parse_args(args)
     with tempfile.TemporaryDirectory() as folder:
@@ -160,7 +162,7 @@ def main(args: Sequence[str] | None = None) -> None:
         "error": lambda row: f"{row['values'][-1]:.1e}" if row["values"] else "",
         "peak MiB": lambda row: f"{row['peak_bytes'] / 2**20:.0f}",
     }
-    report("curvature", options, columns, results)
+    print_report("curvature", options, columns, results)
 
 
 if __name__ == "__main__":

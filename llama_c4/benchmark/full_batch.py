@@ -19,13 +19,13 @@ import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
-from llama_c4.run.build import engine_of, model_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_engine, build_run_model
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
-from llama_c4.tuning.cli import parser_of, report
+from llama_c4.tuning.cli import build_benchmark_parser, print_report
 from llama_c4.tuning.interleave import Result, median_ratio, run_interleaved_in_process
-from llama_c4.tuning.workload import cpu_run, random_batch
+from llama_c4.tuning.workload import random_batch, set_up_cpu_run
 
 PLAIN = "forward-backward"
 
@@ -37,8 +37,8 @@ def measure(options: argparse.Namespace) -> dict[str, Result]:
     """
     targets = (options.warmup + options.rounds) * options.micro_batch_size * options.context_length
     overrides = ("trainer=full_batch", f"data.fixed_tokens={targets}")
-    config, runtime = cpu_run(options, *overrides)
-    model = model_of(config, runtime)
+    config, runtime = set_up_cpu_run(options, *overrides)
+    model = build_run_model(config, runtime)
 
     def plain(batch: Batch) -> None:
         with runtime.autocast():
@@ -53,9 +53,9 @@ def measure(options: argparse.Namespace) -> dict[str, Result]:
 
     candidates = {PLAIN: partial(time_micro_batch, plain, torch.Generator().manual_seed(0))}
     for name in options.accumulators:
-        engine_config, _ = cpu_run(options, *overrides, f"trainer.accumulator={name}")
-        plan = plan_of(engine_config)
-        engine = cast("FullBatchEngine", engine_of(engine_config, runtime, plan))
+        engine_config, _ = set_up_cpu_run(options, *overrides, f"trainer.accumulator={name}")
+        plan = build_run_plan(engine_config)
+        engine = cast("FullBatchEngine", build_engine(engine_config, runtime, plan))
         if name == "int64":
             engine.calibrate([p.detach() for p in model.parameters()])
         accumulate = partial(engine.accumulate, update=plan.update(0))
@@ -93,7 +93,9 @@ def _parse_accumulators(text: str) -> list[str]:
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    parser = parser_of(__doc__, model="20m", micro_batch_size=4, context_length=1024, threads=1, rounds=10, warmup=2)
+    parser = build_benchmark_parser(
+        __doc__, model="20m", micro_batch_size=4, context_length=1024, threads=1, rounds=10, warmup=2
+    )
     parser.add_argument("--accumulators", type=_parse_accumulators, default=list(ACCUMULATORS), metavar="NAME,…")
     options = parser.parse_args(args)
     results = measure(options)
@@ -103,7 +105,7 @@ def main(args: Sequence[str] | None = None) -> None:
         "overhead": lambda row: f"{100 * (median_ratio(row['seconds'], plain) - 1):.1f}%",
         "ms to add": lambda row: f"{1000 * row['adding']:.1f}" if row["adding"] else "",
     }
-    report("full_batch", options, columns, results)
+    print_report("full_batch", options, columns, results)
 
 
 if __name__ == "__main__":

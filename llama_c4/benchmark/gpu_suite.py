@@ -34,13 +34,13 @@ from llama_c4.runtime.atomic_io import append_json_line, write_text
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tuning.interleave import Result
 from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tuning.records import RECORDS, check_records
 
 logger = get_logger(__name__)
 
-FULL_PROTOCOL = Protocol(warmup=20, windows=3, updates=50, is_real=False, limit_seconds=180)
-TRIAL_PROTOCOL = Protocol(warmup=2, windows=1, updates=1, is_real=False, limit_seconds=180)
+FULL_PROTOCOL = TimingProtocol(warmup=20, windows=3, updates=50, use_real_data=False, limit_seconds=180)
+TRIAL_PROTOCOL = TimingProtocol(warmup=2, windows=1, updates=1, use_real_data=False, limit_seconds=180)
 ACCUMULATION = {"model.context_length": 512, "training.batch_tokens": 11 * 4 * 512, "training.micro_batch_size": 4}
 PACKED: dict[str, str | int] = {"topology": "packed4_awc", "training.batch_tokens": 128 * 1024}
 RUNS: Mapping[str, Mapping[str, str | int]] = {
@@ -51,7 +51,7 @@ RUNS: Mapping[str, Mapping[str, str | int]] = {
     "90m": {"model": "90m", "training.batch_tokens": 32 * 1024, "training.micro_batch_size": 32},
     "packed-8": {**PACKED, "topology.num_workers": 8, "training.micro_batch_size": 16},
 }
-"""Overrides of each run, on top of the defaults in `overrides_of`. The most important runs come first."""
+"""Overrides of each run, on top of the defaults in `build_run_overrides`. The most important runs come first."""
 COMMANDS = {
     "parity": "llama_c4 parity --skip transformers",
     "output-head": "llama_c4.benchmark.output_head",
@@ -59,7 +59,7 @@ COMMANDS = {
     "--warmup 10 --updates 20 --budget-minutes {minutes:.1f}",
 }
 """Module and arguments of each step that is a separate command."""
-TRIAL_WORDS = {
+TRIAL_ARGS = {
     "parity": "--skip compiled runtime.device=cpu runtime.threads=1",
     "output-head": "--device cpu --rows 64 --vocabulary 256 --rounds 1",
 }
@@ -81,34 +81,34 @@ class Goal:
         published: Best value published for the reference system, on a GH200.
     """
 
-    what: str
+    label: str
     value: Callable[[Results], float | None]
     bound: float
-    is_least: bool
-    form: str = ",.0f"
+    is_lower_bound: bool
+    format_spec: str = ",.0f"
     published: float | None = None
 
-    def row(self, measured: Results, *, is_trial: bool) -> str:
+    def format_row(self, measured: Results, *, is_trial: bool) -> str:
         """Format a Markdown row: label, value, goal, verdict and the published value."""
         value = None
         with suppress(KeyError):
             value = self.value(measured)
         value_text, verdict = "–", "not measured"
         if value is not None:
-            is_reached = value >= self.bound if self.is_least else value <= self.bound
+            is_reached = value >= self.bound if self.is_lower_bound else value <= self.bound
             value_text, verdict = (
-                format(value, self.form),
+                format(value, self.format_spec),
                 "trial" if is_trial else "reached" if is_reached else "missed",
             )
-        goal_text = f"{'≥' if self.is_least else '≤'} {self.bound:{self.form}}"
-        published_text = "" if self.published is None else format(self.published, self.form)
-        return f"| {self.what:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
+        goal_text = f"{'≥' if self.is_lower_bound else '≤'} {self.bound:{self.format_spec}}"
+        published_text = "" if self.published is None else format(self.published, self.format_spec)
+        return f"| {self.label:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
 
 
-def _rate(run: str, *, against: str | None = None) -> Callable[[Results], float]:
+def _rate(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
     """Build a getter for a run's throughput in targets per second, or relative to a baseline run."""
     return lambda results: (
-        results[run]["targets_per_second"] / (results[against]["targets_per_second"] if against else 1)
+        results[run]["targets_per_second"] / (results[baseline]["targets_per_second"] if baseline else 1)
     )
 
 
@@ -127,8 +127,8 @@ GOALS = (
     Goal("20m, 128 × 1024 targets per update: targets/s", _rate("20m"), 1.9e6, True, published=1.842e6),
     Goal("20m, peak memory: GiB", lambda r: r["20m"]["peak_memory_bytes"] / 2**30, 12, False, ".1f", 20.5),
     Goal("90m, 32 × 1024 targets per update: targets/s", _rate("90m"), 513e3, True, published=513e3),
-    Goal("packed-4 vs one model, same batch", _rate("packed-4", against="20m"), 0.98, True, ".2f", 0.98),
-    Goal("packed-8 vs one model, same batch", _rate("packed-8", against="20m"), 0.96, True, ".2f", 0.93),
+    Goal("packed-4 vs one model, same batch", _rate("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98),
+    Goal("packed-8 vs one model, same batch", _rate("packed-8", baseline="20m"), 0.96, True, ".2f", 0.93),
     Goal("20m, 11 × (4 × 512) as a CUDA graph: targets/s", _rate("accumulation-graph"), 900e3, True, published=854e3),
     # This run is host-bound. The published value is for updates without gradient accumulation.
     Goal("20m, 11 × (4 × 512), no CUDA graph: targets/s", _rate("accumulation"), 187e3, True, published=187e3),
@@ -139,7 +139,7 @@ GOALS = (
 )
 
 
-def overrides_of(run: str, *, is_trial: bool) -> list[str]:
+def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
     """Build a run's training overrides. A trial keeps the number of micro-batches, with one short sequence in each."""
     settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUNS[run]}
     if is_trial:
@@ -181,7 +181,7 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
         elif name in COMMANDS:
             results[name] = _run_command(name, output_dir / f"{name}.txt", is_trial=is_trial, limit_seconds=remaining)
         else:
-            overrides = overrides_of(name, is_trial=is_trial)
+            overrides = build_run_overrides(name, is_trial=is_trial)
             run = MeasuredRun(compose_config(overrides))
             result = measure_runs({name: run}, replace(protocol, limit_seconds=remaining))[name]
             append_json_line(records, {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result})
@@ -189,8 +189,8 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
         result = results[name]
         rate = f"{result['targets_per_second']:,.0f} targets/s" if "targets_per_second" in result else result["reason"]
         logger.info(f"{name}: {result['status']}, {rate}")
-        write_text(output_dir / "page.md", page(results, is_trial=is_trial))
-    print(f"\n{page(results, is_trial=is_trial)}")
+        write_text(output_dir / "page.md", format_page(results, is_trial=is_trial))
+    print(f"\n{format_page(results, is_trial=is_trial)}")
     return int(any(result["status"] != "measured" for result in results.values()))
 
 
@@ -198,7 +198,7 @@ def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds:
     """Run a step's command with stdout redirected to a file, then print the file."""
     args = COMMANDS[name].format(minutes=limit_seconds / 60).split()
     if is_trial:
-        args += TRIAL_WORDS[name].split()
+        args += TRIAL_ARGS[name].split()
     try:
         with output_path.open("w") as output:
             code = subprocess.run([sys.executable, "-m", *args], stdout=output, timeout=limit_seconds).returncode
@@ -209,7 +209,7 @@ def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds:
     return {"status": "error" if code else "measured", "reason": f"exit code {code}"}
 
 
-def page(results: Results, *, is_trial: bool) -> str:
+def format_page(results: Results, *, is_trial: bool) -> str:
     """Format a Markdown section with the command, the machine, the parity result and one row per goal."""
     measured = {name: result for name, result in results.items() if result["status"] == "measured"}
     machine = next(
@@ -224,7 +224,7 @@ def page(results: Results, *, is_trial: bool) -> str:
         "",
         "| | llama_c4 | goal on an H200 | verdict | reference system, GH200 |",
         "|---|---:|---:|---|---:|",
-        *(goal.row(measured, is_trial=is_trial) for goal in GOALS),
+        *(goal.format_row(measured, is_trial=is_trial) for goal in GOALS),
     ]
     return "\n".join(lines) + "\n"
 
@@ -246,7 +246,7 @@ def main() -> None:
     options = parser.parse_args()
     if not options.trial and not torch.cuda.is_available():
         parser.exit(2, f"torch {torch.__version__} found no CUDA device. Use --trial for a smoke test on the CPU.\n")
-    names = [name for name in options.runs if not options.trial or name in RUNS or name in TRIAL_WORDS]
+    names = [name for name in options.runs if not options.trial or name in RUNS or name in TRIAL_ARGS]
     try:
         code = run_suite(names, records=options.records, budget_minutes=options.budget_minutes, is_trial=options.trial)
     except TrainingError as error:

@@ -40,8 +40,8 @@ from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader_v2 import open_group_stream
 from llama_c4.data.preparation.prepare import prepare
-from llama_c4.runtime.hardware.memory import peak_memory_bytes
-from llama_c4.tuning.cli import Columns, parser_of, report, times
+from llama_c4.runtime.hardware.memory import read_peak_memory
+from llama_c4.tuning.cli import Columns, build_benchmark_parser, format_ratio, print_report
 from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, run_interleaved, run_interleaved_fresh
 
 SEED = 42
@@ -70,7 +70,7 @@ class Blocks:
         return np.memmap(self.folder / "tokens.bin", dtype="<u2", mode="r").reshape(self.rows, self.context_length)
 
     @property
-    def shuffled(self) -> Iterator[np.ndarray]:
+    def batch_indices(self) -> Iterator[np.ndarray]:
         """Shuffled row indices of each batch."""
         order = np.random.default_rng(SEED).permutation(self.rows)
         return (order[start : start + self.batch_size] for start in range(0, self.rows, self.batch_size))
@@ -109,7 +109,7 @@ def _ours(blocks: Blocks, *, prefetch: bool) -> Iterator[Tensor]:
 
 def _memmap(blocks: Blocks) -> Iterator[Tensor]:
     tokens = blocks.tokens
-    return (torch.from_numpy(tokens[rows].astype(np.int64)) for rows in blocks.shuffled)
+    return (torch.from_numpy(tokens[rows].astype(np.int64)) for rows in blocks.batch_indices)
 
 
 class _MappedRows(Dataset[Tensor]):
@@ -148,7 +148,7 @@ def _arrow_rows(blocks: Blocks) -> Any:
 
 def _arrow(blocks: Blocks) -> Iterator[Tensor]:
     table = _arrow_rows(blocks)
-    return (torch.from_numpy(table[rows.tolist()]["tokens"].astype(np.int64)) for rows in blocks.shuffled)
+    return (torch.from_numpy(table[rows.tolist()]["tokens"].astype(np.int64)) for rows in blocks.batch_indices)
 
 
 def _arrow_dataloader(blocks: Blocks) -> Iterator[Tensor]:
@@ -226,10 +226,10 @@ def _verify_loader(name: str, packages: str, blocks: Blocks, turns: Turns) -> Re
     """Write the loader's data, run one epoch and return its checksums."""
     loader = _import_loader(name, packages)
     loader.write(blocks)
-    return {"sums": sums(loader.epoch(blocks))}
+    return {"sums": compute_checksums(loader.epoch(blocks))}
 
 
-def sums(batches: Iterator[Tensor]) -> list[int]:
+def compute_checksums(batches: Iterator[Tensor]) -> list[int]:
     """Compute order-independent checksums: the token count, the sum of token IDs and the sum of squared block sums."""
     totals = np.zeros(3, np.int64)
     for batch in batches:
@@ -248,7 +248,7 @@ def _time_epoch(name: str, packages: str, blocks: Blocks, turns: Turns) -> Resul
         "seconds": time.perf_counter() - start,
         "cpu_seconds": cpu_seconds() - cpu_start,
         "first_batch_seconds": first_batch_seconds,
-        "peak_bytes": peak_memory_bytes(torch.device("cpu")) or 0,
+        "peak_bytes": read_peak_memory(torch.device("cpu")) or 0,
     }
 
 
@@ -262,13 +262,13 @@ def measure(blocks: Blocks, *, names: Sequence[str], rounds: int, packages: str)
         packages: Fallback site-packages folder for litdata.
     """
     checked = run_interleaved({name: partial(_verify_loader, name, packages, blocks) for name in names})
-    refuse_losses(checked, sums(_memmap(blocks)))
+    check_checksums(checked, compute_checksums(_memmap(blocks)))
     working = [name for name, result in checked.items() if result["status"] == "measured"]
     epochs = {name: partial(_time_epoch, name, packages, blocks) for name in working}
     return checked | run_interleaved_fresh(epochs, rounds=rounds)
 
 
-def refuse_losses(checked: Mapping[str, Result], expected: list[int]) -> None:
+def check_checksums(checked: Mapping[str, Result], expected: list[int]) -> None:
     """Raise SystemExit if a loader did not yield every block exactly once."""
     for name, result in checked.items():
         if result.get("sums", expected) != expected:
@@ -280,7 +280,7 @@ def refuse_losses(checked: Mapping[str, Result], expected: list[int]) -> None:
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
     shape = {"rows": 97_656, "context_length": 1024, "batch_size": 32, "shard_tokens": 8138 * 1024}  # 12 whole shards
-    parser = parser_of(__doc__, **shape, rounds=5)
+    parser = build_benchmark_parser(__doc__, **shape, rounds=5)
     parser.add_argument("--candidates", nargs="+", choices=LOADERS, default=list(LOADERS))
     parser.add_argument("--litdata-python", default=sys.executable, metavar="PATH")
     options = parser.parse_args(args)
@@ -302,12 +302,12 @@ def main(args: Sequence[str] | None = None) -> None:
     columns: Columns = {
         "M tokens/CPU-s": partial(rate, "cpu_seconds"),
         "M tokens/s": partial(rate, "seconds"),
-        "our speedup (CPU)": lambda row: times(row, first, "cpu_seconds"),
-        "our speedup (wall)": lambda row: times(row, first),
+        "our speedup (CPU)": lambda row: format_ratio(row, first, "cpu_seconds"),
+        "our speedup (wall)": lambda row: format_ratio(row, first),
         "first batch s": lambda row: f"{median(row['first_batch_seconds']):.3f}",
         "peak MiB": lambda row: f"{max(row['peak_bytes']) / 2**20:.0f}",
     }
-    report("loading", options, columns, results)
+    print_report("loading", options, columns, results)
 
 
 if __name__ == "__main__":

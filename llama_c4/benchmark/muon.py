@@ -17,11 +17,11 @@ from statistics import median
 import torch
 
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.param_groups import LAYERS
-from llama_c4.run.build import model_of
-from llama_c4.tuning.cli import parser_of, report, times
-from llama_c4.tuning.interleave import Result, Turns, run_interleaved, timed_updates
-from llama_c4.tuning.workload import cpu_run
+from llama_c4.optim.param_groups import LAYER_PREFIX
+from llama_c4.run.build import build_run_model
+from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.tuning.interleave import Result, Turns, run_interleaved, time_updates
+from llama_c4.tuning.workload import set_up_cpu_run
 
 LR = 1e-3
 CANDIDATES = ("torch", "float32", "bfloat16")
@@ -30,9 +30,11 @@ CANDIDATES = ("torch", "float32", "bfloat16")
 
 def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
     overrides = ["optim=muon", "runtime.allocator=default"]  # torch's Muon normally runs with the default allocator
-    config, runtime = cpu_run(options, *overrides, *([] if name == "torch" else [f"optim.orthogonalize_in={name}"]))
-    model, rng = model_of(config, runtime), torch.Generator().manual_seed(0)
-    matrices = [p for name, p in model.named_parameters() if name.startswith(LAYERS) and p.dim() == 2]
+    config, runtime = set_up_cpu_run(
+        options, *overrides, *([] if name == "torch" else [f"optim.orthogonalize_in={name}"])
+    )
+    model, rng = build_run_model(config, runtime), torch.Generator().manual_seed(0)
+    matrices = [p for name, p in model.named_parameters() if name.startswith(LAYER_PREFIX) and p.dim() == 2]
     for p in matrices:  # only these get gradients, so only these are updated
         p.grad = torch.randn(p.shape, generator=rng)
     if name == "torch":
@@ -49,19 +51,19 @@ def _measure(name: str, options: argparse.Namespace, turns: Turns) -> Result:
         seconds = time.perf_counter() - start
         return seconds, sum(float(p.detach().square().sum()) for p in matrices) ** 0.5
 
-    return timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
+    return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    options = parser_of(__doc__, model="20m", threads=2, rounds=15, warmup=3).parse_args(args)
+    options = build_benchmark_parser(__doc__, model="20m", threads=2, rounds=15, warmup=3).parse_args(args)
     results = run_interleaved({name: partial(_measure, name, options) for name in CANDIDATES})
     columns = {
         "ms/step": lambda row: f"{1000 * median(row['seconds']):.1f}",
-        "speedup vs torch": lambda row: times(results["torch"], row),
+        "speedup vs torch": lambda row: format_ratio(results["torch"], row),
         "matrix norm": lambda row: f"{row['values'][-1]:.4f}",
     }
-    report("muon", options, columns, results)
+    print_report("muon", options, columns, results)
 
 
 if __name__ == "__main__":

@@ -21,9 +21,9 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
-from llama_c4.model.compiled import compiled_kernels
-from llama_c4.model.ops.cross_entropy import LossForm, SliceKernels, cross_entropy_sum
-from llama_c4.tuning.cli import parser_of, report
+from llama_c4.model.compiled import compile_chunk_kernels
+from llama_c4.model.ops.cross_entropy import ChunkKernels, LossImpl, cross_entropy_sum
+from llama_c4.tuning.cli import build_benchmark_parser, print_report
 from llama_c4.tuning.interleave import Result, run_interleaved_in_process
 
 COMPARED_ROWS = CHUNK_ROWS["cuda"] + 1024
@@ -34,20 +34,20 @@ HeadLoss = Callable[[Tensor, Tensor, Tensor], Tensor]
 """(Hidden states [rows, C], weight [V, C], labels [rows]) → summed cross-entropy, []."""
 
 
-def _ours(hidden: Tensor, weight: Tensor, labels: Tensor, *, form: LossForm) -> Tensor:
+def _ours(hidden: Tensor, weight: Tensor, labels: Tensor, *, form: LossImpl) -> Tensor:
     with torch.autocast(hidden.device.type, dtype=torch.bfloat16):
-        return cross_entropy_sum(hidden, weight, labels, form=form)
+        return cross_entropy_sum(hidden, weight, labels, impl=form)
 
 
 @cache
-def _kernels(device: str, vocabulary: int) -> SliceKernels:
-    return compiled_kernels(SOFTMAX_ROWS[device], vocabulary)
+def _kernels(device: str, vocabulary: int) -> ChunkKernels:
+    return compile_chunk_kernels(SOFTMAX_ROWS[device], vocabulary)
 
 
 def _ours_compiled(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
     kernels = _kernels(hidden.device.type, len(weight))
     with torch.autocast(hidden.device.type, dtype=torch.bfloat16):
-        return cross_entropy_sum(hidden, weight, labels, form="chunked", kernels=kernels)
+        return cross_entropy_sum(hidden, weight, labels, impl="chunked", kernels=kernels)
 
 
 def _build_torch_loss() -> HeadLoss:
@@ -142,7 +142,7 @@ def _time_gradients(head: Head, loss: HeadLoss, result: Result) -> float:
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    parser = parser_of(__doc__, rows=131_072, hidden_size=320, vocabulary=32_000, rounds=20)
+    parser = build_benchmark_parser(__doc__, rows=131_072, hidden_size=320, vocabulary=32_000, rounds=20)
     parser.add_argument("--device", default="cuda", choices=["cuda", "cpu"])
     options = parser.parse_args(args)
     if options.device == "cuda" and not torch.cuda.is_available():
@@ -154,7 +154,7 @@ def main(args: Sequence[str] | None = None) -> None:
         "error": lambda row: f"{row['error']:.1e}",
         "GiB": lambda row: "" if row["peak_bytes"] is None else f"{row['peak_bytes'] / 2**30:.2f}",
     }
-    report("output_head", options, columns, measure(head, rounds=options.rounds))
+    print_report("output_head", options, columns, measure(head, rounds=options.rounds))
 
 
 if __name__ == "__main__":

@@ -31,13 +31,13 @@ from typing import Any, final
 import torch
 
 from llama_c4.benchmark import peer_models
-from llama_c4.config.architecture import llama_only
+from llama_c4.config.architecture import require_llama
 from llama_c4.config.schema import AdamWConfig, OptimConfig
-from llama_c4.config.workers import single
+from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
-from llama_c4.tuning.cli import parser_of, report, times
-from llama_c4.tuning.interleave import Result, Turns, result_of_updates, run_interleaved_after, timed_updates
-from llama_c4.tuning.workload import config_of, cpu_run, random_batch
+from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.tuning.interleave import Result, Turns, run_interleaved_after, summarize_updates, time_updates
+from llama_c4.tuning.workload import compose_cpu_config, random_batch, set_up_cpu_run
 
 
 @final
@@ -52,7 +52,7 @@ class Peer:
     """
 
     model: str | None
-    has_levers: bool = False
+    has_our_settings: bool = False
     is_compiled: bool = False
 
 
@@ -60,14 +60,14 @@ PEERS = {
     "llama_c4": Peer(None),
     "llama_c4, compiled": Peer(None, is_compiled=True),
     "plain torch": Peer("plain_torch"),
-    "plain torch, same levers": Peer("plain_torch", has_levers=True),
-    "plain torch, same levers, compiled": Peer("plain_torch", has_levers=True, is_compiled=True),
+    "plain torch, same levers": Peer("plain_torch", has_our_settings=True),
+    "plain torch, same levers, compiled": Peer("plain_torch", has_our_settings=True, is_compiled=True),
     "transformers": Peer("transformers"),
-    "transformers, same levers": Peer("transformers", has_levers=True),
-    "transformers, same levers, compiled": Peer("transformers", has_levers=True, is_compiled=True),
+    "transformers, same levers": Peer("transformers", has_our_settings=True),
+    "transformers, same levers, compiled": Peer("transformers", has_our_settings=True, is_compiled=True),
     "litgpt": Peer("litgpt"),
-    "litgpt, same levers": Peer("litgpt", has_levers=True),
-    "litgpt, same levers, compiled": Peer("litgpt", has_levers=True, is_compiled=True),
+    "litgpt, same levers": Peer("litgpt", has_our_settings=True),
+    "litgpt, same levers, compiled": Peer("litgpt", has_our_settings=True, is_compiled=True),
 }
 TRAINER = "transformers Trainer"
 CANDIDATES = (*PEERS, TRAINER)
@@ -79,17 +79,19 @@ Step = Callable[[Batch], float]
 
 def _sample_batches(options: argparse.Namespace) -> Iterator[Batch]:
     """Sample the random batches, which are identical for all candidates."""
-    model, rng = config_of(options).model, torch.Generator().manual_seed(0)
+    model, rng = compose_cpu_config(options).model, torch.Generator().manual_seed(0)
     return (random_batch(model, options.micro_batch_size, rng) for _ in range(options.warmup + options.rounds))
 
 
 def _write_weights(options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
     """Write the initial weights in the Hugging Face format."""
     from llama_c4.checkpoint.huggingface import export_hugging_face
-    from llama_c4.run.build import model_of
+    from llama_c4.run.build import build_run_model
 
-    config, runtime = cpu_run(options)
-    export_hugging_face(model_of(config, runtime).state_dict(), llama_only(config.model, "transformers"), weights)
+    config, runtime = set_up_cpu_run(options)
+    export_hugging_face(
+        build_run_model(config, runtime).state_dict(), require_llama(config.model, "transformers"), weights
+    )
     return {}
 
 
@@ -105,21 +107,21 @@ def _measure(name: str, options: argparse.Namespace, weights: Path, turns: Turns
         loss = step(batch)
         return time.perf_counter() - start, loss
 
-    return timed_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
+    return time_updates(turns, update, rounds=options.rounds, warmup=options.warmup)
 
 
 def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
     """Build our training or evaluation step, as used in real runs."""
     from llama_c4.model.compiled import compile_loss
-    from llama_c4.run.build import engine_of, model_of
-    from llama_c4.run.estimate import plan_of
+    from llama_c4.run.build import build_engine, build_run_model
+    from llama_c4.run.estimate import build_run_plan
     from llama_c4.runtime.torch_modes import preserve_state
 
-    batch_tokens = options.micro_batch_size * config_of(options).model.context_length  # no accumulation
+    batch_tokens = options.micro_batch_size * compose_cpu_config(options).model.context_length  # no accumulation
     overrides = [f"training.batch_tokens={batch_tokens}", f"runtime.compile={str(peer.is_compiled).lower()}"]
-    config, runtime = cpu_run(options, *overrides)
+    config, runtime = set_up_cpu_run(options, *overrides)
     if options.evaluation:
-        model, shape = model_of(config, runtime), (options.micro_batch_size, config.model.context_length)
+        model, shape = build_run_model(config, runtime), (options.micro_batch_size, config.model.context_length)
         loss_fn = compile_loss(model, shape=shape, mode=runtime.compile_mode)
 
         def evaluate(batch: Batch) -> float:
@@ -127,8 +129,8 @@ def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
                 return float(loss_fn(batch.tokens, batch.targets)) / batch.num_targets
 
         return evaluate
-    plan = plan_of(config)
-    engine, update, lr = engine_of(config, runtime, plan), plan.update(0), single(config.optim.lr)
+    plan = build_run_plan(config)
+    engine, update, lr = build_engine(config, runtime, plan), plan.update(0), require_scalar(config.optim.lr)
 
     def train(batch: Batch) -> float:
         engine.accumulate(batch, update)
@@ -139,7 +141,7 @@ def _build_our_step(options: argparse.Namespace, peer: Peer) -> Step:
 
 def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> Step:
     """Build a peer's evaluation step, or a standard training step: forward, backward, clip, optimizer step."""
-    config, _ = cpu_run(options) if peer.has_levers else (config_of(options), None)
+    config, _ = set_up_cpu_run(options) if peer.has_our_settings else (compose_cpu_config(options), None)
     model, loss_fn = getattr(peer_models, str(peer.model))(config.model, weights)
     loss_fn = torch.compile(loss_fn, dynamic=False) if peer.is_compiled else loss_fn
     precision = partial(torch.autocast, "cpu", dtype=torch.bfloat16, enabled=options.precision == "bfloat16")
@@ -152,7 +154,7 @@ def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> 
 
         return evaluate
     optimizer, clip = (
-        _build_adamw(config.optim, model, fused=True if peer.has_levers else None),
+        _build_adamw(config.optim, model, fused=True if peer.has_our_settings else None),
         _get_clip_norm(config.optim),
     )
 
@@ -169,7 +171,7 @@ def _build_peer_step(options: argparse.Namespace, peer: Peer, weights: Path) -> 
 
 
 def _get_clip_norm(optim: OptimConfig) -> float:
-    clip = single(optim.grad_clip)
+    clip = require_scalar(optim.grad_clip)
     assert clip is not None  # this benchmark never disables clipping
     return clip
 
@@ -179,11 +181,13 @@ def _build_adamw(optim: OptimConfig, model: Any, *, fused: bool | None) -> Any:
     other = [p for p in model.parameters() if p.ndim < 2]
     assert isinstance(optim, AdamWConfig)  # this benchmark never changes the optimizer
     groups: list[dict[str, Any]] = [
-        {"params": decayed, "weight_decay": single(optim.weight_decay)},
+        {"params": decayed, "weight_decay": require_scalar(optim.weight_decay)},
         {"params": other, "weight_decay": 0.0},
     ]
-    betas = (single(optim.beta1), single(optim.beta2))
-    return torch.optim.AdamW(groups, lr=single(optim.lr), betas=betas, eps=single(optim.eps), fused=fused)
+    betas = (require_scalar(optim.beta1), require_scalar(optim.beta2))
+    return torch.optim.AdamW(
+        groups, lr=require_scalar(optim.lr), betas=betas, eps=require_scalar(optim.eps), fused=fused
+    )
 
 
 def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -> Result:
@@ -203,8 +207,8 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
             if logs and "loss" in logs:
                 samples.append((time.perf_counter() - self.start, float(logs["loss"])))
 
-    config = config_of(options)
-    model, _ = peer_models.transformers(llama_only(config.model, "transformers"), weights)
+    config = compose_cpu_config(options)
+    model, _ = peer_models.transformers(require_llama(config.model, "transformers"), weights)
     arguments = TrainingArguments(
         output_dir=str(weights.parent / "trainer"),
         per_device_train_batch_size=options.micro_batch_size,
@@ -232,12 +236,12 @@ def _measure_trainer(options: argparse.Namespace, weights: Path, turns: Turns) -
         callbacks=[TurnCallback()],
     )
     trainer.train()
-    return result_of_updates(samples, warmup=options.warmup)
+    return summarize_updates(samples, warmup=options.warmup)
 
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    parser = parser_of(__doc__, model="20m", micro_batch_size=4, rounds=7, warmup=2)
+    parser = build_benchmark_parser(__doc__, model="20m", micro_batch_size=4, rounds=7, warmup=2)
     parser.add_argument("--precision", choices=("float32", "bfloat16"), default="float32")
     parser.add_argument("--mkl", choices=("default", "avx512"), default="default", help="set runtime.mkl")
     parser.add_argument("--context-length", type=int, metavar="N", help="default: the model preset's value")
@@ -251,11 +255,11 @@ def main(args: Sequence[str] | None = None) -> None:
         results = run_interleaved_after(partial(_write_weights, options, weights), candidates)
     columns = {
         "s/pass": lambda row: f"{median(row['seconds']):.3f}",
-        "our speedup": lambda row: times(row, results["llama_c4"]),
+        "our speedup": lambda row: format_ratio(row, results["llama_c4"]),
         "peak MiB": lambda row: f"{row['peak_bytes'] / 2**20:.0f}",
         "last loss": lambda row: f"{row['values'][-1]:.5f}",
     }
-    report("peers", options, columns, results)
+    print_report("peers", options, columns, results)
 
 
 if __name__ == "__main__":

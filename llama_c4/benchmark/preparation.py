@@ -25,7 +25,7 @@ from statistics import median
 from llama_c4.config.compose import compose_config
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
-from llama_c4.tuning.cli import parser_of, report, times
+from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
 from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, run_interleaved_fresh
 
 Work = Callable[[], int]
@@ -108,7 +108,7 @@ def _measure(name: str, options: argparse.Namespace, arrow_dir: Path, turns: Tur
 
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
-    parser = parser_of(__doc__, processes=2, rounds=5)
+    parser = build_benchmark_parser(__doc__, processes=2, rounds=5)
     parser.add_argument("--files", required=True, help="folder of c4-train.* and c4-validation.* json.gz files")
     parser.add_argument("--tokenizer", required=True, help="tokenizer.json")
     parser.add_argument("--eos-token", default="</s>")
@@ -127,11 +127,11 @@ def main(args: Sequence[str] | None = None) -> None:
         "CPU s (min..max)": format_range,
         "tokens per CPU s": lambda row: f"{row['tokens'][0] / median(row['cpu_seconds']):,.0f}",
         "prepare speedup": lambda row: (
-            times(row, results["prepare"], "cpu_seconds_per_token") if row["tokens"][0] else ""
+            format_ratio(row, results["prepare"], "cpu_seconds_per_token") if row["tokens"][0] else ""
         ),
         "wall s": lambda row: f"{median(row['seconds']):.2f}",
     }
-    report("preparation", options, columns, results)
+    print_report("preparation", options, columns, results)
 
 
 if __name__ == "__main__":

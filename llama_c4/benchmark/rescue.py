@@ -17,17 +17,17 @@ from statistics import median
 
 import torch
 
-from llama_c4.checkpoint.components import Parts
-from llama_c4.checkpoint.header import StateHeader
+from llama_c4.checkpoint.components import Components
+from llama_c4.checkpoint.header import CheckpointHeader
 from llama_c4.checkpoint.store import CheckpointStore
-from llama_c4.run.build import engine_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_engine
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.training_plan import Progress
-from llama_c4.tuning.cli import parser_of, report
+from llama_c4.tuning.cli import build_benchmark_parser, print_report
 from llama_c4.tuning.interleave import Result, run_interleaved_in_process
-from llama_c4.tuning.workload import cpu_run, random_batch
+from llama_c4.tuning.workload import random_batch, set_up_cpu_run
 
-NONE, BESIDE, WAITING = "no state", "written beside training", "training waits"
+NO_CHECKPOINT, ASYNC, BLOCKING = "no state", "written beside training", "training waits"
 """Candidate names, which are keys in the JSON output."""
 Timings = tuple[float, float, float]
 """Seconds of one turn: time blocked before the first micro-step, wall time, and CPU time of all threads."""
@@ -35,10 +35,10 @@ Timings = tuple[float, float, float]
 
 def measure(options: argparse.Namespace, folder: Path) -> dict[str, list[Timings]]:
     """Time each candidate's turns on one run, writing checkpoints to `folder`."""
-    config, runtime = cpu_run(options)
-    plan, progress = plan_of(config), Progress()
-    engine, update = engine_of(config, runtime, plan), plan.update(0)
-    header = StateHeader(
+    config, runtime = set_up_cpu_run(options)
+    plan, progress = build_run_plan(config), Progress()
+    engine, update = build_engine(config, runtime, plan), plan.update(0)
+    header = CheckpointHeader(
         recipe_identity="", recipe={}, machine={}, config="", cache_identity="", loader="", precision="",
         total_targets=plan.total_targets, code_version="",
     )  # fmt: skip
@@ -47,9 +47,9 @@ def measure(options: argparse.Namespace, folder: Path) -> dict[str, list[Timings
         training=config.training,
         num_epochs=plan.num_epochs,
         header=header,
-        parts=Parts({"engine": engine, "progress": progress}),
+        components=Components({"engine": engine, "progress": progress}),
         weights=dict,
-        message=print,
+        log=print,
     )
     batch = random_batch(config.model, options.micro_batch_size, torch.Generator().manual_seed(0))
     engine.accumulate(batch, update)
@@ -62,18 +62,18 @@ def measure(options: argparse.Namespace, folder: Path) -> dict[str, list[Timings
         blocked = time.perf_counter() - start
         for _ in range(options.micro_steps):
             engine.accumulate(batch, update)
-        store.settle()
+        store.wait()
         return blocked, time.perf_counter() - start, time.process_time() - cpu_start
 
     turns: dict[str, Callable[[], Timings]] = {
-        NONE: lambda: time_turn(lambda progress: None),
-        BESIDE: lambda: time_turn(store.begin_rescue),
-        WAITING: lambda: time_turn(store.rescue),
+        NO_CHECKPOINT: lambda: time_turn(lambda progress: None),
+        ASYNC: lambda: time_turn(store.save_recovery_async),
+        BLOCKING: lambda: time_turn(store.save_recovery),
     }
     return run_interleaved_in_process(turns, rounds=options.rounds, warmup=1)  # the first save allocates its buffers
 
 
-def cost(turns: Sequence[Timings], baseline: Sequence[Timings]) -> list[float]:
+def compute_overhead(turns: Sequence[Timings], baseline: Sequence[Timings]) -> list[float]:
     """Compute the median per-round overhead relative to the baseline, for each of the three timings."""
     pairs = list(zip(turns, baseline, strict=True))
     return [median(with_save[k] - without_save[k] for with_save, without_save in pairs) for k in range(3)]
@@ -82,11 +82,11 @@ def cost(turns: Sequence[Timings], baseline: Sequence[Timings]) -> list[float]:
 def main(args: Sequence[str] | None = None) -> None:
     """Run the benchmark, and print a table and one line of JSON."""
     shape = {"micro_batch_size": 4, "context_length": 1024, "micro_steps": 4}
-    options = parser_of(__doc__, model="20m", **shape, threads=1, rounds=10).parse_args(args)
+    options = build_benchmark_parser(__doc__, model="20m", **shape, threads=1, rounds=10).parse_args(args)
     with tempfile.TemporaryDirectory(dir=".") as folder:  # use the runs' file system; /tmp may be in RAM
         turns = measure(options, Path(folder))
     results: dict[str, Result] = {
-        name: {"status": "measured", "seconds": timings, "cost": cost(timings, turns[NONE])}
+        name: {"status": "measured", "seconds": timings, "cost": compute_overhead(timings, turns[NO_CHECKPOINT])}
         for name, timings in turns.items()
     }
     columns = {
@@ -94,7 +94,7 @@ def main(args: Sequence[str] | None = None) -> None:
         "extra wall s": lambda row: f"{row['cost'][1]:.2f}",
         "extra CPU s": lambda row: f"{row['cost'][2]:.2f}",
     }
-    report("rescue", options, columns, results)
+    print_report("rescue", options, columns, results)
 
 
 if __name__ == "__main__":

@@ -70,20 +70,20 @@ class Speeds:
 
 @final
 @dataclass
-class Calls:
+class KernelStats:
     """Totals over all calls of one kernel in an update."""
 
     count: int = 0
-    moved: float = 0
+    bytes_moved: float = 0
     """Bytes read and written."""
-    operations: float = 0
+    flops: float = 0
     seconds: float = 0
     """Lower bound on the time."""
 
     def add(self, bytes_moved: float, flops: float, seconds: float) -> None:
         self.count += 1
-        self.moved += bytes_moved
-        self.operations += flops
+        self.bytes_moved += bytes_moved
+        self.flops += flops
         self.seconds += seconds
 
 
@@ -98,7 +98,7 @@ class Traffic(TorchDispatchMode):
     def __init__(self, speeds: Speeds) -> None:
         super().__init__()
         self._speeds = speeds
-        self.calls: defaultdict[str, Calls] = defaultdict(Calls)
+        self.calls: defaultdict[str, KernelStats] = defaultdict(KernelStats)
 
     @classmethod
     def ignore_compile_internals(cls) -> bool:
@@ -111,10 +111,10 @@ class Traffic(TorchDispatchMode):
         name = func._schema.name
         bytes_moved = 0 if "empty" in name else _count_bytes_moved(func, args, kwargs, output)
         if bytes_moved:
-            self.note(name, bytes_moved, _count_flops(func, args, kwargs, output))
+            self.record(name, bytes_moved, _count_flops(func, args, kwargs, output))
         return output
 
-    def note(self, name: str, bytes_moved: float, flops: float) -> None:
+    def record(self, name: str, bytes_moved: float, flops: float) -> None:
         """Record one kernel call."""
         self.calls[name].add(bytes_moved, flops, self._speeds.seconds(name, bytes_moved, flops))
 
@@ -184,27 +184,29 @@ def _generated_kernels(record: Callable[[str, float, float], None]) -> Iterator[
         yield
 
 
-def count_update(config: RunConfig, speeds: Speeds) -> dict[str, Calls]:
+def count_update(config: RunConfig, speeds: Speeds) -> dict[str, KernelStats]:
     """Train until compilation is finished, then count the kernels of one more update."""
     traffic = Traffic(speeds)
     with ExitStack() as counting, inductor.patch(benchmark_kernel=True):
 
         def begin(update: Update) -> None:
             if update.number == WARMUP_UPDATES:
-                counting.enter_context(_generated_kernels(traffic.note))
+                counting.enter_context(_generated_kernels(traffic.record))
                 counting.enter_context(traffic)
 
         train_briefly(config, build_runtime(config.runtime), WARMUP_UPDATES + 1, begin)
     return traffic.calls
 
 
-def table(calls: Mapping[str, Calls], targets: int) -> str:
+def format_traffic_table(calls: Mapping[str, KernelStats], targets: int) -> str:
     """Format one line per kernel, by descending traffic, then the totals and the upper bound on throughput."""
-    rows = sorted(calls.items(), key=lambda row: -row[1].moved)
-    total = Calls(*(sum(getattr(stats, field.name) for stats in calls.values()) for field in fields(Calls)))
+    rows = sorted(calls.items(), key=lambda row: -row[1].bytes_moved)
+    total = KernelStats(*(sum(getattr(stats, field.name) for stats in calls.values()) for field in fields(KernelStats)))
     lines = [f"{'GB':>8} {'TFLOP':>7} {'ms':>7} {'calls':>6}  kernel"]
     for name, stats in [*rows, ("all", total)]:
-        numbers = f"{stats.moved / 1e9:8.2f} {stats.operations / 1e12:7.2f} {stats.seconds * 1e3:7.2f} {stats.count:6d}"
+        numbers = (
+            f"{stats.bytes_moved / 1e9:8.2f} {stats.flops / 1e12:7.2f} {stats.seconds * 1e3:7.2f} {stats.count:6d}"
+        )
         lines.append(f"{numbers}  {name}")
     return "\n".join([*lines, f"at most {targets / total.seconds:,.0f} targets/s"])
 
@@ -224,7 +226,7 @@ def main(args: Sequence[str] | None = None) -> None:
         calls = count_update(config, speeds)
     except (UserError, TrainingError) as error:
         parser.exit(error.exit_code, f"{error}\n")
-    print(table(calls, config.training.batch_tokens))
+    print(format_traffic_table(calls, config.training.batch_tokens))
 
 
 if __name__ == "__main__":

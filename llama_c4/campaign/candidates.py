@@ -16,15 +16,15 @@ from llama_c4.campaign.paths import runs_folder
 from llama_c4.campaign.promotion import Recipe
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_label
-from llama_c4.config.overrides.from_config import override
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import merge_faults
+from llama_c4.config.sweep import merge_job_errors
 from llama_c4.metrics.wandb.environment import read_variable
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra.description import HydraJob, describe_jobs
@@ -53,11 +53,11 @@ class CandidateRun:
 
     def values(self, keys: tuple[str, ...]) -> dict[str, Any]:
         """Look up settings in the run's config. A key that the config's variant lacks gives None."""
-        settings = flat(dataclasses.asdict(cast("Any", self.config)))
+        settings = flatten_keys(dataclasses.asdict(cast("Any", self.config)))
         return {key: settings.get(key) for key in keys}
 
 
-def all_candidates(
+def compose_candidates(
     definition: CampaignDefinition, folder: Path, *, hydra_overrides: Sequence[str] = ()
 ) -> dict[str, list[CandidateRun]]:
     """Return stage → candidate runs, with the recipes in file order and the seeds varying fastest.
@@ -73,7 +73,7 @@ def all_candidates(
         try:
             candidates[stage] = compose_stage_candidates(definition, stage, folder, hydra_overrides=hydra_overrides)
         except ConfigError as error:
-            errors += error.faults
+            errors += error.messages
     if errors:
         raise ConfigError(*errors)
     return candidates
@@ -89,10 +89,10 @@ def compose_stage_candidates(
     for recipe in recipes:
         for seed in seeds:
             shared = (*definition.overrides, *definition.stages[stage].overrides)
-            overrides = _deduplicate_overrides((*shared, *words_of(recipe), f"runtime.seed={seed}"))
+            overrides = _deduplicate_overrides((*shared, *recipe_to_overrides(recipe), f"runtime.seed={seed}"))
             try:
                 config = compose_config([*overrides, *hydra_overrides])
-                config = placed(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
+                config = adapt_to_campaign(config, runs_folder(folder, stage), group=f"{definition.name}/{stage}")
                 check_job(config)
                 candidates.append(
                     CandidateRun(
@@ -104,8 +104,10 @@ def compose_stage_candidates(
                     )
                 )
             except ConfigError as error:
-                errors += [(" ".join(words_of(recipe)) or "its only run", message) for message in error.faults]
-    messages = merge_faults(list(dict.fromkeys(errors)), len(recipes), everywhere="every run")
+                errors += [
+                    (" ".join(recipe_to_overrides(recipe)) or "its only run", message) for message in error.messages
+                ]
+    messages = merge_job_errors(list(dict.fromkeys(errors)), len(recipes), all_jobs_label="every run")
     messages += [] if errors else _check_duplicate_runs(candidates)
     messages += [] if errors or candidates[0].config.evaluation.full_at_end else [_NO_LOSS_ERROR]
     if messages:
@@ -128,15 +130,15 @@ def _deduplicate_overrides(overrides: tuple[str, ...]) -> tuple[str, ...]:
     """Keep only the last override of each key. If any is malformed, keep all so that composition reports it."""
     request = read_overrides(overrides)
     kept = [*request.choices.values(), *request.values.values(), *request.hydra]
-    return overrides if request.faults else (*split_folders(overrides)[0], *(override.text for override in kept))
+    return overrides if request.errors else (*split_config_dirs(overrides)[0], *(override.text for override in kept))
 
 
-def words_of(recipe: Mapping[str, Any]) -> list[str]:
+def recipe_to_overrides(recipe: Mapping[str, Any]) -> list[str]:
     """Format a recipe as overrides. Config group choices are not quoted."""
-    return [f"{k}={v}" if k in group_choices() else override(k, v) for k, v in recipe.items()]
+    return [f"{k}={v}" if k in group_choices() else format_override(k, v) for k, v in recipe.items()]
 
 
-def placed(config: RunConfig, runs: Path, *, group: str) -> RunConfig:
+def adapt_to_campaign(config: RunConfig, runs: Path, *, group: str) -> RunConfig:
     """Adapt a run's config to its campaign.
 
     The run folder moves below `runs`, a finished run is skipped, the token cache path becomes absolute, and the W&B
@@ -157,6 +159,6 @@ def _check_duplicate_runs(candidates: list[CandidateRun]) -> list[str]:
     for candidate in candidates:
         earlier = first.setdefault(candidate.label, candidate)
         if earlier is not candidate:
-            recipes = " and ".join(" ".join(words_of(c.recipe)) for c in (earlier, candidate))
+            recipes = " and ".join(" ".join(recipe_to_overrides(c.recipe)) for c in (earlier, candidate))
             errors.append(f"{recipes} are the same run. Remove one of them.")
     return errors

@@ -7,23 +7,23 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun
-from llama_c4.campaign.driver import Campaign, open_campaign, set_up, stages_of, submit
-from llama_c4.campaign.race import race_lines
+from llama_c4.campaign.driver import Campaign, build_stages, open_campaign, set_up_campaign, submit_campaign
+from llama_c4.campaign.race import format_race_forecast
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.campaign.results import read_results, write_results
 from llama_c4.campaign.schema import CampaignDefinition
-from llama_c4.campaign.tables import ranking_table, status_table
+from llama_c4.campaign.tables import format_rankings, format_status_table
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import counted, path_word
-from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.stages import GOOD, Cluster, Stage
+from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.stages import SUCCESSFUL, Cluster, Stage
 from llama_c4.launch.sweeps.cost_forecast import (
     check_data,
-    expected_device,
-    forecast_table,
-    forecasts,
-    known_rates,
-    rates_of,
+    forecast_stages,
+    format_forecast,
+    parse_rates,
+    predict_device,
+    read_throughputs,
 )
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
@@ -59,14 +59,14 @@ def run_campaign(
     definition, folder, on, candidates, stages = configure_campaign(
         file, overrides, outputs=outputs, folder=folder, on=on
     )
-    cluster = cluster_named(on)
+    cluster = load_cluster(on)
     num_jobs = {stage: definition.num_slots(stage) for stage in definition.stages}
-    device = expected_device(is_local=cluster.is_here, gpus=stages[0].resources.num_gpus)
-    stage_forecasts = forecasts(
-        num_jobs, candidates, given=rates_of(rates), history=known_rates(outputs), device=device
+    device = predict_device(is_local=cluster.is_local, gpus=stages[0].resources.num_gpus)
+    stage_forecasts = forecast_stages(
+        num_jobs, candidates, given=parse_rates(rates), history=read_throughputs(outputs), device=device
     )
-    print(f"campaign {definition.name} in {folder}, on {on}\n{forecast_table(stage_forecasts)}", flush=True)
-    for line in race_lines(
+    print(f"campaign {definition.name} in {folder}, on {on}\n{format_forecast(stage_forecasts)}", flush=True)
+    for line in format_race_forecast(
         definition, stage_forecasts, gpus={stage.name: stage.resources.num_gpus or 0 for stage in stages}
     ):
         print(line, flush=True)
@@ -79,15 +79,15 @@ def run_campaign(
         return 0
     if rejections or data_errors:
         raise ConfigError(*rejections, *data_errors)
-    campaign = set_up(definition, candidates, folder, on=on)
+    campaign = set_up_campaign(definition, candidates, folder, on=on)
     return _submit_and_wait(campaign, cluster)
 
 
 def show_status(folder: Path) -> int:
     """Print the status of every job and run."""
     campaign = open_campaign(folder)
-    statuses = cluster_named(campaign.on).statuses(folder, stages_of(campaign.definition, on=campaign.on))
-    print(status_table(statuses, read_results(campaign)))
+    statuses = load_cluster(campaign.on).read_statuses(folder, build_stages(campaign.definition, on=campaign.on))
+    print(format_status_table(statuses, read_results(campaign)))
     return 0
 
 
@@ -95,7 +95,7 @@ def collect(folder: Path) -> int:
     """Print the rankings, and write comparison.json and the presets."""
     campaign = open_campaign(folder)
     results = read_results(campaign)
-    print(ranking_table(results))
+    print(format_rankings(results))
     for path in write_results(campaign, results):
         logger.info(f"wrote {path}")
     return 0
@@ -104,33 +104,33 @@ def collect(folder: Path) -> int:
 def cancel(folder: Path) -> int:
     """Cancel all pending and running jobs. The runs keep their checkpoints."""
     campaign = open_campaign(folder)
-    cluster_named(campaign.on).cancel(folder, stages_of(campaign.definition, on=campaign.on))
-    logger.info(f"cancelled; resume with `llama-c4 resume {path_word(folder)}`")
+    load_cluster(campaign.on).cancel(folder, build_stages(campaign.definition, on=campaign.on))
+    logger.info(f"cancelled; resume with `llama-c4 resume {quote_path(folder)}`")
     return 0
 
 
 def resume(folder: Path) -> int:
     """Resubmit the failed, stopped and cancelled jobs, and return an exit code as `run_campaign` does."""
     campaign = open_campaign(folder)
-    cluster = cluster_named(campaign.on)
+    cluster = load_cluster(campaign.on)
     return _submit_and_wait(campaign, cluster)
 
 
 def _submit_and_wait(campaign: Campaign, cluster: Cluster) -> int:
     """Submit the missing jobs, wait for them if they need this process as their driver, and return the exit code."""
-    num_new = submit(campaign, cluster)
-    folder, stages = campaign.folder, stages_of(campaign.definition, on=campaign.on)
+    num_new = submit_campaign(campaign, cluster)
+    folder, stages = campaign.folder, build_stages(campaign.definition, on=campaign.on)
     is_detached = any(stage.resources.detach for stage in stages)
-    if is_detached or not cluster.is_here:
-        cluster.leave(folder)
-        hint = f"check on them with `llama-c4 status {path_word(folder)}`"
-        logger.info(f"{counted(num_new, 'job')} submitted; they run without this process, so {hint}")
+    if is_detached or not cluster.is_local:
+        cluster.detach(folder)
+        hint = f"check on them with `llama-c4 status {quote_path(folder)}`"
+        logger.info(f"{format_count(num_new, 'job')} submitted; they run without this process, so {hint}")
         return 0
     cluster.wait(folder, stages)
-    print(ranking_table(read_results(campaign)))
-    logger.info(f"plot the results with `llama-c4 report {path_word(folder)} --out report.html`")
-    states = {status.state for status in cluster.statuses(folder, stages)}
-    return EXIT_STOPPED if "stopped" in states else int(not states <= set(GOOD))
+    print(format_rankings(read_results(campaign)))
+    logger.info(f"plot the results with `llama-c4 report {quote_path(folder)} --out report.html`")
+    states = {status.state for status in cluster.read_statuses(folder, stages)}
+    return EXIT_STOPPED if "stopped" in states else int(not states <= set(SUCCESSFUL))
 
 
 def _format_dry_run(
@@ -147,6 +147,6 @@ def _format_dry_run(
     for name, runs in candidates.items():
         num_slots = definition.num_slots(name)
         remark = "" if num_slots == len(runs) else f", chosen by promotion from these {len(runs)} candidates"
-        lines += ["", f"stage {name}: {counted(num_slots, 'run')}{remark}"]
+        lines += ["", f"stage {name}: {format_count(num_slots, 'run')}{remark}"]
         lines += [f"  {run.label}\n    llama-c4 train {shlex.join(run.overrides)}" for run in runs]
     return "\n".join([*lines, "", f"nothing was written; without --dry-run the campaign is stored in {folder}"])

@@ -14,11 +14,11 @@ from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.validation import check_rules, format_schema_error
-from llama_c4.config.composition.search_path import CONFIG_DIR, split_folders
+from llama_c4.config.composition.search_path import CONFIG_DIR, split_config_dirs
 from llama_c4.config.conf_files import sweeps_dir
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.sweep_limit import check_sweep_size
 from llama_c4.config.yaml_io import read_tree
@@ -37,8 +37,8 @@ def open_definition(path: Path, config_dir_overrides: Sequence[str] = ()) -> Cam
         ConfigError: The campaign does not exist or is invalid.
     """
     request = read_overrides(config_dir_overrides)
-    if request.faults:
-        raise ConfigError(*request.faults)
+    if request.errors:
+        raise ConfigError(*request.errors)
     definition = load_definition(find_definition(path, request.folders), check_size=True)
     config_dirs = (f"{CONFIG_DIR}={folder}" for folder in request.folders)
     return dataclasses.replace(cast("Any", definition), overrides=(*config_dirs, *definition.overrides))
@@ -63,7 +63,7 @@ def load_definition(path: Path, *, check_size: bool = False) -> CampaignDefiniti
     Raises:
         ConfigError: The file is invalid. There is one message per error, with its dotted key.
     """
-    return parse_definition(read_tree(path, way=_FILE_HINT), source=path, check_size=check_size)
+    return parse_definition(read_tree(path, hint=_FILE_HINT), source=path, check_size=check_size)
 
 
 def parse_definition(tree: Mapping[str, Any], *, source: Path, check_size: bool = False) -> CampaignDefinition:
@@ -91,11 +91,11 @@ def _check_size(campaign: CampaignDefinition, source: Path) -> None:
         check_sweep_size(num_recipes * num_seeds, f"{source}: stages.{name}")
 
 
-def changes(stored: CampaignDefinition, current: CampaignDefinition) -> list[str]:
+def diff_definitions(stored: CampaignDefinition, current: CampaignDefinition) -> list[str]:
     """List the differences other than resources, such as `stages.20m.axes.optim.lr: [0.001] → [0.003]`."""
-    old, new = flat(stored.to_dict()), flat(current.to_dict())
+    old, new = flatten_keys(stored.to_dict()), flatten_keys(current.to_dict())
     for settings in (old, new):  # a new folder may only add a launcher file; the caller compares the composed runs
-        settings["overrides"] = split_folders(settings.get("overrides", []))[1]
+        settings["overrides"] = split_config_dirs(settings.get("overrides", []))[1]
     keys = (key for key in dict.fromkeys((*old, *new)) if not _RESOURCES.match(key))
     changed = [key for key in keys if old.get(key) != new.get(key)]
     lines = [f"{key}: {_format_value(old, key)} → {_format_value(new, key)}" for key in changed]
@@ -105,4 +105,4 @@ def changes(stored: CampaignDefinition, current: CampaignDefinition) -> list[str
 
 
 def _format_value(settings: Mapping[str, Any], key: str) -> str:
-    return show(settings[key]) if key in settings else "absent"
+    return format_value(settings[key]) if key in settings else "absent"

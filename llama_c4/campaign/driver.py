@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from llama_c4.campaign.candidates import CandidateRun, describe_candidates
-from llama_c4.campaign.definition import changes, load_definition
+from llama_c4.campaign.definition import diff_definitions, load_definition
 from llama_c4.campaign.paths import CLUSTER, DEFINITION, stage_folder
 from llama_c4.campaign.plans import read_candidates, write_candidates, write_plan
 from llama_c4.campaign.schema import SELECT, CampaignDefinition
@@ -22,13 +22,13 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_differences, recipe_identity
 from llama_c4.config.legacy_presets import CORRECTIONS, with_defaults
 from llama_c4.config.yaml_io import write_tree
-from llama_c4.launch.manifest import num_submitted
+from llama_c4.launch.manifest import count_submitted
 from llama_c4.launch.settings.resources import read_resources
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, Stage
 from llama_c4.launch.stored_jobs import store_jobs
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
-from llama_c4.studies.question import FILE as QUESTION
+from llama_c4.studies.question import QUESTION_FILE as QUESTION
 
 SELECT_CALL = "llama_c4.campaign.select:select_slot"
 
@@ -61,7 +61,7 @@ def open_campaign(folder: Path) -> Campaign:
     return Campaign(folder, load_definition(folder / DEFINITION), str(read_json(folder / CLUSTER)["on"]))
 
 
-def set_up(
+def set_up_campaign(
     definition: CampaignDefinition, candidates: Mapping[str, Sequence[CandidateRun]], folder: Path, *, on: str
 ) -> Campaign:
     """Create a campaign's folder, or verify that the existing folder holds the same campaign.
@@ -90,14 +90,14 @@ def set_up(
     return open_campaign(folder)
 
 
-def submit(campaign: Campaign, cluster: Cluster) -> int:
+def submit_campaign(campaign: Campaign, cluster: Cluster) -> int:
     """Submit the missing jobs and return their number. The jobs themselves skip runs that are already finished."""
-    num_before = num_submitted(campaign.folder)
-    cluster.submit(campaign.folder, stages_of(campaign.definition, on=campaign.on))
-    return num_submitted(campaign.folder) - num_before
+    num_before = count_submitted(campaign.folder)
+    cluster.submit(campaign.folder, build_stages(campaign.definition, on=campaign.on))
+    return count_submitted(campaign.folder) - num_before
 
 
-def stages_of(definition: CampaignDefinition, *, on: str) -> list[Stage]:
+def build_stages(definition: CampaignDefinition, *, on: str) -> list[Stage]:
     """Build the job graph: runs, selection, runs, selection, …, runs.
 
     Raises:
@@ -164,7 +164,7 @@ def _check_same_campaign(
 ) -> None:
     """Reject the command if the stored campaign has another definition, other run configs or another launcher."""
     stored = open_campaign(folder)
-    differences = changes(stored.definition, definition)
+    differences = diff_definitions(stored.definition, definition)
     if not differences:
         differences = [line for stage, runs in candidates.items() for line in _list_config_changes(folder, stage, runs)]
     if differences:

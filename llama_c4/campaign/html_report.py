@@ -8,21 +8,28 @@ from pathlib import Path
 
 from llama_c4.campaign.driver import Campaign, open_campaign
 from llama_c4.campaign.promotion import RankedRecipe
-from llama_c4.campaign.race import risk_lines
-from llama_c4.campaign.results import StageResult, cost_of, presets_of, read_results, shown_by, write_results
-from llama_c4.campaign.significance import Shown
-from llama_c4.campaign.tables import best_subset, recipe_words, went_on
+from llama_c4.campaign.race import format_risk
+from llama_c4.campaign.results import (
+    StageResult,
+    assess_results,
+    build_presets,
+    compute_cost,
+    read_results,
+    write_results,
+)
+from llama_c4.campaign.significance import StageSignificance
+from llama_c4.campaign.tables import find_best_subset_loss, format_recipe, is_promoted
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import counted, duration, path_word
+from llama_c4.config.formatting import format_count, format_duration, quote_path
 from llama_c4.metrics import formatting
 from llama_c4.report.html import write_page
-from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.run_details import card, scrolling
-from llama_c4.report.study_summary import section, studies
-from llama_c4.report.sweep_response import SweepPoint, heat_map, response_chart
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.run_details import render_metric_card, render_scrolling_table
+from llama_c4.report.study_summary import build_studies, render_study_section
+from llama_c4.report.sweep_response import SweepPoint, render_heat_map, render_response_chart
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import CAPTION, Place, behind_words, with_reach
-from llama_c4.studies.run_table import ranked
+from llama_c4.studies.ranking import CAPTION, RankingEntry, format_gap_to_best, format_loss_with_ci
+from llama_c4.studies.run_table import sort_by_rank
 
 LR = "optim.lr"
 LOSS_EXPLANATION = (
@@ -48,111 +55,113 @@ def write_campaign_report(folder: Path, out: Path, *, formats: Collection[str] =
     runs = [summary for stage in stages for _, summary in stage.runs if summary is not None]
     if not runs:
         raise CheckpointError(
-            f"{folder}: no run of the campaign has started. See `llama-c4 status {path_word(folder)}`."
+            f"{folder}: no run of the campaign has started. See `llama-c4 status {quote_path(folder)}`."
         )
     title = f"Campaign {campaign.definition.name}"
-    study_summary = section(studies(runs, is_campaign=True), read_question(folder))
-    overview = together(study_summary, front(campaign, stages))
-    write_page(ranked(runs), out, title=title, front=overview, is_ranked=True, formats=formats)
+    study_summary = render_study_section(build_studies(runs, is_campaign=True), read_question(folder))
+    overview = join_markup(study_summary, render_overview(campaign, stages))
+    write_page(sort_by_rank(runs), out, title=title, front=overview, is_ranked=True, formats=formats)
     if os.access(folder, os.W_OK):  # read access is enough for a report
         write_results(campaign, stages)
 
 
-def front(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
+def render_overview(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
     """Render the sections that precede the table of runs."""
-    by_stage = shown_by(stages)
-    return together(
+    by_stage = assess_results(stages)
+    return join_markup(
         _render_cost_cards(stages),
         element("p.muted", LOSS_EXPLANATION),
         element("p.muted", CAPTION)
         if any(significance.ranking.noise for significance in by_stage.values())
-        else NOTHING,
+        else EMPTY_MARKUP,
         [_render_stage(campaign, stage, by_stage[stage.name]) for stage in stages if stage.runs],
         _render_presets(campaign, stages),
     )
 
 
 def _render_cost_cards(stages: Sequence[StageResult]) -> Markup:
-    cost = cost_of(stages)
-    finished = sum(len(entry.losses) for stage in stages for entry in stage.places)
+    cost = compute_cost(stages)
+    finished = sum(len(entry.losses) for stage in stages for entry in stage.ranking)
     cards = [
         ("runs", f"{finished} of {cost.runs}", "started runs with a final loss"),
-        ("targets", formatting.count(cost.targets), "trained on, including failed runs"),
-        ("training", duration(3600 * cost.training_hours), "summed over all runs"),
-        ("time", duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
+        ("targets", formatting.format_compact(cost.targets), "trained on, including failed runs"),
+        ("training", format_duration(3600 * cost.training_hours), "summed over all runs"),
+        ("time", format_duration(3600 * cost.elapsed_hours), "including startup, evaluation and checkpointing"),
     ]
-    return element("dl.cards", [card(*fields) for fields in cards])
+    return element("dl.cards", [render_metric_card(*fields) for fields in cards])
 
 
-def _render_stage(campaign: Campaign, stage: StageResult, significance: Shown) -> Markup:
+def _render_stage(campaign: Campaign, stage: StageResult, significance: StageSignificance) -> Markup:
     next_stage = campaign.definition.next_stage(stage.name)
     decided = f"; {len(stage.promoted)} recipes promoted to {next_stage}" if stage.selection else ""
     undecided = "; not decided yet" if next_stage and stage.selection is None else ""
-    cost = cost_of([stage])
-    training = duration(3600 * cost.training_hours)
-    cost_text = f"{counted(cost.runs, 'run')}, {formatting.count(cost.targets)} targets, {training} of training"
-    points = [_build_sweep_point(entry, significance) for entry in stage.places]
+    cost = compute_cost([stage])
+    training = format_duration(3600 * cost.training_hours)
+    cost_text = (
+        f"{format_count(cost.runs, 'run')}, {formatting.format_compact(cost.targets)} targets, {training} of training"
+    )
+    points = [_build_sweep_point(entry, significance) for entry in stage.ranking]
     figures = [
-        response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
-        heat_map(points, title=f"Losses of stage {stage.name}"),
+        render_response_chart(points, LR, title=f"Response to the learning rate, stage {stage.name}"),
+        render_heat_map(points, title=f"Losses of stage {stage.name}"),
     ]
-    return together(
+    return join_markup(
         element("h2", f"Stage {stage.name}"),
         element("p.muted", f"{cost_text}{decided}{undecided}."),
         [
-            element("p", formatting.printable(sentence))
-            for sentence in (*significance.remarks, *risk_lines(stage.looks))
+            element("p", formatting.escape_control_characters(sentence))
+            for sentence in (*significance.remarks, *format_risk(stage.analyses))
         ],
         _render_ranking(stage, significance),
         [
-            element("p", f"Finished after the selection, which is final: {recipe_words(entry.recipe)}")
+            element("p", f"Finished after the selection, which is final: {format_recipe(entry.recipe)}")
             for entry in stage.late
         ],
-        element("div.plots", figures) if any(figures) else NOTHING,
+        element("div.plots", figures) if any(figures) else EMPTY_MARKUP,
     )
 
 
-def _build_sweep_point(entry: RankedRecipe, significance: Shown) -> SweepPoint:
+def _build_sweep_point(entry: RankedRecipe, significance: StageSignificance) -> SweepPoint:
     reason = "; ".join(f"{label}: {failure}" for label, failure in entry.reasons.items())
-    estimate = significance.of(entry.recipe)
+    estimate = significance.find_estimate(entry.recipe)
     reach = estimate.reach if estimate else None
-    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, reach=reach, reason=reason)
+    return SweepPoint(recipe=entry.recipe, loss=entry.loss, losses=entry.losses, half_width=reach, reason=reason)
 
 
-def _render_ranking(stage: StageResult, significance: Shown) -> Markup:
+def _render_ranking(stage: StageResult, significance: StageSignificance) -> Markup:
     """Render the ranking table, with tie-breaks and the reasons why recipes are unranked."""
-    keys = list(stage.places[0].recipe)
+    keys = list(stage.ranking[0].recipe)
     headings = [element("th.number", "rank"), *(element("th", key) for key in keys), element("th.number", "loss")]
     headings += [element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", "best subset loss"), element("th", "promoted"), element("th", "remarks")]
-    rows = [_render_row(stage, entry, significance.of(entry.recipe), keys) for entry in stage.places]
-    return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
+    rows = [_render_row(stage, entry, significance.find_estimate(entry.recipe), keys) for entry in stage.ranking]
+    return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
 
 
-def _render_row(stage: StageResult, entry: RankedRecipe, estimate: Place | None, keys: Sequence[str]) -> Markup:
-    seeds = counted(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
+def _render_row(stage: StageResult, entry: RankedRecipe, estimate: RankingEntry | None, keys: Sequence[str]) -> Markup:
+    seeds = format_count(len(entry.losses), "seed") if len(entry.losses) > 1 else ""
     remarks = [stage.get_verdict(entry.recipe), entry.tie, seeds, *stage.list_reasons(entry)]
     return element(
         "tr",
         element("td.number", formatting.MISSING if entry.rank is None else str(entry.rank)),
-        [element("td.setting", formatting.setting(entry.recipe[key])) for key in keys],
-        element("td.number", with_reach(estimate, digits=6)),
+        [element("td.setting", formatting.format_setting(entry.recipe[key])) for key in keys],
+        element("td.number", format_loss_with_ci(estimate, digits=6)),
         element("td", "yes" if estimate and estimate.may_be_best else ""),
-        element("td.number", behind_words(estimate)),
-        element("td.number", formatting.loss(best_subset(stage, entry.recipe))),
-        element("td", "yes" if went_on(entry.recipe, stage) else ""),
-        element("td", formatting.printable("; ".join(filter(None, remarks)))),
+        element("td.number", format_gap_to_best(estimate)),
+        element("td.number", formatting.format_loss(find_best_subset_loss(stage, entry.recipe))),
+        element("td", "yes" if is_promoted(entry.recipe, stage) else ""),
+        element("td", formatting.escape_control_characters("; ".join(filter(None, remarks)))),
     )
 
 
 def _render_presets(campaign: Campaign, stages: Sequence[StageResult]) -> Markup:
-    presets = presets_of(campaign, stages)
+    presets = build_presets(campaign, stages)
     if not presets:
-        return NOTHING
-    presets_dir = formatting.printable(str(campaign.folder / "presets"))
+        return EMPTY_MARKUP
+    presets_dir = formatting.escape_control_characters(str(campaign.folder / "presets"))
     caption = (
         f"The best recipes as presets, which llama-c4 collect writes to {presets_dir}. Copy one to conf/experiment "
         "and select it with experiment=NAME."
     )
     blocks = [element("details", element("summary", name), element("pre", text)) for name, text in presets.items()]
-    return together(element("h2", "Presets"), element("p.muted", caption), blocks)
+    return join_markup(element("h2", "Presets"), element("p.muted", caption), blocks)

@@ -10,7 +10,7 @@ from llama_c4.campaign.plans import PlannedRun, read_plan
 from llama_c4.campaign.promotion import Outcome
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.errors import CheckpointError
-from llama_c4.metrics.formatting import percent
+from llama_c4.metrics.formatting import format_percent
 from llama_c4.results.run_summary import RunSummary, read_run
 
 
@@ -22,7 +22,7 @@ def read_summary(folder: Path, run: PlannedRun) -> RunSummary | None:
         return None
 
 
-def outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
+def build_outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
     """Build a run's outcome: its final loss, or the reason why it has no valid loss."""
     reason = explain_missing_loss(run, summary)
     loss = None if reason or summary is None else summary.final_loss
@@ -37,7 +37,7 @@ def outcome(run: PlannedRun, summary: RunSummary | None) -> Outcome:
     )
 
 
-def outcomes_of(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
+def read_outcomes(definition: CampaignDefinition, folder: Path, stage: str, *, rounds: int = 1) -> list[Outcome]:
     """Read the outcomes of a stage's first `rounds` rounds. Raises CheckpointError if a round has no plan yet."""
     outcomes: list[Outcome] = []
     for round_ in definition.list_rounds(stage)[:rounds]:
@@ -45,7 +45,7 @@ def outcomes_of(definition: CampaignDefinition, folder: Path, stage: str, *, rou
         if plan is None:
             path = stage_folder(folder, round_.name)
             raise CheckpointError(f"{path} has no plan.json, because the preceding selection has not been made.")
-        outcomes += [outcome(run, read_summary(folder, run)) for run in plan]
+        outcomes += [build_outcome(run, read_summary(folder, run)) for run in plan]
     return outcomes
 
 
@@ -58,7 +58,7 @@ def explain_missing_loss(run: PlannedRun, summary: RunSummary | None) -> str:
     if summary.status.get("state") == "failed":
         return f"failed: {summary.status.get('message') or ''}"
     if summary.status.get("state") != "finished":
-        done = percent(summary.targets, summary.total_targets)
+        done = format_percent(summary.targets, summary.total_targets)
         return f"not finished: {summary.state}, {done} done"
     if summary.result.get("recipe_identity") != run.recipe_identity:
         return f"{summary.path} holds a run of another recipe"

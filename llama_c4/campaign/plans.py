@@ -10,7 +10,7 @@ from typing import Any
 
 from llama_c4.campaign.candidates import CandidateRun, describe_candidates
 from llama_c4.campaign.paths import candidates_file, plan_file, runs_folder, stage_folder
-from llama_c4.campaign.promotion import key_of, restricted
+from llama_c4.campaign.promotion import restrict_recipe, serialize_recipe
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.identity import recipe_identity
@@ -82,7 +82,7 @@ def read_plan(folder: Path, stage: str) -> list[PlannedRun] | None:
     return _read_runs(plan_file(folder, stage)) if plan_file(folder, stage).exists() else None
 
 
-def runs_of_recipes(
+def select_candidates(
     folder: Path, stage: str, recipes: Sequence[Mapping[str, Any]], *, keys: Sequence[str], seeds: Sequence[int]
 ) -> list[PlannedRun]:
     """Return the candidates of a stage that match one of `recipes` and `seeds`, in the order of `recipes`.
@@ -93,8 +93,8 @@ def runs_of_recipes(
     runs_by_recipe: dict[str, list[PlannedRun]] = {}
     for run in read_candidates(folder, stage):
         if run.seed in seeds:
-            runs_by_recipe.setdefault(key_of(restricted(run.recipe, keys)), []).append(run)
-    return [run for recipe in recipes for run in runs_by_recipe[key_of(recipe)]]
+            runs_by_recipe.setdefault(serialize_recipe(restrict_recipe(run.recipe, keys)), []).append(run)
+    return [run for recipe in recipes for run in runs_by_recipe[serialize_recipe(recipe)]]
 
 
 def _to_dict(runs: Sequence[PlannedRun]) -> dict[str, Any]:

@@ -14,43 +14,43 @@ from pathlib import Path
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.config.compose import check_single_run, compose_config
 from llama_c4.config.composition.hydra_compose import compose_command
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import as_begun
+from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.sweep import Job, merge_faults
-from llama_c4.launch.clusters import cluster_named
+from llama_c4.config.sweep import Job, merge_job_errors
+from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.settings.launcher_config import parse_key
-from llama_c4.launch.slurm.limits import too_short
+from llama_c4.launch.slurm.limits import check_time_budget
 from llama_c4.launch.stages import TRAIN_CALL, Stage
 from llama_c4.launch.sweeps.cluster_sweep import STAGE
 from llama_c4.launch.sweeps.cost_forecast import (
     Forecast,
-    Planned,
+    ForecastRun,
     check_data,
-    expected_device,
-    forecast_table,
-    forecasts,
-    known_rates,
-    never_measured,
-    rates_of,
+    forecast_stages,
+    format_forecast,
+    parse_rates,
+    predict_device,
+    read_throughputs,
+    skip_benchmark_lookup,
 )
 from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
-from llama_c4.run.build import check_tuning, set_up_run, tuned_for
+from llama_c4.run.build import check_tuning, describe_tuning_setup, set_up_run
 from llama_c4.run.data_checks import is_done, is_finished
-from llama_c4.run.estimate import check_optimizer, memory_bytes, plan_of
+from llama_c4.run.estimate import build_run_plan, check_optimizer, estimate_run_memory
 from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.tuning.protocol import Protocol
-from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, recorded_rate
+from llama_c4.tuning.protocol import TimingProtocol
+from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, find_recorded_rate
 from llama_c4.tuning.tuner import run_candidate
 
 logger = get_logger(__name__)
 
-QUICK_BENCHMARK = Protocol(warmup=1, windows=1, updates=3, is_real=False, limit_seconds=600)
+QUICK_BENCHMARK = TimingProtocol(warmup=1, windows=1, updates=3, use_real_data=False, limit_seconds=600)
 """Precise enough to forecast hours to one significant digit. Use `llama-c4 benchmark` for finer comparisons."""
 
 
@@ -66,16 +66,16 @@ class Workload:
         stages: The stages that the launcher would receive.
     """
 
-    runs: Mapping[str, Sequence[Planned]]
+    runs: Mapping[str, Sequence[ForecastRun]]
     num_jobs: Mapping[str, int]
     outputs: Path
     cluster: str | None = None
     stages: Sequence[Stage] = ()
 
     @property
-    def is_here(self) -> bool:
+    def is_local(self) -> bool:
         """True if the runs would train on this machine."""
-        return self.cluster is None or cluster_named(self.cluster).is_here
+        return self.cluster is None or load_cluster(self.cluster).is_local
 
     @property
     def configs(self) -> list[RunConfig]:
@@ -103,7 +103,7 @@ def run_preflight(
     """
     names = [arg for arg in args if "=" not in arg and not arg.startswith("~")]
     overrides = [arg for arg in args if arg not in names]
-    keys = map(parse_key, split_folders(overrides)[1])
+    keys = map(parse_key, split_config_dirs(overrides)[1])
     is_campaign = len(names) == 1 and all(key.startswith(("hydra.", "hydra/", "launch.")) for key in keys)
     multirun = multirun or (not is_campaign and compose_command(args).is_multirun)
     if measure and (multirun or is_campaign):
@@ -111,7 +111,11 @@ def run_preflight(
     if on is not None and not is_campaign:
         raise ConfigError(f"--on {on}: applies only to campaigns. Remove it, or use hydra/launcher={on} for a sweep.")
     workload = (
-        _plan_campaign(Path(names[0]), overrides, on) if is_campaign else _plan_sweep(args) if multirun else _run(args)
+        _plan_campaign(Path(names[0]), overrides, on)
+        if is_campaign
+        else _plan_sweep(args)
+        if multirun
+        else _plan_run(args)
     )
     if not workload.configs:
         print("all runs are already finished")
@@ -119,20 +123,20 @@ def run_preflight(
     memory_errors = _check_benchmark_memory(workload.configs[0]) if measure else []
     if measure and not memory_errors:
         _measure(args, workload.configs[0], records)
-    stage_forecasts = forecasts(
+    stage_forecasts = forecast_stages(
         workload.num_jobs,
         workload.runs,
-        given=rates_of(rates),
-        history={} if measure else known_rates(workload.outputs),
-        device=expected_device(
-            is_local=workload.is_here, gpus=workload.stages[0].resources.num_gpus if workload.stages else None
+        given=parse_rates(rates),
+        history={} if measure else read_throughputs(workload.outputs),
+        device=predict_device(
+            is_local=workload.is_local, gpus=workload.stages[0].resources.num_gpus if workload.stages else None
         ),
-        measured=(lambda config: _read_benchmark(config, records)) if workload.is_here else never_measured,
+        measured=(lambda config: _read_benchmark(config, records)) if workload.is_local else skip_benchmark_lookup,
     )
-    if workload.is_here:
+    if workload.is_local:
         stage_forecasts = [_fit_forecast(forecast, workload.runs[forecast.stage]) for forecast in stage_forecasts]
     free = _read_free_bytes(run_folder(workload.configs[0]))
-    print(f"{forecast_table(stage_forecasts)}\nfree disk space: {formatting.memory(free)}")
+    print(f"{format_forecast(stage_forecasts)}\nfree disk space: {formatting.format_memory(free)}")
     if any(f.rate is None for f in stage_forecasts):
         commands = iter(()) if multirun or is_campaign else _suggest_measure_commands(args)
         print(f"times are unknown without a throughput; use {next(commands, '--rate NUMBER')}")
@@ -146,7 +150,7 @@ def run_preflight(
     return 0
 
 
-def _fit_forecast(forecast: Forecast, runs: Sequence[Planned]) -> Forecast:
+def _fit_forecast(forecast: Forecast, runs: Sequence[ForecastRun]) -> Forecast:
     """Estimate the memory with the settings that the runs would choose on this machine's GPU, and log them."""
     try:
         fitted = [set_up_run(run.config) for run in runs]
@@ -156,17 +160,17 @@ def _fit_forecast(forecast: Forecast, runs: Sequence[Planned]) -> Forecast:
         return forecast
     for note in dict.fromkeys(note for _, runtime in fitted for note in runtime.notes):
         logger.info(note)
-    needed = max(memory_bytes(resolve_auto(*run), "cuda") for run in fitted)
+    needed = max(estimate_run_memory(resolve_auto(*run), "cuda") for run in fitted)
     return replace(forecast, device="cuda", memory_bytes=needed)
 
 
 # --- workloads --------------------------------------------------------------------------------------------------------
 
 
-def _run(overrides: Sequence[str]) -> Workload:
+def _plan_run(overrides: Sequence[str]) -> Workload:
     check_single_run(overrides)
-    config = as_begun(compose_config(overrides), overrides)
-    plan_of(config)
+    config = apply_legacy_presets(compose_config(overrides), overrides)
+    build_run_plan(config)
     check_optimizer(config.optim)
     job = Job(0, tuple(overrides), "run", config)
     return Workload(runs={"run": [job]}, num_jobs={"run": 1}, outputs=Path(config.run.output_dir))
@@ -206,7 +210,9 @@ def _plan_campaign(file: Path, overrides: Sequence[str], on: str | None) -> Work
 def _read_benchmark(config: RunConfig, records: Path) -> float | None:
     config, runtime = set_up_run(config)
     is_compiled = runtime.compile_mode is not None
-    return recorded_rate(records, config, tuned_for=tuned_for(config, runtime), is_compiled=is_compiled)
+    return find_recorded_rate(
+        records, config, tuned_for=describe_tuning_setup(config, runtime), is_compiled=is_compiled
+    )
 
 
 def _check_benchmark_memory(config: RunConfig) -> list[str]:
@@ -252,7 +258,7 @@ def _check_runs(workload: Workload, check_run: RunCheck) -> list[str]:
     return (
         [message for _, message in labelled]
         if num_runs == 1
-        else merge_faults(labelled, num_runs, everywhere="every run")
+        else merge_job_errors(labelled, num_runs, all_jobs_label="every run")
     )
 
 
@@ -262,12 +268,12 @@ def _build_startup_check(workload: Workload) -> RunCheck:
     def check_run(config: RunConfig) -> list[str]:
         folder = run_folder(config)
         errors = _collect_errors(lambda: is_finished(config, folder))
-        if not workload.is_here:
+        if not workload.is_local:
             return errors
         try:
             config, runtime = set_up_run(config)
         except ConfigError as error:
-            return [*errors, *error.faults]
+            return [*errors, *error.messages]
         return [
             *errors,
             *_collect_errors(lambda: check_tuning(config, runtime)),
@@ -282,7 +288,7 @@ def _collect_errors(check: Callable[[], object]) -> list[str]:
     try:
         check()
     except ConfigError as error:
-        return list(error.faults)
+        return list(error.messages)
     except UserError as error:
         return [str(error)]
     return []
@@ -295,15 +301,16 @@ def _check_shared_resources(workload: Workload, stage_forecasts: Sequence[Foreca
     needed = sum(f.disk_bytes for f in stage_forecasts) + max(f.working_bytes for f in stage_forecasts)
     if needed > free:
         yield (
-            f"run.output_dir: needs {formatting.memory(needed)} of disk space, but only {formatting.memory(free)} is "
+            f"run.output_dir: needs {formatting.format_memory(needed)} of disk space, but only "
+            f"{formatting.format_memory(free)} is "
             "free. Free some space, choose another folder, or store less (training.checkpoint_policy, dynamics)."
         )
     if workload.cluster is not None:
-        yield from cluster_named(workload.cluster).check_stages(workload.stages)
-    hours = {f.stage: f.hours_of_a_run for f in stage_forecasts}
+        yield from load_cluster(workload.cluster).check_stages(workload.stages)
+    hours = {f.stage: f.hours_per_run for f in stage_forecasts}
     for stage in workload.stages:
         hours_per_run = hours.get(stage.name)
-        if hours_per_run is not None and (reason := too_short(stage.resources, 3600 * hours_per_run)):
+        if hours_per_run is not None and (reason := check_time_budget(stage.resources, 3600 * hours_per_run)):
             yield f"{stage.name}: {reason}"
 
 

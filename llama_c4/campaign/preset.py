@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.config.compose import load_config
-from llama_c4.config.dotted_keys import at, put
+from llama_c4.config.dotted_keys import get_dotted, set_dotted
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.yaml_io import write_tree
 
 
-def preset_of(config_file: Path, overrides: Sequence[str], *, comment: str) -> str:
+def format_preset(config_file: Path, overrides: Sequence[str], *, comment: str) -> str:
     """Format overrides, except the seed, as the YAML text of a preset, using the values in the resolved config.
 
     Args:
@@ -27,5 +27,5 @@ def preset_of(config_file: Path, overrides: Sequence[str], *, comment: str) -> s
     tree: dict[str, Any] = {"defaults": [*defaults, "_self_"]} if experiments else {"defaults": defaults}
     for key in request.values:
         if key != "runtime.seed":
-            put(tree, key, at(settings, key))
+            set_dotted(tree, key, get_dotted(settings, key))
     return f"# @package _global_\n# {comment}\n{write_tree({k: v for k, v in tree.items() if v})}"

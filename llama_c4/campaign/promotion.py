@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 
 Recipe = Mapping[str, Any]
 """Key or config group → value, for the settings that a campaign varies."""
@@ -61,17 +61,17 @@ class RankedRecipe:
     reasons: Mapping[str, str]
 
 
-def key_of(recipe: Recipe) -> str:
+def serialize_recipe(recipe: Recipe) -> str:
     """Serialize a recipe to a dictionary key that does not depend on the order of its settings."""
     return json.dumps(dict(recipe), sort_keys=True)
 
 
-def restricted(recipe: Recipe, keys: Sequence[str]) -> dict[str, Any]:
+def restrict_recipe(recipe: Recipe, keys: Sequence[str]) -> dict[str, Any]:
     """Return the recipe with only the given keys."""
     return {key: recipe[key] for key in keys}
 
 
-def rank(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[RankedRecipe]:
+def rank_by_loss(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[RankedRecipe]:
     """Rank the complete recipes from best to worst, followed by the incomplete recipes in their original order.
 
     Args:
@@ -79,7 +79,7 @@ def rank(outcomes: Sequence[Outcome], *, ties: Sequence[str]) -> list[RankedReci
     """
     runs_by_recipe: dict[str, list[Outcome]] = {}
     for outcome in outcomes:
-        runs_by_recipe.setdefault(key_of(outcome.recipe), []).append(outcome)
+        runs_by_recipe.setdefault(serialize_recipe(outcome.recipe), []).append(outcome)
     complete: list[list[Outcome]] = []
     incomplete: list[list[Outcome]] = []
     for runs in runs_by_recipe.values():
@@ -97,12 +97,12 @@ def promote(ranking: Sequence[RankedRecipe], *, top: int, keys: Sequence[str]) -
     promoted: dict[str, dict[str, Any]] = {}
     for entry in ranking:
         if entry.rank is not None:
-            partial_recipe = restricted(entry.recipe, keys)
-            promoted.setdefault(key_of(partial_recipe), partial_recipe)
+            partial_recipe = restrict_recipe(entry.recipe, keys)
+            promoted.setdefault(serialize_recipe(partial_recipe), partial_recipe)
     return list(promoted.values())[:top]
 
 
-def too_few(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
+def format_too_few_error(stage: str, ranking: Sequence[RankedRecipe], min_complete: int) -> str:
     """Format the error for a stage with too few complete recipes, listing the runs without a loss."""
     complete = sum(entry.rank is not None for entry in ranking)
     missing = [f"{label}: {reason}" for entry in ranking for label, reason in entry.reasons.items()]
@@ -140,7 +140,7 @@ def _explain_tie(ties: Sequence[str], better: Sequence[Outcome], worse: Sequence
     for key in ties:
         low, high = better[0].ties.get(key), worse[0].ties.get(key)
         if _sort_key(low) != _sort_key(high):
-            return f"equal losses; lower {key}: {show(low)} before {show(high)}"
+            return f"equal losses; lower {key}: {format_value(low)} before {format_value(high)}"
     return "equal losses and tie-breakers; ordered as in the campaign file"
 
 

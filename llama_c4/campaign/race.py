@@ -12,13 +12,13 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from llama_c4.campaign.candidates import words_of
-from llama_c4.campaign.outcomes import outcomes_of
+from llama_c4.campaign.candidates import recipe_to_overrides
+from llama_c4.campaign.outcomes import read_outcomes
 from llama_c4.campaign.paths import look_file
-from llama_c4.campaign.promotion import RankedRecipe, Recipe, key_of, rank, too_few
+from llama_c4.campaign.promotion import RankedRecipe, Recipe, format_too_few_error, rank_by_loss, serialize_recipe
 from llama_c4.campaign.schema import CampaignDefinition, Promotion
 from llama_c4.config.errors import TrainingError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.launch.sweeps.cost_forecast import Forecast
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
@@ -29,7 +29,7 @@ from llama_c4.stats.t_tests import TIE
 
 logger = get_logger(__name__)
 
-Look = Mapping[str, Any]
+InterimAnalysis = Mapping[str, Any]
 """The contents of a `look-N.json` file.
 
 seeds     number of seeds per recipe
@@ -43,18 +43,18 @@ next      the seeds that the survivors run next; empty if the race is over
 """
 
 
-def read_looks(folder: Path, stage: str, rule: Promotion | None) -> list[Look]:
+def read_analyses(folder: Path, stage: str, rule: Promotion | None) -> list[InterimAnalysis]:
     """Read a stage's interim analyses in order. Raises CheckpointError if a file is corrupt."""
     paths = [look_file(folder, stage, seeds) for seeds in (rule and rule.seeds) or ()]
     return [read_json(path) for path in paths if path.exists()]
 
 
-def in_race(analysis: Look) -> list[Recipe]:
+def list_survivors(analysis: InterimAnalysis) -> list[Recipe]:
     """List the recipes that survive an interim analysis, best first."""
     return [entry["recipe"] for entry in analysis["recipes"] if entry["goes_on"]]
 
 
-def look_after(definition: CampaignDefinition, folder: Path, stage: str, number: int) -> Look | None:
+def analyse_round(definition: CampaignDefinition, folder: Path, stage: str, number: int) -> InterimAnalysis | None:
     """Compute and store the interim analysis after round `number`, or read it if it exists.
 
     Returns:
@@ -66,13 +66,13 @@ def look_after(definition: CampaignDefinition, folder: Path, stage: str, number:
     rule = definition.stages[stage].promote
     if rule is None or rule.seeds is None:
         return None
-    analyses, rounds = read_looks(folder, stage, rule), definition.list_rounds(stage)
+    analyses, rounds = read_analyses(folder, stage, rule), definition.list_rounds(stage)
     if analyses and (number < len(analyses) or not analyses[-1]["next"]):
         return analyses[min(number, len(analyses) - 1)]
-    outcomes = outcomes_of(definition, folder, stage, rounds=number + 1)
+    outcomes = read_outcomes(definition, folder, stage, rounds=number + 1)
     if analyses:
-        survivors = [key_of(recipe) for recipe in in_race(analyses[-1])]
-        outcomes = [outcome for outcome in outcomes if key_of(outcome.recipe) in survivors]
+        survivors = [serialize_recipe(recipe) for recipe in list_survivors(analyses[-1])]
+        outcomes = [outcome for outcome in outcomes if serialize_recipe(outcome.recipe) in survivors]
     unfinished = [f"\n  {outcome.label}: {outcome.reason}" for outcome in outcomes if not outcome.is_final]
     if unfinished and rule.min_ok is None:
         raise TrainingError(
@@ -80,26 +80,26 @@ def look_after(definition: CampaignDefinition, folder: Path, stage: str, number:
             f"{''.join(unfinished)}\nRerun them with `llama-c4 resume` on the campaign's folder."
         )
     next_seeds = rounds[number + 1].seeds if number + 1 < len(rounds) else ()
-    ranking = rank(outcomes, ties=rule.ties)
+    ranking = rank_by_loss(outcomes, ties=rule.ties)
     if sum(ranked.rank is not None for ranked in ranking) < (min_complete := 1 if analyses else rule.min_complete):
-        raise TrainingError(too_few(stage, ranking, min_complete))
-    analysis = take_look(rule, ranking, first=analyses[0] if analyses else None, next_seeds=next_seeds)
+        raise TrainingError(format_too_few_error(stage, ranking, min_complete))
+    analysis = eliminate_recipes(rule, ranking, first=analyses[0] if analyses else None, next_seeds=next_seeds)
     write_json(look_file(folder, stage, analysis["seeds"]), analysis)
     for entry in analysis["recipes"]:
-        logger.info(f"{' '.join(words_of(entry['recipe']))}: {entry['said']}")
-    for line in risk_lines([analysis]):
+        logger.info(f"{' '.join(recipe_to_overrides(entry['recipe']))}: {entry['said']}")
+    for line in format_risk([analysis]):
         logger.info(line)
     return analysis
 
 
-def risk_lines(analyses: Sequence[Look]) -> list[str]:
+def format_risk(analyses: Sequence[InterimAnalysis]) -> list[str]:
     """Return the latest summary of a race's risk, if any of its interim analyses has one."""
     return [analysis["risk"]["summary"] for analysis in analyses if analysis.get("risk")][-1:]
 
 
-def take_look(
-    rule: Promotion, ranking: Sequence[RankedRecipe], *, first: Look | None, next_seeds: Sequence[int]
-) -> Look:
+def eliminate_recipes(
+    rule: Promotion, ranking: Sequence[RankedRecipe], *, first: InterimAnalysis | None, next_seeds: Sequence[int]
+) -> InterimAnalysis:
     """Perform one interim analysis.
 
     Args:
@@ -107,20 +107,20 @@ def take_look(
         first: The first interim analysis; None if this is the first.
         next_seeds: The seeds that the survivors would run next.
     """
-    complete = {key_of(ranked.recipe): ranked for ranked in ranking if ranked.rank is not None}
+    complete = {serialize_recipe(ranked.recipe): ranked for ranked in ranking if ranked.rank is not None}
     seeds = max(len(ranked.losses) + len(ranked.reasons) for ranked in ranking)
-    race = _race(rule, first, complete) if len(complete) > rule.top else None
-    eliminated = {} if race is None else race.look({name: ranked.losses for name, ranked in complete.items()})
+    race = _build_race(rule, first, complete) if len(complete) > rule.top else None
+    eliminated = {} if race is None else race.eliminate({name: ranked.losses for name, ranked in complete.items()})
     remaining = [name for name in complete if name not in eliminated]
     is_over = len(remaining) <= rule.top or not next_seeds
     carried = remaining[: rule.max_promoted] if is_over else remaining
     entries = []
     for ranked in ranking:
-        name = key_of(ranked.recipe)
+        name = serialize_recipe(ranked.recipe)
         entry: dict[str, Any] = {"recipe": ranked.recipe, "losses": ranked.losses, "mean": ranked.loss}
         if name in eliminated:
             entry |= asdict(eliminated[name]) | {"by": [complete[other].recipe for other in eliminated[name].by]}
-            gap, rivals = eliminated[name].behind, counted(len(eliminated[name].by), "other")
+            gap, rivals = eliminated[name].behind, format_count(len(eliminated[name].by), "other")
             reason = "within the equivalence margin, " if race is not None and gap <= race.tie else ""
             reason += f"worse than {rivals} by {gap:.4f} or more (threshold: {eliminated[name].needed:.4f})"
         elif name in remaining and name not in carried:
@@ -132,26 +132,30 @@ def take_look(
             reason = "; ".join(f"{label}: {failure}" for label, failure in ranked.reasons.items())
         survives = name in carried
         state = "eliminated" if not survives else "promoted" if is_over else "continues"
-        verdict = f"{state} after {counted(seeds, 'seed')}{reason and f': {reason}'}"
+        verdict = f"{state} after {format_count(seeds, 'seed')}{reason and f': {reason}'}"
         entries.append(entry | {"goes_on": survives, "said": verdict})
     return {
         "seeds": seeds,
         "noise": None if race is None else _serialize_noise(race.noise),
-        "needed": None if race is None else race.needed(seeds),
+        "needed": None if race is None else race.pooled_margin(seeds),
         "recipes": entries,
-        "risk": None if race is None else _build_risk_record(rule, len(race.first), race.noise),
+        "risk": None if race is None else _build_risk_record(rule, len(race.initial_losses), race.noise),
         "next": [] if is_over else list(next_seeds),
     }
 
 
-def _race(rule: Promotion, first: Look | None, complete: Mapping[str, RankedRecipe]) -> Race:
+def _build_race(rule: Promotion, first: InterimAnalysis | None, complete: Mapping[str, RankedRecipe]) -> Race:
     """Build the race with the recipes and the variance estimate of its first interim analysis."""
     losses = {name: ranked.losses for name, ranked in complete.items()}
     noise = _read_configured_noise(rule)
     if first is not None:
-        losses = {key_of(entry["recipe"]): entry["losses"] for entry in first["recipes"] if entry["mean"] is not None}
+        losses = {
+            serialize_recipe(entry["recipe"]): entry["losses"]
+            for entry in first["recipes"]
+            if entry["mean"] is not None
+        }
         # Reading the stored estimate keeps a running race independent of the estimator.
-        noise = noise or Noise.known(first["noise"]["sigma"], first["noise"]["freedom"])
+        noise = noise or Noise.from_sd(first["noise"]["sigma"], first["noise"]["freedom"])
     return Race.begin(losses, top=rule.top, tie=rule.tie or TIE, risk=rule.risk or RISK, noise=noise)
 
 
@@ -160,7 +164,7 @@ def _serialize_noise(noise: Noise) -> dict[str, float | None]:
 
 
 def _read_configured_noise(rule: Promotion) -> Noise | None:
-    return None if rule.noise is None else Noise.known(rule.noise, rule.noise_freedom or math.inf)
+    return None if rule.noise is None else Noise.from_sd(rule.noise, rule.noise_freedom or math.inf)
 
 
 def _build_risk_record(rule: Promotion, recipes: int, noise: Noise) -> dict[str, Any]:
@@ -181,7 +185,7 @@ def _build_risk_record(rule: Promotion, recipes: int, noise: Noise) -> dict[str,
     return asdict(risk) | {"summary": summary}
 
 
-def race_lines(
+def format_race_forecast(
     definition: CampaignDefinition, stage_forecasts: Sequence[Forecast], gpus: Mapping[str, int]
 ) -> Iterator[str]:
     """Yield the best-case and worst-case cost of a campaign with races, and warn about races with too few seeds.
@@ -205,12 +209,12 @@ def race_lines(
         runs = {forecast.stage: count_runs(forecast.stage) for forecast in stage_forecasts}
         stage_hours = [
             None
-            if forecast.hours_of_a_run is None
-            else runs[forecast.stage] * forecast.hours_of_a_run * max(1, gpus[forecast.stage])
+            if forecast.hours_per_run is None
+            else runs[forecast.stage] * forecast.hours_per_run * max(1, gpus[forecast.stage])
             for forecast in stage_forecasts
         ]
         hours = "" if None in stage_hours else f", {sum(filter(None, stage_hours)):.3g} {unit}"
-        yield f"{counted(sum(runs.values()), 'run')}{hours} {scenario}"
+        yield f"{format_count(sum(runs.values()), 'run')}{hours} {scenario}"
     for name, seed_counts in races.items():
         recipes, rule = definition.max_recipes(name), definition.stages[name].promote
         if rule and recipes > rule.top and (noise := _read_configured_noise(rule)):

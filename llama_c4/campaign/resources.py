@@ -12,12 +12,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
-from llama_c4.campaign.candidates import CandidateRun, all_candidates
+from llama_c4.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.campaign.definition import open_definition
-from llama_c4.campaign.driver import stages_of
+from llama_c4.campaign.driver import build_stages
 from llama_c4.campaign.schema import SELECT, CampaignDefinition
 from llama_c4.config.composition.hydra_compose import compose_hydra
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.launch.settings.command_launcher import (
     check_backend,
@@ -77,12 +77,12 @@ def configure_campaign(
     overrides, others = split_launcher_overrides([text for text in overrides if text not in job_settings], on)
     if others:
         raise ConfigError(f"{others[0]}: a campaign's runs are defined by its file. Add it to `overrides` there.")
-    definition = open_definition(file, split_folders(overrides)[0])
+    definition = open_definition(file, split_config_dirs(overrides)[0])
     folder = folder or outputs / "campaigns" / definition.name
     choice = [override for override in overrides if parse_key(override) == GROUP]
     job_settings += list_custom_groups(overrides)
-    compose_hydra([*split_folders(overrides)[0], *choice, *job_settings])  # reports errors once, not per stage
-    candidates = all_candidates(definition, folder, hydra_overrides=[*choice, *job_settings])
+    compose_hydra([*split_config_dirs(overrides)[0], *choice, *job_settings])  # reports errors once, not per stage
+    candidates = compose_candidates(definition, folder, hydra_overrides=[*choice, *job_settings])
     config = compose_hydra([*next(iter(candidates.values()))[0].overrides, *choice, *job_settings])
     if default_launcher and not choice and config.hydra.runtime.choices[GROUP] == "basic":
         choice = [f"{GROUP}={default_launcher}"]
@@ -101,7 +101,7 @@ def configure_campaign(
     # These resources equal the stored ones, but remember the user's spelling for messages.
     stages = [
         dataclasses.replace(stage, resources=resources.get(stage.name.partition("@")[0], resources[SELECT]))
-        for stage in stages_of(definition, on=backend)
+        for stage in build_stages(definition, on=backend)
     ]
     warn_about_directories(config, f"the campaign writes to {folder} (see --folder)")
     for name, runs in candidates.items():

@@ -12,15 +12,15 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.campaign.driver import Campaign
-from llama_c4.campaign.outcomes import outcome, read_summary
+from llama_c4.campaign.outcomes import build_outcome, read_summary
 from llama_c4.campaign.paths import COMPARISON, PRESETS
 from llama_c4.campaign.plans import PlannedRun, read_plan
-from llama_c4.campaign.preset import preset_of
-from llama_c4.campaign.promotion import RankedRecipe, rank
-from llama_c4.campaign.race import Look, read_looks
+from llama_c4.campaign.preset import format_preset
+from llama_c4.campaign.promotion import RankedRecipe, rank_by_loss
+from llama_c4.campaign.race import InterimAnalysis, read_analyses
 from llama_c4.campaign.select import read_selection
-from llama_c4.campaign.significance import Shown, shown
-from llama_c4.config.formatting import now
+from llama_c4.campaign.significance import StageSignificance, assess_significance
+from llama_c4.config.formatting import current_timestamp
 from llama_c4.metrics.records import to_strict
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.runtime.atomic_io import make_folder, write_json, write_text
@@ -32,15 +32,15 @@ class StageResult:
 
     Attributes:
         rounds: Round name → its runs, each with its summary if it has a run folder. Unplanned rounds are absent.
-        places: The current ranking. In a race, it uses the runs up to the latest interim analysis.
-        looks: The interim analyses of a race.
+        ranking: The current ranking. In a race, it uses the runs up to the latest interim analysis.
+        analyses: The interim analyses of a race.
         selection: The stored selection; None until it is made, and for the last stage.
     """
 
     name: str
     rounds: Mapping[str, Sequence[tuple[PlannedRun, RunSummary | None]]]
-    places: Sequence[RankedRecipe]
-    looks: Sequence[Look]
+    ranking: Sequence[RankedRecipe]
+    analyses: Sequence[InterimAnalysis]
     selection: Mapping[str, Any] | None
 
     @property
@@ -57,12 +57,15 @@ class StageResult:
         if self.selection is None:
             return []
         missing = [ranked["recipe"] for ranked in self.selection["missing"]]
-        return [ranked for ranked in self.places if ranked.rank is not None and dict(ranked.recipe) in missing]
+        return [ranked for ranked in self.ranking if ranked.rank is not None and dict(ranked.recipe) in missing]
 
     def get_verdict(self, recipe: Mapping[str, Any]) -> str:
         """Return the latest interim analysis's verdict on a recipe, or "" if there is none."""
         verdicts = [
-            entry["said"] for analysis in self.looks for entry in analysis["recipes"] if entry["recipe"] == dict(recipe)
+            entry["said"]
+            for analysis in self.analyses
+            for entry in analysis["recipes"]
+            if entry["recipe"] == dict(recipe)
         ]
         return verdicts[-1] if verdicts else ""
 
@@ -93,20 +96,22 @@ def _read_stage_result(campaign: Campaign, stage: str) -> StageResult:
     rounds = {
         name: [(run, read_summary(folder, run)) for run in plan] for name, plan in plans.items() if plan is not None
     }
-    analyses = read_looks(folder, stage, definition.stages[stage].promote)
-    outcomes = [outcome(*pair) for runs in list(rounds.values())[: max(1, len(analyses))] for pair in runs]
-    ranking = rank(outcomes, ties=definition.get_tie_breakers(stage))
+    analyses = read_analyses(folder, stage, definition.stages[stage].promote)
+    outcomes = [build_outcome(*pair) for runs in list(rounds.values())[: max(1, len(analyses))] for pair in runs]
+    ranking = rank_by_loss(outcomes, ties=definition.get_tie_breakers(stage))
     return StageResult(
-        name=stage, rounds=rounds, places=ranking, looks=analyses, selection=read_selection(folder, stage)
+        name=stage, rounds=rounds, ranking=ranking, analyses=analyses, selection=read_selection(folder, stage)
     )
 
 
-def shown_by(stages: Sequence[StageResult]) -> dict[str, Shown]:
+def assess_results(stages: Sequence[StageResult]) -> dict[str, StageSignificance]:
     """Return stage name → significance tests. A race's promotions are not tested again, as it has its verdicts."""
-    return shown({stage.name: (stage.places, () if stage.looks else stage.promoted) for stage in stages})
+    return assess_significance(
+        {stage.name: (stage.ranking, () if stage.analyses else stage.promoted) for stage in stages}
+    )
 
 
-def cost_of(stages: Sequence[StageResult]) -> Cost:
+def compute_cost(stages: Sequence[StageResult]) -> Cost:
     """Sum the cost of all started runs in the stages."""
     runs = [summary for stage in stages for _, summary in stage.runs if summary is not None]
     return Cost(
@@ -120,8 +125,8 @@ def cost_of(stages: Sequence[StageResult]) -> Cost:
 def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Path]:
     """Write comparison.json and the presets, and return their paths."""
     written = [campaign.folder / COMPARISON]
-    write_json(written[0], comparison(campaign, stages))
-    presets = presets_of(campaign, stages)
+    write_json(written[0], build_comparison(campaign, stages))
+    presets = build_presets(campaign, stages)
     if presets:
         make_folder(campaign.folder / PRESETS)
     for stale in {p.stem for p in (campaign.folder / PRESETS).glob("*.yaml")} - presets.keys():
@@ -132,16 +137,16 @@ def write_results(campaign: Campaign, stages: Sequence[StageResult]) -> list[Pat
     return written
 
 
-def comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
+def build_comparison(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, Any]:
     """Build the contents of comparison.json."""
-    significance = shown_by(stages)
+    significance = assess_results(stages)
     return {
         "campaign": campaign.definition.name,
         "folder": str(campaign.folder),
         "on": campaign.on,
-        "time": now(),
-        "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].tree()} for stage in stages],
-        "cost": dataclasses.asdict(cost_of(stages)),
+        "time": current_timestamp(),
+        "stages": [_serialize_stage(stage) | {"shown": significance[stage.name].to_dict()} for stage in stages],
+        "cost": dataclasses.asdict(compute_cost(stages)),
     }
 
 
@@ -149,16 +154,16 @@ def _serialize_stage(stage: StageResult) -> dict[str, Any]:
     return {
         "stage": stage.name,
         "runs": [_serialize_run(run, summary) for run, summary in stage.runs],
-        "ranking": [dataclasses.asdict(ranked) for ranked in stage.places],
-        "looks": stage.looks,
+        "ranking": [dataclasses.asdict(ranked) for ranked in stage.ranking],
+        "looks": stage.analyses,
         "selection": stage.selection,
         "late": [ranked.recipe for ranked in stage.late],
-        "cost": dataclasses.asdict(cost_of([stage])),
+        "cost": dataclasses.asdict(compute_cost([stage])),
     }
 
 
 def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any]:
-    run_outcome = outcome(run, summary)
+    run_outcome = build_outcome(run, summary)
     record: dict[str, Any] = {
         "label": run.label,
         "run": run.run,
@@ -182,13 +187,13 @@ def _serialize_run(run: PlannedRun, summary: RunSummary | None) -> dict[str, Any
     return to_strict(record)
 
 
-def presets_of(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, str]:
+def build_presets(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, str]:
     """Return preset name → YAML text, for all promoted recipes and the best recipe of the last stage."""
     presets: dict[str, str] = {}
     for stage in stages:
         is_last = campaign.definition.next_stage(stage.name) is None
         seen: list[Mapping[str, Any]] = []
-        for ranked in stage.places:
+        for ranked in stage.ranking:
             promoted_recipe = {key: ranked.recipe[key] for key in campaign.definition.promoted_keys(stage.name)}
             needs_preset = (
                 ranked.rank == 1 if is_last else promoted_recipe in stage.promoted and promoted_recipe not in seen
@@ -201,5 +206,5 @@ def presets_of(campaign: Campaign, stages: Sequence[StageResult]) -> dict[str, s
             comment = (
                 f"Campaign {campaign.definition.name}, stage {stage.name}, rank {ranked.rank}: {ranked.loss} nats."
             )
-            presets[name] = preset_of(campaign.folder / run.config, run.overrides, comment=comment)
+            presets[name] = format_preset(campaign.folder / run.config, run.overrides, comment=comment)
     return presets

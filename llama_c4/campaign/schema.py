@@ -17,7 +17,7 @@ from typing import Annotated, Any, cast
 from pydantic import Field, TypeAdapter
 from pydantic.dataclasses import dataclass
 
-from llama_c4.campaign.promotion import key_of, restricted
+from llama_c4.campaign.promotion import restrict_recipe, serialize_recipe
 from llama_c4.config.schema import STRICT, Seed
 from llama_c4.stats.t_tests import TIE
 
@@ -192,8 +192,10 @@ class CampaignDefinition:
 
     def possible_promotions(self, stage: str) -> list[dict[str, Any]]:
         """List the distinct recipes that a stage could promote, restricted to the promoted keys."""
-        partial_recipes = (restricted(recipe, self.promoted_keys(stage)) for recipe in self.possible_recipes(stage))
-        return list({key_of(recipe): recipe for recipe in partial_recipes}.values())
+        partial_recipes = (
+            restrict_recipe(recipe, self.promoted_keys(stage)) for recipe in self.possible_recipes(stage)
+        )
+        return list({serialize_recipe(recipe): recipe for recipe in partial_recipes}.values())
 
     def max_recipes(self, stage: str) -> int:
         """Return the maximum number of recipes that a stage runs."""

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.campaign.definition import load_definition
-from llama_c4.campaign.outcomes import outcomes_of
+from llama_c4.campaign.outcomes import read_outcomes
 from llama_c4.campaign.paths import DEFINITION, selection_file, stage_folder
-from llama_c4.campaign.plans import runs_of_recipes, write_plan
-from llama_c4.campaign.promotion import promote, rank, too_few
-from llama_c4.campaign.race import in_race, look_after, read_looks
+from llama_c4.campaign.plans import select_candidates, write_plan
+from llama_c4.campaign.promotion import format_too_few_error, promote, rank_by_loss
+from llama_c4.campaign.race import analyse_round, list_survivors, read_analyses
 from llama_c4.campaign.schema import SELECT, CampaignDefinition
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.formatting import now
+from llama_c4.config.formatting import current_timestamp
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json, write_json
 from llama_c4.runtime.folder_lock import FolderLock
@@ -41,10 +41,10 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
     next_stage, later_rounds = definition.next_stage(source), definition.list_rounds(source)[number + 1 :]
     assert next_stage is not None
     with FolderLock(stage_folder(folder, source)):
-        analysis = look_after(definition, folder, source, number)
+        analysis = analyse_round(definition, folder, source, number)
         if analysis is not None and analysis["next"]:
             keys = definition.recipe_keys(source)
-            runs = runs_of_recipes(folder, source, in_race(analysis), keys=keys, seeds=analysis["next"])
+            runs = select_candidates(folder, source, list_survivors(analysis), keys=keys, seeds=analysis["next"])
             write_plan(folder, later_rounds[0].name, runs)
             return
         for unneeded in later_rounds:
@@ -54,7 +54,7 @@ def select_slot(folder: Path, stage: str, slot: int) -> None:
             selection = build_selection(definition, folder, source)
             write_json(selection_file(folder, source), selection)
         keys, seeds = definition.inherited_keys(next_stage), definition.list_rounds(next_stage)[0].seeds
-        runs = runs_of_recipes(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
+        runs = select_candidates(folder, next_stage, selection["promoted"], keys=keys, seeds=seeds)
         write_plan(folder, next_stage, runs)
     logger.info(f"{source} → {next_stage}: {len(selection['promoted'])} recipes promoted")
 
@@ -68,18 +68,18 @@ def build_selection(definition: CampaignDefinition, folder: Path, stage: str) ->
     """
     rule = definition.stages[stage].promote
     assert rule is not None
-    analyses = read_looks(folder, stage, rule)
-    ranking = rank(outcomes_of(definition, folder, stage, rounds=max(1, len(analyses))), ties=rule.ties)
+    analyses = read_analyses(folder, stage, rule)
+    ranking = rank_by_loss(read_outcomes(definition, folder, stage, rounds=max(1, len(analyses))), ties=rule.ties)
     complete = [entry for entry in ranking if entry.rank is not None]
     if not analyses and len(complete) < rule.min_complete:
-        raise TrainingError(too_few(stage, ranking, rule.min_complete))
+        raise TrainingError(format_too_few_error(stage, ranking, rule.min_complete))
     keys = definition.promoted_keys(stage)
     return {
         "stage": stage,
         "next": definition.next_stage(stage),
-        "time": now(),
+        "time": current_timestamp(),
         "rule": {"top": rule.top, "keys": list(keys), "ties": list(rule.ties), "min_ok": rule.min_complete},
-        "promoted": in_race(analyses[-1]) if analyses else promote(ranking, top=rule.top, keys=keys),
+        "promoted": list_survivors(analyses[-1]) if analyses else promote(ranking, top=rule.top, keys=keys),
         "ranks": [dataclasses.asdict(entry) for entry in complete],
         "missing": [dataclasses.asdict(entry) for entry in ranking if entry.rank is None],
     }

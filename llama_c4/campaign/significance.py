@@ -7,18 +7,18 @@ from dataclasses import asdict, dataclass
 from statistics import fmean
 from typing import Any
 
-from llama_c4.campaign.promotion import RankedRecipe, Recipe, key_of
+from llama_c4.campaign.promotion import RankedRecipe, Recipe, serialize_recipe
 from llama_c4.metrics.records import to_strict
-from llama_c4.results.labels import apart, labels
-from llama_c4.stats.seed_variance import moderated
-from llama_c4.stats.t_tests import bearable_noise
+from llama_c4.results.labels import build_run_labels, disambiguate
+from llama_c4.stats.seed_variance import estimate_moderated_noise
+from llama_c4.stats.t_tests import max_sd_for_significance
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.method_descriptions import describe_methods, format_interval, format_test
-from llama_c4.studies.ranking import Place, Ranking, noise_words, ranking_of, verdicts
+from llama_c4.studies.ranking import Ranking, RankingEntry, format_seed_variance, rank_recipes, summarize_ranking
 
 
 @dataclass(frozen=True)
-class Shown:
+class StageSignificance:
     """The significance tests of one stage.
 
     Attributes:
@@ -32,31 +32,38 @@ class Shown:
     decision: str
 
     @property
-    def said(self) -> list[str]:
+    def sentences(self) -> list[str]:
         """All findings as sentences."""
         ranking = self.ranking
         methods = [describe_methods(ranking.contrasts.values())] if ranking.contrasts else []
         warnings = [f"Warning: {warning}." for warning in check_losses(ranking.losses, ranking.noise)]
-        return [*verdicts(ranking), *methods, *warnings, *filter(None, [self.decision])]
+        return [*summarize_ranking(ranking), *methods, *warnings, *filter(None, [self.decision])]
 
     @property
     def remarks(self) -> list[str]:
         """Notes that the table does not show: the source of a borrowed variance estimate, and the promotion cutoff."""
-        noise, lender = self.ranking.noise, self.ranking.lender
-        return [*([noise_words(noise, lender)] if noise and lender else []), *filter(None, [self.decision])]
+        noise, lender = self.ranking.noise, self.ranking.noise_source
+        return [*([format_seed_variance(noise, lender)] if noise and lender else []), *filter(None, [self.decision])]
 
-    def of(self, recipe: Recipe) -> Place | None:
+    def find_estimate(self, recipe: Recipe) -> RankingEntry | None:
         """Return a recipe's entry in the ranking, or None if the recipe is incomplete."""
-        name = self.names.get(key_of(recipe))
-        return next((entry for entry in self.ranking.places if entry.recipe == name), None)
+        name = self.names.get(serialize_recipe(recipe))
+        return next((entry for entry in self.ranking.entries if entry.recipe == name), None)
 
-    def tree(self) -> dict[str, Any]:
+    def to_dict(self) -> dict[str, Any]:
         """Convert the findings to plain values."""
         noise = None if self.ranking.noise is None else to_strict(asdict(self.ranking.noise))
-        return {"places": self.ranking.rows(), "noise": noise, "lender": self.ranking.lender, "said": self.said}
+        return {
+            "places": self.ranking.rows(),
+            "noise": noise,
+            "lender": self.ranking.noise_source,
+            "said": self.sentences,
+        }
 
 
-def shown(stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]]) -> dict[str, Shown]:
+def assess_significance(
+    stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]],
+) -> dict[str, StageSignificance]:
     """Test the ranking and the promotions of every stage.
 
     A stage that cannot estimate its seed variance uses the other stages' estimate with the most degrees of freedom.
@@ -68,13 +75,15 @@ def shown(stages: Mapping[str, tuple[Sequence[RankedRecipe], Sequence[Recipe]]])
     losses = {
         name: {label: entry.losses for label, entry in stage_values.items()} for name, stage_values in ranked.items()
     }
-    variances = {name: noise for name, stage_values in losses.items() if (noise := moderated(stage_values))}
+    variances = {
+        name: noise for name, stage_values in losses.items() if (noise := estimate_moderated_noise(stage_values))
+    }
     source = max(variances, key=lambda name: variances[name].spread_freedom, default="")
     results = {}
     for name, (_, promoted) in stages.items():
-        ranking = ranking_of(losses[name], (variances[source], f"stage {source}") if source else None)
-        names = {key_of(entry.recipe): label for label, entry in ranked[name].items()}
-        results[name] = Shown(ranking, names, _describe_cutoff(ranking, ranked[name], promoted))
+        ranking = rank_recipes(losses[name], (variances[source], f"stage {source}") if source else None)
+        names = {serialize_recipe(entry.recipe): label for label, entry in ranked[name].items()}
+        results[name] = StageSignificance(ranking, names, _describe_cutoff(ranking, ranked[name], promoted))
     return results
 
 
@@ -82,25 +91,27 @@ def _label_recipes(entries: Sequence[RankedRecipe]) -> dict[str, RankedRecipe]:
     """Label the complete recipes by the settings that distinguish them."""
     complete = [entry for entry in entries if entry.rank is not None]
     recipes = [entry.recipe for entry in complete]
-    names = apart(labels(recipes), lambda indices: [key_of(recipes[index]) for index in indices])
+    names = disambiguate(
+        build_run_labels(recipes), lambda indices: [serialize_recipe(recipes[index]) for index in indices]
+    )
     return dict(zip(names, complete, strict=True))
 
 
-def is_part(partial_recipe: Recipe, recipe: Recipe) -> bool:
+def matches_recipe(partial_recipe: Recipe, recipe: Recipe) -> bool:
     """Check whether a recipe has all values of a partial recipe."""
     return all(recipe.get(key) == value for key, value in partial_recipe.items())
 
 
 def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], promoted: Sequence[Recipe]) -> str:
     best = [
-        next((name for name, entry in entries.items() if is_part(partial_recipe, entry.recipe)), None)
+        next((name for name, entry in entries.items() if matches_recipe(partial_recipe, entry.recipe)), None)
         for partial_recipe in promoted
     ]
     selected = [name for name in entries if name in best]
     rejected = [
         name
         for name, entry in entries.items()
-        if not any(is_part(partial_recipe, entry.recipe) for partial_recipe in promoted)
+        if not any(matches_recipe(partial_recipe, entry.recipe) for partial_recipe in promoted)
     ]
     if not selected or not rejected:
         return ""
@@ -110,7 +121,7 @@ def _describe_cutoff(ranking: Ranking, entries: Mapping[str, RankedRecipe], prom
     if (contrast := ranking.contrast(selected[-1], rejected[0])) is None:
         return (
             f"{text}: Δ loss {gap:+.4f}, which would be significant if the sd across seeds were known to be less than "
-            f"{bearable_noise(gap, len(a), len(b)):.4f}."
+            f"{max_sd_for_significance(gap, len(a), len(b)):.4f}."
         )
     estimate = f"Δ loss {contrast.difference.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
     return f"{text}: {estimate}, {'significant' if contrast.p < 0.05 else 'not significant'} ({format_test(contrast)})."

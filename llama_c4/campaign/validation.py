@@ -12,15 +12,15 @@ from typing import Any
 
 from llama_c4.campaign.schema import SELECT, CampaignDefinition, Promotion, StageDefinition
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.fields import fields_of, leaves, leaves_of, nullable_branches, setting_of
-from llama_c4.config.formatting import show, visible
+from llama_c4.config.fields import get_fields, leaves, list_leaves, nullable_branches, to_schema_key
+from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.run.hydra.settings import is_job_setting
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
-_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in fields_of(cls)]
-_LEAVES = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in leaves_of(cls, "")}
+_FIELD_NAMES = [name for cls in (CampaignDefinition, StageDefinition, Promotion) for name in get_fields(cls)]
+_LEAVES = {leaf.key: leaf for cls in (CampaignDefinition, StageDefinition) for leaf in list_leaves(cls, "")}
 """Key, without the prefix `stages.NAME.` → its schema. Keys that exist at both levels have the same type."""
 _MISSING_HINTS = {
     "name": "Set name: NAME.",
@@ -33,7 +33,7 @@ _RUN_FOLDERS = "the campaign chooses its run folders itself. Remove it."
 def format_schema_error(error: Any) -> str:
     """Format one entry of pydantic's `ValidationError.errors()`."""
     path = [str(part) for part in error["loc"]]
-    key, kind, value = visible(".".join(path)), error["type"], show(error["input"])
+    key, kind, value = reveal_confusable_characters(".".join(path)), error["type"], format_value(error["input"])
     if kind == "missing":
         return f"{key} is missing. {_MISSING_HINTS.get(path[-1], f'Set {path[-1]}: VALUE.')}"
     if kind in ("unexpected_keyword_argument", "extra_forbidden"):
@@ -100,7 +100,7 @@ def _check_promotion(campaign: CampaignDefinition, name: str) -> Iterator[str]:
         yield f"{key}.min_ok={rule.min_complete}: expected at most {limit}, the number of recipes."
     yield from _check_race(campaign, name, rule)
     for tie in rule.ties:
-        if setting_of(tie) not in leaves():
+        if to_schema_key(tie) not in leaves():
             yield f"{key}.ties: unknown setting {tie}. Did you mean {suggest_keys(tie) or 'optim.lr'}?"
 
 
@@ -111,7 +111,7 @@ def _check_race(campaign: CampaignDefinition, name: str, rule: Promotion) -> Ite
             if getattr(rule, field) is not None:
                 yield f"{key}.{field}: applies only to a race. Add the seeds per interim analysis, as seeds: [3, 5, 8]."
         return
-    setting = f"{key}.seeds={show(list(counts))}"
+    setting = f"{key}.seeds={format_value(list(counts))}"
     if not counts or list(counts) != sorted(set(counts)):
         yield f"{setting}: expected increasing seed counts, one per interim analysis, such as [3, 5, 8]."
     elif counts[0] == 1:
@@ -128,10 +128,10 @@ def _check_race(campaign: CampaignDefinition, name: str, rule: Promotion) -> Ite
 
 def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
     if axis == "runtime.seed":
-        yield f"{key}: the seed is not part of a recipe. Use seeds: {show(list(values))}."
+        yield f"{key}: the seed is not part of a recipe. Use seeds: {format_value(list(values))}."
     elif axis.startswith("run."):
         yield f"{key}: {_RUN_FOLDERS}"
-    elif setting_of(axis) not in leaves() and axis not in group_choices() and axis not in nullable_branches():
+    elif to_schema_key(axis) not in leaves() and axis not in group_choices() and axis not in nullable_branches():
         similar = suggest_keys(axis)
         yield f"{key}: unknown setting or group {axis}. {f'Did you mean {similar}?' if similar else 'Remove it.'}"
     if not values:
@@ -139,7 +139,7 @@ def _check_axis(key: str, axis: str, values: tuple[Any, ...]) -> Iterator[str]:
     seen: list[Any] = []
     for value in values:
         if any(value == other and isinstance(value, bool) == isinstance(other, bool) for other in seen):
-            yield f"{key}: lists {show(value)} twice. Remove the duplicate."
+            yield f"{key}: lists {format_value(value)} twice. Remove the duplicate."
         seen.append(value)
 
 
@@ -159,4 +159,4 @@ def _check_overrides(key: str, overrides: tuple[str, ...]) -> Iterator[str]:
 
 def _check_distinct(key: str, values: tuple[Any, ...] | None) -> Iterator[str]:
     if values is not None and (not values or len(set(values)) < len(values)):
-        yield f"{key}={show(list(values))}: expected a non-empty list without duplicates."
+        yield f"{key}={format_value(list(values))}: expected a non-empty list without duplicates."

@@ -17,11 +17,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.checkpoint.format import tensor_bytes, to_plain
-from llama_c4.runtime.hardware.memory import free_memory_bytes
+from llama_c4.checkpoint.format import count_tensor_bytes, to_plain
+from llama_c4.runtime.hardware.memory import read_free_memory
 
 
-class BackgroundWriter:
+class AsyncWriter:
     """Writes one checkpoint at a time in the background, from a private copy of the state."""
 
     def __init__(self) -> None:
@@ -51,7 +51,7 @@ class BackgroundWriter:
             self._pending = None
             pending.result()
 
-    def raise_failure(self) -> None:
+    def raise_if_failed(self) -> None:
         """Re-raise the error of a completed write, without blocking."""
         if self._pending is not None and self._pending.done():
             self.wait()
@@ -65,8 +65,8 @@ class _StagingBuffers:
 
     def fits(self, state_dicts: Mapping[str, Any]) -> bool:
         """Check that the buffers still to be allocated would take at most half of the free memory."""
-        free = free_memory_bytes()
-        return free is None or 2 * (tensor_bytes(state_dicts) - tensor_bytes(self._buffers)) <= free
+        free = read_free_memory()
+        return free is None or 2 * (count_tensor_bytes(state_dicts) - count_tensor_bytes(self._buffers)) <= free
 
     def stage(self, state_dicts: Mapping[str, Any]) -> dict[str, Any]:
         """Copy all tensors into the buffers, overwriting the previous checkpoint's copy."""
@@ -81,7 +81,7 @@ class _StagingBuffers:
             self._buffers[key].append(buffer)
             return buffer.copy_(tensor.detach(), non_blocking=True)
 
-        copies = {name: to_plain(state_dict, place=name, take=copy) for name, state_dict in state_dicts.items()}
+        copies = {name: to_plain(state_dict, key_path=name, convert=copy) for name, state_dict in state_dicts.items()}
         if torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()
         return copies

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
-from llama_c4.checkpoint.format import State
+from llama_c4.checkpoint.format import Checkpoint
 from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.seeding import restore_rng_state, rng_state
+from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 
 RNG_KEY = "rng"
 OBSERVER_PREFIX = "observer."
@@ -23,7 +23,7 @@ class Stateful(Protocol):
     def load_state_dict(self, state: dict[str, Any], /) -> None: ...
 
 
-class Parts:
+class Components:
     """All components that a run needs to resume. The global RNG state is added under the name `rng`."""
 
     def __init__(self, components: Mapping[str, Stateful], observers: Mapping[str, Stateful] | None = None) -> None:
@@ -46,9 +46,9 @@ class Parts:
     def collect(self) -> dict[str, Any]:
         """Return component name → state dict. The tensors are not copied."""
         components = self._components | self._observers
-        return {name: component.state_dict() for name, component in components.items()} | {RNG_KEY: rng_state()}
+        return {name: component.state_dict() for name, component in components.items()} | {RNG_KEY: get_rng_state()}
 
-    def restore(self, path: Path, checkpoint: State) -> None:
+    def restore(self, path: Path, checkpoint: Checkpoint) -> None:
         """Load the state of every component from the checkpoint that was read from `path`.
 
         Raises:

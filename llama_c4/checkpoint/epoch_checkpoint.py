@@ -20,19 +20,19 @@ from torch import Tensor
 
 from llama_c4.checkpoint.format import (
     KIND_ORDINARY,
-    DamagedState,
-    State,
-    tensor_bytes,
+    Checkpoint,
+    CorruptCheckpointError,
+    count_tensor_bytes,
     to_plain,
-    verify_state,
-    write_state,
+    verify_checkpoint,
+    write_checkpoint,
 )
-from llama_c4.checkpoint.paths import CONFIG_FILE, STATE_FILE, WEIGHTS_FILE, worker_weights_file
+from llama_c4.checkpoint.paths import CONFIG_FILE, STATE_FILE, WEIGHTS_FILE, get_worker_weights_path
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.runtime.atomic_io import new_folder, replace_file, write_failure
+from llama_c4.runtime.atomic_io import atomic_folder, atomic_write, describe_write_error
 
 
-def write_export(
+def write_epoch_checkpoint(
     folder: Path,
     state_dicts: Mapping[str, Any],
     *,
@@ -55,32 +55,32 @@ def write_export(
     """
     data = {CONFIG_FILE: config.encode(), WEIGHTS_FILE: _to_safetensors(weights)}
     data |= {
-        str(worker_weights_file(worker)): _to_safetensors(worker_weights)
+        str(get_worker_weights_path(worker)): _to_safetensors(worker_weights)
         for worker, worker_weights in (workers or {}).items()
     }
     digests = {name: hashlib.sha256(content).hexdigest() for name, content in data.items()}
     try:
-        with new_folder(folder) as temp_folder:
+        with atomic_folder(folder) as temp_folder:
             for name, content in data.items():
                 (temp_folder / name).parent.mkdir(exist_ok=True)
-                with replace_file(temp_folder / name) as file:
+                with atomic_write(temp_folder / name) as file:
                     file.write(content)
             # Written last, because it is the manifest of the other files.
-            write_state(
+            write_checkpoint(
                 temp_folder / STATE_FILE, state_dicts, header=header, progress=progress, kind=kind, files=digests
             )
     except FileExistsError:
         raise
     except OSError as error:
-        needed = sum(map(len, data.values())) + tensor_bytes(state_dicts)
-        raise TrainingError(write_failure(folder, error, needed_bytes=needed)) from error
+        needed = sum(map(len, data.values())) + count_tensor_bytes(state_dicts)
+        raise TrainingError(describe_write_error(folder, error, needed_bytes=needed)) from error
 
 
 def _to_safetensors(weights: Mapping[str, Tensor]) -> bytes:
-    return safetensors.torch.save(to_plain(weights, place="weights"), metadata={"format": "pt"})
+    return safetensors.torch.save(to_plain(weights, key_path="weights"), metadata={"format": "pt"})
 
 
-def verify_export(folder: Path) -> State:
+def verify_epoch_checkpoint(folder: Path) -> Checkpoint:
     """Verify the checksums of all files in an epoch checkpoint.
 
     Returns:
@@ -90,20 +90,20 @@ def verify_export(folder: Path) -> State:
         CheckpointError: The format version is not supported.
     """
     if not (folder / STATE_FILE).is_file():
-        raise DamagedState(f"{folder}: not an epoch checkpoint ({STATE_FILE} is missing); use another epoch")
-    checkpoint = verify_state(folder / STATE_FILE)
+        raise CorruptCheckpointError(f"{folder}: not an epoch checkpoint ({STATE_FILE} is missing); use another epoch")
+    checkpoint = verify_checkpoint(folder / STATE_FILE)
     for name, digest in checkpoint.files.items():
         _check_file(folder / name, digest)
     return checkpoint
 
 
-def read_export_weights(folder: Path) -> tuple[dict[str, Tensor], str]:
-    """Verify an epoch checkpoint and read its weights and config. Raises the errors of `verify_export`.
+def read_epoch_weights(folder: Path) -> tuple[dict[str, Tensor], str]:
+    """Verify an epoch checkpoint and read its weights and config. Raises the errors of `verify_epoch_checkpoint`.
 
     Returns:
         The model's state dict on the CPU, and the resolved config as YAML.
     """
-    verify_export(folder)
+    verify_epoch_checkpoint(folder)
     weights = safetensors.torch.load_file(folder / WEIGHTS_FILE)
     return weights, (folder / CONFIG_FILE).read_text(encoding="utf-8")
 
@@ -113,11 +113,13 @@ def _check_file(path: Path, digest: str) -> None:
         with path.open("rb") as file:
             actual = hashlib.file_digest(file, "sha256").hexdigest()
     except FileNotFoundError:
-        raise DamagedState(f"{path}: file is missing although {STATE_FILE} lists it; use another epoch") from None
+        raise CorruptCheckpointError(
+            f"{path}: file is missing although {STATE_FILE} lists it; use another epoch"
+        ) from None
     except OSError as error:
         raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
     if actual != digest:
-        raise DamagedState(
+        raise CorruptCheckpointError(
             f"{path}: file is corrupt (sha256 {actual[:16]}…, but {STATE_FILE} records {digest[:16]}…); "
             "use another epoch"
         )

@@ -6,7 +6,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import TrainingConfig
 
 
-def export_epochs(training: TrainingConfig, *, num_epochs: int) -> tuple[int, ...]:
+def select_checkpoint_epochs(training: TrainingConfig, *, num_epochs: int) -> tuple[int, ...]:
     """Return the epochs (1-based) after which an epoch checkpoint is saved.
 
     `interval` selects every n-th epoch and the last epoch, `explicit` the listed epochs, and `final` and `none` no

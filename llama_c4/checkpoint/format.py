@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.runtime.atomic_io import replace_file, write_failure
+from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
 
 KIND_ORDINARY, KIND_PACKED = "ordinary", "packed"
 VERSIONS = {KIND_ORDINARY: 2, KIND_PACKED: 3}
@@ -50,12 +50,12 @@ _CHECK = struct.Struct("<I")
 _CHUNK_BYTES = 1 << 22
 
 
-class DamagedState(CheckpointError):
+class CorruptCheckpointError(CheckpointError):
     """A file is truncated, modified or not a checkpoint, so an older checkpoint should be used instead."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class State:
+class Checkpoint:
     """The contents of a checkpoint file.
 
     Attributes:
@@ -82,7 +82,7 @@ class _Footer:
     sha256: bytes
 
 
-def write_state(
+def write_checkpoint(
     path: Path,
     state_dicts: Mapping[str, Any],
     *,
@@ -107,13 +107,13 @@ def write_state(
     index = _encode_index(
         {"kind": kind, "header": dict(header), "progress": dict(progress), "files": dict(files or {})}
     )
-    plain = {name: to_plain(state_dict, place=name) for name, state_dict in state_dicts.items()}
+    plain = {name: to_plain(state_dict, key_path=name) for name, state_dict in state_dicts.items()}
     payload = {"index": json.loads(index), "parts": plain}
     try:
-        with replace_file(path) as file:
+        with atomic_write(path) as file:
             return _write(file, payload, index, VERSIONS[kind])
     except OSError as error:
-        raise TrainingError(write_failure(path, error, needed_bytes=tensor_bytes(payload))) from error
+        raise TrainingError(describe_write_error(path, error, needed_bytes=count_tensor_bytes(payload))) from error
 
 
 def _encode_index(index: Mapping[str, Any]) -> bytes:
@@ -173,29 +173,30 @@ def compact(tensor: Tensor) -> Tensor:
     return tensor.clone() if is_view else tensor
 
 
-def to_plain(value: Any, *, place: str, take: Callable[[Tensor], Tensor] = compact) -> Any:
+def to_plain(value: Any, *, key_path: str, convert: Callable[[Tensor], Tensor] = compact) -> Any:
     """Convert a state dict to plain types and compact CPU tensors, which `torch.load(weights_only=True)` can read.
 
     Args:
         value: Nested mappings, lists and tuples of tensors, numbers, strings and None.
-        place: The dotted path of `value`, for error messages.
-        take: Applied to each tensor.
+        key_path: The dotted path of `value`, for error messages.
+        convert: Applied to each tensor.
     Raises:
         ValueError: A value has an unsupported type, or a key is neither str nor int or belongs to a compiled module.
     """
     if isinstance(value, Tensor):
-        return take(value)
+        return convert(value)
     if isinstance(value, Mapping):
         return {
-            _validate_key(key, place): to_plain(item, place=f"{place}.{key}", take=take) for key, item in value.items()
+            _validate_key(key, key_path): to_plain(item, key_path=f"{key_path}.{key}", convert=convert)
+            for key, item in value.items()
         }
     if isinstance(value, (list, tuple)):
-        items = [to_plain(item, place=f"{place}.{index}", take=take) for index, item in enumerate(value)]
+        items = [to_plain(item, key_path=f"{key_path}.{index}", convert=convert) for index, item in enumerate(value)]
         return items if isinstance(value, list) else tuple(items)
     if value is None or type(value) in (bool, int, float, str):
         return value
     type_name = f"{type(value).__module__}.{type(value).__qualname__}"
-    raise ValueError(f"{place} is a {type_name}; checkpoints support only plain types and tensors")
+    raise ValueError(f"{key_path} is a {type_name}; checkpoints support only plain types and tensors")
 
 
 def _validate_key(key: Any, key_path: str) -> str | int:
@@ -207,16 +208,16 @@ def _validate_key(key: Any, key_path: str) -> str | int:
     return key
 
 
-def tensor_bytes(value: Any) -> int:
+def count_tensor_bytes(value: Any) -> int:
     """Sum the bytes of all tensors in nested dicts, lists and tuples, which approximates the checkpoint size."""
     if isinstance(value, Tensor):
         return value.numel() * value.element_size()
     if isinstance(value, Mapping):
-        return sum(map(tensor_bytes, value.values()))
-    return sum(map(tensor_bytes, value)) if isinstance(value, (list, tuple)) else 0
+        return sum(map(count_tensor_bytes, value.values()))
+    return sum(map(count_tensor_bytes, value)) if isinstance(value, (list, tuple)) else 0
 
 
-def read_index(path: Path) -> State:
+def read_index(path: Path) -> Checkpoint:
     """Read only a checkpoint's index, without loading or verifying its tensors.
 
     Raises:
@@ -226,13 +227,13 @@ def read_index(path: Path) -> State:
     try:
         with path.open("rb") as file:
             footer = _read_footer(file, path)
-            return _state(path, _read_index(file, path, footer), parts={}, version=footer.version)
+            return _build_checkpoint(path, _read_index(file, path, footer), parts={}, version=footer.version)
     except OSError as error:
         raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
 
 
-def verify_state(path: Path) -> State:
-    """Verify the checksum of the whole file and return its index. Raises the errors of `read_state`."""
+def verify_checkpoint(path: Path) -> Checkpoint:
+    """Verify the checksum of the whole file and return its index. Raises the errors of `read_checkpoint`."""
     try:
         with path.open("rb") as file:
             footer = _read_footer(file, path)
@@ -240,10 +241,10 @@ def verify_state(path: Path) -> State:
             _check_hash(file, path, footer)
     except OSError as error:
         raise CheckpointError(f"{path}: cannot be read ({error.strerror})") from error
-    return _state(path, index, parts={}, version=footer.version)
+    return _build_checkpoint(path, index, parts={}, version=footer.version)
 
 
-def read_state(path: Path) -> State:
+def read_checkpoint(path: Path) -> Checkpoint:
     """Verify and load a whole checkpoint. The global RNG state is not modified.
 
     Raises:
@@ -251,7 +252,7 @@ def read_state(path: Path) -> State:
         CheckpointError: The file is unreadable, has an unsupported format version, or was written by another program
             (for example, it contains pickled code).
     """
-    checked = verify_state(path)
+    checked = verify_checkpoint(path)
     try:
         # Always load to the CPU: torch rejects RNG states on any other device.
         payload = torch.load(path, map_location="cpu", weights_only=True)
@@ -259,7 +260,7 @@ def read_state(path: Path) -> State:
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (torch.load failed: {str(error).splitlines()[0]})") from error
     if not isinstance(payload, dict) or not isinstance(payload.get("parts"), dict):
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload has no state dicts)")
-    if _state(path, payload.get("index"), parts={}, version=VERSIONS[checked.kind]) != checked:
+    if _build_checkpoint(path, payload.get("index"), parts={}, version=VERSIONS[checked.kind]) != checked:
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the payload does not match the index)")
     return replace(checked, parts=payload["parts"])
 
@@ -272,18 +273,18 @@ def _read_footer(file: BinaryIO, path: Path) -> _Footer:
     is_zip = file.read(4) == b"PK\x03\x04"
     if not is_zip and data[: len(MAGIC)] != MAGIC:
         if size == 0:
-            raise DamagedState(f"{path}: checkpoint is empty; {_HINT}")
-        raise DamagedState(f"{path}: not a llama_c4 checkpoint (no torch archive and no footer)")
+            raise CorruptCheckpointError(f"{path}: checkpoint is empty; {_HINT}")
+        raise CorruptCheckpointError(f"{path}: not a llama_c4 checkpoint (no torch archive and no footer)")
     if len(data) < FOOTER_BYTES or data[: len(MAGIC)] != MAGIC:
-        raise DamagedState(f"{path}: truncated or not a checkpoint (no footer after {size} bytes); {_HINT}")
+        raise CorruptCheckpointError(f"{path}: truncated or not a checkpoint (no footer after {size} bytes); {_HINT}")
     _, version, index_bytes, payload_bytes, index_crc = _FIELDS.unpack_from(data)
     if _CHECK.unpack_from(data, _FIELDS.size)[0] != zlib.crc32(data[: _FIELDS.size]):
-        raise DamagedState(f"{path}: checkpoint is corrupt (footer checksum mismatch); {_HINT}")
+        raise CorruptCheckpointError(f"{path}: checkpoint is corrupt (footer checksum mismatch); {_HINT}")
     if version not in VERSIONS.values():
         raise CheckpointError(_describe_version_error(path, version))
     if index_bytes + payload_bytes + FOOTER_BYTES != size:
         expected_size = index_bytes + payload_bytes + FOOTER_BYTES
-        raise DamagedState(f"{path}: checkpoint is corrupt ({size} bytes, expected {expected_size}); {_HINT}")
+        raise CorruptCheckpointError(f"{path}: checkpoint is corrupt ({size} bytes, expected {expected_size}); {_HINT}")
     return _Footer(
         version=version,
         index_bytes=index_bytes,
@@ -310,7 +311,7 @@ def _read_index(file: BinaryIO, path: Path, footer: _Footer) -> dict[str, Any]:
     file.seek(footer.payload_bytes)
     text = file.read(footer.index_bytes)
     if zlib.crc32(text) != footer.index_crc:
-        raise DamagedState(f"{path}: checkpoint is corrupt (index checksum mismatch); {_HINT}")
+        raise CorruptCheckpointError(f"{path}: checkpoint is corrupt (index checksum mismatch); {_HINT}")
     try:
         return json.loads(text)
     except ValueError as error:
@@ -325,15 +326,17 @@ def _check_hash(file: BinaryIO, path: Path, footer: _Footer) -> None:
         hasher.update(chunk)
         remaining -= len(chunk)
     if hasher.digest() != footer.sha256:
-        raise DamagedState(
+        raise CorruptCheckpointError(
             f"{path}: checkpoint is corrupt (sha256 {hasher.hexdigest()[:16]}…, "
             f"expected {footer.sha256.hex()[:16]}…); {_HINT}"
         )
 
 
-def _state(path: Path, index: Any, *, parts: Mapping[str, Any], version: int) -> State:
+def _build_checkpoint(path: Path, index: Any, *, parts: Mapping[str, Any], version: int) -> Checkpoint:
     try:
-        checkpoint = State(**{field: index[field] for field in ("kind", "header", "progress", "files")}, parts=parts)
+        checkpoint = Checkpoint(
+            **{field: index[field] for field in ("kind", "header", "progress", "files")}, parts=parts
+        )
     except (KeyError, TypeError) as error:
         raise CheckpointError(f"{path}: {_FOREIGN_FILE} (the index lacks a field)") from error
     if VERSIONS.get(checkpoint.kind) != version:

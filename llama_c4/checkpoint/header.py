@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.identity import differences
+from llama_c4.config.identity import diff_settings
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 
 BUDGET_KEYS = (*ALTERNATIVES["the budget"], "data.passes")
@@ -16,7 +16,7 @@ BUDGET_KEYS = (*ALTERNATIVES["the budget"], "data.passes")
 
 
 @dataclass(frozen=True, kw_only=True)
-class StateHeader:
+class CheckpointHeader:
     """Identifies the run that wrote a checkpoint. All values are JSON-serializable.
 
     Attributes:
@@ -43,10 +43,10 @@ class StateHeader:
 
     def to_json(self) -> dict[str, Any]:
         """Convert the header to JSON values; tuples become lists."""
-        return {field.name: _plain(getattr(self, field.name)) for field in dataclasses.fields(self)}
+        return {field.name: _to_json_value(getattr(self, field.name)) for field in dataclasses.fields(self)}
 
     @classmethod
-    def from_json(cls, value: Mapping[str, Any], *, file: str) -> StateHeader:
+    def from_json(cls, value: Mapping[str, Any], *, file: str) -> CheckpointHeader:
         """Parse the header from a checkpoint's index.
 
         Raises:
@@ -91,18 +91,18 @@ class Position:
         return f"update {self.update}{micro_steps}"
 
 
-ExtensionRule = Callable[[StateHeader, Position], str | None]
+ExtensionRule = Callable[[CheckpointHeader, Position], str | None]
 """Returns the reason why a checkpoint cannot be extended to the run's larger budget, or None if it can."""
 
 
 def check_header(
-    saved: StateHeader,
-    expected: StateHeader,
+    saved: CheckpointHeader,
+    expected: CheckpointHeader,
     *,
     file: str,
     cache_ancestors: Collection[str] = (),
     extend: bool = False,
-    refuse_extension: Callable[[], str | None] = lambda: None,
+    find_extension_error: Callable[[], str | None] = lambda: None,
 ) -> bool:
     """Check that a run may resume from a checkpoint.
 
@@ -110,7 +110,7 @@ def check_header(
         file: The checkpoint's path, for error messages.
         cache_ancestors: Identities of the caches that the run's cache was extended from. They contain its first tokens.
         extend: Accept a larger budget (`training.extend`).
-        refuse_extension: Called if only the budget has grown. Returns the reason why the run cannot be extended, or
+        find_extension_error: Called if only the budget has grown. Returns the reason why the run cannot be extended, or
             None.
     Returns:
         True if the budget has grown.
@@ -119,7 +119,7 @@ def check_header(
     """
     if saved.loader != expected.loader:
         raise _build_mismatch_error(file, "loader", saved.loader, expected.loader, "resume with the same loader")
-    changes = differences(_plain(saved.recipe), _plain(expected.recipe))
+    changes = diff_settings(_to_json_value(saved.recipe), _to_json_value(expected.recipe))
     if [key for key in changes if key not in BUDGET_KEYS]:
         raise CheckpointError(_describe_recipe_mismatch(file, changes.values()))
     if saved.cache_identity != expected.cache_identity and saved.cache_identity not in cache_ancestors:
@@ -129,13 +129,13 @@ def check_header(
         hint = f"set runtime.precision={saved.precision} in a separate run, or resume on the same kind of device"
         raise _build_mismatch_error(file, "precision", saved.precision, expected.precision, hint)
     if changes:
-        _check_extension(saved, expected, file=file, changes=changes, extend=extend, find_error=refuse_extension)
+        _check_extension(saved, expected, file=file, changes=changes, extend=extend, find_error=find_extension_error)
     return bool(changes)
 
 
 def _check_extension(
-    saved: StateHeader,
-    expected: StateHeader,
+    saved: CheckpointHeader,
+    expected: CheckpointHeader,
     *,
     file: str,
     changes: Mapping[str, str],
@@ -156,9 +156,9 @@ def _check_extension(
         raise CheckpointError(f"{file}: {error}")
 
 
-def machine_differences(saved: StateHeader, expected: StateHeader) -> list[str]:
+def list_machine_changes(saved: CheckpointHeader, expected: CheckpointHeader) -> list[str]:
     """List the machine settings that change on resume, as "key: saved → current". They are recorded, not rejected."""
-    return list(differences(_plain(saved.machine), _plain(expected.machine)).values())
+    return list(diff_settings(_to_json_value(saved.machine), _to_json_value(expected.machine)).values())
 
 
 def _describe_recipe_mismatch(file: str, changes: Collection[str]) -> str:
@@ -173,7 +173,7 @@ def _build_mismatch_error(file: str, field: str, saved: str, expected: str, hint
     return CheckpointError(f"{file}: the checkpoint's {field} is {saved}, but the run's is {expected}; {hint}")
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
-    return [_plain(item) for item in value] if isinstance(value, (list, tuple)) else value
+        return {str(key): _to_json_value(item) for key, item in value.items()}
+    return [_to_json_value(item) for item in value] if isinstance(value, (list, tuple)) else value

@@ -16,13 +16,13 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.checkpoint.huggingface_config import beyond_transformers, their_config
+from llama_c4.checkpoint.huggingface_config import build_hf_config, list_unsupported_settings
 from llama_c4.checkpoint.paths import CONFIG_FILE
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
-from llama_c4.data.tokenization.tokenizer_json import for_transformers, parse
+from llama_c4.data.tokenization.tokenizer_json import adapt_for_transformers, parse
 from llama_c4.model.speedrun_layout import parameter_shapes
-from llama_c4.runtime.atomic_io import json_text, new_folder, sync_file
+from llama_c4.runtime.atomic_io import atomic_folder, format_strict_json, sync_file
 
 WEIGHTS_FILE = "model.safetensors"
 EMBEDDING_NAME = {"embedding.weight": "model.embed_tokens.weight"}
@@ -63,25 +63,27 @@ def export_hugging_face(
             the model.
         TrainingError: The folder cannot be written.
     """
-    if unsupported := beyond_transformers(config):
+    if unsupported := list_unsupported_settings(config):
         raise CheckpointError(
             f"{folder}: transformers' Llama does not support {' or '.join(unsupported)}, so the logits would differ; "
             "use --as safetensors"
         )
-    names = their_names(config)
+    names = map_to_hf_names(config)
     _check_state_dict(state_dict, config, names, source="the weights to export")
     dtype = str(state_dict["embedding.weight"].dtype).removeprefix("torch.")
     tensors = {hf_name: state_dict[name].detach().cpu().contiguous() for name, hf_name in names.items()}
     with _create_export_folder(Path(folder)) as temp_folder:
         save_file(tensors, temp_folder / WEIGHTS_FILE, metadata={"format": "pt"})
-        _write_json(temp_folder / "config.json", their_config(config, dtype=dtype, eos_id=eos_id))
+        _write_json(temp_folder / "config.json", build_hf_config(config, dtype=dtype, eos_id=eos_id))
         generation = {"bos_token_id": eos_id, "eos_token_id": eos_id, "max_length": config.context_length}
         _write_json(temp_folder / "generation_config.json", generation)
         if run_config is not None:
             (temp_folder / CONFIG_FILE).write_text(run_config, encoding="utf-8")
         if tokenizer_json is not None:
             assert eos_token is not None and eos_id is not None
-            settings = for_transformers(parse(tokenizer_json, "tokenizer.json"), eos_token=eos_token, eos_id=eos_id)
+            settings = adapt_for_transformers(
+                parse(tokenizer_json, "tokenizer.json"), eos_token=eos_token, eos_id=eos_id
+            )
             (temp_folder / "tokenizer.json").write_text(json.dumps(settings, ensure_ascii=False), encoding="utf-8")
             _write_json(temp_folder / "tokenizer_config.json", _build_tokenizer_config(config, eos_token))
 
@@ -105,7 +107,7 @@ def export_safetensors(state_dict: Mapping[str, Tensor], folder: Path, *, files:
 @contextmanager
 def _create_export_folder(folder: Path) -> Iterator[Path]:
     try:
-        with new_folder(folder) as temp_folder:
+        with atomic_folder(folder) as temp_folder:
             yield temp_folder
             for file in temp_folder.iterdir():
                 sync_file(file)
@@ -126,14 +128,16 @@ def read_weights_file(file: Path, config: ModelConfig) -> dict[str, Tensor]:
         state_dict = load_file(file)
     except (OSError, SafetensorError) as error:
         raise CheckpointError(f"{file}: cannot be read as safetensors ({error})") from error
-    names = dict.fromkeys(parameter_shapes(config), "") if isinstance(config, SpeedrunConfig) else their_names(config)
+    names = (
+        dict.fromkeys(parameter_shapes(config), "") if isinstance(config, SpeedrunConfig) else map_to_hf_names(config)
+    )
     native_names = {hf_name: name for name, hf_name in names.items()}
     state_dict = {native_names.get(name, name): tensor for name, tensor in state_dict.items()}
     _check_state_dict(state_dict, config, names, source=str(file))
     return state_dict
 
 
-def their_names(config: LlamaConfig) -> dict[str, str]:
+def map_to_hf_names(config: LlamaConfig) -> dict[str, str]:
     """Map each llama_c4 parameter name to its Hugging Face name, in `state_dict` order."""
     layers = {
         f"layers.{i}.{name}": f"model.layers.{i}.{hf_name}"
@@ -185,4 +189,4 @@ def _build_tokenizer_config(config: LlamaConfig, eos_token: str | None) -> dict[
 
 
 def _write_json(path: Path, value: dict[str, Any]) -> None:
-    path.write_text(json_text(value), encoding="utf-8")
+    path.write_text(format_strict_json(value), encoding="utf-8")

@@ -8,11 +8,11 @@ from __future__ import annotations
 from typing import Any
 
 from llama_c4.config.fields import added_settings
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import LlamaConfig
 
 
-def their_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict[str, Any]:
+def build_hf_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict[str, Any]:
     """Build the content of config.json, with an explicit value for every field that affects the logits.
 
     Args:
@@ -49,7 +49,7 @@ def their_config(config: LlamaConfig, *, dtype: str, eos_id: int | None) -> dict
     }
 
 
-def beyond_transformers(config: LlamaConfig) -> list[str]:
+def list_unsupported_settings(config: LlamaConfig) -> list[str]:
     """List the enabled architecture options that change the logits and that transformers' Llama does not have.
 
     Document masking is not listed: the Hugging Face model computes the same logits when it is given one document at a
@@ -59,4 +59,4 @@ def beyond_transformers(config: LlamaConfig) -> list[str]:
         key.removeprefix("model."): default for key, default in added_settings().items() if key.startswith("model.")
     }
     values = {name: getattr(config, name) for name in defaults if name != "document_end"}
-    return [f"model.{name}={show(value)}" for name, value in values.items() if value != defaults[name]]
+    return [f"model.{name}={format_value(value)}" for name, value in values.items() if value != defaults[name]]

@@ -10,8 +10,8 @@ from llama_c4.checkpoint.header import Position
 from llama_c4.config.errors import CheckpointError
 
 FINAL_FILE = "final.pt"
-RESCUE_FOLDER = "rescue"
-EXPORT_FOLDER = "checkpoints"
+RECOVERY_FOLDER = "rescue"
+CHECKPOINTS_FOLDER = "checkpoints"
 WEIGHTS_FILE = "model.safetensors"
 CONFIG_FILE = "config.yaml"
 HYDRA_FILE = "hydra.yaml"
@@ -27,12 +27,12 @@ MICRO_BATCHES_FOLDER = Path("micro_batches")
 GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER = Path("gradients"), Path("updates"), Path("token_losses")
 STEP_FOLDERS = (ARRAYS_FOLDER, MICRO_BATCHES_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 """Folders with one file per measured update, named `update_00000123.*`."""
-PROBE_SETS = "probe_set_*.safetensors"
+PROBE_SET_PATTERN = "probe_set_*.safetensors"
 """Glob pattern of the probe sets, which are stored next to the scalars that refer to them."""
 STEP_NAME = re.compile(r"step_(\d+)(\.\w+)?")
 """Name of a per-step file or folder in the published layout."""
 PUBLISHED_ANALYSES = "posthoc_curvature"
-SUMS_FILE = "SHA256SUMS"
+CHECKSUMS_FILE = "SHA256SUMS"
 """The checksum list at the root of a dataset export."""
 
 _FINAL_NAME = re.compile(r"final(-update-\d+)?\.pt")
@@ -40,13 +40,13 @@ _EPOCH_NAME = re.compile(r"epoch-\d+")
 _RECOVERY_NAME = re.compile(r"update-\d+-sequence-\d+\.pt")
 
 
-def check_there(path: Path) -> None:
+def check_path_exists(path: Path) -> None:
     """Raise CheckpointError if the path of a run or checkpoint does not exist."""
     if not path.exists():
         raise CheckpointError(f"{path}: no such run, export or checkpoint; `llama-c4 runs` lists the runs")
 
 
-def run_folder_of(path: Path) -> Path | None:
+def find_run_folder(path: Path) -> Path | None:
     """Return the run folder that is `path` or contains the checkpoint at `path`, or None if there is none."""
     candidates = (path, *list(path.absolute().parents)[:3])
     return next(
@@ -54,7 +54,7 @@ def run_folder_of(path: Path) -> Path | None:
     )
 
 
-def lone_weights(path: Path) -> Path | None:
+def find_standalone_weights(path: Path) -> Path | None:
     """Return the safetensors file that `path` refers to, or None if `path` belongs to a run or checkpoint."""
     file = path / WEIGHTS_FILE if path.is_dir() else path
     is_standalone = file.suffix == ".safetensors" and file.is_file() and not (file.parent / STATE_FILE).is_file()
@@ -68,46 +68,46 @@ def is_hydra_output(folder: Path) -> bool:
     return names == {HYDRA_FILE, "overrides.yaml"}
 
 
-def config_beside(path: Path) -> Path | None:
+def find_config_folder(path: Path) -> Path | None:
     """Return the nearest folder with a config.yaml above a file: its parent, or the enclosing checkpoint or run."""
     return next((folder for folder in list(path.absolute().parents)[:3] if (folder / CONFIG_FILE).is_file()), None)
 
 
-def export_folder(run_dir: Path, epoch: int) -> Path:
+def get_epoch_folder(run_dir: Path, epoch: int) -> Path:
     """Return the folder of the checkpoint after an epoch (1-based)."""
-    return run_dir / EXPORT_FOLDER / f"epoch-{epoch:04d}"
+    return run_dir / CHECKPOINTS_FOLDER / f"epoch-{epoch:04d}"
 
 
-def worker_weights_file(worker: int) -> Path:
+def get_worker_weights_path(worker: int) -> Path:
     """Return the path of a packed worker's weights, relative to the epoch checkpoint."""
     return Path(f"worker-{worker:03d}") / WEIGHTS_FILE
 
 
-def final_path(update: int) -> Path:
+def get_final_path(update: int) -> Path:
     """Return the path, relative to the run folder, of a final checkpoint that is named for its update count."""
     return Path(f"final-update-{update:08d}.pt")
 
 
-def steps_in(folder: Path) -> list[tuple[Path, int]]:
+def list_steps(folder: Path) -> list[tuple[Path, int]]:
     """List the (path, step) entries of a folder in the published layout, sorted by name."""
     matches = [(path, STEP_NAME.fullmatch(path.name)) for path in sorted(folder.glob("step_*"))]
     return [(path, int(match[1])) for path, match in matches if match]
 
 
-def rescue_path(run_dir: Path, position: Position) -> Path:
+def get_recovery_path(run_dir: Path, position: Position) -> Path:
     """Return the path of the recovery checkpoint at a position."""
-    return run_dir / RESCUE_FOLDER / f"update-{position.update:08d}-sequence-{position.sequences:012d}.pt"
+    return run_dir / RECOVERY_FOLDER / f"update-{position.update:08d}-sequence-{position.sequences:012d}.pt"
 
 
-def rescue_files(run_dir: Path) -> list[Path]:
+def list_recovery_checkpoints(run_dir: Path) -> list[Path]:
     """List the recovery checkpoints, oldest first."""
-    files = sorted((run_dir / RESCUE_FOLDER).glob("*.pt"))
+    files = sorted((run_dir / RECOVERY_FOLDER).glob("*.pt"))
     return [path for path in files if _RECOVERY_NAME.fullmatch(path.name)]
 
 
-def state_files(run_dir: Path) -> list[Path]:
+def list_checkpoints(run_dir: Path) -> list[Path]:
     """List all checkpoint files that a run can resume from, excluding files that were moved aside."""
     finals = [path for path in sorted(run_dir.glob("*.pt")) if _FINAL_NAME.fullmatch(path.name) and path.exists()]
-    folders = [path for path in sorted((run_dir / EXPORT_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
+    folders = [path for path in sorted((run_dir / CHECKPOINTS_FOLDER).glob("*")) if _EPOCH_NAME.fullmatch(path.name)]
     epoch_files = [folder / STATE_FILE for folder in folders]
-    return [*finals, *filter(Path.is_file, epoch_files), *rescue_files(run_dir)]
+    return [*finals, *filter(Path.is_file, epoch_files), *list_recovery_checkpoints(run_dir)]

@@ -22,9 +22,9 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
-from llama_c4.checkpoint.format import DamagedState, read_index
+from llama_c4.checkpoint.format import CorruptCheckpointError, read_index
 from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.paths import UPDATES_FOLDER, state_files
+from llama_c4.checkpoint.paths import UPDATES_FOLDER, list_checkpoints
 from llama_c4.checkpoint.weights import StoredWeights, load_weights
 from llama_c4.config.errors import CheckpointError
 
@@ -46,13 +46,13 @@ class RebuiltWeights:
     weights: Mapping[str, Tensor]
     update: int
     base: StoredWeights
-    num_added: int
+    num_applied: int
     error: float
     relative_error: float
-    left_out: tuple[str, ...] = ()
+    untracked: tuple[str, ...] = ()
 
 
-def weights_after(run_dir: Path, update: int) -> RebuiltWeights:
+def rebuild_weights(run_dir: Path, update: int) -> RebuiltWeights:
     """Reconstruct the weights after `update` updates from the nearest valid checkpoint with no gap in stored updates.
 
     Raises:
@@ -72,7 +72,7 @@ def weights_after(run_dir: Path, update: int) -> RebuiltWeights:
             continue
         try:
             return _apply_updates(run_dir, load_weights(file), update, updates_between)
-        except DamagedState as error:
+        except CorruptCheckpointError as error:
             reasons.append(str(error))
     listed = "".join(f"\n  {reason}" for reason in reasons) or " the run has no checkpoint"
     raise CheckpointError(
@@ -81,7 +81,7 @@ def weights_after(run_dir: Path, update: int) -> RebuiltWeights:
     )
 
 
-def step_after(run_dir: Path, update: int, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def read_next_update(run_dir: Path, update: int, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the parameter update that follows a checkpoint: the stored update, or else the next weights' difference.
 
     Args:
@@ -94,12 +94,12 @@ def step_after(run_dir: Path, update: int, weights: Mapping[str, Tensor]) -> dic
     """
     if (file := _get_update_path(run_dir, update + 1)).is_file():
         return _read_update(file, weights)
-    after = weights_after(run_dir, update + 1)
-    tracked = (name for name in weights if name not in after.left_out)
+    after = rebuild_weights(run_dir, update + 1)
+    tracked = (name for name in weights if name not in after.untracked)
     return {name: after.weights[name].double() - weights[name] for name in tracked}
 
 
-def unpadded(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
+def remove_padding(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
     """Strip the zero matrices that pad a published parameter bank to give `shape`. Return None on a mismatch."""
     if tensor.shape == shape:
         return tensor
@@ -112,10 +112,10 @@ def unpadded(tensor: Tensor, shape: Sequence[int]) -> Tensor | None:
 def _list_readable_checkpoints(run_dir: Path) -> list[Path]:
     """List the checkpoints with a readable index. Corrupt files are skipped, since another checkpoint may suffice."""
     readable = []
-    for file in state_files(run_dir):
+    for file in list_checkpoints(run_dir):
         try:
             read_index(file)
-        except DamagedState:
+        except CorruptCheckpointError:
             continue
         readable.append(file)
     return readable
@@ -126,7 +126,7 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
         raise CheckpointError(f"{base.path}: checkpoint has packed workers, whose updates are not stored")
     if not updates_between:
         return RebuiltWeights(
-            weights=base.weights, update=update, base=base, num_added=0, error=0.0, relative_error=0.0
+            weights=base.weights, update=update, base=base, num_applied=0, error=0.0, relative_error=0.0
         )
     sign = 1.0 if update > base.position.update else -1.0
     sums = {name: tensor.double() for name, tensor in base.weights.items()}
@@ -145,10 +145,10 @@ def _apply_updates(run_dir: Path, base: StoredWeights, update: int, updates_betw
         weights=weights,
         update=update,
         base=base,
-        num_added=len(updates_between),
+        num_applied=len(updates_between),
         error=error,
         relative_error=error / norm,
-        left_out=tuple(sorted(untracked)),
+        untracked=tuple(sorted(untracked)),
     )
 
 
@@ -160,11 +160,13 @@ def _read_update(path: Path, reference: Mapping[str, Tensor]) -> dict[str, Tenso
     try:
         step = load_file(path)
     except (SafetensorError, OSError) as error:
-        raise DamagedState(f"{path}: file is corrupt ({error})") from error
-    reshaped = {name: unpadded(tensor, reference[name].shape) for name, tensor in step.items() if name in reference}
+        raise CorruptCheckpointError(f"{path}: file is corrupt ({error})") from error
+    reshaped = {
+        name: remove_padding(tensor, reference[name].shape) for name, tensor in step.items() if name in reference
+    }
     valid = {name: tensor for name, tensor in reshaped.items() if tensor is not None}
     if not valid or len(valid) < len(step):
-        raise DamagedState(f"{path}: the tensors do not match the checkpoint's")
+        raise CorruptCheckpointError(f"{path}: the tensors do not match the checkpoint's")
     return valid
 
 

@@ -7,12 +7,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from llama_c4.checkpoint.components import Parts
-from llama_c4.checkpoint.format import KIND_ORDINARY, DamagedState, State, read_index, read_state
-from llama_c4.checkpoint.header import ExtensionRule, Position, StateHeader, check_header, machine_differences
-from llama_c4.checkpoint.paths import RESCUE_FOLDER, state_files
+from llama_c4.checkpoint.components import Components
+from llama_c4.checkpoint.format import KIND_ORDINARY, Checkpoint, CorruptCheckpointError, read_checkpoint, read_index
+from llama_c4.checkpoint.header import CheckpointHeader, ExtensionRule, Position, check_header, list_machine_changes
+from llama_c4.checkpoint.paths import RECOVERY_FOLDER, list_checkpoints
 from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.atomic_io import set_aside
+from llama_c4.runtime.atomic_io import move_aside
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +30,7 @@ class LoadedCheckpoint:
     is_extended: bool
 
 
-class SavedStates:
+class CheckpointLoader:
     """Finds, validates and loads the checkpoints in a run folder.
 
     Attributes:
@@ -41,31 +41,31 @@ class SavedStates:
         self,
         run_dir: Path,
         *,
-        header: StateHeader,
-        parts: Parts,
-        message: Callable[[str], None],
+        header: CheckpointHeader,
+        components: Components,
+        log: Callable[[str], None],
         kind: str = KIND_ORDINARY,
         cache_ancestors: Collection[str] = (),
         extend: bool = False,
-        refuse_extension: ExtensionRule | None = None,
+        extension_rule: ExtensionRule | None = None,
     ) -> None:
         """Set up the loader without reading any file.
 
         Args:
-            message: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
+            log: Reports skipped corrupt checkpoints and the checkpoint that is loaded.
             kind: The expected checkpoint kind, `ordinary` or `packed`.
             cache_ancestors: Identities of the caches that this run's cache was extended from.
             extend: Allow resuming with a larger budget.
-            refuse_extension: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.
+            extension_rule: Returns the reason why a checkpoint cannot be extended, or None. Required with `extend`.
         """
-        if extend and refuse_extension is None:
+        if extend and extension_rule is None:
             raise ValueError("extend requires extension_rule")
         self.loaded: LoadedCheckpoint | None = None
         self._corrupt: dict[Path, str] = {}
-        self._dir, self._header, self._components, self._log, self._kind = run_dir, header, parts, message, kind
-        self._cache_ancestors, self._extend, self._extension_rule = cache_ancestors, extend, refuse_extension
+        self._dir, self._header, self._components, self._log, self._kind = run_dir, header, components, log, kind
+        self._cache_ancestors, self._extend, self._extension_rule = cache_ancestors, extend, extension_rule
 
-    def load_newest(self) -> bool:
+    def load_latest(self) -> bool:
         """Load the latest valid checkpoint.
 
         Corrupt checkpoints are skipped with a message. A checkpoint with a different recipe, cache, loader, precision
@@ -100,7 +100,7 @@ class SavedStates:
             for path, checkpoint in self._iter_latest_first()
         )
 
-    def drop_further(self) -> None:
+    def remove_later_checkpoints(self) -> None:
         """Remove the recovery checkpoints that are later than the loaded checkpoint.
 
         Call this before truncating the records, without which those checkpoints cannot be resumed. A pack may resume
@@ -111,30 +111,30 @@ class SavedStates:
         """
         if self.loaded is None:
             return
-        for position, path in positions(self._dir).items():
-            if position > self.loaded.position and path.parent.name == RESCUE_FOLDER:
+        for position, path in index_checkpoints(self._dir).items():
+            if position > self.loaded.position and path.parent.name == RECOVERY_FOLDER:
                 path.unlink()
 
-    def _iter_latest_first(self) -> Iterator[tuple[Path, State]]:
+    def _iter_latest_first(self) -> Iterator[tuple[Path, Checkpoint]]:
         """Yield the checkpoints with a readable index, latest first, and skip the others."""
-        candidates: list[tuple[Position, Path, State]] = []
-        for path in state_files(self._dir):
+        candidates: list[tuple[Position, Path, Checkpoint]] = []
+        for path in list_checkpoints(self._dir):
             if path in self._corrupt:
                 continue
             try:
                 checkpoint = read_index(path)
-            except DamagedState as error:
+            except CorruptCheckpointError as error:
                 self._skip_corrupt(path, error)
                 continue
             candidates.append((Position.from_json(checkpoint.progress, file=str(path)), path, checkpoint))
         for _, path, checkpoint in sorted(candidates, key=lambda entry: entry[0], reverse=True):
             yield path, checkpoint
 
-    def _skip_corrupt(self, path: Path, error: DamagedState) -> None:
+    def _skip_corrupt(self, path: Path, error: CorruptCheckpointError) -> None:
         self._corrupt[path] = str(error)
         self._log(f"{error}; skipping this file")
 
-    def _try_load(self, path: Path, checkpoint: State) -> bool:
+    def _try_load(self, path: Path, checkpoint: Checkpoint) -> bool:
         """Load a checkpoint, and return False if it is corrupt.
 
         Corrupt checkpoints are moved aside only after another checkpoint has loaded. Otherwise, repeating the command
@@ -143,29 +143,29 @@ class SavedStates:
         """
         try:
             self._load(path, checkpoint)
-        except DamagedState as error:
+        except CorruptCheckpointError as error:
             self._skip_corrupt(path, error)
             return False
         for corrupt_path in self._corrupt:
-            if corrupt_path.parent.name == RESCUE_FOLDER and corrupt_path.exists():
+            if corrupt_path.parent.name == RECOVERY_FOLDER and corrupt_path.exists():
                 # It must neither count as one of the two latest nor block a new checkpoint at the same position.
-                set_aside(corrupt_path, label="damaged")
+                move_aside(corrupt_path, label="damaged")
         return True
 
-    def _load(self, path: Path, checkpoint: State) -> None:
-        header = StateHeader.from_json(checkpoint.header, file=str(path))
+    def _load(self, path: Path, checkpoint: Checkpoint) -> None:
+        header = CheckpointHeader.from_json(checkpoint.header, file=str(path))
         position = Position.from_json(checkpoint.progress, file=str(path))
         is_extended = self._check(path, checkpoint, header, position)
-        self._components.restore(path, read_state(path))
+        self._components.restore(path, read_checkpoint(path))
         self.loaded = LoadedCheckpoint(
             path=path,
             position=position,
-            machine_changes=tuple(machine_differences(header, self._header)),
+            machine_changes=tuple(list_machine_changes(header, self._header)),
             is_extended=is_extended,
         )
         self._log(f"resuming from {path} ({position})")
 
-    def _check(self, path: Path, checkpoint: State, header: StateHeader, position: Position) -> bool:
+    def _check(self, path: Path, checkpoint: Checkpoint, header: CheckpointHeader, position: Position) -> bool:
         if checkpoint.kind != self._kind:
             raise CheckpointError(
                 f"{path}: checkpoint has kind {checkpoint.kind}, but this run needs kind {self._kind}"
@@ -177,14 +177,14 @@ class SavedStates:
             file=str(path),
             cache_ancestors=self._cache_ancestors,
             extend=self._extend,
-            refuse_extension=(lambda: None) if rule is None else (lambda: rule(header, position)),
+            find_extension_error=(lambda: None) if rule is None else (lambda: rule(header, position)),
         )
 
 
-def positions(run_dir: Path) -> dict[Position, Path]:
+def index_checkpoints(run_dir: Path) -> dict[Position, Path]:
     """Map the position of each checkpoint in a run folder to its file, skipping files with a corrupt index."""
     paths = {}
-    for path in state_files(run_dir):
-        with suppress(DamagedState):
+    for path in list_checkpoints(run_dir):
+        with suppress(CorruptCheckpointError):
             paths[Position.from_json(read_index(path).progress, file=str(path))] = path
     return paths

@@ -27,21 +27,21 @@ from typing import Any, Literal
 
 from llama_c4.checkpoint.header import BUDGET_KEYS
 from llama_c4.checkpoint.paths import (
+    CHECKPOINTS_FOLDER,
     CONFIG_FILE,
-    EXPORT_FOLDER,
-    RESCUE_FOLDER,
+    RECOVERY_FOLDER,
     STATUS_FILE,
     is_hydra_output,
-    state_files,
+    list_checkpoints,
 )
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.formatting import now
+from llama_c4.config.formatting import current_timestamp
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import (
     append_json_line,
+    move_aside,
     read_json,
-    remove_side_files,
-    set_aside,
+    remove_temp_files,
     sync_folder,
     write_json,
     write_text,
@@ -120,7 +120,7 @@ class RunFolder:
                 path, differences, on_finished=on_finished, extend=extend, can_extend=can_extend
             )
             if is_finished and on_finished == "restart":
-                moved = set_aside(path, label=_OLD_LABEL)
+                moved = move_aside(path, label=_OLD_LABEL)
                 logger.info(f"{path}: moved the finished run to {moved}")
             else:
                 if not is_finished:
@@ -181,10 +181,10 @@ class RunFolder:
             digests: Hashes of inputs other than the settings that determine the results, each stored under its own key.
         """
         if (self.path / RESULT_FILE).exists():
-            set_aside(self.path / RESULT_FILE, label=_OLD_LABEL)
+            move_aside(self.path / RESULT_FILE, label=_OLD_LABEL)
         write_text(self.path / CONFIG_FILE, config_yaml)
         line = {
-            "time": now(),
+            "time": current_timestamp(),
             "host": socket.gethostname(),
             "pid": os.getpid(),
             "run_id": self.run_id,
@@ -222,7 +222,7 @@ class RunFolder:
             "total_targets": total_targets,
             "pid": os.getpid(),
             "host": socket.gethostname(),
-            "time": now(),
+            "time": current_timestamp(),
             "message": message,
             "run_id": self.run_id,
         }
@@ -249,10 +249,10 @@ class RunFolder:
             write_json(self.path / BEST_FILE, best)
 
 
-def tell_finished(path: Path) -> None:
+def log_already_finished(path: Path) -> None:
     """Log that a run has already finished. Raises CheckpointError if its result.json is missing or corrupt."""
     loss = read_json(path / RESULT_FILE).get("loss")
-    hint = "; run `llama-c4 evaluate` to get one" if state_files(path) else ""
+    hint = "; run `llama-c4 evaluate` to get one" if list_checkpoints(path) else ""
     outcome = f"without a final evaluation{hint}" if loss is None else f"loss {loss:.4f}"
     logger.info(f"{path}: already finished ({outcome}); nothing to do")
 
@@ -349,5 +349,5 @@ def _describe_finished_run(path: Path) -> str:
 
 
 def _remove_temp_files(path: Path) -> None:
-    for folder in (path, path / RESCUE_FOLDER, path / EXPORT_FOLDER):
-        remove_side_files(folder)
+    for folder in (path, path / RECOVERY_FOLDER, path / CHECKPOINTS_FOLDER):
+        remove_temp_files(folder)

@@ -20,24 +20,24 @@ from typing import Any
 
 from torch import Tensor
 
-from llama_c4.checkpoint.async_writer import BackgroundWriter
-from llama_c4.checkpoint.components import Parts
-from llama_c4.checkpoint.epoch_checkpoint import verify_export, write_export
-from llama_c4.checkpoint.epoch_policy import export_epochs
-from llama_c4.checkpoint.format import KIND_ORDINARY, verify_state, write_state
-from llama_c4.checkpoint.header import Position, StateHeader
+from llama_c4.checkpoint.async_writer import AsyncWriter
+from llama_c4.checkpoint.components import Components
+from llama_c4.checkpoint.epoch_checkpoint import verify_epoch_checkpoint, write_epoch_checkpoint
+from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
+from llama_c4.checkpoint.format import KIND_ORDINARY, verify_checkpoint, write_checkpoint
+from llama_c4.checkpoint.header import CheckpointHeader, Position
 from llama_c4.checkpoint.paths import (
     FINAL_FILE,
-    RESCUE_FOLDER,
+    RECOVERY_FOLDER,
     WEIGHTS_FILE,
-    export_folder,
-    rescue_files,
-    rescue_path,
+    get_epoch_folder,
+    get_recovery_path,
+    list_recovery_checkpoints,
 )
-from llama_c4.checkpoint.resume import positions
+from llama_c4.checkpoint.resume import index_checkpoints
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError
 from llama_c4.config.schema import TrainingConfig
-from llama_c4.runtime.atomic_io import make_folder, set_aside, write_failure
+from llama_c4.runtime.atomic_io import describe_write_error, make_folder, move_aside
 from llama_c4.training_plan import Progress, Update
 
 
@@ -50,14 +50,14 @@ class CheckpointStore:
         *,
         training: TrainingConfig,
         num_epochs: int,
-        header: StateHeader,
-        parts: Parts,
+        header: CheckpointHeader,
+        components: Components,
         weights: Callable[[], Mapping[str, Tensor]],
-        message: Callable[[str], None],
+        log: Callable[[str], None],
         kind: str = KIND_ORDINARY,
         worker_weights: Callable[[], Mapping[int, Mapping[str, Tensor]]] = dict,
         saving: Callable[[], AbstractContextManager[object]] = nullcontext,
-        agree: Callable[[bool], bool] = bool,
+        broadcast: Callable[[bool], bool] = bool,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Set up the store and start the recovery timer.
@@ -67,40 +67,40 @@ class CheckpointStore:
             kind: The checkpoint kind, `ordinary` or `packed`.
             worker_weights: Returns the state dict of every packed worker, for epoch checkpoints.
             saving: The context in which training blocks on a save, so that this time is not counted as training.
-            agree: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which contribute state.
+            broadcast: Sends rank 0's decision to save a recovery checkpoint to the other ranks, which contribute state.
         Raises:
             ConfigError: A requested checkpoint epoch does not exist.
         """
         self._dir = run_dir
         self._training = training
-        self._checkpoint_epochs = export_epochs(training, num_epochs=num_epochs)
-        self._header, self._components = header, parts
+        self._checkpoint_epochs = select_checkpoint_epochs(training, num_epochs=num_epochs)
+        self._header, self._components = header, components
         self._weights, self._worker_weights, self._kind = weights, worker_weights, kind
-        self._log = message
-        self._saving, self._broadcast = saving, agree
+        self._log = log
+        self._saving, self._broadcast = saving, broadcast
         self._clock = clock
         self._saved_at = clock()
-        self._writer = BackgroundWriter()
+        self._writer = AsyncWriter()
         self._has_logged_low_memory = False
 
     def save_if_due(self, progress: Progress, update: Update) -> None:
         """Save an epoch checkpoint if this update ends a selected epoch. Call this after the update's probes."""
         if update.ends_epoch and update.epoch in self._checkpoint_epochs:
-            self._save_epoch(progress, export_folder(self._dir, update.epoch))
+            self._save_epoch(progress, get_epoch_folder(self._dir, update.epoch))
 
-    def rescue_if_due(self, progress: Progress) -> None:
+    def save_recovery_if_due(self, progress: Progress) -> None:
         """Save a recovery checkpoint if `training.rescue.every_minutes` have passed. Safe between any micro-steps."""
-        self.raise_failure()
-        if self._broadcast(self.is_rescue_due):
-            self.begin_rescue(progress)
+        self.raise_if_failed()
+        if self._broadcast(self.is_recovery_due):
+            self.save_recovery_async(progress)
 
     @property
-    def is_rescue_due(self) -> bool:
+    def is_recovery_due(self) -> bool:
         """True if `training.rescue.every_minutes` have passed since the last checkpoint."""
         minutes = self._training.rescue.every_minutes
         return minutes is not None and self._clock() - self._saved_at >= 60 * minutes
 
-    def begin_rescue(self, progress: Progress) -> None:
+    def save_recovery_async(self, progress: Progress) -> None:
         """Save a recovery checkpoint asynchronously, or synchronously if there is too little memory for a copy.
 
         Raises:
@@ -118,7 +118,7 @@ class CheckpointStore:
                 write(state_dicts)
         self._saved_at = self._clock()
 
-    def rescue(self, progress: Progress) -> Path:
+    def save_recovery(self, progress: Progress) -> Path:
         """Save a recovery checkpoint synchronously and return its path. Only the two latest are kept."""
         with self._blocking_save_logging_errors():
             path = self._write_recovery(_to_position(progress), self._components.collect())
@@ -126,22 +126,22 @@ class CheckpointStore:
         return path
 
     def _write_recovery(self, position: Position, state_dicts: Mapping[str, Any]) -> Path:
-        path = rescue_path(self._dir, position)
+        path = get_recovery_path(self._dir, position)
         # Replace any checkpoint at the same position, because probes may have run since it was saved.
         self._write_file(path, position, state_dicts)
-        others = [other for other in rescue_files(self._dir) if other != path]
+        others = [other for other in list_recovery_checkpoints(self._dir) if other != path]
         for outdated in others[:-1]:
             outdated.unlink(missing_ok=True)
         return path
 
-    def settle(self) -> None:
+    def wait(self) -> None:
         """Wait for the pending asynchronous write."""
         with self._blocking_save():
             pass
 
-    def raise_failure(self) -> None:
+    def raise_if_failed(self) -> None:
         """Re-raise the TrainingError of a failed asynchronous write, without blocking."""
-        self._writer.raise_failure()
+        self._writer.raise_if_failed()
 
     def close(self) -> None:
         """Wait for the pending asynchronous write, and log its error instead of raising it."""
@@ -162,13 +162,13 @@ class CheckpointStore:
 
     def finish(self) -> None:
         """Remove the recovery checkpoints once the run has its result."""
-        shutil.rmtree(self._dir / RESCUE_FOLDER, ignore_errors=True)
+        shutil.rmtree(self._dir / RECOVERY_FOLDER, ignore_errors=True)
 
-    def weights_of(self, epoch: int) -> str | None:
+    def get_weights_path(self, epoch: int) -> str | None:
         """Return the path of an epoch's weights relative to the run folder, or None if that epoch is not saved."""
         if epoch not in self._checkpoint_epochs:
             return None
-        return str((export_folder(self._dir, epoch) / WEIGHTS_FILE).relative_to(self._dir))
+        return str((get_epoch_folder(self._dir, epoch) / WEIGHTS_FILE).relative_to(self._dir))
 
     @contextmanager
     def _blocking_save(self) -> Iterator[None]:
@@ -187,7 +187,7 @@ class CheckpointStore:
     def _write_file(self, path: Path, position: Position, state_dicts: Mapping[str, Any]) -> None:
         with self._explain_save_errors(path):
             make_folder(path.parent)
-            write_state(
+            write_checkpoint(
                 path, state_dicts, header=self._header.to_json(), progress=_to_counters(position), kind=self._kind
             )
 
@@ -196,7 +196,7 @@ class CheckpointStore:
         with self._blocking_save_logging_errors(), self._explain_save_errors(folder):
             make_folder(folder.parent)
             if self._clear_path(folder, position):
-                write_export(
+                write_epoch_checkpoint(
                     folder,
                     self._components.collect(),
                     weights=self._weights(),
@@ -213,16 +213,16 @@ class CheckpointStore:
         if not path.exists():
             return True
         try:
-            checkpoint = verify_export(path) if path.is_dir() else verify_state(path)
+            checkpoint = verify_epoch_checkpoint(path) if path.is_dir() else verify_checkpoint(path)
         except CheckpointError as error:
-            moved = set_aside(path, label="damaged")
+            moved = move_aside(path, label="damaged")
             self._log(f"{error}; moved to {moved.name}")
             return True
         saved = Position.from_json(checkpoint.progress, file=str(path))
         if saved == position:
             return False
         renamed = path.with_name(f"{path.stem}-update-{saved.update:08d}{path.suffix}")
-        moved = set_aside(path, label="shorter") if renamed.exists() or path.is_dir() else path.rename(renamed)
+        moved = move_aside(path, label="shorter") if renamed.exists() or path.is_dir() else path.rename(renamed)
         self._log(f"keeping {path.name} from {saved} as {moved.name}")
         return True
 
@@ -234,9 +234,9 @@ class CheckpointStore:
         except DivergedError:  # detected while collecting the state; not a write error
             raise
         except (TrainingError, OSError) as error:
-            reason = write_failure(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)
+            reason = describe_write_error(path, error, needed_bytes=0) if isinstance(error, OSError) else str(error)
             fallback = "there is no older checkpoint"
-            if checkpoints := positions(self._dir):
+            if checkpoints := index_checkpoints(self._dir):
                 latest = max(checkpoints)
                 fallback = f"the latest intact checkpoint is {checkpoints[latest]} ({latest})"
             raise TrainingError(f"{reason}; {fallback}; free some space and run the same command again") from error

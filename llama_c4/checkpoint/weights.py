@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor
 
-from llama_c4.checkpoint.epoch_checkpoint import read_export_weights
-from llama_c4.checkpoint.format import KIND_ORDINARY, DamagedState, State, read_index, read_state
-from llama_c4.checkpoint.header import Position, StateHeader
-from llama_c4.checkpoint.paths import STATE_FILE, check_there, state_files
+from llama_c4.checkpoint.epoch_checkpoint import read_epoch_weights
+from llama_c4.checkpoint.format import KIND_ORDINARY, Checkpoint, CorruptCheckpointError, read_checkpoint, read_index
+from llama_c4.checkpoint.header import CheckpointHeader, Position
+from llama_c4.checkpoint.paths import STATE_FILE, check_path_exists, list_checkpoints
 from llama_c4.checkpoint.run_folder import RESULT_FILE
 from llama_c4.config.errors import CheckpointError
 from llama_c4.model.arena import ArenaLayout
@@ -32,7 +32,7 @@ class Weights:
     weights: Mapping[str, Tensor]
     workers: Mapping[int, Mapping[str, Tensor]]
 
-    def of(self, worker: int | None) -> Mapping[str, Tensor]:
+    def select(self, worker: int | None) -> Mapping[str, Tensor]:
         """Return a packed worker's weights or, for None, the single model's weights or the workers' mean.
 
         Raises:
@@ -60,9 +60,9 @@ class StoredWeights(Weights):
         skipped_errors: The errors of the corrupt checkpoints that were skipped.
     """
 
-    header: StateHeader
+    header: CheckpointHeader
     position: Position
-    passed_over: tuple[str, ...] = ()
+    skipped_errors: tuple[str, ...] = ()
 
 
 def load_weights(path: Path) -> StoredWeights:
@@ -71,21 +71,21 @@ def load_weights(path: Path) -> StoredWeights:
     Args:
         path: A run folder (for its latest valid checkpoint), an epoch checkpoint or a checkpoint file.
     """
-    check_there(path)
+    check_path_exists(path)
     epoch_folder = next((p for p in list(path.parents)[:2] if (p / STATE_FILE).is_file()), None)
     if epoch_folder is not None and path.name != STATE_FILE:
         raise CheckpointError(
             f"{path}: is inside an epoch checkpoint; pass {epoch_folder} instead, with --worker K to select a worker"
         )
     if path.is_file():
-        return _extract_weights(path, read_state(path))
+        return _extract_weights(path, read_checkpoint(path))
     if (path / STATE_FILE).is_file():
-        weights, _ = read_export_weights(path)
+        weights, _ = read_epoch_weights(path)
         index = read_index(path / STATE_FILE)
         if index.kind == KIND_ORDINARY:
-            return _stored(path, index, weights, {})
-        return _extract_weights(path, read_state(path / STATE_FILE))
-    files = state_files(path)
+            return _build_stored_weights(path, index, weights, {})
+        return _extract_weights(path, read_checkpoint(path / STATE_FILE))
+    files = list_checkpoints(path)
     try:
         return _load_latest(path, files)
     except CheckpointError:
@@ -101,12 +101,12 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
     for file in files:
         try:
             candidates.append((Position.from_json(read_index(file).progress, file=str(file)), file))
-        except DamagedState as error:
+        except CorruptCheckpointError as error:
             errors.append(str(error))
     for _, file in sorted(candidates, reverse=True):
         try:
-            return replace(_extract_weights(file, read_state(file)), passed_over=tuple(errors))
-        except DamagedState as error:
+            return replace(_extract_weights(file, read_checkpoint(file)), skipped_errors=tuple(errors))
+        except CorruptCheckpointError as error:
             errors.append(str(error))
     listed = "".join(f"\n  {message}" for message in errors)
     no_checkpoint = "has no checkpoint; pass a run that has trained, an epoch checkpoint or a checkpoint file"
@@ -117,28 +117,28 @@ def _load_latest(run_dir: Path, files: Sequence[Path]) -> StoredWeights:
     raise CheckpointError(f"{run_dir}: {reason}")
 
 
-def _extract_weights(path: Path, checkpoint: State) -> StoredWeights:
+def _extract_weights(path: Path, checkpoint: Checkpoint) -> StoredWeights:
     try:
         engine = checkpoint.parts["engine"]
         if checkpoint.kind == KIND_ORDINARY:
-            return _stored(path, checkpoint, engine["model"], {})
+            return _build_stored_weights(path, checkpoint, engine["model"], {})
         layout, storage = ArenaLayout.from_json(engine["layout"]), engine["parameters"]
         active_workers = [i for i in range(len(storage)) if i not in engine["diverged"]]
     except (KeyError, TypeError):
         raise CheckpointError(f"{path}: checkpoint has no weights (components: {sorted(checkpoint.parts)})") from None
-    return _stored(
+    return _build_stored_weights(
         path, checkpoint, layout.mean(storage[active_workers]), {i: layout.worker(storage, i) for i in active_workers}
     )
 
 
-def _stored(
-    path: Path, checkpoint: State, weights: Mapping[str, Tensor], workers: Mapping[int, Mapping[str, Tensor]]
+def _build_stored_weights(
+    path: Path, checkpoint: Checkpoint, weights: Mapping[str, Tensor], workers: Mapping[int, Mapping[str, Tensor]]
 ) -> StoredWeights:
     return StoredWeights(
         path=path,
         weights=weights,
         workers=workers,
-        header=StateHeader.from_json(checkpoint.header, file=str(path)),
+        header=CheckpointHeader.from_json(checkpoint.header, file=str(path)),
         position=Position.from_json(checkpoint.progress, file=str(path)),
     )
 
@@ -150,7 +150,7 @@ def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] 
         None for the mean of packed workers, which has no optimizer state.
     """
     path = stored.path / STATE_FILE if stored.path.is_dir() else stored.path
-    checkpoint = read_state(path)
+    checkpoint = read_checkpoint(path)
     saved: dict[str, Any] = checkpoint.parts["engine"]["optimizer"]
     if checkpoint.kind == KIND_ORDINARY:
         return saved
@@ -160,6 +160,6 @@ def load_optimizer(stored: StoredWeights, worker: int | None) -> dict[str, Any] 
     moments = {moment: layout.worker(storage, worker) for moment, storage in saved["storages"].items()}
     step = saved["counts"][worker]
     parameters = {
-        name: {"step": step, **{m: tensors[name] for m, tensors in moments.items()}} for name in layout.places
+        name: {"step": step, **{m: tensors[name] for m, tensors in moments.items()}} for name in layout.slices
     }
     return {"name": saved["name"], "rule": saved["rule"], "parameters": parameters if step else {}}

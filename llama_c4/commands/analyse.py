@@ -8,33 +8,33 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import (
-    RUNS,
+    DEFAULT_OUTPUT_DIR,
     WORKER_HELP,
     Command,
-    add_cluster,
+    add_checkpoint_argument,
+    add_launcher_options,
     add_overrides,
-    add_state,
     check_keys,
-    checked_state,
     read_job_settings,
-    split_states,
+    resolve_checkpoint,
+    split_paths_and_overrides,
 )
-from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
-    from llama_c4.analysis.settings import AnalysisConfig, At
+    from llama_c4.analysis.settings import AnalysisConfig, UpdateSelection
     from llama_c4.launch.settings.schema import LaunchConfig
 
 SHARES_MODULE = "llama_c4.analysis.shares"
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_state(parser)
+    add_checkpoint_argument(parser)
     add_overrides(
         parser,
         "more runs or checkpoints, and overrides of analysis.* (what to measure), runtime.*, data.cache_dir or "
         "dynamics.hessian; all other settings come from the run",
-        complete=complete,
+        complete=complete_analysis_override,
     )
     parser.add_argument(
         "--at",
@@ -42,37 +42,37 @@ def add_arguments(parser: ArgumentParser) -> None:
         help="analyse the checkpoints at these updates: 120, 40,80 or all; default: the latest",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
-    add_cluster(parser)
+    add_launcher_options(parser)
 
 
-def complete(prefix: str, **_: object) -> list[str]:
+def complete_analysis_override(prefix: str, **_: object) -> list[str]:
     """Complete an override of `analysis.*`, or of a run setting that an analysis may change."""
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP
     from llama_c4.config.overrides.completion import complete_override
 
     key, equals, _value = prefix.partition("=")
-    analysis_keys = {f"{GROUP.head}.{name}": leaf for name, leaf in GROUP.leaves.items()}
+    analysis_keys = {f"{GROUP.name}.{name}": leaf for name, leaf in GROUP.leaves.items()}
     if key in analysis_keys:
         candidates = [f"{key}={choice}" for choice in analysis_keys[key].choices] if equals else [f"{key}="]
     else:
-        candidates = [f"{name}=" for name in analysis_keys] if "." in key else [f"{GROUP.head}."]
+        candidates = [f"{name}=" for name in analysis_keys] if "." in key else [f"{GROUP.name}."]
     run_candidates = [candidate for candidate in complete_override(prefix) if candidate.startswith(ANALYSIS_KEYS)]
     return [candidate for candidate in candidates if candidate.startswith(prefix)] + run_candidates
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
-    from llama_c4.run.published.import_run import opened_weights
+    from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, parse_analysis_config, parse_at
+    from llama_c4.run.published.import_run import resolve_weights_path
 
-    paths, rest = split_states(args)
+    paths, rest = split_paths_and_overrides(args)
     launch, rest = read_job_settings(args, rest)
     analysis_overrides, overrides = GROUP.split(rest)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
-    settings, at = analysis_of_words(analysis_overrides), parse_at(args.at)
-    paths = [checked_state(opened_weights(path, at=at), args.worker) for path in paths]
+    settings, at = parse_analysis_config(analysis_overrides), parse_at(args.at)
+    paths = [resolve_checkpoint(resolve_weights_path(path, at=at), args.worker) for path in paths]
     if launch is not None:
         return _run_as_jobs(paths, settings, overrides, args, at=at, launch=launch)
-    with importing_torch():
+    with fast_torch_import():
         from llama_c4.analysis.runner import run_analysis
 
     for path in paths:
@@ -86,30 +86,32 @@ def _run_as_jobs(
     overrides: list[str],
     args: Namespace,
     *,
-    at: At,
+    at: UpdateSelection,
     launch: LaunchConfig,
 ) -> int:
     """Submit jobs that measure the parts of each analysis, and dependent jobs that merge them per checkpoint."""
-    with importing_torch():
+    with fast_torch_import():
         from llama_c4.analysis.shares import shares
-        from llama_c4.launch.clusters import cluster_named
-        from llama_c4.launch.work import Unit, run_work
-        from llama_c4.run.inference import ON_ANOTHER
+        from llama_c4.launch.clusters import load_cluster
+        from llama_c4.launch.work import WorkUnit, run_work
+        from llama_c4.run.inference import INSPECTION_OVERRIDES
 
-    local_overrides = () if cluster_named(args.on).is_here else ON_ANOTHER
-    parts: list[Unit] = []
-    results: list[Unit] = []
+    local_overrides = () if load_cluster(args.on).is_local else INSPECTION_OVERRIDES
+    parts: list[WorkUnit] = []
+    results: list[WorkUnit] = []
     for path in paths:
         for checkpoint, arguments, checkpoint_parts in shares(
-            path, settings, overrides, at=at, worker=args.worker, here=local_overrides
+            path, settings, overrides, at=at, worker=args.worker, local_overrides=local_overrides
         ):
             if any(unit.reads == checkpoint for unit in results):  # given both as a run and as a checkpoint
                 continue
             results.append(
-                Unit(label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments, reads=checkpoint)
+                WorkUnit(
+                    label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments, reads=checkpoint
+                )
             )
             parts += [
-                Unit(
+                WorkUnit(
                     label=f"{checkpoint}, {part['study']}, {part['part']}",
                     call=f"{SHARES_MODULE}:measure_part",
                     arguments=arguments | part,
@@ -118,7 +120,7 @@ def _run_as_jobs(
                 for part in checkpoint_parts
             ]
     work = {"analyse": parts, "results": results}
-    return run_work(work, num_jobs=args.jobs or len(results), on=args.on, launch=launch, outputs=RUNS)
+    return run_work(work, num_jobs=args.jobs or len(results), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR)
 
 
 COMMANDS = [

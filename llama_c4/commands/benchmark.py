@@ -11,7 +11,7 @@ from llama_c4.commands.command import Command, add_config_dir, add_overrides
 from llama_c4.config.errors import ConfigError
 
 if TYPE_CHECKING:
-    from llama_c4.tuning.protocol import Protocol
+    from llama_c4.tuning.protocol import TimingProtocol
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -95,21 +95,21 @@ def _add_timing_options(parser: ArgumentParser, *, profiled: str = "") -> None:
         parser.add_argument("--profile", type=Path, metavar="FOLDER", help=text)
 
 
-def _build_protocol(args: Namespace, extra_options: Mapping[str, float] | None = None) -> Protocol:
+def _build_protocol(args: Namespace, extra_options: Mapping[str, float] | None = None) -> TimingProtocol:
     """Validate the timing options and build the protocol. The values of `extra_options` must be positive too."""
     names = ("warmup", "windows", "updates", "limit_minutes")
     numbers = {f"--{name.replace('_', '-')}": getattr(args, name) for name in names} | dict(extra_options or {})
     if errors := [f"{name}={value}: expected a number > 0." for name, value in numbers.items() if not value > 0]:
         raise ConfigError(*errors)
     from llama_c4.config.composition.hydra_node import reject_hydra_overrides
-    from llama_c4.tuning.protocol import Protocol
+    from llama_c4.tuning.protocol import TimingProtocol
 
     reject_hydra_overrides(args.rest, "benchmarks")
-    return Protocol(
+    return TimingProtocol(
         warmup=args.warmup,
         windows=args.windows,
         updates=args.updates,
-        is_real=args.real,
+        use_real_data=args.real,
         limit_seconds=60 * args.limit_minutes,
     )
 

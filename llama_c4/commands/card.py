@@ -5,10 +5,10 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import Command, positive_nats
+from llama_c4.commands.command import Command, parse_positive_nats
 from llama_c4.commands.comparison_options import add_format, add_pairing, add_table_options, check_format, load_table
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import path_word
+from llama_c4.config.formatting import quote_path
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -20,7 +20,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--ask", metavar="QUESTION", help="preregister a research question before the first run has finished"
     )
     text = "use this known standard deviation across seeds instead of estimating it"
-    parser.add_argument("--noise", type=positive_nats, metavar="NATS", help=text)
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
     parser.add_argument("--json", action="store_true", help="print the summary as JSON")
     add_format(parser)
     add_pairing(parser)
@@ -28,10 +28,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    from llama_c4.report.study_summary import build_table, markdown, read_studies, tree
-    from llama_c4.runtime.atomic_io import json_text
-    from llama_c4.studies.method_descriptions import narrow_table
-    from llama_c4.studies.question import ask
+    from llama_c4.report.study_summary import build_table, card_to_json, read_studies, render_markdown
+    from llama_c4.runtime.atomic_io import format_strict_json
+    from llama_c4.studies.method_descriptions import drop_redundant_columns
+    from llama_c4.studies.question import write_question
     from llama_c4.studies.setting_effects import Study
     from llama_c4.studies.table_formats import print_table
 
@@ -42,8 +42,8 @@ def run(args: Namespace) -> int:
             raise ConfigError(f"--ask: {args.folder} is a table of finished runs. Name the folder of a future study.")
         if args.format or args.noise or args.paired is not None:
             raise ConfigError("--ask: only records the question. Remove --format, --noise, --paired and --unpaired.")
-        ask(args.folder, args.ask)
-        logger.info(f"Question recorded. When the runs have finished: llama-c4 card {path_word(args.folder)}")
+        write_question(args.folder, args.ask)
+        logger.info(f"Question recorded. When the runs have finished: llama-c4 card {quote_path(args.folder)}")
         return 0
     if table is None:
         studies = read_studies(args.folder, noise=args.noise, paired=args.paired)
@@ -51,11 +51,11 @@ def run(args: Namespace) -> int:
         studies = [Study("", (), table=table, sd=args.noise, paired=args.paired)]
     if args.format:
         results = build_table(studies)
-        print_table(results if args.format == "csv" else narrow_table(results), args.format)
+        print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)
     elif args.json:
-        print(json_text(tree(args.folder, studies)))
+        print(format_strict_json(card_to_json(args.folder, studies)))
     else:
-        print(markdown(args.folder, studies), end="")
+        print(render_markdown(args.folder, studies), end="")
     return 0
 
 

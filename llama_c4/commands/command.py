@@ -29,9 +29,9 @@ RATE_HELP = (
     "throughput in targets per second, used to estimate the run time; default: the median of finished runs of the same "
     "model size"
 )
-REPORT_HELP = "a run folder, a folder that contains runs, or a campaign folder"
+RUNS_HELP = "a run folder, a folder that contains runs, or a campaign folder"
 ON_HELP = "select a built-in launcher (older spelling of hydra/launcher=NAME)"
-RUNS = Path("outputs")
+DEFAULT_OUTPUT_DIR = Path("outputs")
 """The default of `run.output_dir`."""
 
 
@@ -40,7 +40,7 @@ class Command(NamedTuple):
 
     Attributes:
         name: Its name on the command line.
-        does: One-line summary for `--help`, starting with a verb.
+        summary: One-line summary for `--help`, starting with a verb.
         examples: Complete command lines.
         add_arguments: Adds its arguments to a parser. A positional named `rest` also collects the positional arguments
             that follow an option.
@@ -48,7 +48,7 @@ class Command(NamedTuple):
     """
 
     name: str
-    does: str
+    summary: str
     examples: Sequence[str]
     add_arguments: Callable[[ArgumentParser], None]
     run: Callable[[Namespace], int]
@@ -68,7 +68,7 @@ def add_config_dir(parser: ArgumentParser) -> None:
     parser.add_argument("--config-dir", "-cd", action="append", default=[], metavar="DIR", help=text)
 
 
-def folder_words(args: Namespace) -> list[str]:
+def format_config_dirs(args: Namespace) -> list[str]:
     """Format each `--config-dir` as a single argument for the override list."""
     return [f"{CONFIG_DIR}={folder}" for folder in getattr(args, "config_dir", ())]
 
@@ -76,16 +76,18 @@ def folder_words(args: Namespace) -> list[str]:
 def _complete(prefix: str, parsed_args: Namespace | None = None, **_: object) -> list[str]:
     from llama_c4.config.overrides.completion import complete_override
 
-    return complete_override(prefix, [] if parsed_args is None else [*folder_words(parsed_args), *parsed_args.rest])
+    return complete_override(
+        prefix, [] if parsed_args is None else [*format_config_dirs(parsed_args), *parsed_args.rest]
+    )
 
 
-def add_state(parser: ArgumentParser, *, or_weights: bool = False) -> None:
+def add_checkpoint_argument(parser: ArgumentParser, *, or_weights: bool = False) -> None:
     """Add the run or checkpoint that a command reads as the positional `path`."""
     weights_help = "; or a .safetensors file next to its run's config.yaml" if or_weights else ""
-    parser.add_argument("path", type=run_path, metavar="RUN_OR_CHECKPOINT", help=CHECKPOINT_HELP + weights_help)
+    parser.add_argument("path", type=resolve_run_path, metavar="RUN_OR_CHECKPOINT", help=CHECKPOINT_HELP + weights_help)
 
 
-def add_cluster(parser: ArgumentParser) -> None:
+def add_launcher_options(parser: ArgumentParser) -> None:
     """Add the options that distribute work on several checkpoints across jobs."""
     add_config_dir(parser)
     parser.add_argument("--on", choices=CLUSTERS, help=ON_HELP)
@@ -93,16 +95,16 @@ def add_cluster(parser: ArgumentParser) -> None:
     parser.add_argument("--jobs", type=int, metavar="N", help=text)
 
 
-def add_judgement(parser: ArgumentParser) -> None:
+def add_statistics_options(parser: ArgumentParser) -> None:
     """Add `--tie`, `--noise` and `--json`, for commands that compare losses statistically."""
     text = "equivalence margin: smaller loss differences count as ties, in nats per target; default: 0.005"
-    parser.add_argument("--tie", type=positive_nats, default=0.005, metavar="NATS", help=text)
+    parser.add_argument("--tie", type=parse_positive_nats, default=0.005, metavar="NATS", help=text)
     text = "known standard deviation of a recipe's loss across seeds, in nats; default: estimated from the runs"
-    parser.add_argument("--noise", type=positive_nats, metavar="NATS", help=text)
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
 
-def positive_nats(text: str) -> float:
+def parse_positive_nats(text: str) -> float:
     """Parse a positive, finite number of nats, as an argparse type."""
     try:
         value = float(text)
@@ -113,10 +115,10 @@ def positive_nats(text: str) -> float:
     return value
 
 
-def split_states(args: Namespace) -> tuple[list[Path], list[str]]:
+def split_paths_and_overrides(args: Namespace) -> tuple[list[Path], list[str]]:
     """Split the positional arguments into paths of runs or checkpoints, and KEY=VALUE overrides."""
     paths = [arg for arg in args.rest if ("=" not in arg and not arg.startswith("~hydra.")) or Path(arg).exists()]
-    return [args.path, *map(run_path, paths)], [arg for arg in args.rest if arg not in paths]
+    return [args.path, *map(resolve_run_path, paths)], [arg for arg in args.rest if arg not in paths]
 
 
 def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[LaunchConfig | None, list[str]]:
@@ -127,35 +129,35 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
     Raises:
         ConfigError: A launcher setting is invalid or given without a launcher.
     """
-    from llama_c4.launch.settings.command_launcher import CHOOSE, select_work_launcher, split_launcher_overrides
+    from llama_c4.launch.settings.command_launcher import LAUNCHER_HINT, select_work_launcher, split_launcher_overrides
 
     if args.jobs is not None and args.jobs < 1:
         raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
     launcher, others = split_launcher_overrides(overrides, args.on)
     args.on, resources = select_work_launcher(launcher, args.on) if launcher else (None, None)
     if resources is None and args.jobs is not None:
-        raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {CHOOSE}.")
+        raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {LAUNCHER_HINT}.")
     return resources, others
 
 
-def run_path(name: str) -> Path:
+def resolve_run_path(name: str) -> Path:
     """Return the path as given if it exists, or else the run of that name under `outputs`, as `llama-c4 runs` lists it.
 
     Raises:
         CheckpointError: Several runs have that name.
     """
-    path = next((candidate for candidate in (Path(name), RUNS / name) if candidate.exists()), None)
-    if path is not None or not RUNS.is_dir():
+    path = next((candidate for candidate in (Path(name), DEFAULT_OUTPUT_DIR / name) if candidate.exists()), None)
+    if path is not None or not DEFAULT_OUTPUT_DIR.is_dir():
         return path or Path(name)
-    from llama_c4.results.run_summary import run_folders
+    from llama_c4.results.run_summary import find_run_folders
 
-    matches = [str(candidate) for candidate in run_folders(RUNS) if candidate.name == name]
+    matches = [str(candidate) for candidate in find_run_folders(DEFAULT_OUTPUT_DIR) if candidate.name == name]
     if len(matches) > 1:
         raise CheckpointError(f"{name}: several runs have this name. Use one of: {', '.join(matches)}")
     return Path(*matches or [name])
 
 
-def as_word(flag: str, argv: Sequence[str]) -> str:
+def suggest_override(flag: str, argv: Sequence[str]) -> str:
     """Suggest the override for a setting given as a flag, such as `--lr 1e-3`. Return "" if no setting matches.
 
     Args:
@@ -182,18 +184,18 @@ def check_keys(command: str, overrides: Sequence[str], keys: tuple[str, ...], *o
         )
 
 
-def checked_state(path: Path, worker: int | None) -> Path:
+def resolve_checkpoint(path: Path, worker: int | None) -> Path:
     """Validate a run or checkpoint path and return the path to read. A published run resolves to its linked run folder.
 
     Raises:
         CheckpointError: The checkpoint does not exist.
         ConfigError: The run's config.yaml has no such worker. This is checked here, before torch is imported.
     """
-    from llama_c4.checkpoint.paths import check_there
-    from llama_c4.run.published.import_run import opened_weights
+    from llama_c4.checkpoint.paths import check_path_exists
+    from llama_c4.run.published.import_run import resolve_weights_path
 
-    check_there(path)
-    path = opened_weights(path)
+    check_path_exists(path)
+    path = resolve_weights_path(path)
     run_dir = next((p for p in (path, *path.absolute().parents[:2]) if (p / "config.yaml").is_file()), None)
     if worker is None or run_dir is None:
         return path
@@ -203,5 +205,5 @@ def checked_state(path: Path, worker: int | None) -> Path:
 
     if "topology" not in read_tree(run_dir / "config.yaml"):
         return path  # another program's settings; the worker is checked when the weights are loaded
-    workers.check_worker(load_config(run_dir).topology, worker, place=path)
+    workers.check_worker(load_config(run_dir).topology, worker, source=path)
     return path

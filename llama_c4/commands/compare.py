@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import Command, add_judgement, run_path
+from llama_c4.commands.command import Command, add_statistics_options, resolve_run_path
 from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
@@ -19,7 +19,7 @@ from llama_c4.config.errors import CheckpointError
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
-    add_judgement(parser)
+    add_statistics_options(parser)
     add_format(parser)
     add_pairing(parser)
     add_table_options(parser)
@@ -32,23 +32,27 @@ def run(args: Namespace) -> int:
         CheckpointError: A path does not exist or contains no comparable runs.
         DataError: The loss table is invalid, or the losses cannot be compared.
     """
-    from llama_c4.studies.comparison import compare, record
+    from llama_c4.studies.comparison import compare, comparison_to_json
     from llama_c4.studies.comparison_output import build_table, format_text
-    from llama_c4.studies.method_descriptions import narrow_table
-    from llama_c4.studies.study import study_of
+    from llama_c4.studies.method_descriptions import drop_redundant_columns
+    from llama_c4.studies.study import read_final_losses
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
-    paths = [run_path(arg) for arg in args.rest]
+    paths = [resolve_run_path(arg) for arg in args.rest]
     if missing := [path for path in paths if not path.exists()]:
         raise CheckpointError(f"{missing[0]}: no such run, folder or table. List the runs with `llama-c4 runs`.")
-    study = load_table(args, paths) or study_of(paths)
+    study = load_table(args, paths) or read_final_losses(paths)
     comparison = compare(study, tie=args.tie, noise=args.noise, paired=args.paired)
     if args.format:
         results = build_table(comparison)
-        print_table(results if args.format == "csv" else narrow_table(results), args.format)
+        print_table(results if args.format == "csv" else drop_redundant_columns(results), args.format)
     else:
-        print(json.dumps(record(comparison), indent=2, allow_nan=False) if args.json else format_text(comparison))
+        print(
+            json.dumps(comparison_to_json(comparison), indent=2, allow_nan=False)
+            if args.json
+            else format_text(comparison)
+        )
     return 0
 
 

@@ -8,7 +8,7 @@ from argparse import ArgumentParser, Namespace
 import argcomplete
 
 from llama_c4.commands.command import Command
-from llama_c4.config.composition.search_path import joined
+from llama_c4.config.composition.search_path import join_config_dir_args
 from llama_c4.config.overrides.completion import complete_override
 
 
@@ -21,11 +21,11 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def offer_words(shell: str) -> None:
+def print_completions(shell: str) -> None:
     """Print the completions of the command line in `COMP_LINE`, for Hydra's completion script."""
     line = os.environ.get("COMP_LINE", "")
     *before, last = [*line.split(), *([] if line and not line[-1].isspace() else [""])]
-    print(*complete_override(last, joined(before)), sep="\n" if shell == "fish" else " ")
+    print(*complete_override(last, join_config_dir_args(before)), sep="\n" if shell == "fish" else " ")
 
 
 COMMANDS = [

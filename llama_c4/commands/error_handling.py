@@ -8,11 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 from llama_c4.config.errors import TrainingError, UserError
-from llama_c4.runtime.atomic_io import UNWRITABLE, disk_fault
+from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
 
-def guarded(command: Callable[..., int], *arguments: Any) -> int:
+def run_with_error_handling(command: Callable[..., int], *arguments: Any) -> int:
     """Run a command and return its exit code. Expected errors print a message; only bugs show a traceback."""
     try:
         code = command(*arguments)
@@ -28,9 +28,9 @@ def guarded(command: Callable[..., int], *arguments: Any) -> int:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except OSError as error:
-        if error.errno not in UNWRITABLE:
+        if error.errno not in UNWRITABLE_ERRNOS:
             raise
-        print(disk_fault(error), file=sys.stderr)
+        print(describe_disk_error(error), file=sys.stderr)
         return 1
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else 0 if stop.code is None else 1

@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from llama_c4.commands.command import (
-    RUNS,
+    DEFAULT_OUTPUT_DIR,
     Command,
-    add_cluster,
+    add_checkpoint_argument,
+    add_launcher_options,
     add_overrides,
-    add_state,
     check_keys,
-    checked_state,
     read_job_settings,
-    split_states,
+    resolve_checkpoint,
+    split_paths_and_overrides,
 )
 from llama_c4.log import get_logger
-from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.torch_import import fast_torch_import
 
 if TYPE_CHECKING:
     from llama_c4.checkpoint.weights import StoredWeights
@@ -37,7 +37,7 @@ EVALUATIONS_FILE = "evaluations.jsonl"
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_state(parser, or_weights=True)
+    add_checkpoint_argument(parser, or_weights=True)
     add_overrides(
         parser,
         "more runs or checkpoints, and overrides of evaluation.*, runtime.* or data.cache_dir; all other settings come "
@@ -47,7 +47,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--subset", action="store_true", help=text)
     text = "for packed runs, evaluate only worker K (counted from 0); default: the weights that the run evaluates"
     parser.add_argument("--worker", type=int, metavar="K", help=text)
-    add_cluster(parser)
+    add_launcher_options(parser)
 
 
 def run(args: Namespace) -> int:
@@ -58,10 +58,10 @@ def run(args: Namespace) -> int:
         DataError: The cache is missing or corrupt.
         ConfigError: An override is invalid.
     """
-    paths, rest = split_states(args)
+    paths, rest = split_paths_and_overrides(args)
     launch, overrides = read_job_settings(args, rest)
     check_keys(args.command, overrides, EVALUATION_KEYS)
-    paths = [checked_state(path, args.worker) for path in paths]
+    paths = [resolve_checkpoint(path, args.worker) for path in paths]
     if launch is not None:
         return _run_as_jobs(paths, overrides, args, launch)
     for path in paths:
@@ -70,23 +70,25 @@ def run(args: Namespace) -> int:
 
 
 def _run_as_jobs(paths: Sequence[Path], overrides: list[str], args: Namespace, launch: LaunchConfig) -> int:
-    with importing_torch():
-        from llama_c4.launch.clusters import cluster_named
-        from llama_c4.launch.work import Unit, run_work
-        from llama_c4.run.inference import ON_ANOTHER, open_run
+    with fast_torch_import():
+        from llama_c4.launch.clusters import load_cluster
+        from llama_c4.launch.work import WorkUnit, run_work
+        from llama_c4.run.inference import INSPECTION_OVERRIDES, open_run
 
-    local_overrides = None if cluster_named(args.on).is_here else [*overrides, *ON_ANOTHER]
+    local_overrides = None if load_cluster(args.on).is_local else [*overrides, *INSPECTION_OVERRIDES]
     units = []
     for path in paths:
-        run = open_run(path, overrides, here=local_overrides)
+        run = open_run(path, overrides, local_overrides=local_overrides)
         run.take(args.worker)
-        _validator(run)
+        _build_validator(run)
         arguments = {"path": str(run.path), "overrides": overrides, "is_subset": args.subset, "worker": args.worker}
-        units.append(Unit(label=str(run.path), call=f"{__name__}:evaluate", arguments=arguments, reads=run.path))
-    return run_work({"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=RUNS)
+        units.append(WorkUnit(label=str(run.path), call=f"{__name__}:evaluate", arguments=arguments, reads=run.path))
+    return run_work(
+        {"evaluate": units}, num_jobs=args.jobs or len(units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
+    )
 
 
-def _validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda: False) -> Validator:
+def _build_validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda: False) -> Validator:
     from llama_c4.evaluation.validator import Validator
 
     return Validator(
@@ -100,19 +102,19 @@ def _validator(run: LoadedRun, stop_requested: Callable[[], bool] = lambda: Fals
 
 def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | None) -> str:
     """Evaluate one checkpoint, print and record the loss, and return the printed line. See `run` for the errors."""
-    with importing_torch():
+    with fast_torch_import():
         from llama_c4.checkpoint.validation_sums import write_validation_sums
         from llama_c4.data.preparation.progress import PreparationDisplay
-        from llama_c4.evaluation.probe import Which, summary, validate_workers
+        from llama_c4.evaluation.probe import ValidationScope, summarize_validation, validate_workers
         from llama_c4.metrics.records import to_strict
-        from llama_c4.run.build import which_of
+        from llama_c4.run.build import select_validated_models
         from llama_c4.run.inference import open_run
         from llama_c4.runtime.atomic_io import append_json_line
 
     run = open_run(Path(path), overrides)
     config, cache, checkpoint = run.config, run.cache, run.state
     evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
-    selection = Which() if checkpoint is None else which_of(config.topology, config.evaluation)
+    selection = ValidationScope() if checkpoint is None else select_validated_models(config.topology, config.evaluation)
     workers = [(i, i) for i in run.weights.workers] if selection.workers and worker is None else []
     batches = count()
 
@@ -125,7 +127,7 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
         display.update(tokens=tokens, fraction=tokens / total)
         return False
 
-    validator = _validator(run, begin_batch)
+    validator = _build_validator(run, begin_batch)
     measure = validator.subset if is_subset else validator.full
 
     def compute_loss(worker_index: int | None) -> ValidationResult:
@@ -134,14 +136,14 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     with PreparationDisplay(enabled=True) as display:
         display.start("evaluation")
         mean = compute_loss(worker) if worker is not None or selection.mean else None
-        result = summary(mean, validate_workers(compute_loss, workers, are_independent=not selection.mean))
+        result = summarize_validation(mean, validate_workers(compute_loss, workers, are_independent=not selection.mean))
     if worker is not None:
         result["worker"] = worker
     scope = "subset" if is_subset else "full"
     line = _format_result(result, run.path, "weights only" if checkpoint is None else str(checkpoint.position), scope)
     print(line, flush=True)
     if evaluations_file is not None and checkpoint is not None:
-        record = _record(result, checkpoint, config.evaluation.batch_size, scope, cache.identity)
+        record = _build_record(result, checkpoint, config.evaluation.batch_size, scope, cache.identity)
         append_json_line(evaluations_file, to_strict(record))
         if mean is not None and worker is None and not is_subset:
             write_validation_sums(evaluations_file.parent, checkpoint.position.update, mean.sums)
@@ -150,9 +152,9 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
 
 def _find_evaluations_file(checkpoint: Path) -> Path | None:
     """Return the run's evaluations file, or None if the checkpoint is not in a writable run folder."""
-    from llama_c4.checkpoint.paths import run_folder_of
+    from llama_c4.checkpoint.paths import find_run_folder
 
-    run_dir = run_folder_of(checkpoint)
+    run_dir = find_run_folder(checkpoint)
     if run_dir is None:
         return None
     path = run_dir / EVALUATIONS_FILE
@@ -171,7 +173,7 @@ def _format_result(result: dict[str, Any], path: Path, position: str, scope: str
     )
 
 
-def _record(
+def _build_record(
     result: dict[str, Any], stored: StoredWeights, batch_size: int, scope: str, cache_identity: str
 ) -> dict[str, Any]:
     return {

@@ -6,17 +6,17 @@ from argparse import ArgumentParser, Namespace
 from dataclasses import replace
 from pathlib import Path
 
-from llama_c4.commands.command import WORKER_HELP, Command, add_state, checked_state
-from llama_c4.config.architecture import document_token, llama_only
+from llama_c4.commands.command import WORKER_HELP, Command, add_checkpoint_argument, resolve_checkpoint
+from llama_c4.config.architecture import get_document_token, require_llama
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.log import get_logger
-from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.torch_import import fast_torch_import
 
 logger = get_logger(__name__)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_state(parser)
+    add_checkpoint_argument(parser)
     parser.add_argument(
         "--to",
         type=Path,
@@ -53,13 +53,13 @@ def run(args: Namespace) -> int:
     if args.tokenizer:
         raise ConfigError("--tokenizer: --as dataset includes a run's tokenizer automatically. Remove the option.")
     if args.path.is_dir() and not (args.path / "config.yaml").is_file():
-        from llama_c4.run.published.export_study import publish_study
+        from llama_c4.run.published.export_study import export_study_dataset
 
-        return publish_study(args.path, args.to)
-    from llama_c4.run.published.export_run import run_publication
-    from llama_c4.run.published.import_run import opened
+        return export_study_dataset(args.path, args.to)
+    from llama_c4.run.published.export_run import export_run_dataset
+    from llama_c4.run.published.import_run import resolve_published_run
 
-    return run_publication(opened(args.path, at="all"), args.to)
+    return export_run_dataset(resolve_published_run(args.path, at="all"), args.to)
 
 
 def _export_weights(
@@ -76,37 +76,37 @@ def _export_weights(
     if update is not None and update < 0:
         hint = "0 exports the initial weights; omit --update to export the latest checkpoint."
         raise ConfigError(f"--update {update}: expected an integer >= 0. {hint}")
-    from llama_c4.run.published.import_run import opened_weights
+    from llama_c4.run.published.import_run import resolve_weights_path
 
-    path = checked_state(opened_weights(path, rebuild=update), worker)
-    with importing_torch():
+    path = resolve_checkpoint(resolve_weights_path(path, rebuild=update), worker)
+    with fast_torch_import():
         from llama_c4.checkpoint.huggingface import export_hugging_face, export_safetensors
         from llama_c4.checkpoint.paths import CONFIG_FILE
-        from llama_c4.checkpoint.rebuild_weights import weights_after
+        from llama_c4.checkpoint.rebuild_weights import rebuild_weights
         from llama_c4.checkpoint.weights import load_weights
         from llama_c4.config.compose import parse_config
         from llama_c4.config.schema import LlamaConfig, MarkovConfig
-        from llama_c4.config.workers import check_is_one_model
-        from llama_c4.run.model_tokenizer import find_tokenizer, tokenizer_files
+        from llama_c4.config.workers import check_single_model
+        from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
 
     if update is None:
         stored = load_weights(path)
     else:
-        rebuilt = weights_after(path, update)
+        rebuilt = rebuild_weights(path, update)
         stored = replace(rebuilt.base, weights=rebuilt.weights)
-    for error in stored.passed_over:
+    for error in stored.skipped_errors:
         logger.warning(f"skipped a checkpoint: {error}")
     config = parse_config(stored.header.config, source=stored.path)
-    check_is_one_model(config.topology, worker, source=stored.path)
+    check_single_model(config.topology, worker, source=stored.path)
     if tokenizer and isinstance(config.data, MarkovConfig):
         raise DataError(f"data={config.data.name}: this source has no tokenizer. Remove --tokenizer.")
     saved_tokenizer = find_tokenizer(config, stored) if tokenizer else None
     file_format = file_format or ("transformers" if isinstance(config.model, LlamaConfig) else "safetensors")
     if file_format == "safetensors":
         files = {CONFIG_FILE: stored.header.config.encode()} | (
-            tokenizer_files(saved_tokenizer) if saved_tokenizer else {}
+            serialize_tokenizer(saved_tokenizer) if saved_tokenizer else {}
         )
-        export_safetensors(stored.of(worker), destination, files=files)
+        export_safetensors(stored.select(worker), destination, files=files)
     else:
         if saved_tokenizer and saved_tokenizer.is_whole is False:
             logger.info(
@@ -114,8 +114,8 @@ def _export_weights(
                 "them. transformers does use them, for example for runs of spaces."
             )
         export_hugging_face(
-            dict(stored.of(worker)),
-            llama_only(config.model, "the transformers format", way="Use --as safetensors"),
+            dict(stored.select(worker)),
+            require_llama(config.model, "the transformers format", hint="Use --as safetensors"),
             destination,
             tokenizer_json=saved_tokenizer.data if saved_tokenizer else None,
             eos_token=saved_tokenizer.eos_token if saved_tokenizer else None,
@@ -124,14 +124,14 @@ def _export_weights(
         )
     worker_label = f", worker {worker}" if worker is not None else ", mean of the workers" if stored.workers else ""
     logger.info(f"wrote {destination}: the weights of {stored.path} ({stored.position}{worker_label})")
-    if update is not None and rebuilt.num_added:
+    if update is not None and rebuilt.num_applied:
         logger.info(
-            f"reconstructed the weights after update {update} from that checkpoint and {rebuilt.num_added} stored "
+            f"reconstructed the weights after update {update} from that checkpoint and {rebuilt.num_applied} stored "
             f"updates; relative error at most {rebuilt.relative_error:.1e} of the weight norm"
         )
-        if rebuilt.left_out:
-            logger.info(f"no stored updates for {', '.join(rebuilt.left_out)}: these keep the checkpoint's values")
-    if file_format == "transformers" and document_token(config.model) is not None:
+        if rebuilt.untracked:
+            logger.info(f"no stored updates for {', '.join(rebuilt.untracked)}: these keep the checkpoint's values")
+    if file_format == "transformers" and get_document_token(config.model) is not None:
         logger.info(
             "The model was trained with document masking, which transformers does not apply. "
             "Pass it one document at a time."

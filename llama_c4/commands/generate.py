@@ -7,10 +7,17 @@ import sys
 from argparse import ArgumentParser, Namespace
 from dataclasses import asdict
 
-from llama_c4.commands.command import WORKER_HELP, Command, add_overrides, add_state, check_keys, checked_state
+from llama_c4.commands.command import (
+    WORKER_HELP,
+    Command,
+    add_checkpoint_argument,
+    add_overrides,
+    check_keys,
+    resolve_checkpoint,
+)
 from llama_c4.config.errors import ConfigError
 from llama_c4.model.sampling import Sampling
-from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.torch_import import fast_torch_import
 
 GENERATION_KEYS = ("runtime.", "data.cache_dir")
 _OVERRIDE = re.compile(r"[a-z_]+\.[a-z_.]+=")
@@ -20,7 +27,7 @@ _NO_MATCH = re.compile(r"(?!)")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    add_state(parser, or_weights=True)
+    add_checkpoint_argument(parser, or_weights=True)
     parser.add_argument(
         "text", nargs="?", default="", metavar="TEXT", help="the prompt; default: generate without a prompt"
     )
@@ -67,11 +74,11 @@ def run(args: Namespace) -> int:
         raise ConfigError(f"{' '.join([text, *extra_text])}: expected a single prompt. Put it in quotes.")
     check_keys(args.command, overrides, GENERATION_KEYS)
     sampling = Sampling(tokens=args.tokens, temperature=args.temperature, top_k=args.top_k, seed=args.seed)
-    path = checked_state(args.path, args.worker)
-    with importing_torch():
-        from llama_c4.run.inference import load_here
+    path = resolve_checkpoint(args.path, args.worker)
+    with fast_torch_import():
+        from llama_c4.run.inference import load_with_overrides
 
-    pieces = load_here(path, args.worker, overrides).stream(text, **asdict(sampling))
+    pieces = load_with_overrides(path, args.worker, overrides).stream(text, **asdict(sampling))
     unsafe_characters = _CONTROL_CHARACTERS if sys.stdout.isatty() else _NO_MATCH
     print(text, end="", flush=True)
     try:

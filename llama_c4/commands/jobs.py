@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS, Command
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command
 from llama_c4.config.errors import ConfigError
 
 
@@ -15,7 +15,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         type=Path,
         nargs="?",
         metavar="FOLDER",
-        help=f"a job folder, or a directory to search for job folders; default: {RUNS}",
+        help=f"a job folder, or a directory to search for job folders; default: {DEFAULT_OUTPUT_DIR}",
     )
     parser.add_argument(
         "--cancel", action="store_true", help="cancel the folder's unfinished jobs; their runs can be resumed later"
@@ -28,7 +28,7 @@ def run(args: Namespace) -> int:
     if args.folder is None:
         if args.cancel:
             raise ConfigError("--cancel: needs a job folder. List the job folders with `llama-c4 jobs`.")
-        return show_all(RUNS)
+        return show_all(DEFAULT_OUTPUT_DIR)
     return (cancel_jobs if args.cancel else show_jobs)(args.folder)
 
 

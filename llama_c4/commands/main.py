@@ -31,8 +31,8 @@ from llama_c4.commands import (
     trial,
     wandb,
 )
-from llama_c4.commands.command import Command, as_word, folder_words
-from llama_c4.commands.error_handling import guarded
+from llama_c4.commands.command import Command, format_config_dirs, suggest_override
+from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.config.overrides.aliases import translate_flags
 
 COMMAND_GROUPS: dict[str, list[Command]] = {
@@ -56,7 +56,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     parser = build_parser()
     argcomplete.autocomplete(parser)
-    return guarded(_run, parser, argv)
+    return run_with_error_handling(_run, parser, argv)
 
 
 def build_parser() -> ArgumentParser:
@@ -74,8 +74,8 @@ def build_parser() -> ArgumentParser:
     for name, command in COMMANDS.items():
         subparser = subparsers.add_parser(
             name,
-            help=command.does.replace("%", "%%"),
-            description=command.does,
+            help=command.summary.replace("%", "%%"),
+            description=command.summary,
             epilog="\n  ".join(["examples:", *command.examples]),
             formatter_class=RawDescriptionHelpFormatter,
         )
@@ -86,7 +86,7 @@ def build_parser() -> ArgumentParser:
 def _format_command_groups() -> str:
     width = max(map(len, COMMANDS))
     return "\n\n".join(
-        "\n".join([f"{title}:", *(f"  {command.name:{width}}  {command.does}" for command in commands)])
+        "\n".join([f"{title}:", *(f"  {command.name:{width}}  {command.summary}" for command in commands)])
         for title, commands in COMMAND_GROUPS.items()
     )
 
@@ -104,11 +104,13 @@ def _run(parser: ArgumentParser, argv: Sequence[str] | None) -> int:
         return 2
     unknown = [arg for arg in extra if arg.startswith("-") or not hasattr(args, "rest")]
     if unknown:
-        suggestions = [as_word(arg, arguments) for arg in unknown if arg.startswith("--") and hasattr(args, "rest")]
+        suggestions = [
+            suggest_override(arg, arguments) for arg in unknown if arg.startswith("--") and hasattr(args, "rest")
+        ]
         hint = " ".join(filter(None, suggestions)) or f"see llama-c4 {args.command} --help"
         parser.error(f"{args.command}: unrecognized arguments: {' '.join(unknown)}; {hint}")
     if hasattr(args, "rest"):
-        args.rest = [*folder_words(args), *args.rest, *extra]
+        args.rest = [*format_config_dirs(args), *args.rest, *extra]
     return COMMANDS[args.command].run(args)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from llama_c4.commands.command import Command, add_config_dir, add_overrides
 from llama_c4.config.errors import ConfigError, DataError
-from llama_c4.config.formatting import typed
+from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 from llama_c4.log import get_logger
 
@@ -73,7 +73,7 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
             return None
         return config.data.cache_dir, recipe_identity(config)
 
-    cache_override = f"data.cache_dir={typed(compose_config(overrides).data.cache_dir)}"
+    cache_override = f"data.cache_dir={to_hydra_value(compose_config(overrides).data.cache_dir)}"
     data_overrides = [arg for arg in overrides if arg.startswith(("data=", "data.", "model.vocab_size="))]
     others = [arg for arg in overrides if arg not in data_overrides]
     expected, candidates = identify(overrides), []
@@ -96,24 +96,24 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
 def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
     """Add overrides that shrink the budget, and if needed the batch and warm-up, to fit the cache."""
     from llama_c4.config.compose import compose_config
-    from llama_c4.config.workers import dealt_workers
+    from llama_c4.config.workers import num_data_shards
     from llama_c4.data.cache import TokenCache
-    from llama_c4.data.cache_match import usable_blocks
-    from llama_c4.run.estimate import plan_of
+    from llama_c4.data.cache_match import count_usable_blocks
+    from llama_c4.run.estimate import build_run_plan
 
     config = compose_config(overrides)
     if config.data.fixed_tokens is not None:  # training repeats the fixed set, which the cache contains
         return overrides
     cache, length = TokenCache.open(Path(config.data.cache_dir)), config.model.context_length
-    workers = dealt_workers(config.topology)
-    usable = usable_blocks(cache, config.data, length)
+    workers = num_data_shards(config.topology)
+    usable = count_usable_blocks(cache, config.data, length)
     if not usable and cache.train.num_blocks(length):  # smaller than one shuffle group of loader v2
         overrides = [*overrides, "loader=v1"]
         config = compose_config(overrides)
-        usable = usable_blocks(cache, config.data, length)
+        usable = count_usable_blocks(cache, config.data, length)
     usable -= usable % workers
     try:
-        if not usable or plan_of(config).total_blocks <= usable:
+        if not usable or build_run_plan(config).total_blocks <= usable:
             return overrides
     except ConfigError:  # `train` will report it
         return overrides

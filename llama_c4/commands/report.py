@@ -5,14 +5,14 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import REPORT_HELP, Command, run_path
+from llama_c4.commands.command import RUNS_HELP, Command, resolve_run_path
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("rest", nargs="+", metavar="RUN", help=REPORT_HELP)
+    parser.add_argument("rest", nargs="+", metavar="RUN", help=RUNS_HELP)
     parser.add_argument(
         "--out",
         type=_parse_output_path,
@@ -35,7 +35,7 @@ def _parse_output_path(text: str) -> Path:
 
 
 def run(args: Namespace) -> int:
-    runs = [run_path(run) for run in args.rest]
+    runs = [resolve_run_path(run) for run in args.rest]
     if len(runs) == 1 and (runs[0] / "campaign.yaml").is_file():
         from llama_c4.campaign.html_report import write_campaign_report
 

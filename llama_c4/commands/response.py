@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import Command, add_judgement, run_path
+from llama_c4.commands.command import Command, add_statistics_options, resolve_run_path
 from llama_c4.commands.comparison_options import (
     RUNS_OR_TABLE_HELP,
     add_format,
@@ -22,7 +22,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("rest", nargs="+", metavar="RUNS", help=RUNS_OR_TABLE_HELP)
     text = "the numeric hyperparameter, such as optim.lr; for a table, a column or a key in the recipe names"
     parser.add_argument("--over", required=True, metavar="KEY", help=text)
-    add_judgement(parser)
+    add_statistics_options(parser)
     add_format(parser)
     add_table_options(parser)
 
@@ -35,23 +35,23 @@ def run(args: Namespace) -> int:
         DataError: The losses carry no information about the hyperparameter.
     """
     from llama_c4.results.run_summary import scan
-    from llama_c4.studies.optima import optima, optima_of_table
-    from llama_c4.studies.optima_output import format_optima, record, tabulate_optima
+    from llama_c4.studies.optima import estimate_optima, estimate_optima_from_table
+    from llama_c4.studies.optima_output import format_optima, optima_to_json, tabulate_optima
     from llama_c4.studies.table_formats import print_table
 
     check_format(args)
-    paths = [run_path(arg) for arg in args.rest]
+    paths = [resolve_run_path(arg) for arg in args.rest]
     if table := load_table(args, paths, over=args.over):
-        result = optima_of_table(table, args.over, tie=args.tie, noise=args.noise)
+        result = estimate_optima_from_table(table, args.over, tie=args.tie, noise=args.noise)
     else:
         runs = {run.path: run for path in paths for run in scan(path)}
-        result = optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)
+        result = estimate_optima(list(runs.values()), args.over, tie=args.tie, noise=args.noise)
     for warning in result.warnings:
         logger.warning(warning)
     if args.format:
         print_table(tabulate_optima(result), args.format)
     else:
-        print(json.dumps(record(result), indent=2, allow_nan=False) if args.json else format_optima(result))
+        print(json.dumps(optima_to_json(result), indent=2, allow_nan=False) if args.json else format_optima(result))
     return 0
 
 

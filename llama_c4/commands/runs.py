@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
-from llama_c4.commands.command import RUNS, Command
+from llama_c4.commands.command import DEFAULT_OUTPUT_DIR, Command
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -13,9 +13,9 @@ def add_arguments(parser: ArgumentParser) -> None:
         "folder",
         type=Path,
         nargs="?",
-        default=RUNS,
+        default=DEFAULT_OUTPUT_DIR,
         metavar="FOLDER",
-        help=f"folder to search for runs; default: {RUNS}",
+        help=f"folder to search for runs; default: {DEFAULT_OUTPUT_DIR}",
     )
 
 

@@ -17,15 +17,15 @@ from hydra.errors import HydraException
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.compose import compose_config, with_sweep_axes, words_of_cache
+from llama_c4.config.compose import compose_config, list_cache_overrides, with_sweep_axes
 from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
-from llama_c4.config.composition.hydra_files import hydra_started
+from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.user_variables import list_extra_nodes
-from llama_c4.config.dotted_keys import at
+from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import as_begun
+from llama_c4.config.legacy_presets import apply_legacy_presets
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.validation.validate import FREE_FORM
 from llama_c4.log import get_logger
@@ -41,7 +41,7 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
     if _is_sweep(overrides):
         logger.warning("swept keys show their defaults. Check each job with `llama-c4 preflight -m`.")
     else:
-        run_config = as_begun(compose_config(overrides), overrides)
+        run_config = apply_legacy_presets(compose_config(overrides), overrides)
         config.hydra.runtime.output_dir = str(run_folder(run_config).absolute())
         run = dataclasses.asdict(cast("Any", run_config))
     package = "" if package in (None, "_global_") else str(package)
@@ -57,12 +57,12 @@ def print_config(overrides: Sequence[str], kind: str, *, package: str | None, re
         print(OmegaConf.to_yaml(tree), end="")
         return
     parent, _, name = package.rpartition(".")
-    if not isinstance(section := at(tree, parent), dict) or name not in section:
+    if not isinstance(section := get_dotted(tree, parent), dict) or name not in section:
         raise ConfigError(f"--package {package}: --cfg {kind} has no such key. List the keys with --cfg all.")
     if isinstance(value := section[name], dict | list | tuple):
         print(f"# @package {package}\n{OmegaConf.to_yaml(value)}", end="")
     else:
-        print(show(value))
+        print(format_value(value))
 
 
 def _convert_node(config: DictConfig, name: str, *, resolve: bool) -> Any:
@@ -85,7 +85,7 @@ def print_info(overrides: Sequence[str], topic: str) -> None:
     if topic not in INFO_TOPICS:
         raise ConfigError(f"--info {topic}: expected one of {', '.join(INFO_TOPICS)}")
     if topic in ("all", "config") and not _is_sweep(overrides):  # Hydra would show a mistyped key like a setting
-        overrides = [*overrides, *words_of_cache(overrides)]
+        overrides = [*overrides, *list_cache_overrides(overrides)]
     with _open_hydra(overrides) as (hydra, arguments):
         hydra.show_info(topic, config_name="train", overrides=arguments)
 
@@ -117,7 +117,7 @@ def _open_hydra(overrides: Sequence[str]) -> Iterator[tuple[Any, list[str]]]:
         if not o.is_sweep
     ]
     logging.raiseExceptions = False  # Hydra prints through logging, which would show a traceback when a pipe closes
-    with hydra_started(request.folders):
+    with initialize_hydra(request.folders):
         try:
             yield GlobalHydra.instance().hydra, arguments
         except (HydraException, OmegaConfBaseException) as error:

@@ -9,13 +9,20 @@ from argparse import SUPPRESS, Action, ArgumentParser, Namespace
 from collections.abc import Sequence
 
 from llama_c4 import __version__
-from llama_c4.commands.command import Command, add_config_dir, add_overrides, as_word, folder_words, run_path
-from llama_c4.commands.completion import offer_words
-from llama_c4.commands.error_handling import guarded
+from llama_c4.commands.command import (
+    Command,
+    add_config_dir,
+    add_overrides,
+    format_config_dirs,
+    resolve_run_path,
+    suggest_override,
+)
+from llama_c4.commands.completion import print_completions
+from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.config.errors import ConfigError, UserError
 from llama_c4.config.overrides.aliases import translate_flags
 from llama_c4.log import get_logger
-from llama_c4.runtime.torchrun_env import own_place, told_once
+from llama_c4.runtime.torchrun_env import read_rank_info, report_errors_on_rank_zero
 
 logger = get_logger(__name__)
 
@@ -44,7 +51,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     parser.add_argument(
         "--resume",
-        type=run_path,
+        type=resolve_run_path,
         metavar="RUN_FOLDER",
         help="resume the run in this folder with its config.yaml; overrides may change machine and observation "
         "settings but not its recipe, except for a larger budget with training.extend=true",
@@ -76,7 +83,7 @@ def run(args: Namespace) -> int:
     from llama_c4.config.composition.hydra_compose import constant_timestamps
 
     if args.cfg or args.info or args.package or args.resolve:
-        _show(args)
+        _print_config_or_info(args)
         return 0
     from llama_c4.api.training import resume_run, train_single_run, train_sweep
 
@@ -102,16 +109,16 @@ def _read_mode(args: Namespace) -> tuple[bool, str]:
     from llama_c4.config.composition.hydra_compose import compose_command, current_config
     from llama_c4.config.composition.hydra_node import pin_timestamps
 
-    with told_once():
+    with report_errors_on_rank_zero():
         composition = compose_command(args.rest)
     is_sweep = args.multirun or composition.is_multirun
     with current_config(config := composition.config):
         pinned = shlex.join(pin_timestamps(config, is_sweep=is_sweep))
     warning = f"the output directory contains a timestamp. To resume instead of starting again, add {pinned}"
-    return is_sweep, warning if pinned and own_place().rank == 0 else ""
+    return is_sweep, warning if pinned and read_rank_info().rank == 0 else ""
 
 
-def _show(args: Namespace) -> None:
+def _print_config_or_info(args: Namespace) -> None:
     from llama_c4.commands.show_config import print_config, print_info
 
     if args.info is not None and "=" in args.info:  # argparse took an override for the flag's optional value
@@ -138,7 +145,7 @@ def train_main(argv: Sequence[str]) -> int:
         The exit code: 0 on success, 1 if the run failed, 2 for invalid arguments or data, and 75 or 130 if a signal
         stopped it.
     """
-    return guarded(_train_py, argv)
+    return run_with_error_handling(_train_py, argv)
 
 
 def _train_py(argv: Sequence[str]) -> int:
@@ -157,12 +164,15 @@ def _train_py(argv: Sequence[str]) -> int:
     if unknown := [argument for argument in extra if argument.startswith("-")]:
         options = "train.py accepts " + ", ".join(action.option_strings[0] for action in parser._actions[1:])
         raise ConfigError(
-            *(f"{flag}: unknown option; {(flag in argv and as_word(flag, argv)) or options}" for flag in unknown)
+            *(
+                f"{flag}: unknown option; {(flag in argv and suggest_override(flag, argv)) or options}"
+                for flag in unknown
+            )
         )
-    args.rest = [*folder_words(args), *args.rest, *extra]
+    args.rest = [*format_config_dirs(args), *args.rest, *extra]
     if args.shell_completion:
         if queries := [arg for arg in args.rest if arg.startswith("query=")]:
-            offer_words(queries[-1].removeprefix("query="))
+            print_completions(queries[-1].removeprefix("query="))
             return 0
         scripts = [arg for arg in args.rest if re.fullmatch("(un)?install=(bash|zsh|fish)", arg)]
         if len(scripts) != 1:

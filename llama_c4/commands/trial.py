@@ -6,7 +6,7 @@ import json
 import math
 from argparse import ArgumentParser, Namespace
 
-from llama_c4.commands.command import Command, positive_nats, run_path
+from llama_c4.commands.command import Command, parse_positive_nats, resolve_run_path
 from llama_c4.commands.comparison_options import add_format, check_format
 from llama_c4.log import get_logger
 
@@ -17,12 +17,12 @@ VERDICT_EXIT_CODES = {"keep": 10, "again": 11, "drop": 12}
 
 def add_arguments(parser: ArgumentParser) -> None:
     text = "folder with the baseline's runs: one recipe, several seeds"
-    parser.add_argument("baseline", type=run_path, metavar="BASELINE", help=text)
+    parser.add_argument("baseline", type=resolve_run_path, metavar="BASELINE", help=text)
     parser.add_argument(
-        "change", type=run_path, metavar="CHANGE", help="folder with the change's runs, next to BASELINE"
+        "change", type=resolve_run_path, metavar="CHANGE", help="folder with the change's runs, next to BASELINE"
     )
     text = "known standard deviation of a recipe's loss across seeds, in nats; default: estimated from the runs"
-    parser.add_argument("--noise", type=positive_nats, metavar="NATS", help=text)
+    parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
     text = "degrees of freedom of --noise: number of runs minus number of recipes; default: infinite"
     parser.add_argument("--freedom", type=float, default=math.inf, metavar="F", help=text)
     text = "maximum runs per change before confirmation (a multiple of 4); more runs detect smaller gains; default: 4"

@@ -6,7 +6,7 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal
 
-from llama_c4.commands.command import REPORT_HELP, Command, run_path
+from llama_c4.commands.command import RUNS_HELP, Command, resolve_run_path
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError, UserError
 from llama_c4.log import get_logger
 
@@ -17,7 +17,7 @@ logger = get_logger(__name__)
 
 
 def add_sync_arguments(parser: ArgumentParser) -> None:
-    parser.add_argument("rest", nargs="+", metavar="RUN", help=REPORT_HELP)
+    parser.add_argument("rest", nargs="+", metavar="RUN", help=RUNS_HELP)
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--online", action="store_true", help="upload even if WANDB_MODE is offline or disabled")
     mode.add_argument("--offline", action="store_true", help="only write files, for `wandb sync` to upload elsewhere")
@@ -26,7 +26,7 @@ def add_sync_arguments(parser: ArgumentParser) -> None:
 def sync(args: Namespace) -> int:
     from llama_c4.metrics.wandb.environment import read_mode
     from llama_c4.metrics.wandb.sink import rebuild_wandb
-    from llama_c4.studies.recipes import study_records
+    from llama_c4.studies.recipes import build_study_records
 
     failed: list[str] = []
     runs = _find_runs(args.rest)
@@ -36,7 +36,7 @@ def sync(args: Namespace) -> int:
     if inherited_mode == "offline":
         logger.info("WANDB_MODE=offline: only writing files. Add --online to upload.")
     mode: Literal["online", "offline"] = "offline" if args.offline or inherited_mode == "offline" else "online"
-    studies = study_records(runs)
+    studies = build_study_records(runs)
     for run in (run.path for run in runs):
         try:
             print(f"{run}: W&B run {rebuild_wandb(run, mode=mode, study=studies.get(run))}", flush=True)
@@ -50,7 +50,7 @@ def sync(args: Namespace) -> int:
 def _find_runs(paths: Sequence[str]) -> list[RunSummary]:
     from llama_c4.results.run_summary import scan
 
-    runs = [run for path in paths for run in scan(run_path(path))]
+    runs = [run for path in paths for run in scan(resolve_run_path(path))]
     if not runs:
         raise CheckpointError(f"{', '.join(paths)}: no runs found. Pass run folders, or a folder that contains runs.")
     return runs
@@ -74,15 +74,15 @@ def make_workspace(args: Namespace) -> int:
     if not entity or not project or "/" in project:
         raise ConfigError(f"{path}: expected ENTITY/PROJECT. Give both, as in the project's URL, or set WANDB_ENTITY.")
     from llama_c4.metrics.wandb.workspace import NAME, save_workspace
-    from llama_c4.results.labels import differing
+    from llama_c4.results.labels import find_differing_keys
 
     runs = _find_runs(args.rest) if args.rest else []
     url = save_workspace(
         entity,
         project,
-        name=" ".join([NAME, *(run_path(arg).resolve().name for arg in args.rest)]),
+        name=" ".join([NAME, *(resolve_run_path(arg).resolve().name for arg in args.rest)]),
         runs=[stored.name if (stored := read_run(run.path)) and stored.name else run.name for run in runs],
-        settings=differing([run.settings for run in runs]),
+        settings=find_differing_keys([run.settings for run in runs]),
     )
     print(f"saved {url}")
     return 0

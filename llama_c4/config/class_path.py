@@ -14,21 +14,21 @@ from typing import Any
 from pydantic import ConfigDict, PydanticUserError, TypeAdapter, ValidationError
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import CustomDataConfig, CustomOptimConfig
 
 _EXPECTED_CLASS = {"optim": "subclass of torch.optim.Optimizer", "data": "class with a method `texts`"}
 
 
-def custom_class(
-    config: CustomOptimConfig | CustomDataConfig, base: type, *, given: Mapping[str, str]
+def load_custom_class(
+    config: CustomOptimConfig | CustomDataConfig, base: type, *, reserved: Mapping[str, str]
 ) -> Callable[..., Any]:
     """Return the configured class with its `init_args` bound. Its module may be in the working directory.
 
     Args:
         config: The section that has `class_path` and `init_args`.
         base: The required base class.
-        given: Arguments that `init_args` may not set, each mapped to the source of its value.
+        reserved: Arguments that `init_args` may not set, each mapped to the source of its value.
 
     Raises:
         ConfigError: The module or class does not exist, or the arguments do not match its constructor. Lists all
@@ -45,9 +45,9 @@ def custom_class(
     takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     key, errors, arguments = f"{group}.init_args", [], {}
     for name, value in config.init_args.items():
-        text = f"{key}.{name}={show(value)}"
-        if name in given:
-            errors.append(f"{text}: this argument is set by {given[name]}. Remove it.")
+        text = f"{key}.{name}={format_value(value)}"
+        if name in reserved:
+            errors.append(f"{text}: this argument is set by {reserved[name]}. Remove it.")
         elif name in accepted:
             try:
                 arguments[name] = _convert_argument(value, accepted[name].annotation)
@@ -57,7 +57,7 @@ def custom_class(
         elif takes_any:
             arguments[name] = value
         else:
-            valid_names = [candidate for candidate in accepted if candidate not in given]
+            valid_names = [candidate for candidate in accepted if candidate not in reserved]
             similar = get_close_matches(name, valid_names, n=1)
             hint = (
                 f"did you mean {key}.{similar[0]}?"
@@ -66,7 +66,7 @@ def custom_class(
             )
             errors.append(f"{text}: {cls.__name__} has no argument {name}; {hint}")
     for name, parameter in accepted.items():
-        if parameter.default is parameter.empty and name not in (*given, *config.init_args):
+        if parameter.default is parameter.empty and name not in (*reserved, *config.init_args):
             errors.append(f"{key}.{name} has no value, but {cls.__name__} requires it. Set {key}.{name}=VALUE.")
     if errors:
         raise ConfigError(*errors)

@@ -19,24 +19,24 @@ from typing import Any, cast
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.cache_defaults import CUT, described
+from llama_c4.config.composition.cache_defaults import SHARD_TOKENS, read_cache_defaults
 from llama_c4.config.composition.full_batch_controls import apply_control, drop_archive
 from llama_c4.config.composition.hydra_compose import Composition, compose_command, current_config, merge_defaults
 from llama_c4.config.composition.hydra_node import apply_directories, check_mode
 from llama_c4.config.composition.interpolation import resolve_settings
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.composition.user_variables import check_extra_nodes
 from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
-from llama_c4.config.dotted_keys import at, flat, put
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import added_settings, fields_of, leaf_of, leaves, nullable_branches
-from llama_c4.config.formatting import typed as typed_value
+from llama_c4.config.fields import added_settings, find_leaf, get_fields, leaves, nullable_branches
+from llama_c4.config.formatting import to_hydra_value as typed_value
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.hints import explain_sweep
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import Tree, TreeValidator
-from llama_c4.config.workers import follow_batch
+from llama_c4.config.workers import derive_micro_batch_size
 from llama_c4.config.yaml_io import parse_tree, read_tree, write_tree
 from llama_c4.log import get_logger
 
@@ -79,11 +79,11 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
     unknown_nodes, node_errors = check_extra_nodes(composition)
     errors = [*composition.errors, *node_errors, *_check_one_run(composition, is_job=job_num is not None)]
     with current_config(config):
-        tree, unresolved = resolve_settings(config, [*fields_of(RunConfig), *unknown_nodes])
+        tree, unresolved = resolve_settings(config, [*get_fields(RunConfig), *unknown_nodes])
         try:
             apply_directories(config, tree["run"], request, applied, is_sweep=job_num is not None)
         except ConfigError as error:
-            errors += error.faults
+            errors += error.messages
 
     expand_home(tree)
     if follows_cache and (corpus := apply_cache_defaults(tree, unresolved, _list_explicit_keys(composition))):
@@ -149,14 +149,14 @@ def apply_cache_defaults(tree: Tree, unresolved: dict[str, str], explicit: Colle
     Returns:
         A choice of the `data` group to compose with instead, if the cache holds another corpus.
     """
-    defaults = described(tree, explicit)
+    defaults = read_cache_defaults(tree, explicit)
     corpus = defaults.pop("data.name", None)
-    if corpus != at(tree, "data.name") and corpus in group_choices()["data"]:
+    if corpus != get_dotted(tree, "data.name") and corpus in group_choices()["data"]:
         if "data" not in explicit:
             return corpus
-        defaults = {CUT: defaults[CUT]}  # opening the cache reports the mismatch
+        defaults = {SHARD_TOKENS: defaults[SHARD_TOKENS]}  # opening the cache reports the mismatch
     for key, value in defaults.items():
-        put(tree, key, value)
+        set_dotted(tree, key, value)
         unresolved.pop(key, None)
     return None
 
@@ -171,20 +171,20 @@ def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], cho
         choices: Config group → selected file.
     """
     errors = []
-    if at(tree, "optim.name") == "normuon":  # custom optimizer files may predate this key
+    if get_dotted(tree, "optim.name") == "normuon":  # custom optimizer files may predate this key
         tree["optim"].setdefault("decay_version", 2)
     if config.get(CONTROL):
         errors = apply_control(choices[CONTROL], resolve_settings(config[CONTROL])[0], tree, explicit)
         if OmegaConf.select(config, "preset.metrics_only_controls"):
             drop_archive(tree, explicit, dynamics=choices["dynamics"])
-    follow_batch(tree, explicit)
+    derive_micro_batch_size(tree, explicit)
     is_preset_size = OmegaConf.is_interpolation(config.training, "micro_batch_size")
     if not is_preset_size and FIT_MICRO_BATCH not in explicit:
-        put(tree, FIT_MICRO_BATCH, False)
+        set_dotted(tree, FIT_MICRO_BATCH, False)
     return errors
 
 
-def words_of_cache(overrides: Sequence[str]) -> list[str]:
+def list_cache_overrides(overrides: Sequence[str]) -> list[str]:
     """Return the settings that the token cache supplies as overrides, because Hydra does not know about the cache.
 
     Raises:
@@ -195,14 +195,14 @@ def words_of_cache(overrides: Sequence[str]) -> list[str]:
         if tree == dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))):
             return []
     request = read_overrides(overrides)
-    settings = {**flat(tree["data"], "data."), "model.vocab_size": at(tree, "model.vocab_size")}
+    settings = {**flatten_keys(tree["data"], "data."), "model.vocab_size": get_dotted(tree, "model.vocab_size")}
     if tree["data"].get("longest_document") is not None:  # packed rows fix the context length
-        settings["model.context_length"] = at(tree, "model.context_length")
+        settings["model.context_length"] = get_dotted(tree, "model.context_length")
     choice = [] if "data" in request.choices else [f"data={settings['data.name']}"]
     return [*choice, *(f"++{key}={typed_value(value)}" for key, value in settings.items() if key not in request.values)]
 
 
-def defaults_of(choices: Sequence[str]) -> Tree:
+def compose_defaults(choices: Sequence[str]) -> Tree:
     """Return the resolved, unvalidated settings of the given group choices, omitting settings without a value.
 
     Args:
@@ -211,12 +211,12 @@ def defaults_of(choices: Sequence[str]) -> Tree:
     return copy.deepcopy(merge_defaults(read_overrides(choices))[0].settings)
 
 
-def choices_of(overrides: Sequence[str]) -> Mapping[str, str]:
+def get_selected_choices(overrides: Sequence[str]) -> Mapping[str, str]:
     """Return config group → selected file, whether selected by an override, by another file or by default."""
     return merge_defaults(read_overrides(overrides))[0].choices
 
 
-def widen_of(overrides: Sequence[str]) -> object:
+def read_widen(overrides: Sequence[str]) -> object:
     """Return the unchecked `widen` setting of a job's config files, or None."""
     return merge_defaults(read_overrides(overrides))[0].copy().get(WIDEN)
 
@@ -248,14 +248,14 @@ def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> R
 def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
     """Validate the resolved settings of a run, possibly from an earlier version, with value overrides."""
     request = read_overrides(overrides)
-    errors = list(request.faults)
-    for text in (*split_folders(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
+    errors = list(request.errors)
+    for text in (*split_config_dirs(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
         errors.append(f"{text}: a saved configuration accepts only KEY=VALUE overrides. Set each key separately.")
     values, value_errors = read_values(request.values.values())
     saved = _add_new_settings(saved)
     tree = copy.deepcopy(saved)
     for key, value in (dict.fromkeys(request.displaced) | values).items():
-        put(tree, key, value)
+        set_dotted(tree, key, value)
     expand_home(tree)
     applied = {key: request.values[key].value.strip() for key in values}
     invalid_keys = request.values.keys() - applied.keys()
@@ -273,7 +273,7 @@ def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
             else:
                 values[override.key] = override.parse_value()
         except ConfigError as error:
-            errors += error.faults
+            errors += error.messages
     tree, unresolved = resolve_settings(OmegaConf.create(values))
     texts = {override.key: override.text for override in overrides}
     return tree, errors + [f"{texts.get(key, key)} has no value: {reason}" for key, reason in unresolved.items()]
@@ -304,10 +304,12 @@ def _add_new_settings(saved: Tree) -> Tree:
         parent, _, name = key.rpartition(".")
         if name == "name":  # a whole new group
             tree.setdefault(parent, {name: value})
-        elif isinstance(section := at(tree, parent), dict) and leaf_of(key, at(tree, f"{key.split('.')[0]}.name")):
+        elif isinstance(section := get_dotted(tree, parent), dict) and find_leaf(
+            key, get_dotted(tree, f"{key.split('.')[0]}.name")
+        ):
             section.setdefault(name, value)
     if "dynamics" not in tree:
-        tree["dynamics"] = defaults_of(["dynamics=off"])["dynamics"]
+        tree["dynamics"] = compose_defaults(["dynamics=off"])["dynamics"]
     return tree
 
 
@@ -315,8 +317,8 @@ def expand_home(tree: Tree) -> None:
     """Expand a leading `~` in path settings, in place."""
     for key in PATH_KEYS:
         parent, _, name = key.rpartition(".")
-        if isinstance(value := at(tree, key), str) and value.startswith("~"):
-            at(tree, parent)[name] = os.path.expanduser(value)  # noqa: PTH111 - Path raises for an unknown user
+        if isinstance(value := get_dotted(tree, key), str) and value.startswith("~"):
+            get_dotted(tree, parent)[name] = os.path.expanduser(value)  # noqa: PTH111 - Path raises for an unknown user
 
 
 def _list_keys_set_by(groups: Iterable[str]) -> set[str]:

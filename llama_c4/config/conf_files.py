@@ -10,10 +10,10 @@ from pathlib import Path
 
 import yaml
 
-from llama_c4.config.dotted_keys import at
+from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 
-SHAPE = ("num_layers", "hidden_size", "num_heads", "intermediate_size")
+SHAPE_FIELDS = ("num_layers", "hidden_size", "num_heads", "intermediate_size")
 
 
 @lru_cache(maxsize=1)
@@ -52,7 +52,7 @@ TUNED = "runtime/tuned"
 """The config file that `llama-c4 benchmark` writes."""
 
 
-def tuned_files() -> tuple[Path, Path]:
+def list_tuned_paths() -> tuple[Path, Path]:
     """List the possible paths of `runtime=tuned`, starting with the path that this installation writes to.
 
     A checkout writes to `conf/`. An installed package, or a checkout with a read-only `conf/`, writes to
@@ -65,9 +65,9 @@ def tuned_files() -> tuple[Path, Path]:
     return (user_path, shared_path) if prefers_user_path else (shared_path, user_path)
 
 
-def choice_file(folder: Path, name: str) -> Path:
+def find_choice_file(folder: Path, name: str) -> Path:
     """Return the path of the file for `GROUP/CHOICE` in a config directory."""
-    candidates = tuned_files() if name == TUNED and folder == conf_dir() else (folder / f"{name}.yaml",)
+    candidates = list_tuned_paths() if name == TUNED and folder == conf_dir() else (folder / f"{name}.yaml",)
     return next((candidate for candidate in candidates if candidate.is_file()), candidates[0])
 
 
@@ -85,12 +85,12 @@ def group_choices() -> dict[str, tuple[str, ...]]:
         for f in folders
         if f.name not in (LAUNCH, "hydra", "wandb") and f.name[0] != "_"
     }
-    if choice_file(conf_dir(), TUNED).is_file():
+    if find_choice_file(conf_dir(), TUNED).is_file():
         choices["runtime"].add("tuned")
     return {group: tuple(sorted(names, key=_natural_sort_key)) for group, names in choices.items()}
 
 
-def choices_of(group: str, user_dirs: Iterable[Path]) -> tuple[str, ...]:
+def list_choices(group: str, user_dirs: Iterable[Path]) -> tuple[str, ...]:
     """List a group's built-in choices, then the user's, including those in subfolders (`lr/high`)."""
     roots = [folder / group for folder in user_dirs]
     files = [path.relative_to(root) for root in roots for path in sorted(root.rglob("*.yaml"))]
@@ -123,5 +123,5 @@ def _read_model_shape(path: Path) -> tuple[int, ...] | None:
         tree = yaml.safe_load(path.read_bytes())
     except yaml.YAMLError:
         return None
-    shape = tuple(at(tree, f"model.{field}") for field in SHAPE)
+    shape = tuple(get_dotted(tree, f"model.{field}") for field in SHAPE_FIELDS)
     return shape if all(isinstance(size, int) for size in shape) else None

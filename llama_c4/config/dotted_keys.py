@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from typing import Any
 
 
-def flat(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
+def flatten_keys(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
     """Flatten a nested mapping to dotted key → value, keeping its order. An empty mapping counts as a value."""
     pairs: dict[str, Any] = {}
     for key, value in tree.items():
         is_section = isinstance(value, Mapping) and bool(value)
-        pairs |= flat(value, f"{prefix}{key}.") if is_section else {f"{prefix}{key}": value}
+        pairs |= flatten_keys(value, f"{prefix}{key}.") if is_section else {f"{prefix}{key}": value}
     return pairs
 
 
-def put(tree: dict[str, Any], key: str, value: Any) -> None:
+def set_dotted(tree: dict[str, Any], key: str, value: Any) -> None:
     """Set a dotted key, creating missing sections. Do nothing if a parent key holds a value other than a section."""
     *path, name = key.split(".")
     for part in path:
@@ -27,7 +27,7 @@ def put(tree: dict[str, Any], key: str, value: Any) -> None:
     tree[name] = value
 
 
-def at(tree: Any, key: str) -> Any:
+def get_dotted(tree: Any, key: str) -> Any:
     """Return the value at a dotted key, or None if it is missing. An empty key returns the whole tree."""
     for part in key.split(".") if key else ():
         tree = tree.get(part) if isinstance(tree, dict) else None

@@ -21,11 +21,11 @@ class ConfigError(UserError):
     """An invalid configuration: an unknown key, an invalid value or an impossible combination.
 
     Attributes:
-        faults: One message per error. `str(error)` joins them.
+        messages: One message per error. `str(error)` joins them.
     """
 
     def __init__(self, *errors: str) -> None:
-        self.faults = errors
+        self.messages = errors
         heading = "" if len(errors) == 1 else f"{len(errors)} errors in the configuration:\n"
         super().__init__(heading + "\n".join(errors))
 

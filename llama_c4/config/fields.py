@@ -140,12 +140,12 @@ def get_union_members(annotation: Any) -> tuple[Any, ...]:
     return get_args(annotation) if get_origin(annotation) in (Union, types.UnionType) else (annotation,)
 
 
-def fields_of(cls: Any) -> dict[str, FieldInfo]:
+def get_fields(cls: Any) -> dict[str, FieldInfo]:
     """Return the fields of a schema dataclass, with resolved annotations."""
     return cls.__pydantic_fields__
 
 
-def variants_of(info: FieldInfo) -> dict[str | None, Any]:
+def get_variants(info: FieldInfo) -> dict[str | None, Any]:
     """Map each variant name of a group to its dataclass.
 
     A group without a `name` field gives `{None: dataclass}`, and a plain setting gives `{}`. Algorithms that take the
@@ -156,7 +156,7 @@ def variants_of(info: FieldInfo) -> dict[str | None, Any]:
 
 
 def _get_variant_names(cls: Any) -> tuple[str, ...]:
-    name = fields_of(cls).get("name")
+    name = get_fields(cls).get("name")
     return get_args(name.annotation) if name is not None and get_origin(name.annotation) is Literal else ()
 
 
@@ -164,7 +164,7 @@ def _get_variant_names(cls: Any) -> tuple[str, ...]:
 def leaves() -> dict[str, tuple[Leaf, ...]]:
     """Map every dotted key of the schema to its leaves, one per variant."""
     table: dict[str, tuple[Leaf, ...]] = {}
-    for leaf in leaves_of(RunConfig, ""):
+    for leaf in list_leaves(RunConfig, ""):
         table[leaf.key] = (*table.get(leaf.key, ()), leaf)
     return table
 
@@ -175,15 +175,15 @@ def added_settings() -> dict[str, Any]:
     return {leaf.key: leaf.before for group in leaves().values() for leaf in group if leaf.before is not ...}
 
 
-def leaves_of(cls: Any, prefix: str) -> list[Leaf]:
+def list_leaves(cls: Any, prefix: str) -> list[Leaf]:
     """List all settings of a dataclass. A key appears once for each variant that has it."""
-    return [_build_leaf(*field) for field in _walk(cls, prefix) if not variants_of(field[-1])]
+    return [_build_leaf(*field) for field in _walk(cls, prefix) if not get_variants(field[-1])]
 
 
 @lru_cache(maxsize=1)
 def branches() -> dict[str, bool]:
     """Map the dotted key of each section, such as `optim` or `training.rescue`, to whether it may be null."""
-    sections = [(key, info) for key, _, _, info in _walk(RunConfig, "") if variants_of(info)]
+    sections = [(key, info) for key, _, _, info in _walk(RunConfig, "") if get_variants(info)]
     return {key: type(None) in get_union_members(info.annotation) for key, info in sections}
 
 
@@ -193,15 +193,15 @@ def nullable_branches() -> frozenset[str]:
     return frozenset(key for key, is_nullable in branches().items() if is_nullable)
 
 
-def setting_of(key: str) -> str:
+def to_schema_key(key: str) -> str:
     """Map a constructor argument such as `optim.init_args.betas` to `optim.init_args`; keep other keys unchanged."""
     head, arguments, _ = key.partition(".init_args.")
     return f"{head}.init_args" if arguments else key
 
 
-def leaf_of(key: str, variant: str | None) -> Leaf | None:
+def find_leaf(key: str, variant: str | None) -> Leaf | None:
     """Return the leaf of a key in the given variant, or None if the variant has no such key."""
-    candidates = leaves().get(setting_of(key), ())
+    candidates = leaves().get(to_schema_key(key), ())
     return next((leaf for leaf in candidates if not leaf.variants or variant in leaf.variants), None)
 
 
@@ -219,9 +219,9 @@ def _walk(
     cls: Any, prefix: str, variants: tuple[str, ...] = ()
 ) -> Iterator[tuple[str, tuple[str, ...], Any, FieldInfo]]:
     """Yield (dotted key, variant names, owning dataclass, field info) for every field, recursively."""
-    for name, info in fields_of(cls).items():
+    for name, info in get_fields(cls).items():
         yield prefix + name, variants, cls, info
-        for branch in dict.fromkeys(variants_of(info).values()):
+        for branch in dict.fromkeys(get_variants(info).values()):
             yield from _walk(branch, f"{prefix}{name}.", _get_variant_names(branch) or variants)
 
 

@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, cast
 
-from llama_c4.config.conf_files import SHAPE, model_names
-from llama_c4.config.dotted_keys import flat
-from llama_c4.config.fields import Leaf, leaf_of
-from llama_c4.config.formatting import show
+from llama_c4.config.conf_files import SHAPE_FIELDS, model_names
+from llama_c4.config.dotted_keys import flatten_keys
+from llama_c4.config.fields import Leaf, find_leaf
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import (
     AccumAdamWConfig,
     CustomOptimConfig,
@@ -28,12 +28,12 @@ from llama_c4.config.schema import (
 Kind = Literal["recipe", "machine", "observation"]
 
 
-def settings_of_kind(config: RunConfig, kind: Kind) -> dict[str, Any]:
+def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
     """Return dotted key → value for the selected variants' settings of one kind, sorted by key."""
     settings: dict[str, Any] = {}
     for group, section in dataclasses.asdict(cast("Any", config)).items():
-        for key, value in flat(section, f"{group}.").items():
-            leaf = leaf_of(key, section.get("name"))
+        for key, value in flatten_keys(section, f"{group}.").items():
+            leaf = find_leaf(key, section.get("name"))
             if leaf is None or _get_kind(leaf, config.trainer) != kind:
                 continue
             if kind != "recipe" or value != leaf.before:
@@ -52,22 +52,22 @@ def recipe_identity(config: RunConfig) -> str:
 
     Machine and observation settings, key order and the keys of unselected variants do not affect it.
     """
-    text = json.dumps(settings_of_kind(config, "recipe"), sort_keys=True, separators=(",", ":"), allow_nan=False)
+    text = json.dumps(select_settings(config, "recipe"), sort_keys=True, separators=(",", ":"), allow_nan=False)
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def recipe_differences(a: RunConfig, b: RunConfig) -> list[str]:
     """List the recipe settings that differ between two configurations, as in `optim.lr: 0.001 → 0.003`."""
-    return list(differences(settings_of_kind(a, "recipe"), settings_of_kind(b, "recipe")).values())
+    return list(diff_settings(select_settings(a, "recipe"), select_settings(b, "recipe")).values())
 
 
-def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str]:
+def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str]:
     """Map each key whose value differs to `key: old → new`. A key that one side lacks is shown as `absent`."""
     changes = {}
     for key in sorted({*old, *new}):
         x, y = old.get(key, ...), new.get(key, ...)
         if type(x) is not type(y) or x != y:  # True equals 1 for Python, and `compile: true` is not `compile: 1`
-            values = ["absent" if value is ... else show(value) for value in (x, y)]
+            values = ["absent" if value is ... else format_value(value) for value in (x, y)]
             changes[key] = f"{key}: {values[0]} → {values[1]}"
     return changes
 
@@ -120,5 +120,5 @@ def run_folder(config: RunConfig) -> Path:
 
 
 def _format_model_size(model: ModelConfig) -> str:
-    shape = tuple(getattr(model, field) for field in SHAPE)
+    shape = tuple(getattr(model, field) for field in SHAPE_FIELDS)
     return model_names().get(shape, f"{model.name}-L{model.num_layers}-C{model.hidden_size}")

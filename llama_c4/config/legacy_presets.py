@@ -9,11 +9,11 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.compose import choices_of, compose_config, load_config
+from llama_c4.config.compose import compose_config, get_selected_choices, load_config
 from llama_c4.config.composition.hydra_compose import merge_defaults
 from llama_c4.config.composition.hydra_node import RUN_DIRS, SWEEP_DIRS, UNSET_DIR
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, settings_of_kind
+from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder, select_settings
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.log import get_logger
@@ -42,17 +42,17 @@ CORRECTIONS = {_NORMUON: "optim.decay_version=2", _SMALL_BATCH: "topology=packed
 """Override that restores an incorrect default of earlier releases → override for the published behavior."""
 
 
-def as_begun(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
+def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
     """Return the configuration of an existing run that an earlier release started with this command, or `config`."""
-    if unset := keep_former_directories([overrides], is_sweep=False):
+    if unset := keep_legacy_directories([overrides], is_sweep=False):
         overrides = [*overrides, *unset]
         config = compose_config(overrides)
-    legacy = find_former_run(config, overrides)
+    legacy = find_legacy_run(config, overrides)
     warn_uncorrected(uncorrected_defaults(legacy, overrides) if legacy else ())
     return legacy or config
 
 
-def keep_former_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) -> list[str]:
+def keep_legacy_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) -> list[str]:
     """Return overrides that unset a file's `hydra.*.dir`, if a job was started by a version that ignored that key."""
     keys = SWEEP_DIRS if is_sweep else RUN_DIRS
     unset = [f"{key}={UNSET_DIR}" for key in keys]
@@ -95,7 +95,7 @@ def _started_without_hydra_dirs(folder: Path) -> bool:
         return False
 
 
-def find_former_run(
+def find_legacy_run(
     config: RunConfig, overrides: Sequence[str], *, suffix: str = "", job_num: int | None = None
 ) -> RunConfig | None:
     """Find the configuration of a run that an earlier release started with the same overrides, apart from the seeds.
@@ -108,9 +108,9 @@ def find_former_run(
     """
     recent = superseded_defaults(config, overrides)
     is_small_full_batch = isinstance(config.trainer, FullBatchConfig) and config.training.micro_batch_size < 4
-    if is_small_full_batch and choices_of(overrides)["runtime"] == "cpu":
+    if is_small_full_batch and get_selected_choices(overrides)["runtime"] == "cpu":
         recent.append("training.micro_batch_size=4")  # runtime=cpu used to raise it, and it is part of this recipe
-    for defaults in filter(None, dict.fromkeys([(*former_words(overrides), *recent), tuple(recent)])):
+    for defaults in filter(None, dict.fromkeys([(*list_legacy_overrides(overrides), *recent), tuple(recent)])):
         try:
             legacy = compose_config([*defaults, *overrides], job_num=job_num)
         except ConfigError:  # these overrides were invalid with the earlier defaults
@@ -147,7 +147,7 @@ def _read_recipe(path: Path, mtime_ns: int) -> dict[str, Any] | None:
 
 
 def _drop_seeds(config: RunConfig) -> dict[str, Any]:
-    return settings_of_kind(config, "recipe") | {"runtime.seed": None, "runtime.data_seed": None}
+    return select_settings(config, "recipe") | {"runtime.seed": None, "runtime.data_seed": None}
 
 
 def has_run(config: RunConfig, *, suffix: str = "") -> bool:
@@ -167,7 +167,7 @@ def superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str
     """List the keys of `CORRECTIONS` that apply to a command; overrides that the user gave take precedence."""
     applies = {
         _NORMUON: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
-        _SMALL_BATCH: choices_of(overrides)["topology"] == "packed4_awc_reciprocal",
+        _SMALL_BATCH: get_selected_choices(overrides)["topology"] == "packed4_awc_reciprocal",
     }
     given = {override.key for override in read_overrides(overrides).task}
     return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in given]
@@ -199,7 +199,7 @@ def warn_uncorrected(defaults: Iterable[str]) -> None:
         )
 
 
-def former_words(overrides: Sequence[str]) -> list[str]:
+def list_legacy_overrides(overrides: Sequence[str]) -> list[str]:
     """List the overrides that restore the first release's values of the selected presets."""
-    choices = [f"{group}={choice}" for group, choice in choices_of(overrides).items()]
+    choices = [f"{group}={choice}" for group, choice in get_selected_choices(overrides).items()]
     return [override for choice in choices for override in LEGACY_PRESETS.get(choice, ())]

@@ -7,10 +7,10 @@ import json
 from collections.abc import Sequence
 from typing import Any, cast
 
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedConfig, RunConfig
 from llama_c4.config.validation.rules import measured_dynamics
-from llama_c4.config.workers import num_workers, single
+from llama_c4.config.workers import num_workers, require_scalar
 
 LANE_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
 """The `optim` settings that may differ between the runs (lanes) of a pack, if the optimizer has them."""
@@ -37,7 +37,7 @@ def pack_key(config: RunConfig) -> str | None:
     is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
     if is_parallel or is_unpackable or measured_dynamics(config.dynamics):
         return None
-    settings = flat(dataclasses.asdict(cast("Any", config)))
+    settings = flatten_keys(dataclasses.asdict(cast("Any", config)))
     shared = {
         key: value for key, value in settings.items() if key in _SHARED_KEYS or not key.startswith(_PER_RUN_PREFIXES)
     }
@@ -54,7 +54,7 @@ def pack_config(configs: Sequence[RunConfig]) -> RunConfig:
     if pack_key(configs[0]) is None or len({pack_key(config) for config in configs}) != 1:
         raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
     per_worker = {
-        key: tuple(single(getattr(config.optim, key)) for config in configs)
+        key: tuple(require_scalar(getattr(config.optim, key)) for config in configs)
         for key in LANE_KEYS
         if hasattr(first.optim, key)
     }
@@ -71,7 +71,7 @@ def pack_config(configs: Sequence[RunConfig]) -> RunConfig:
         first,
         optim=dataclasses.replace(first.optim, **per_worker),
         runtime=dataclasses.replace(
-            first.runtime, seed=tuple(single(config.runtime.seed) for config in configs), data_seed=None
+            first.runtime, seed=tuple(require_scalar(config.runtime.seed) for config in configs), data_seed=None
         ),
         topology=topology,
     )

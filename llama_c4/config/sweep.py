@@ -15,17 +15,17 @@ from hydra.core.global_hydra import GlobalHydra
 from hydra.core.override_parser.types import RangeSweep
 from hydra.errors import HydraException
 
-from llama_c4.config.compose import choices_of, compose_config, with_sweep_axes
+from llama_c4.config.compose import compose_config, get_selected_choices, with_sweep_axes
 from llama_c4.config.composition.hydra_compose import constant_timestamps
-from llama_c4.config.composition.hydra_files import hydra_started
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.hydra_files import initialize_hydra
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show
-from llama_c4.config.identity import recipe_identity, run_folder, run_label, settings_of_kind
+from llama_c4.config.formatting import format_value
+from llama_c4.config.identity import recipe_identity, run_folder, run_label, select_settings
 from llama_c4.config.legacy_presets import (
-    find_former_run,
+    find_legacy_run,
     has_run,
-    keep_former_directories,
+    keep_legacy_directories,
     uncorrected_defaults,
     warn_uncorrected,
     with_defaults,
@@ -72,7 +72,7 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
 
 def check_first_job(overrides: Sequence[str]) -> None:
     """Raise the errors of `plan_sweep` if the first job of a grid is invalid; cheap for a valid sweep."""
-    if read_overrides(overrides).faults or choices_of(overrides)["hydra/sweeper"] != "basic":
+    if read_overrides(overrides).errors or get_selected_choices(overrides)["hydra/sweeper"] != "basic":
         return  # `launch.*`, `widen` and sweeper plugins need the launch package
     try:
         jobs = expand_sweep(with_sweep_axes(overrides))
@@ -91,18 +91,18 @@ def expand_sweep(overrides: Sequence[str]) -> list[list[str]]:
         ConfigError: An override is invalid or continuous, or the sweep has too many jobs.
     """
     request = read_overrides(overrides)
-    errors, axes = list(request.faults), []
-    with hydra_started(request.folders):
+    errors, axes = list(request.errors), []
+    with initialize_hydra(request.folders):
         for override in request.task:
             try:
                 axes.append(_expand_axis(override))
             except ConfigError as error:
-                errors += error.faults
+                errors += error.messages
     if errors:
         raise ConfigError(*errors)
     swept = [f"{axis[0].lstrip('+').partition('=')[0]} ({len(axis):,} values)" for axis in axes if len(axis) > 1]
     check_sweep_size(math.prod(map(len, axes)), " x ".join(swept))
-    return [[*split_folders(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
+    return [[*split_config_dirs(overrides)[0], *job, *(o.text for o in request.hydra)] for job in product(*axes)]
 
 
 def _expand_axis(override: Override) -> list[str]:
@@ -144,7 +144,7 @@ def plan_jobs(
         earlier: Jobs of the same sweep that these jobs extend.
         job_nums: Each job's `hydra.job.num`; by default they continue after `earlier`.
     """
-    unset = keep_former_directories(expanded, is_sweep=True)
+    unset = keep_legacy_directories(expanded, is_sweep=True)
     expanded = [[*job, *unset] for job in expanded]
     labels = _build_labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
@@ -153,7 +153,7 @@ def plan_jobs(
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
             config = compose_config(job, job_num=job_nums[number])
-            if legacy := find_former_run(config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]):
+            if legacy := find_legacy_run(config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]):
                 config = legacy
                 inherited.update(uncorrected_defaults(legacy, job))
             if config.run.on_finished == "refuse":
@@ -161,9 +161,9 @@ def plan_jobs(
             check(config)
             jobs.append(Job(number, tuple(job), label, config, job_nums[number]))
         except ConfigError as error:
-            errors += [(f"job {number} ({label})", message) for message in error.faults]
+            errors += [(f"job {number} ({label})", message) for message in error.messages]
     if errors:
-        raise ConfigError(*merge_faults(errors, len(expanded), everywhere="every job"))
+        raise ConfigError(*merge_job_errors(errors, len(expanded), all_jobs_label="every job"))
     warn_uncorrected(inherited)
     for index, planned in enumerate(jobs):
         if inherited and not has_run(planned.config, suffix=_format_name_suffix(planned.label)):
@@ -179,7 +179,7 @@ def _format_name_suffix(label: str) -> str:
 
 def _build_labels(expanded: list[list[str]]) -> list[str]:
     """Label each job with the overrides that vary, such as `optim.lr=0.001 runtime.seed=2`, or all if none varies."""
-    expanded = [[o for o in split_folders(job)[1] if not re.match(r"[+~]*hydra[./]", o)] for job in expanded]
+    expanded = [[o for o in split_config_dirs(job)[1] if not re.match(r"[+~]*hydra[./]", o)] for job in expanded]
     varying = [len(set(values)) > 1 for values in zip(*expanded, strict=True)]
     included = varying if any(varying) else [True] * len(varying)
     return [
@@ -188,19 +188,20 @@ def _build_labels(expanded: list[list[str]]) -> list[str]:
     ]
 
 
-def merge_faults(errors: Sequence[tuple[str, str]], num_jobs: int, *, everywhere: str) -> list[str]:
+def merge_job_errors(errors: Sequence[tuple[str, str]], num_jobs: int, *, all_jobs_label: str) -> list[str]:
     """Merge identical errors into one message that lists the affected jobs.
 
     Args:
         errors: (job label, message) pairs.
         num_jobs: The total number of jobs.
-        everywhere: Replaces the list if all jobs are affected, such as "every job".
+        all_jobs_label: Replaces the list if all jobs are affected, such as "every job".
     """
     jobs_by_error: dict[str, list[str]] = {}
     for job, error in errors:
         jobs_by_error.setdefault(error, []).append(job)
     return [
-        f"{everywhere if len(jobs) == num_jobs else ', '.join(jobs)}: {error}" for error, jobs in jobs_by_error.items()
+        f"{all_jobs_label if len(jobs) == num_jobs else ', '.join(jobs)}: {error}"
+        for error, jobs in jobs_by_error.items()
     ]
 
 
@@ -246,10 +247,10 @@ def _explain_shared_folder(a: Job, b: Job, jobs: Sequence[Job]) -> str:
 
 def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:
     """Find one setting per sweep axis. For a group, pick a varying key that all its choices have, preferably `name`."""
-    recipes = [settings_of_kind(job.config, "recipe") for job in jobs]
+    recipes = [select_settings(job.config, "recipe") for job in jobs]
     axes = [override.split("=")[0] for override in jobs[0].label.split(" ") if not override.startswith("run.name=")]
     common = set[str]().union(*recipes).intersection(*recipes).difference(axes)
-    varying = [key for key in common if len({show(recipe[key]) for recipe in recipes}) > 1]
+    varying = [key for key in common if len({format_value(recipe[key]) for recipe in recipes}) > 1]
     varying.sort(key=lambda key: (not key.endswith(".name"), key))
     keys = [axis if "." in axis else next((k for k in varying if k.startswith(f"{axis}.")), None) for axis in axes]
     return [key for key in keys if key is not None]

@@ -17,12 +17,12 @@ def num_workers(topology: TopologyConfig) -> int | None:
     return topology.num_workers if isinstance(topology, PackedConfig) else None
 
 
-def dealt_workers(topology: TopologyConfig) -> int:
+def num_data_shards(topology: TopologyConfig) -> int:
     """Return the number of workers that split each batch: N, or 1 if each worker reads a whole stream."""
     return topology.num_workers if isinstance(topology, PackedConfig) and topology.streams == "split" else 1
 
 
-def follow_batch(tree: dict[str, Any], overridden: Collection[str]) -> None:
+def derive_micro_batch_size(tree: dict[str, Any], overridden: Collection[str]) -> None:
     """Derive the micro-batch size of workers that split a batch, in place, unless it is overridden.
 
     Packed workers do not use gradient accumulation, so `training.batch_tokens` determines the micro-batch size. A batch
@@ -42,17 +42,17 @@ def follow_batch(tree: dict[str, Any], overridden: Collection[str]) -> None:
             training["micro_batch_size"] = batch // (workers * length)
 
 
-def batches_workers(runtime: RuntimeConfig, device_type: str) -> bool:
+def should_batch_workers(runtime: RuntimeConfig, device_type: str) -> bool:
     """Check whether packed workers share one forward and backward pass, instead of running sequentially."""
     return device_type == "cuda" if runtime.batch_workers == "auto" else runtime.batch_workers
 
 
-def compiles(runtime: RuntimeConfig, device_type: str) -> bool:
+def should_compile(runtime: RuntimeConfig, device_type: str) -> bool:
     """Check whether full-size micro-batches use torch.compile."""
     return not runtime.deterministic and device_type == "cuda" if runtime.compile == "auto" else runtime.compile
 
 
-def for_worker(section: T, worker: int) -> T:
+def select_worker(section: T, worker: int) -> T:
     """Return a config section with each per-worker list replaced by one worker's entry.
 
     Args:
@@ -63,7 +63,7 @@ def for_worker(section: T, worker: int) -> T:
     return cast("T", dataclasses.replace(cast("Any", section), **values)) if values else section
 
 
-def entries(value: T | tuple[T, ...], num_workers: int) -> tuple[T, ...]:
+def broadcast_to_workers(value: T | tuple[T, ...], num_workers: int) -> tuple[T, ...]:
     """Return a setting with one entry per worker, repeating a single value."""
     return value if isinstance(value, tuple) else (value,) * num_workers
 
@@ -73,7 +73,7 @@ def data_seed(runtime: RuntimeConfig) -> int | tuple[int, ...]:
     return runtime.seed if runtime.data_seed is None else runtime.data_seed
 
 
-def single(value: T | tuple[T, ...]) -> T:
+def require_scalar(value: T | tuple[T, ...]) -> T:
     """Return the value of a setting for a single model.
 
     Raises:
@@ -84,24 +84,24 @@ def single(value: T | tuple[T, ...]) -> T:
     return value
 
 
-def check_worker(topology: TopologyConfig, worker: int, *, place: object) -> None:
-    """Check that a run has a worker with this index. `place` names the run in messages.
+def check_worker(topology: TopologyConfig, worker: int, *, source: object) -> None:
+    """Check that a run has a worker with this index. `source` names the run in messages.
 
     Raises:
         ConfigError: The run is not packed, or has fewer workers.
     """
     if not isinstance(topology, PackedConfig):
         raise ConfigError(
-            f"--worker={worker}: {place} is a single model (topology.name={topology.name}). Remove --worker."
+            f"--worker={worker}: {source} is a single model (topology.name={topology.name}). Remove --worker."
         )
     if not 0 <= worker < topology.num_workers:
         last = topology.num_workers - 1
         raise ConfigError(
-            f"--worker={worker}: {place} has topology.num_workers={topology.num_workers}. Use 0 to {last}."
+            f"--worker={worker}: {source} has topology.num_workers={topology.num_workers}. Use 0 to {last}."
         )
 
 
-def check_is_one_model(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
+def check_single_model(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
     """Check that the selection is one model: an unpacked run, the mean of workers that mix, or a specific worker.
 
     Raises:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 import yaml
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import odd_characters
+from llama_c4.config.formatting import find_confusable_characters
 
 if TYPE_CHECKING or yaml.__with_libyaml__:
     from yaml import CSafeDumper as SafeDumper
@@ -98,24 +98,26 @@ def read_text(path: Path) -> str:
         ) from error
 
 
-def reason_of(error: Exception, text: str) -> str:
+def explain_yaml_error(error: Exception, text: str) -> str:
     """Format a YAML error on one line, and point out any Unicode space, which YAML treats as an ordinary character."""
     reason = " ".join(str(error).split())
     for number, line in enumerate(text.split("\n"), start=1):
-        if spaces := [name for char, name in odd_characters(line).items() if char.isspace() and char != "\r"]:
+        if spaces := [
+            name for char, name in find_confusable_characters(line).items() if char.isspace() and char != "\r"
+        ]:
             return f"{reason}; line {number} has {spaces[0]} instead of a space"
     return reason
 
 
-CONFIG = "use the config.yaml of a run folder"
+_DEFAULT_HINT = "use the config.yaml of a run folder"
 
 
-def read_tree(path: Path, *, way: str = CONFIG) -> dict[str, Any]:
+def read_tree(path: Path, *, hint: str = _DEFAULT_HINT) -> dict[str, Any]:
     """Read nested settings from a YAML file.
 
     Args:
         path: The file.
-        way: The fix to suggest if the file's content is invalid.
+        hint: The fix to suggest if the file's content is invalid.
 
     Raises:
         ConfigError: The file cannot be read, is not UTF-8, is not valid YAML, or is not a mapping.
@@ -124,16 +126,16 @@ def read_tree(path: Path, *, way: str = CONFIG) -> dict[str, Any]:
         text = read_text(path)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror}). Pass a config.yaml or a run folder.") from error
-    return parse_tree(text, source=path, way=way)
+    return parse_tree(text, source=path, hint=hint)
 
 
-def parse_tree(text: str, *, source: Path, way: str = CONFIG) -> dict[str, Any]:
+def parse_tree(text: str, *, source: Path, hint: str = _DEFAULT_HINT) -> dict[str, Any]:
     """Parse nested settings from YAML text.
 
     Args:
         text: The YAML text.
         source: The file that the text comes from, for messages.
-        way: The fix to suggest if the text is invalid.
+        hint: The fix to suggest if the text is invalid.
 
     Raises:
         ConfigError: The text is not valid YAML, or is not a mapping.
@@ -141,7 +143,7 @@ def parse_tree(text: str, *, source: Path, way: str = CONFIG) -> dict[str, Any]:
     try:
         tree = yaml.load(text, Loader=_Reader)
     except (yaml.YAMLError, RecursionError, ValueError, LookupError) as error:
-        raise ConfigError(f"{source}: invalid YAML ({reason_of(error, text)}); {way}") from error
+        raise ConfigError(f"{source}: invalid YAML ({explain_yaml_error(error, text)}); {hint}") from error
     if not isinstance(tree, dict):
-        raise ConfigError(f"{source}: contains no settings; {way}")
+        raise ConfigError(f"{source}: contains no settings; {hint}")
     return tree

@@ -27,7 +27,7 @@ class Batch:
     num_targets: int
 
 
-def for_workers(batch: Batch, num_workers: int) -> Batch:
+def split_among_workers(batch: Batch, num_workers: int) -> Batch:
     """Add a leading worker axis, so that worker i gets rows i, i + N, i + 2N, … of the stream.
 
     Args:

@@ -142,10 +142,10 @@ class TokenSplit:
 
     def num_blocks(self, context_length: int) -> int:
         """Count the full blocks of T targets (T + 1 tokens)."""
-        stride = self.distance(context_length)
+        stride = self.block_stride(context_length)
         return max(0, (self.num_tokens - context_length - 1) // stride + 1)
 
-    def distance(self, context_length: int) -> int:
+    def block_stride(self, context_length: int) -> int:
         """Return the number of tokens between the starts of consecutive blocks.
 
         The stride is T in a token stream, where adjacent blocks share one token, and T + 1 with sequence packing.
@@ -243,8 +243,8 @@ class TokenCache:
         self.entropy_floor: float | None = manifest["entropy_floor"]
         self.entropy_std: float | None = manifest.get("entropy_std")
         self.shard_tokens: int = manifest["shard_tokens"]
-        self.train = _split(path, manifest, "train")
-        self.validation = _split(path, manifest, "validation")
+        self.train = _build_split(path, manifest, "train")
+        self.validation = _build_split(path, manifest, "validation")
 
     @classmethod
     def open(cls, path: Path | str, *, verify: bool = False, command: str | None = None) -> TokenCache:
@@ -283,11 +283,11 @@ def describe_cache(cache: TokenCache) -> str:
     """Format the path and token counts of a cache as one line."""
     train, validation = cache.train.num_tokens, cache.validation.num_tokens
     line = f"{cache.path}: {train:,} training and {validation:,} validation tokens"
-    unknown = sum(unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
+    unknown = sum(count_unknown_tokens(split["shards"]) for split in cache.manifest["splits"].values())
     return line + (f", {100 * unknown / (train + validation):.2g}% of them unknown to the tokenizer" if unknown else "")
 
 
-def unknown_tokens(shards: Iterable[Mapping[str, Any]]) -> int:
+def count_unknown_tokens(shards: Iterable[Mapping[str, Any]]) -> int:
     """Sum the unknown-token counts in the manifest records of shards."""
     return sum(shard.get("unknown", 0) for shard in shards)
 
@@ -331,7 +331,7 @@ def _format_missing_cache(path: Path, command: str | None) -> str:
     return f"data.cache_dir={path}: no token cache found{cwd_note}. Create it with {hint}{alternative}"
 
 
-def _split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSplit:
+def _build_split(path: Path, manifest: Mapping[str, Any], name: str) -> TokenSplit:
     record = manifest["splits"][name]
     shards = tuple(Shard(path / _check_file_name(s["file"]), s["tokens"], s["sha256"]) for s in record["shards"])
     split = TokenSplit(

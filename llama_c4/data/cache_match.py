@@ -12,9 +12,9 @@ from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.architecture import document_token
-from llama_c4.config.composition.cache_defaults import PLACES
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.architecture import get_document_token
+from llama_c4.config.composition.cache_defaults import SOURCE_PATHS_FILE
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import (
     C4Config,
@@ -33,18 +33,18 @@ from llama_c4.data.loading.shuffle_order import GroupOrder, tokens_needed
 from llama_c4.data.provenance import is_legacy, read_provenance
 from llama_c4.data.sources.build import (
     OPTIONAL_SETTINGS,
+    build_markov_settings,
+    build_row_settings,
     build_source,
-    markov_settings,
-    row_settings,
-    text_settings,
-    token_file_settings,
-    tokenizer_origin,
+    build_text_settings,
+    build_token_file_settings,
+    resolve_tokenizer_origin,
 )
 from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import SourceFile
 from llama_c4.data.sources.hub import download_tokenizer
-from llama_c4.data.sources.text_files import readable
-from llama_c4.data.tokenization.tokenizer import file_fingerprint, read_tokenizer
+from llama_c4.data.sources.text_files import translate_read_errors
+from llama_c4.data.tokenization.tokenizer import compute_file_fingerprint, read_tokenizer
 
 OTHER_SETTINGS = "was prepared with different settings"
 _HINT_START = re.compile(r";|\.(?= [A-Z]|$)")
@@ -62,7 +62,7 @@ def check_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> None
         DataError: The corpus, tokenizer or vocabulary differs. The message lists the differences.
     """
     hint = f"To use the cache unchanged, remove these overrides and pass data.cache_dir={cache.path}. "
-    refuse(cache, cache_differences(cache, data, vocab_size=vocab_size), way=hint)
+    reject_differences(cache, compare_cache(cache, data, vocab_size=vocab_size), hint=hint)
 
 
 def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
@@ -71,7 +71,7 @@ def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
     Raises:
         DataError: The tokens differ, or the cache has no documents.
     """
-    token = document_token(model)
+    token = get_document_token(model)
     if token is None or token == cache.eos_id:
         return
     key = "model.document_end" if isinstance(model, LlamaConfig) else "model.document_begin"
@@ -82,17 +82,17 @@ def check_document_token(cache: TokenCache, model: ModelConfig) -> None:
     raise DataError(f"{key}={token}, but data.cache_dir={cache.path} {problem}. {hint}.")
 
 
-def cache_differences(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> list[str]:
+def compare_cache(cache: TokenCache, data: DataConfig, *, vocab_size: int) -> list[str]:
     """List the differences between a cache and a data config, one per line; see `check_cache`."""
     if isinstance(data, MarkovConfig):
-        return setting_differences(cache.manifest, markov_settings(data, vocab_size=vocab_size))
-    rows = row_settings(data)
+        return compare_settings(cache.manifest, build_markov_settings(data, vocab_size=vocab_size))
+    rows = build_row_settings(data)
     if isinstance(data, TokenFilesConfig):
-        return setting_differences(cache.manifest, token_file_settings(data, vocab_size=vocab_size) | rows)
+        return compare_settings(cache.manifest, build_token_file_settings(data, vocab_size=vocab_size) | rows)
     is_local_c4 = isinstance(data, C4FilesConfig)
-    source = C4Files(train=[], validation=[]) if is_local_c4 else build_source(data, working=Path())
-    differences = setting_differences(cache.manifest, text_settings(data, source, vocab_size=vocab_size) | rows)
-    differences += tokenizer_differences(cache.manifest, data, fetch=False)
+    source = C4Files(train=[], validation=[]) if is_local_c4 else build_source(data, temporary_dir=Path())
+    differences = compare_settings(cache.manifest, build_text_settings(data, source, vocab_size=vocab_size) | rows)
+    differences += compare_tokenizer(cache.manifest, data, fetch=False)
     return differences + (_compare_moved_files(cache, data) if isinstance(data, C4FilesConfig | FilesConfig) else [])
 
 
@@ -104,15 +104,15 @@ def _compare_moved_files(cache: TokenCache, data: C4FilesConfig | FilesConfig) -
     if _is_original_location(cache, "files", data.files):
         return []
     with suppress(DataError):  # no files at that location
-        source = build_source(data, working=Path(), legacy=is_legacy(cache.path))
-        return file_differences(cache, source.files, hashed=False)
+        source = build_source(data, temporary_dir=Path(), legacy=is_legacy(cache.path))
+        return compare_files(cache, source.files, hashed=False)
     return []
 
 
 def _read_original_location(cache: TokenCache, name: str) -> str | None:
     """Read the `files` or `tokenizer` path that a cache was prepared from; None if it was not recorded."""
     try:
-        return json.loads((cache.path / PLACES).read_bytes())[name]
+        return json.loads((cache.path / SOURCE_PATHS_FILE).read_bytes())[name]
     except (OSError, ValueError, KeyError, TypeError):
         return None
 
@@ -131,7 +131,7 @@ MAX_COMPARED_FILES = 1000
 """Limit on the source files that a run compares with its cache. More would add seconds to every startup."""
 
 
-def taken_on_trust(cache: TokenCache, data: DataConfig) -> list[str]:
+def find_source_changes(cache: TokenCache, data: DataConfig) -> list[str]:
     """Find changes to the corpus or tokenizer that deserve a warning but do not prevent training.
 
     Returns:
@@ -140,8 +140,8 @@ def taken_on_trust(cache: TokenCache, data: DataConfig) -> list[str]:
     problems, num_files = list[str](), sum(len(split["files"]) for split in cache.manifest["splits"].values())
     if isinstance(data, C4FilesConfig | FilesConfig) and data.files is not None and num_files <= MAX_COMPARED_FILES:
         try:
-            source = build_source(data, working=Path(), legacy=is_legacy(cache.path))
-            differences = file_differences(cache, source.files, hashed=False)
+            source = build_source(data, temporary_dir=Path(), legacy=is_legacy(cache.path))
+            differences = compare_files(cache, source.files, hashed=False)
             problems += [f"data.files={data.files}: {difference}" for difference in differences]
         except DataError as error:
             problems += [] if _is_original_location(cache, "files", data.files) else [str(error)]
@@ -164,33 +164,35 @@ def taken_on_trust(cache: TokenCache, data: DataConfig) -> list[str]:
 
 def check_tokenizer_file(cache: TokenCache, data: TextConfig) -> None:
     """Raise DataError if the configured tokenizer file is missing, unless the cache was prepared from that path."""
-    is_file = tokenizer_origin(data)[0] == "file" and not _is_original_location(cache, "tokenizer", data.tokenizer)
-    if is_file and file_fingerprint(data.tokenizer) is None:
+    is_file = resolve_tokenizer_origin(data)[0] == "file" and not _is_original_location(
+        cache, "tokenizer", data.tokenizer
+    )
+    if is_file and compute_file_fingerprint(data.tokenizer) is None:
         read_tokenizer(Path(data.tokenizer).expanduser(), eos_token=data.eos_token)
 
 
-def refuse(cache: TokenCache, differences: list[str], *, way: str = "") -> None:
-    """Raise DataError if there are any differences. `way` is shown before the standard hints."""
+def reject_differences(cache: TokenCache, differences: list[str], *, hint: str = "") -> None:
+    """Raise DataError if there are any differences. `hint` is shown before the standard hints."""
     if differences:
         raise DataError(
             f"data.cache_dir={cache.path}: {OTHER_SETTINGS}:\n  "
             + "\n  ".join(differences)
-            + f"\n{way}To use these settings, choose another data.cache_dir, or delete that cache and prepare again."
+            + f"\n{hint}To use these settings, choose another data.cache_dir, or delete that cache and prepare again."
         )
 
 
-def setting_differences(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -> list[str]:
+def compare_settings(manifest: Mapping[str, Any], settings: Mapping[str, Any]) -> list[str]:
     """List the settings that differ from a manifest, such as `shuffle.seed: 42 in the cache, 7 requested`."""
-    omitted = flat({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
-    cached = omitted | flat(manifest)
+    omitted = flatten_keys({"source": OPTIONAL_SETTINGS}) if "source" in settings else {}
+    cached = omitted | flatten_keys(manifest)
     return [
         _SHA256.sub(r"\1", f"{key}: {cached.get(key)} in the cache, {value} requested")
-        for key, value in (omitted | flat(settings)).items()
+        for key, value in (omitted | flatten_keys(settings)).items()
         if cached.get(key) != value
     ]
 
 
-def tokenizer_differences(manifest: Mapping[str, Any], data: TextConfig, *, fetch: bool) -> list[str]:
+def compare_tokenizer(manifest: Mapping[str, Any], data: TextConfig, *, fetch: bool) -> list[str]:
     """List the differences between the cached and configured tokenizers, comparing fingerprints rather than sizes.
 
     Args:
@@ -201,25 +203,25 @@ def tokenizer_differences(manifest: Mapping[str, Any], data: TextConfig, *, fetc
     cached = manifest["tokenizer"]
     if cached is None:
         return ["tokenizer: none in the cache, which has a synthetic source"]
-    differences = setting_differences({"tokenizer": cached}, {"tokenizer": {"eos_token": data.eos_token}})
-    origin, revision = tokenizer_origin(data)
+    differences = compare_settings({"tokenizer": cached}, {"tokenizer": {"eos_token": data.eos_token}})
+    origin, revision = resolve_tokenizer_origin(data)
     if origin == "train":
-        return differences + setting_differences({"tokenizer": cached}, {"tokenizer": {"origin": "train"}})
+        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"origin": "train"}})
     if origin == "file":
-        fingerprint = file_fingerprint(data.tokenizer, known=cached["fingerprint"])
+        fingerprint = compute_file_fingerprint(data.tokenizer, expected=cached["fingerprint"])
     elif origin == cached["origin"] and revision in (None, cached["revision"]):
         fingerprint = cached["fingerprint"]
     elif fetch:
         fingerprint = hashlib.sha256(download_tokenizer(origin, revision)[0]).hexdigest()
     else:
         requested = {"origin": origin, "revision": revision}
-        return differences + setting_differences({"tokenizer": cached}, {"tokenizer": requested})
+        return differences + compare_settings({"tokenizer": cached}, {"tokenizer": requested})
     if fingerprint is None:
         return differences
-    return differences + setting_differences({"tokenizer": cached}, {"tokenizer": {"fingerprint": fingerprint}})
+    return differences + compare_settings({"tokenizer": cached}, {"tokenizer": {"fingerprint": fingerprint}})
 
 
-def file_differences(
+def compare_files(
     cache: TokenCache, list_files: Callable[[str], list[SourceFile] | None], *, hashed: bool = True
 ) -> list[str]:
     """List the differences in name, size and content between a cache's source files and the current files.
@@ -268,7 +270,7 @@ def _is_edited(path: Path | None, sha256: str, since_ns: int) -> bool:
     """Check whether a file was modified after `since_ns` and has different content."""
     if path is None or max((stat := path.stat()).st_mtime_ns, stat.st_ctime_ns) < since_ns:
         return False
-    with readable(path), path.open("rb") as file:
+    with translate_read_errors(path), path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest() != sha256
 
 
@@ -277,12 +279,12 @@ def _format_files(files: list[tuple[str, int]]) -> str:
     return ", ".join(labels if len(labels) <= 4 else [*labels[:2], "…", labels[-1]]) or "none"
 
 
-def is_enough(split: TokenSplit, target: int | None) -> bool:
+def has_enough_tokens(split: TokenSplit, target: int | None) -> bool:
     """Check whether a split has `target` tokens or its source is exhausted. None requests the entire source."""
     return split.complete or (target is not None and split.num_tokens >= target)
 
 
-def capacity_fault(
+def find_capacity_error(
     cache: TokenCache,
     data: DataConfig,
     *,
@@ -290,7 +292,7 @@ def capacity_fault(
     context_length: int,
     num_workers: int = 1,
     budget: str = "training.total_tokens",
-    budget_times: Fraction | int = 1,
+    budget_multiplier: Fraction | int = 1,
     command: Callable[[Mapping[str, Any]], str] | None = None,
 ) -> str | None:
     """Check whether a cache has enough tokens for a run.
@@ -302,7 +304,7 @@ def capacity_fault(
         context_length: T, targets per block.
         num_workers: Workers that share the blocks. A suggested smaller budget is a multiple of this number.
         budget: The config key of the token budget, for the message. May be preceded by a `KEY=null` override.
-        budget_times: Factor by which an experimental control scales the configured budget.
+        budget_multiplier: Factor by which an experimental control scales the configured budget.
         command: Formats the `prepare` command for this config with the given overrides.
     Returns:
         An error message with the command that prepares enough tokens, or None if the cache is large enough.
@@ -310,7 +312,7 @@ def capacity_fault(
     if data.fixed_tokens is not None:
         needed_blocks = data.fixed_tokens // context_length
     blocks_per_pass = _count_blocks_per_pass(cache, data, context_length)
-    usable = usable_blocks(cache, data, context_length)
+    usable = count_usable_blocks(cache, data, context_length)
     if needed_blocks <= usable:
         return None
     command = command or (lambda changes: " ".join(["llama-c4 prepare …", *(f"{k}={v}" for k, v in changes.items())]))
@@ -322,7 +324,7 @@ def capacity_fault(
     if data.passes > 1:
         problem += f" with data.passes={data.passes}"
     divisible = usable - usable % num_workers
-    reduce_hint = f"set {budget}={math.floor(divisible * context_length / budget_times)}"
+    reduce_hint = f"set {budget}={math.floor(divisible * context_length / budget_multiplier)}"
     if data.fixed_tokens is not None:
         reduce_hint = f"set data.fixed_tokens={divisible * context_length}"
     alternative = f", or {reduce_hint}" if divisible else ""
@@ -340,7 +342,7 @@ def capacity_fault(
     return f"{problem}. Prepare more tokens: `{prepare_command}`{alternative}"
 
 
-def usable_blocks(cache: TokenCache, data: DataConfig, context_length: int) -> int:
+def count_usable_blocks(cache: TokenCache, data: DataConfig, context_length: int) -> int:
     """Count the blocks that a run can read, summed over all passes."""
     return _count_blocks_per_pass(cache, data, context_length) * (data.passes if data.fixed_tokens is None else 1)
 
@@ -354,6 +356,6 @@ def _count_blocks_per_pass(cache: TokenCache, data: DataConfig, context_length: 
         context_length=context_length,
         seed=None,
         complete=cache.train.complete,
-        distance=cache.train.distance(context_length),
+        stride=cache.train.block_stride(context_length),
     )
     return order.capacity

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import DataConfig, FilesConfig, MarkovConfig
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.provenance import is_legacy, read_provenance
-from llama_c4.data.sources.json_rows import skipped_rows
+from llama_c4.data.sources.json_rows import describe_skipped_rows
 from llama_c4.data.sources.split_names import AMBIGUOUS, infer_split
-from llama_c4.data.sources.text_files import has_row_suffix, uncompressed_name
+from llama_c4.data.sources.text_files import has_row_suffix, strip_compression_suffix
 from llama_c4.data.split_overlap import Overlap, measure_overlap
-from llama_c4.data.tokenization.tokenizer import kept_tokenizer
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
 
 _LISTED_FILES = 6
 _COMMON_SEPARATOR = "<|endoftext|>"
@@ -34,7 +34,9 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
         overlap = measure_overlap(train, validation, cache.eos_id)
     for split, num_scanned in (cache.train, overlap.train), (cache.validation, overlap.validation):
         files = provenance.get("dataset_files", {}).get(split.name) or cache.manifest["splits"][split.name]["files"]
-        line = "one token stream" if cache.eos_id is None else counted(split.num_documents or num_scanned, "document")
+        line = (
+            "one token stream" if cache.eos_id is None else format_count(split.num_documents or num_scanned, "document")
+        )
         line += f" from {_format_files([file['name'] for file in files])}" if files else ""
         lines.append(f"{split.name}: {line}" + ("" if split.complete else "; stopped at the requested token count"))
     if isinstance(data, FilesConfig) and _shares_files(cache, data):
@@ -54,7 +56,7 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
             f"{_format_files(skipped[AMBIGUOUS])} may be held-out data and were not used. Select validation data with "
             "data.validation_files, or treat all files as one corpus with data.split_by_name=false."
         )
-    if rows := skipped_rows(cache.manifest):
+    if rows := describe_skipped_rows(cache.manifest):
         lines.append(rows)
     if (packing := provenance.get("packing")) and (dropped := packing["read"] - packing["kept"]) > 0:
         lines.append(
@@ -70,7 +72,9 @@ def summarize(cache: TokenCache, data: DataConfig) -> tuple[list[str], list[str]
             f"{overlap.share:.1%} of the validation tokens are trained on; validation loss will be too low."
         )
     names = {file["name"] for file in cache.manifest["splits"]["train"]["files"]}
-    if copies := sorted(name for name in names if name != uncompressed_name(name) and uncompressed_name(name) in names):
+    if copies := sorted(
+        name for name in names if name != strip_compression_suffix(name) and strip_compression_suffix(name) in names
+    ):
         warnings.append(f"{_format_files(copies)} were also read in uncompressed form. Select one copy with a glob.")
     if isinstance(data, FilesConfig):
         warnings.extend(_ineffective_settings(cache, data))
@@ -108,7 +112,7 @@ def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]
             "plain text file. For one document per line, use 'data.separator=\\n'."
         )
     if data.separator is None and not any(has_row_suffix(file["name"]) for file in train):
-        tokenizer = kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+        tokenizer = load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
         if _COMMON_SEPARATOR in tokenizer.decode(cache.train.read(0, min(cache.train.num_tokens, _SEARCHED_TOKENS))):
             yield (
                 f"{_COMMON_SEPARATOR} occurs in the files and was encoded as ordinary text. To split documents there, "
@@ -118,4 +122,4 @@ def _ineffective_settings(cache: TokenCache, data: FilesConfig) -> Iterator[str]
 
 def _format_files(names: Sequence[str]) -> str:
     listed = names if len(names) <= _LISTED_FILES else [*names[: _LISTED_FILES - 1], "…", names[-1]]
-    return f"{counted(len(names), 'file')} ({', '.join(listed)})"
+    return f"{format_count(len(names), 'file')} ({', '.join(listed)})"

@@ -19,8 +19,8 @@ import torch
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.digest import digest_of
-from llama_c4.data.loading.indexed_blocks import KeptBlocks
+from llama_c4.data.loading.digest import compute_stream_digest
+from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 
 _IDENTITY_LABELS = {
     "cache_identity": "the token cache (data.cache_dir)",
@@ -50,7 +50,7 @@ class FixedSetStream:
             seed: Shuffle seed of the passes; None keeps file order.
             device: Device of the batches.
         """
-        self.blocks = KeptBlocks(cache.train, np.arange(num_blocks), context_length=context_length)
+        self.blocks = InMemoryBlocks(cache.train, np.arange(num_blocks), context_length=context_length)
         self._split, self._num_blocks, self._seed, self._device = cache.train, num_blocks, seed, device
         self._ancestors = cache.ancestors
         self._identity = {
@@ -60,9 +60,9 @@ class FixedSetStream:
             "num_blocks": num_blocks,
             "seed": seed,
         }
-        self._pass = lru_cache(maxsize=2)(self._order)
+        self._cached_pass_order = lru_cache(maxsize=2)(self._compute_pass_order)
 
-    def _order(self, pass_index: int) -> np.ndarray:
+    def _compute_pass_order(self, pass_index: int) -> np.ndarray:
         if self._seed is None:
             return np.arange(self._num_blocks)
         return np.random.default_rng(np.random.SeedSequence([self._seed, 2, pass_index])).permutation(self._num_blocks)
@@ -70,13 +70,17 @@ class FixedSetStream:
     def batch(self, first: int, count: int) -> Batch:
         """Return the blocks at positions [first, first + count), which may span several passes."""
         pass_indices, offsets = np.divmod(np.arange(first, first + count), self._num_blocks)
-        blocks = np.concatenate([self._pass(int(k))[offsets[pass_indices == k]] for k in np.unique(pass_indices)])
-        return self.blocks.at(blocks, device=self._device)
+        blocks = np.concatenate(
+            [self._cached_pass_order(int(k))[offsets[pass_indices == k]] for k in np.unique(pass_indices)]
+        )
+        return self.blocks.gather(blocks, device=self._device)
 
     def digest(self, num_blocks: int) -> str:
         """Compute the digest of the first pass, which determines the later passes."""
         length = self.blocks.context_length
-        return digest_of(self._split, [self._pass(0)], num_blocks=num_blocks, context_length=length)
+        return compute_stream_digest(
+            self._split, [self._cached_pass_order(0)], num_blocks=num_blocks, context_length=length
+        )
 
     def close(self) -> None:
         """Do nothing: this stream has no open resources."""

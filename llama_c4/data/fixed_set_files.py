@@ -22,11 +22,11 @@ from typing import Any, final
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
 
-from llama_c4.config.architecture import document_token
+from llama_c4.config.architecture import get_document_token
 from llama_c4.config.errors import DataError, TrainingError
 from llama_c4.config.schema import LlamaConfig, ModelConfig, SpeedrunConfig
 from llama_c4.data.cache import TokenCache, manifest_identity
-from llama_c4.runtime.atomic_io import json_text, new_folder, sync_file, write_failure
+from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error, format_strict_json, sync_file
 
 TOKENS, SEGMENT_ENDS, INFO = "train_tokens.npy", "attention_segment_ends.npy", "dataset_info.json"
 FORMAT, VERSION = "llama-c4-fixed-set", 1
@@ -35,7 +35,7 @@ _CHUNK_TOKENS = 1 << 22
 
 @final
 @dataclass(frozen=True, kw_only=True)
-class SetRule:
+class FixedSetSpec:
     """The size and attention segments of a fixed set.
 
     Attributes:
@@ -53,7 +53,7 @@ class SetRule:
     document_begin: int | None = None
 
     @classmethod
-    def of(cls, model: ModelConfig, *, fixed_tokens: int) -> SetRule:
+    def from_model(cls, model: ModelConfig, *, fixed_tokens: int) -> FixedSetSpec:
         """Build the specification of a run's fixed set, with the segments of the model's attention mask."""
         return cls(
             num_rows=fixed_tokens // model.context_length,
@@ -95,7 +95,7 @@ class FixedSet:
         )
 
 
-def make_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
+def make_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     """Write a fixed set, or verify the existing set in the folder, and return its digest.
 
     A set published by nanogpt-fullbatch is compared with the specified set, and its checksum serves as the digest. That
@@ -119,7 +119,7 @@ def make_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
     return str(info["identity"])
 
 
-def write_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
+def write_fixed_set(folder: Path, cache: TokenCache, spec: FixedSetSpec) -> str:
     """Write a fixed set atomically.
 
     Args:
@@ -134,7 +134,7 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
     """
     _check_capacity(cache, spec)
     try:
-        with new_folder(folder) as temporary:
+        with atomic_folder(folder) as temporary:
             ends, checksum = _write_tokens(temporary / TOKENS, cache, spec)
             is_packed = cache.train.row_targets is not None
             stacked = _pad_segment_ends(ends, padding=spec.context_length, is_packed=is_packed)
@@ -142,14 +142,14 @@ def write_fixed_set(folder: Path, cache: TokenCache, spec: SetRule) -> str:
             files = {name: _sha256(temporary / name) for name in (TOKENS, SEGMENT_ENDS)}
             info = _build_info(cache, spec) | ({"checksum": checksum} if is_packed else {}) | {"files": files}
             info["identity"] = manifest_identity(info)
-            (temporary / INFO).write_text(json_text(info), encoding="utf-8")
+            (temporary / INFO).write_text(format_strict_json(info), encoding="utf-8")
             for file in temporary.iterdir():
                 sync_file(file)
     except FileExistsError:
         raise DataError(f"{folder}: already exists and will not be overwritten. Choose another folder.") from None
     except OSError as error:
         needed = 2 * spec.num_rows * (spec.context_length + 1)
-        raise TrainingError(write_failure(folder, error, needed_bytes=needed)) from error
+        raise TrainingError(describe_write_error(folder, error, needed_bytes=needed)) from error
     return info["identity"]
 
 
@@ -168,7 +168,7 @@ def open_fixed_set(folder: Path, *, verify: bool = False) -> FixedSet:
     except (OSError, ValueError, TypeError, EOFError) as error:
         raise DataError(f"{folder}: cannot be read as a fixed set ({error})") from error
     if info.get("format") == FORMAT:
-        _check(folder, info, verify=verify)
+        _check_info(folder, info, verify=verify)
     elif verify:
         if (checksum := _read_published_checksum(folder)) is None:
             raise DataError(f"{folder / INFO}: checksum={info.get('checksum')!r}: expected an integer to verify")
@@ -187,26 +187,27 @@ def check_segments(folder: Path, model: ModelConfig) -> None:
     """
     if (folder / TOKENS).exists() and (checksum := _read_published_checksum(folder)) is not None:
         _verify_tokens(folder, checksum)
-    if document_token(model) is None or not (folder / SEGMENT_ENDS).exists():
+    if get_document_token(model) is None or not (folder / SEGMENT_ENDS).exists():
         return
     try:
         tokens, ends = _load_arrays(folder)
     except (OSError, ValueError, EOFError) as error:
         raise DataError(f"{folder}: cannot be read as a fixed set ({error}). Download it again.") from error
     length = tokens.shape[1] - 1
-    spec = SetRule.of(model, fixed_tokens=0)
+    spec = FixedSetSpec.from_model(model, fixed_tokens=0)
     step = max(1, _CHUNK_TOKENS // length)
     for first in range(0, len(tokens), step):
         for row, expected_ends in enumerate(_find_row_segment_ends(tokens[first : first + step], spec), start=first):
             if not np.array_equal(ends[row][ends[row] < length], expected_ends[:-1]):
                 raise DataError(
                     f"{folder / SEGMENT_ENDS}: the segments of row {row} do not match model.name={model.name} with "
-                    f"model.segment_cap={model.segment_cap} and document token {document_token(model)}. Use the model "
+                    f"model.segment_cap={model.segment_cap} and document token {get_document_token(model)}. "
+                    f"Use the model "
                     "that the set was built for, or delete this file."
                 )
 
 
-def _check_capacity(cache: TokenCache, spec: SetRule) -> None:
+def _check_capacity(cache: TokenCache, spec: FixedSetSpec) -> None:
     available = cache.train.num_blocks(spec.context_length)
     if spec.num_rows > available:
         hint = f"Set data.fixed_tokens={available * spec.context_length} or less, or prepare a larger cache"
@@ -245,7 +246,7 @@ def _verify_tokens(folder: Path, expected: int) -> np.ndarray:
     return tokens
 
 
-def _compare_with_published(folder: Path, cache: TokenCache, spec: SetRule, expected: int) -> None:
+def _compare_with_published(folder: Path, cache: TokenCache, spec: FixedSetSpec, expected: int) -> None:
     """Raise DataError unless the cache contains the tokens of a published set."""
     _check_capacity(cache, spec)
     hint = "Use the published data.files, data.fixed_tokens, data.longest_document and model.context_length"
@@ -274,7 +275,7 @@ def _load_arrays(folder: Path) -> tuple[np.ndarray, np.ndarray]:
     return tokens, ends if ends[:, :1].any() else ends[:, 1:]
 
 
-def segment_ends(
+def find_segment_ends(
     tokens: np.ndarray, *, document_end: int | None, cap: int | None, document_begin: int | None = None
 ) -> list[np.ndarray]:
     """Find the exclusive, ascending ends of each row's attention segments. The last end is always T.
@@ -299,13 +300,13 @@ def segment_ends(
     return [np.flatnonzero(row).astype(np.int32) + 1 for row in is_last]
 
 
-def _find_row_segment_ends(rows: np.ndarray, spec: SetRule) -> list[np.ndarray]:
-    return segment_ends(
+def _find_row_segment_ends(rows: np.ndarray, spec: FixedSetSpec) -> list[np.ndarray]:
+    return find_segment_ends(
         rows[:, :-1], document_end=spec.document_end, cap=spec.segment_cap, document_begin=spec.document_begin
     )
 
 
-def _write_tokens(path: Path, cache: TokenCache, spec: SetRule) -> tuple[list[np.ndarray], int]:
+def _write_tokens(path: Path, cache: TokenCache, spec: FixedSetSpec) -> tuple[list[np.ndarray], int]:
     """Stream the rows to a file, and return their segment ends and checksum.
 
     Uses ordinary writes, because writing to a memory-mapped file on a full disk kills the process.
@@ -321,9 +322,9 @@ def _write_tokens(path: Path, cache: TokenCache, spec: SetRule) -> tuple[list[np
     return ends, checksum
 
 
-def _read_rows(cache: TokenCache, spec: SetRule) -> Iterator[np.ndarray]:
+def _read_rows(cache: TokenCache, spec: FixedSetSpec) -> Iterator[np.ndarray]:
     """Yield the rows in order, in chunks [n, T + 1]."""
-    length, distance = spec.context_length, cache.train.distance(spec.context_length)
+    length, distance = spec.context_length, cache.train.block_stride(spec.context_length)
     step = max(1, _CHUNK_TOKENS // length)
     for first in range(0, spec.num_rows, step):
         count = min(step, spec.num_rows - first)
@@ -343,7 +344,7 @@ def _pad_segment_ends(rows: list[np.ndarray], *, padding: int, is_packed: bool) 
     return stacked
 
 
-def _build_info(cache: TokenCache, spec: SetRule) -> dict[str, Any]:
+def _build_info(cache: TokenCache, spec: FixedSetSpec) -> dict[str, Any]:
     """Describe the specification and the source. The result stays the same when the cache is extended."""
     packing = "row k holds training tokens [k T, (k + 1) T]; neighbouring rows share a token"
     optional: dict[str, Any] = {} if spec.document_begin is None else {"document_begin": spec.document_begin}
@@ -365,7 +366,7 @@ def _build_info(cache: TokenCache, spec: SetRule) -> dict[str, Any]:
     }
 
 
-def _check(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
+def _check_info(folder: Path, info: dict[str, Any], *, verify: bool) -> None:
     if info.get("version") != VERSION:
         raise DataError(f"{folder / INFO}: unsupported version {info.get('version')!r}; expected version {VERSION}.")
     if info.get("identity") != manifest_identity(info):

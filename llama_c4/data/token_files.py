@@ -28,7 +28,7 @@ from llama_c4.data.fixed_set_files import TOKENS
 from llama_c4.data.preparation.sequence_packing import pack
 from llama_c4.data.sources.documents import SourceFile
 from llama_c4.data.sources.split_names import FileSelection, infer_split, relative_names, select_by_name
-from llama_c4.data.sources.text_files import find_files, readable
+from llama_c4.data.sources.text_files import find_files, translate_read_errors
 
 MAGIC, VERSION = 20240520, 1
 _HEADER_INTS = 256
@@ -47,7 +47,7 @@ def read_token_file(path: Path, *, raw: bool = False) -> Tokens:
     Raises:
         DataError: The file cannot be read or does not follow the format.
     """
-    with readable(path):
+    with translate_read_errors(path):
         size = path.stat().st_size
         header = np.fromfile(path, "<i4", count=_HEADER_INTS)
         magic = int(header[0]) if len(header) else None
@@ -100,9 +100,9 @@ class TokenFiles:
     """The token files of a data config, read sequentially in name order.
 
     Attributes:
-        read: Split → the files opened so far, with their hashes.
+        opened_files: Split → the files opened so far, with their hashes.
         selection: The files of each split, and the skipped files.
-        packing: Tokens `read` and `kept` by sequence packing so far.
+        packing: Tokens `opened_files` and `kept` by sequence packing so far.
 
     Args:
         vocab_size: V; all token ids must be smaller.
@@ -118,7 +118,7 @@ class TokenFiles:
         self.selection = _select(data.files, data.validation_files)
         self._paths = {"train": self.selection.train, "validation": self.selection.validation}
         self.packing = {"read": 0, "kept": 0}
-        self.read: dict[str, list[SourceFile]] = {"train": [], "validation": []}
+        self.opened_files: dict[str, list[SourceFile]] = {"train": [], "validation": []}
 
     def check_metadata(self, warn: Callable[[str], None]) -> None:
         """Compare the model's vocabulary with nanoGPT's `meta.pkl`, if there is one. Padding it is allowed."""
@@ -142,7 +142,7 @@ class TokenFiles:
         assert longest is not None and begin is not None
         for path in self._paths["train"]:
             if path.name == TOKENS:
-                yield from self._rows_of_set(path)
+                yield from self._read_fixed_set_rows(path)
                 continue
             tokens = self._read(path, "train")
             if not (tokens == begin).any():
@@ -164,11 +164,11 @@ class TokenFiles:
 
     def _read(self, path: Path, split: str) -> Tokens:
         tokens = read_token_file(path, raw=self._data.raw_tokens or path.name in _NANOGPT_NAMES)
-        self._check(path, tokens, split)
+        self._check_and_record(path, tokens, split)
         return tokens
 
-    def _rows_of_set(self, path: Path) -> Iterator[Tokens]:
-        with readable(path):
+    def _read_fixed_set_rows(self, path: Path) -> Iterator[Tokens]:
+        with translate_read_errors(path):
             try:
                 rows = np.load(path, mmap_mode="r", allow_pickle=False)
             except ValueError as error:
@@ -182,21 +182,21 @@ class TokenFiles:
                 f"{path}: has rows of {rows.shape[1] - 1} targets, but model.context_length={self._row_tokens - 1}. "
                 f"Set model.context_length={rows.shape[1] - 1}."
             )
-        self._check(path, rows, "train")
+        self._check_and_record(path, rows, "train")
         step = max(1, _PIECE_TOKENS // self._row_tokens)
         for first in range(0, len(rows), step):
             yield rows[first : first + step]
 
-    def _check(self, path: Path, tokens: Tokens, split: str) -> None:
+    def _check_and_record(self, path: Path, tokens: Tokens, split: str) -> None:
         largest = int(tokens.max(initial=0))
         if largest >= self._vocab_size:
             raise DataError(
                 f"{path}: contains token {largest}, but model.vocab_size={self._vocab_size}. Set model.vocab_size to "
                 "at least the tokenizer's vocabulary size (50304 for GPT-2)."
             )
-        with readable(path), path.open("rb") as file:
+        with translate_read_errors(path), path.open("rb") as file:
             digest = hashlib.file_digest(file, "sha256").hexdigest()
-        self.read[split].append(SourceFile(path.name, path.stat().st_size, digest))
+        self.opened_files[split].append(SourceFile(path.name, path.stat().st_size, digest))
 
 
 def _select(location: str, validation_location: str | None) -> FileSelection[Path]:

@@ -66,9 +66,9 @@ class FiniteDifferences:
         step = self.step(vector)
         if step == math.inf:
             return torch.zeros_like(vector)
-        near = self._difference(vector, step)
+        near = self._central_difference(vector, step)
         if self._order == 4:
-            far = self._difference(vector, 2 * step)
+            far = self._central_difference(vector, 2 * step)
             near.mul_(4 / 3).sub_(far, alpha=1 / 3)
         return near.to(self.dtype)
 
@@ -83,9 +83,9 @@ class FiniteDifferences:
         for weight, part in zip(objective.parameters, objective.layout.views(vector), strict=True):
             floor = self._floor_rms * math.sqrt(weight.numel())
             largest = max(largest, norm(part) / max(norm(weight.detach()), floor))
-        return self._resolved_step() / largest if largest else math.inf
+        return self._resolve_relative_step() / largest if largest else math.inf
 
-    def _resolved_step(self) -> float:
+    def _resolve_relative_step(self) -> float:
         # Autocast is only known when the product is computed, so the constructor cannot check the step.
         autocast = torch.is_autocast_enabled(self.device.type) and self.dtype == torch.float32
         dtype = torch.get_autocast_dtype(self.device.type) if autocast else self.dtype
@@ -102,7 +102,7 @@ class FiniteDifferences:
             )
         return step
 
-    def _difference(self, vector: Tensor, step: float) -> Tensor:
+    def _central_difference(self, vector: Tensor, step: float) -> Tensor:
         """Compute Δ(ε), [D] float64."""
         with self._objective.moving() as move:
             move(vector, step)

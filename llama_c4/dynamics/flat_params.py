@@ -33,11 +33,11 @@ class FlatLayout:
         size: D.
     """
 
-    places: Mapping[str, ParameterSlice]
+    slices: Mapping[str, ParameterSlice]
     size: int
 
     @classmethod
-    def of(cls, shapes: Mapping[str, Sequence[int]]) -> FlatLayout:
+    def from_shapes(cls, shapes: Mapping[str, Sequence[int]]) -> FlatLayout:
         """Lay out tensors in the given order."""
         slices: dict[str, ParameterSlice] = {}
         end = 0
@@ -47,22 +47,22 @@ class FlatLayout:
         return cls(slices, end)
 
     @classmethod
-    def of_model(cls, model: nn.Module) -> FlatLayout:
+    def from_model(cls, model: nn.Module) -> FlatLayout:
         """Lay out the parameters of a model."""
-        return cls.of({name: p.shape for name, p in model.named_parameters()})
+        return cls.from_shapes({name: p.shape for name, p in model.named_parameters()})
 
     def view(self, vector: Tensor, name: str) -> Tensor:
         """Return a view of one tensor in a flat vector [D]."""
-        tensor_slice = self.places[name]
+        tensor_slice = self.slices[name]
         return vector[tensor_slice.offset : tensor_slice.offset + tensor_slice.size].view(tensor_slice.shape)
 
     def views(self, vector: Tensor) -> list[Tensor]:
         """Return views of all tensors in a flat vector [D], in order."""
-        return [self.view(vector, name) for name in self.places]
+        return [self.view(vector, name) for name in self.slices]
 
     def named_views(self, vector: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield a (name, view) pair for each tensor in a flat vector [D]."""
-        return ((name, self.view(vector, name)) for name in self.places)
+        return ((name, self.view(vector, name)) for name in self.slices)
 
     def flatten(self, tensors: Sequence[Tensor] | Mapping[str, Tensor]) -> Tensor:
         """Concatenate tensors, given in order or by name, into a new flat vector [D].
@@ -71,11 +71,11 @@ class FlatLayout:
             ValueError: The names or shapes do not match the layout.
         """
         if isinstance(tensors, Mapping):
-            if tensors.keys() != self.places.keys():
-                raise ValueError(f"tensor names {sorted(tensors)} do not match the layout: {sorted(self.places)}")
-            tensors = [tensors[name] for name in self.places]
+            if tensors.keys() != self.slices.keys():
+                raise ValueError(f"tensor names {sorted(tensors)} do not match the layout: {sorted(self.slices)}")
+            tensors = [tensors[name] for name in self.slices]
         shapes = [tuple(t.shape) for t in tensors]
-        if shapes != [tensor_slice.shape for tensor_slice in self.places.values()]:
+        if shapes != [tensor_slice.shape for tensor_slice in self.slices.values()]:
             raise ValueError(f"tensor shapes {shapes} do not match the layout")
         return torch.cat([t.detach().reshape(-1) for t in tensors])
 
@@ -89,7 +89,7 @@ class FlatLayout:
 
 def by_tensor(layout: FlatLayout) -> Partition:
     """Partition the parameters into one block per tensor."""
-    return {name: (name,) for name in layout.places}
+    return {name: (name,) for name in layout.slices}
 
 
 def by_layer(layout: FlatLayout) -> Partition:
@@ -104,7 +104,7 @@ def by_kind(layout: FlatLayout) -> Partition:
 
 def _group_tensors(layout: FlatLayout, get_block_name: Callable[[list[str]], str]) -> Partition:
     blocks: dict[str, tuple[str, ...]] = {}
-    for name in layout.places:
+    for name in layout.slices:
         block = get_block_name(name.split("."))
         blocks[block] = (*blocks.get(block, ()), name)
     return blocks

@@ -44,18 +44,18 @@ class GaussNewton:
             with torch.enable_grad():
                 logits = self._module(batch.tokens)  # [..., T, V]
             probabilities = logits.detach().softmax(dim=-1)
-            weighted = probabilities * self._logit_change(batch.tokens, vector)
+            weighted = probabilities * self._logits_jvp(batch.tokens, vector)
             cotangent = weighted - probabilities * weighted.sum(dim=-1, keepdim=True)
             mask = (batch.targets != IGNORED).unsqueeze(-1)
             products = torch.autograd.grad(logits, objective.parameters, cotangent * mask, materialize_grads=True)
-            objective.add(total, products, over=objective.probe_set.num_targets)
+            objective.add(total, products, divisor=objective.probe_set.num_targets)
         return total.to(self.dtype)
 
     @torch.no_grad()
-    def _logit_change(self, tokens: Tensor, vector: Tensor) -> Tensor:
+    def _logits_jvp(self, tokens: Tensor, vector: Tensor) -> Tensor:
         """Compute the Jacobian-vector product J v, [..., T, V]."""
         layout = self._objective.layout
-        weights = dict(zip(layout.places, (p.detach() for p in self._objective.parameters), strict=True))
+        weights = dict(zip(layout.slices, (p.detach() for p in self._objective.parameters), strict=True))
         with dual_level():
             dual_weights = {name: make_dual(weights[name], tangent) for name, tangent in layout.named_views(vector)}
             tangent: Tensor = unpack_dual(functional_call(self._module, dual_weights, (tokens,))).tangent

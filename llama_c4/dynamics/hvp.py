@@ -19,7 +19,7 @@ from torch import Tensor
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.flat_params import dot
 from llama_c4.dynamics.objective import Objective
-from llama_c4.model.double_backward.linear import graph_alone
+from llama_c4.model.double_backward.linear import graph_only_gradients
 
 
 class DoubleBackward:
@@ -34,7 +34,7 @@ class DoubleBackward:
     """
 
     def __init__(self, objective: Objective) -> None:
-        self._objective, self._kept = objective, list[tuple[Tensor, ...]]()
+        self._objective, self._cached_graphs = objective, list[tuple[Tensor, ...]]()
         self.size, self.dtype, self.device = objective.size, objective.dtype, objective.device
 
     @contextmanager
@@ -43,20 +43,20 @@ class DoubleBackward:
 
         Memory: one gradient graph per batch of the probe set.
         """
-        self._kept = [self._graph(batch) for batch in self._objective.probe_set.batches]
+        self._cached_graphs = [self._build_graph(batch) for batch in self._objective.probe_set.batches]
         try:
             yield
         finally:
-            self._kept = []
+            self._cached_graphs = []
 
     def __call__(self, vector: Tensor) -> Tensor:
         """Compute H v."""
         objective = self._objective
         # A single batch needs no accumulation, so float64 would only double the memory.
         total = objective.zeros(self.dtype if len(objective.probe_set.batches) == 1 else torch.float64)
-        for gradients in self._kept or map(self._graph, objective.probe_set.batches):
-            products = self._walk(gradients, vector, retain_graph=bool(self._kept))
-            objective.add(total, products, over=objective.probe_set.num_targets)
+        for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
+            products = self._backward(gradients, vector, retain_graph=bool(self._cached_graphs))
+            objective.add(total, products, divisor=objective.probe_set.num_targets)
         return total.to(self.dtype)
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:
@@ -64,18 +64,18 @@ class DoubleBackward:
         objective = self._objective
         parts = [objective.layout.views(vector) for vector in vectors]
         forms = [0.0] * len(vectors)
-        for gradients in self._kept or map(self._graph, objective.probe_set.batches):
+        for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
             for index, vector in enumerate(vectors):
-                retain_graph = bool(self._kept) or index + 1 < len(vectors)
-                products = self._walk(gradients, vector, retain_graph)
+                retain_graph = bool(self._cached_graphs) or index + 1 < len(vectors)
+                products = self._backward(gradients, vector, retain_graph)
                 forms[index] += math.fsum(map(dot, products, parts[index]))
         return [form / objective.probe_set.num_targets for form in forms]
 
-    def _graph(self, batch: Batch) -> tuple[Tensor, ...]:
-        with graph_alone():
+    def _build_graph(self, batch: Batch) -> tuple[Tensor, ...]:
+        with graph_only_gradients():
             return self._objective.gradients_of_sum(batch, create_graph=True)
 
-    def _walk(self, gradients: tuple[Tensor, ...], vector: Tensor, retain_graph: bool) -> tuple[Tensor, ...]:
+    def _backward(self, gradients: tuple[Tensor, ...], vector: Tensor, retain_graph: bool) -> tuple[Tensor, ...]:
         # A gradient without a graph is constant: its part of the Hessian is zero.
         parts = self._objective.layout.views(vector)
         differentiable = [

@@ -22,7 +22,7 @@ HESSIANS: Mapping[HessianForm, type[Hessian]] = {"exact": DoubleBackward, "finit
 
 
 @contextmanager
-def measured_by(backend: HessianForm, model: LanguageModel) -> Iterator[None]:
+def use_hvp_backend(backend: HessianForm, model: LanguageModel) -> Iterator[None]:
     """Temporarily configure a model for an HVP backend. Both backends disable autocast and TF32."""
     with twice_differentiable(model) if backend == "exact" else full_precision(next(model.parameters()).device):
         yield

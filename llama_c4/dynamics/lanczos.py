@@ -78,7 +78,7 @@ class Lanczos:
         self._operator = operator
         self._basis = torch.empty(capacity + 1, operator.size, dtype=operator.dtype, device=operator.device)
         torch.div(start, norm(start), out=self._basis[0])
-        self._diagonal, self._beside = list[float](), list[float]()  # α, β
+        self._diagonal, self._off_diagonal = list[float](), list[float]()  # α, β
         self._asymmetry = self._largest = 0.0
 
     @property
@@ -89,7 +89,7 @@ class Lanczos:
     @property
     def is_exhausted(self) -> bool:
         """True if the basis is full or the Krylov subspace is invariant under A."""
-        return self.products + 1 == len(self._basis) or 0.0 in self._beside
+        return self.products + 1 == len(self._basis) or 0.0 in self._off_diagonal
 
     def advance(self) -> None:
         """Run one Lanczos step.
@@ -116,7 +116,7 @@ class Lanczos:
             beta = 0.0
         else:
             torch.div(product, beta, out=self._basis[self.products])
-        self._beside.append(beta)
+        self._off_diagonal.append(beta)
 
     def extremes(self, *, top: int, bottom: int, tolerance: float) -> Extremes:
         """Return the current estimates of the extreme eigenvalues.
@@ -126,9 +126,9 @@ class Lanczos:
             bottom: Number of smallest eigenvalues. At most k are returned.
             tolerance: Convergence threshold for each residual, relative to max |θ|.
         """
-        values, eigenvectors = self._eigen()
+        values, eigenvectors = self._diagonalize()
         eigenvalues = values.tolist()
-        residuals = (eigenvectors[-1].abs() * self._beside[-1]).tolist()
+        residuals = (eigenvectors[-1].abs() * self._off_diagonal[-1]).tolist()
         scale = max(abs(eigenvalues[0]), abs(eigenvalues[-1]))
 
         def ritz(index: int) -> Ritz:
@@ -141,13 +141,13 @@ class Lanczos:
         upper = tuple(map(ritz, range(len(eigenvalues) - 1, max(len(eigenvalues) - 1 - top, -1), -1)))
         lower = tuple(map(ritz, range(min(bottom, len(eigenvalues)))))
         # Having fewer values than requested counts as complete only if the Krylov subspace is invariant.
-        is_complete = self._beside[-1] == 0.0 or self.products >= top + bottom
+        is_complete = self._off_diagonal[-1] == 0.0 or self.products >= top + bottom
         is_converged = is_complete and all(r.residual <= tolerance * scale for r in (*upper, *lower))
         return Extremes(upper, lower, self.products, self._asymmetry / scale if scale else math.nan, is_converged)
 
     def vectors(self, *, top: int, bottom: int) -> list[Tensor]:
         """Return the unit Ritz vectors [D] in the order of `extremes`: top, then bottom."""
-        _, eigenvectors = self._eigen()
+        _, eigenvectors = self._diagonalize()
         count = self.products
         indices = [*range(count - 1, max(count - 1 - top, -1), -1), *range(min(bottom, count))]
         return [self._basis[:count].mT @ eigenvectors[:, index].to(self._basis) for index in indices]
@@ -157,14 +157,14 @@ class Lanczos:
 
         Σ weight · f(node) ≈ v_1' f(A) v_1, which is exact for polynomials f up to degree 2k - 1.
         """
-        values, eigenvectors = self._eigen()
+        values, eigenvectors = self._diagonalize()
         return values, eigenvectors[0].square()
 
-    def _eigen(self) -> tuple[Tensor, Tensor]:
+    def _diagonalize(self) -> tuple[Tensor, Tensor]:
         """Compute the eigenvalues of T in ascending order and its eigenvectors as columns, in float64 on the CPU."""
         if not self.products:
             raise ValueError("no matrix-vector product has been computed yet; call advance() first")
-        off_diagonal = torch.tensor(self._beside[:-1], dtype=torch.float64)
+        off_diagonal = torch.tensor(self._off_diagonal[:-1], dtype=torch.float64)
         matrix = torch.diag(torch.tensor(self._diagonal, dtype=torch.float64))
         matrix += torch.diag(off_diagonal, 1) + torch.diag(off_diagonal, -1)
         values, eigenvectors = torch.linalg.eigh(matrix)
@@ -175,7 +175,7 @@ class Lanczos:
         return {
             "basis": self._basis[: self.products + 1],
             "diagonal": list(self._diagonal),
-            "beside": list(self._beside),  # the off-diagonal, β
+            "beside": list(self._off_diagonal),  # the off-diagonal, β
             "asymmetry": self._asymmetry,
             "largest": self._largest,
         }
@@ -197,11 +197,11 @@ class Lanczos:
                 f"(shape {tuple(self._basis.shape)}, {self._basis.dtype})"
             )
         self._basis[: len(basis)].copy_(basis)
-        self._diagonal, self._beside = list(state["diagonal"]), list(state["beside"])
+        self._diagonal, self._off_diagonal = list(state["diagonal"]), list(state["beside"])
         self._asymmetry, self._largest = float(state["asymmetry"]), float(state["largest"])
 
 
-def start_vector(operator: MatVec, *, seed: int, known: Sequence[Tensor] = ()) -> Tensor:
+def start_vector(operator: MatVec, *, seed: int, warm_start: Sequence[Tensor] = ()) -> Tensor:
     """Build a unit initial vector [D] from a random vector plus any warm-start vectors.
 
     Warm-starting with the previous checkpoint's eigenvectors saves iterations. The random component ensures that a new
@@ -209,7 +209,7 @@ def start_vector(operator: MatVec, *, seed: int, known: Sequence[Tensor] = ()) -
     """
     start = random_direction(operator, seed)
     start /= norm(start)
-    for vector in known:
+    for vector in warm_start:
         start += vector.to(start) / norm(vector)
     return start / norm(start)
 
@@ -240,7 +240,7 @@ def extreme_eigenvalues(
     Returns:
         The extreme eigenvalues and their unit eigenvectors (top, then bottom).
     """
-    lanczos = Lanczos(operator, start_vector(operator, seed=seed, known=known), capacity=max_products)
+    lanczos = Lanczos(operator, start_vector(operator, seed=seed, warm_start=known), capacity=max_products)
     if standing:
         lanczos.load_state_dict(standing)
     while not lanczos.is_exhausted:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.dynamics.flat_params import FlatLayout, dot, norm
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 
 
 class VectorSpace(Protocol):
@@ -57,27 +57,27 @@ class DiagonalBlock:
 
     def __init__(self, operator: MatVec, layout: FlatLayout, names: Sequence[str]) -> None:
         self._operator, self._layout = operator, layout
-        self._names = [name for name in layout.places if name in names]
-        self.size = sum(layout.places[name].size for name in self._names)
+        self._names = [name for name in layout.slices if name in names]
+        self.size = sum(layout.slices[name].size for name in self._names)
         self.dtype, self.device = operator.dtype, operator.device
 
     def __call__(self, vector: Tensor) -> Tensor:
         """Compute E' A E v."""
-        return self._cut(self._operator(self.embedded(vector)))
+        return self._restrict(self._operator(self.embed(vector)))
 
-    def embedded(self, vector: Tensor) -> Tensor:
+    def embed(self, vector: Tensor) -> Tensor:
         """Compute E v, [D_B] → [D]."""
         full_vector = vector.new_zeros(self._layout.size)
-        parts = vector.split([self._layout.places[name].size for name in self._names])
+        parts = vector.split([self._layout.slices[name].size for name in self._names])
         for name, part in zip(self._names, parts, strict=True):
-            self._layout.view(full_vector, name).copy_(part.view(self._layout.places[name].shape))
+            self._layout.view(full_vector, name).copy_(part.view(self._layout.slices[name].shape))
         return full_vector
 
-    def _cut(self, vector: Tensor) -> Tensor:
+    def _restrict(self, vector: Tensor) -> Tensor:
         return torch.cat([self._layout.view(vector, name).reshape(-1) for name in self._names])
 
 
-class Scaled:
+class ScaledOperator:
     """S A S for a diagonal matrix S. This is the symmetrized form of S² A and has the same eigenvalues.
 
     Args:
@@ -93,16 +93,16 @@ class Scaled:
         return self._operator(vector * self._scale).mul_(self._scale)
 
 
-class Watched:
+class HookedOperator:
     """Wrapper that calls a hook before every product, to report progress or interrupt a long iteration."""
 
     def __init__(self, operator: MatVec, pre_hook: Callable[[], None]) -> None:
-        self._operator, self._before = operator, pre_hook
+        self._operator, self._pre_hook = operator, pre_hook
         self.size, self.dtype, self.device = operator.size, operator.dtype, operator.device
 
     def __call__(self, vector: Tensor) -> Tensor:
         """Call the hook, then compute A v."""
-        self._before()
+        self._pre_hook()
         return self._operator(vector)
 
 
@@ -132,12 +132,12 @@ def operator_noise(operator: MatVec, *, seed: int = 0) -> OperatorNoise:
 
 def random_direction(space: VectorSpace, seed: int, index: int = 0) -> Tensor:
     """Sample a standard normal vector [D] on the CPU, so that it is the same for every device and precision."""
-    return _cast_to_space(torch.randn(space.size, generator=generator(seed, "direction", index)), space)
+    return _cast_to_space(torch.randn(space.size, generator=make_generator(seed, "direction", index)), space)
 
 
 def random_signs(space: VectorSpace, seed: int, index: int = 0) -> Tensor:
     """Sample a Rademacher vector [D] (independent elements ±1) on the CPU."""
-    rng = generator(seed, "signs", index)
+    rng = make_generator(seed, "signs", index)
     return _cast_to_space(torch.randint(0, 2, (space.size,), generator=rng).mul_(2).sub_(1), space)
 
 

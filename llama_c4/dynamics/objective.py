@@ -142,7 +142,7 @@ class Objective:
         if len({p.dtype for p in named.values()}) != 1:
             raise ValueError("expected a model with at least one parameter and a single parameter dtype")
         self.model, self.probe_set = model, probe_set
-        self.layout = FlatLayout.of({name: p.shape for name, p in named.items()})
+        self.layout = FlatLayout.from_shapes({name: p.shape for name, p in named.items()})
         self.parameters: list[nn.Parameter] = list(named.values())
         self.size, self.dtype = self.layout.size, self.parameters[0].dtype
         self.device = self.parameters[0].device
@@ -165,14 +165,14 @@ class Objective:
         """Compute ∇L, [D], accumulated over batches and returned in float64."""
         total = self.zeros()
         for batch in self.probe_set.batches:
-            self.add(total, self.gradients_of_sum(batch), over=self.probe_set.num_targets)
+            self.add(total, self.gradients_of_sum(batch), divisor=self.probe_set.num_targets)
         return total
 
     def batch_gradients(self) -> Iterator[tuple[Tensor, Batch]]:
         """Yield (gradient of the batch's mean loss [D], batch) for each batch."""
         for batch in self.probe_set.batches:
             total = self.zeros()
-            self.add(total, self.gradients_of_sum(batch), over=batch.num_targets)
+            self.add(total, self.gradients_of_sum(batch), divisor=batch.num_targets)
             yield total.to(self.dtype), batch
 
     def gradients_of_sum(self, batch: Batch, *, create_graph: bool = False) -> tuple[Tensor, ...]:
@@ -185,10 +185,10 @@ class Objective:
         """Allocate a zero accumulator, [D]."""
         return torch.zeros(self.size, dtype=dtype, device=self.device)
 
-    def add(self, total: Tensor, tensors: Sequence[Tensor], *, over: int) -> None:
+    def add(self, total: Tensor, tensors: Sequence[Tensor], *, divisor: int) -> None:
         """Add tensors / divisor to the flat accumulator `total` [D], in the precision of `total`."""
         for total_view, tensor in zip(self.layout.views(total), tensors, strict=True):
-            total_view.add_(tensor.detach(), alpha=1.0 / over)
+            total_view.add_(tensor.detach(), alpha=1.0 / divisor)
 
     @contextmanager
     def moving(self) -> Iterator[Callable[[Tensor, float], None]]:

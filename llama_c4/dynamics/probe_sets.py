@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from llama_c4.data.cache import TokenSplit
-from llama_c4.data.loading.indexed_blocks import even_blocks, read_blocks
+from llama_c4.data.loading.indexed_blocks import read_blocks, select_evenly_spaced_blocks
 from llama_c4.dynamics.objective import ProbeSet
 
 
@@ -26,7 +26,7 @@ def spread_set(
         batch_size: Blocks per batch. The last batch may be smaller.
         context_length: Targets per block.
     """
-    indices = even_blocks(num_blocks, wanted=wanted)
+    indices = select_evenly_spaced_blocks(num_blocks, max_blocks=wanted)
     count = len(indices)
     batches = (
         read_blocks(split, indices[first : first + batch_size], context_length=context_length, device=device)

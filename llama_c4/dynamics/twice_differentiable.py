@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from llama_c4.dynamics.flat_params import FlatLayout, dot, norm
-from llama_c4.model.backends import Forms, build_forms
+from llama_c4.model.backends import Backend, build_backend
 from llama_c4.model.double_backward.attention import double_backward_attention
-from llama_c4.model.double_backward.swiglu import double_backward_gate
+from llama_c4.model.double_backward.swiglu import double_backward_swiglu
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 from llama_c4.runtime.torch_modes import full_precision
 
 CHECKED_TOKENS = 4
@@ -44,36 +44,36 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
     if model.num_workers is not None:
         raise ValueError("curvature needs a single model: extract one worker or the workers' mean from the arena")
     device, dtype = model.output_head.device, model.output_head.dtype
-    backends = build_forms("reference", device=device, dtype=dtype, head_size=0)  # only forced kernels use head_size
+    backends = build_backend("reference", device=device, dtype=dtype, head_size=0)  # only forced kernels use head_size
     backends = backends._replace(
-        attend=double_backward_attention, gate=lambda joint: double_backward_gate(*joint.chunk(2, dim=-1))
+        attend=double_backward_attention, gate=lambda joint: double_backward_swiglu(*joint.chunk(2, dim=-1))
     )
     originals = [(module, _get_backends(module)) for module in model.modules() if _get_backends(module)]
-    original_loss_backend = model.loss_form
+    original_loss_backend = model.loss_impl
     with full_precision(device):
         original_loss = _compute_check_loss(model)
         try:
-            model.loss_form = "double_backward"
+            model.loss_impl = "double_backward"
             for module, module_backends in originals:
                 for name in module_backends:
                     setattr(module, name, getattr(backends, name))
             _check_second_derivatives(model, original_loss)
             yield model
         finally:
-            model.loss_form = original_loss_backend
+            model.loss_impl = original_loss_backend
             for module, module_backends in originals:
                 for name, backend in module_backends.items():
                     setattr(module, name, backend)
 
 
 def _get_backends(module: torch.nn.Module) -> dict[str, object]:
-    """Return a module's backend attributes, which are named after the fields of `Forms`."""
-    return {name: getattr(module, name) for name in Forms._fields if hasattr(module, name)}
+    """Return a module's backend attributes, which are named after the fields of `Backend`."""
+    return {name: getattr(module, name) for name in Backend._fields if hasattr(module, name)}
 
 
 def _sample_check_batch(model: LanguageModel) -> tuple[Tensor, Tensor]:
     length = min(CHECKED_TOKENS, model.config.context_length)
-    rng = generator(0, "check of second derivatives")
+    rng = make_generator(0, "check of second derivatives")
     ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=rng)
     ids = ids.to(model.output_head.device)
     return ids[:, :-1], ids[:, 1:]
@@ -85,7 +85,7 @@ def _compute_check_loss(model: LanguageModel) -> float:
 
 
 def _check_second_derivatives(model: LanguageModel, original_loss: float) -> None:
-    parameters, layout = list(model.parameters()), FlatLayout.of_model(model)
+    parameters, layout = list(model.parameters()), FlatLayout.from_model(model)
     tolerance = TOLERANCE[parameters[0].dtype]
     with torch.enable_grad():
         loss = model.loss_sum(*_sample_check_batch(model))
@@ -95,7 +95,7 @@ def _check_second_derivatives(model: LanguageModel, original_loss: float) -> Non
                 f"but the original gives {original_loss}"
             )
         gradients = torch.autograd.grad(loss, parameters, create_graph=True)
-        rng = generator(0, "directions that check second derivatives")
+        rng = make_generator(0, "directions that check second derivatives")
         u, v = (torch.randn(layout.size, generator=rng).to(parameters[0]) for _ in range(2))
         products = [
             layout.flatten(torch.autograd.grad(gradients, parameters, layout.views(w), retain_graph=True))

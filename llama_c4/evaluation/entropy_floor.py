@@ -11,7 +11,7 @@ from torch.nn.functional import cross_entropy
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import IGNORED, Batch
-from llama_c4.runtime.distributed import ALONE, Ranks
+from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 
 STANDARD_ERRORS = 5
 """Significance threshold. Without a leak, one evaluation in three million falls this far below the floor."""
@@ -20,7 +20,13 @@ ROUNDING_TOLERANCE = 1e-6
 
 
 def check_entropy_floor(
-    model: nn.Module, batches: Iterable[Batch], *, loss: float, floor: float, where: str, ranks: Ranks = ALONE
+    model: nn.Module,
+    batches: Iterable[Batch],
+    *,
+    loss: float,
+    floor: float,
+    context: str,
+    ranks: Ranks = SINGLE_PROCESS,
 ) -> None:
     """Raise TrainingError if a mean loss is significantly below the entropy floor.
 
@@ -33,21 +39,21 @@ def check_entropy_floor(
         batches: This rank's share of the evaluated blocks. Keep batches small, since the full logits are materialized.
         loss: Mean loss, in nats per target.
         floor: Entropy rate of the source, in nats per token.
-        where: Text to insert after "loss" in the error message.
+        context: Text to insert after "loss" in the error message.
         ranks: The data-parallel group whose statistics are all-reduced.
     """
     moments = torch.zeros(2, dtype=torch.float64)  # target count, sum of squared deviations from the mean
     for batch in batches:
         losses = _target_losses(model, batch)
         moments += torch.stack((torch.tensor(float(len(losses))), (losses - loss).square().sum()))
-    ranks.add_up([moments])
+    ranks.all_reduce([moments])
     count, squared_deviations = moments.tolist()
     if count < 2:
         return
     standard_error = math.sqrt(squared_deviations / (count - 1) / count)
     if floor - loss > STANDARD_ERRORS * standard_error + ROUNDING_TOLERANCE:
         raise TrainingError(
-            f"the validation loss{where} is {loss:.6f} nats per target, more than {STANDARD_ERRORS} standard errors "
+            f"the validation loss{context} is {loss:.6f} nats per target, more than {STANDARD_ERRORS} standard errors "
             f"({standard_error:.6f} each) below the source's entropy of {floor:.6f}. Look for a label leak: "
             "attention to later tokens, unshifted targets, or validation text in the training data."
         )

@@ -30,7 +30,7 @@ class _Engine(Protocol):
 
 
 @dataclass(frozen=True)
-class Which:
+class ValidationScope:
     """Which models to validate in a packed run. Single-model runs use the defaults.
 
     Attributes:
@@ -58,7 +58,7 @@ class SubsetProbe(EpochEndProbe):
         models: Which models of a packed run to validate.
     """
 
-    def __init__(self, validator: Validator, plan: TrainingPlan, models: Which = Which()) -> None:
+    def __init__(self, validator: Validator, plan: TrainingPlan, models: ValidationScope = ValidationScope()) -> None:
         self._validator, self._plan, self._models = validator, plan, models
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
@@ -99,7 +99,7 @@ class ConsensusProbe(EpochEndProbe):
         }
 
 
-class AgreementProbe(EpochEndProbe):
+class ForwardConsistencyProbe(EpochEndProbe):
     """Compares the losses of the training and evaluation forward passes.
 
     Args:
@@ -108,9 +108,9 @@ class AgreementProbe(EpochEndProbe):
     """
 
     def __init__(
-        self, passes: ForwardPasses, plan: TrainingPlan, *, tolerance: float, message: Callable[[str], None]
+        self, passes: ForwardPasses, plan: TrainingPlan, *, tolerance: float, log: Callable[[str], None]
     ) -> None:
-        self._passes, self._plan, self._tolerance, self._log = passes, plan, tolerance, message
+        self._passes, self._plan, self._tolerance, self._log = passes, plan, tolerance, log
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
         """Return a `forward_agreement` record with the loss of each pass and the largest difference."""
@@ -132,13 +132,13 @@ class AgreementProbe(EpochEndProbe):
         }
 
 
-def full_record(
+def run_final_validation(
     validator: Validator,
     engine: _Engine,
     plan: TrainingPlan,
     progress: Progress,
     *,
-    which: Which = Which(),
+    models: ValidationScope = ValidationScope(),
 ) -> tuple[dict[str, Any], np.ndarray | None]:
     """Validate the current weights on the full split.
 
@@ -147,7 +147,7 @@ def full_record(
         average over workers.
     """
     header = {"kind": "final_validation", "scope": "full", **_position_fields(plan, progress)}
-    fields, mean = _validate(validator.full, engine, which, progress)
+    fields, mean = _validate(validator.full, engine, models, progress)
     return header | fields, None if mean is None else mean.sums
 
 
@@ -160,12 +160,14 @@ def _position_fields(plan: TrainingPlan, progress: Progress) -> dict[str, Any]:
     return {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
 
 
-def _validation_fields(evaluate: _Evaluate, engine: _Engine, models: Which, progress: Progress) -> dict[str, Any]:
+def _validation_fields(
+    evaluate: _Evaluate, engine: _Engine, models: ValidationScope, progress: Progress
+) -> dict[str, Any]:
     return _validate(evaluate, engine, models, progress)[0]
 
 
 def _validate(
-    evaluate: _Evaluate, engine: _Engine, models: Which, progress: Progress
+    evaluate: _Evaluate, engine: _Engine, models: ValidationScope, progress: Progress
 ) -> tuple[dict[str, Any], ValidationResult | None]:
     """Return the record fields of a validation, and the averaged model's result if it was evaluated."""
     start = time.perf_counter()
@@ -177,7 +179,7 @@ def _validate(
             engine.worker_models(),
             are_independent=not models.mean,
         )
-    return summary(mean, workers) | {"seconds": time.perf_counter() - start}, mean
+    return summarize_validation(mean, workers) | {"seconds": time.perf_counter() - start}, mean
 
 
 def validate_workers(
@@ -210,7 +212,9 @@ def validate_workers(
     return results
 
 
-def summary(mean: ValidationResult | None, workers: Mapping[int, ValidationResult | None]) -> dict[str, Any]:
+def summarize_validation(
+    mean: ValidationResult | None, workers: Mapping[int, ValidationResult | None]
+) -> dict[str, Any]:
     """Build the fields of a validation record.
 
     The main fields describe the averaged model if it was evaluated, else the average over the workers with a finite

@@ -8,14 +8,14 @@ import torch
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.tokenization.tokenizer import Tokenizer
-from llama_c4.model.generation import write_tokens
+from llama_c4.model.generation import generate_tokens
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.torch_modes import preserve_state
 
 
-def continuation(
+def generate_text(
     model: LanguageModel, tokenizer: Tokenizer, text: str, sampling: Sampling, *, runtime: Runtime
 ) -> Iterator[str]:
     """Generate a continuation of `text` as a stream of strings, stopping early at an EOS token.
@@ -23,11 +23,11 @@ def continuation(
     An incomplete final character is dropped. Errors from `generate_tokens` and `Tokenizer.encode` propagate.
     """
     prompt = tokenizer.encode(text)
-    tokens = write_tokens(model, [tokenizer.eos_id, *prompt], sampling, eos_id=tokenizer.eos_id, runtime=runtime)
-    return tokenizer.pieces(tokens, behind=prompt)
+    tokens = generate_tokens(model, [tokenizer.eos_id, *prompt], sampling, eos_id=tokenizer.eos_id, runtime=runtime)
+    return tokenizer.decode_stream(tokens, prompt=prompt)
 
 
-def text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime) -> float:
+def compute_text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime) -> float:
     """Compute the mean loss of a text, in nats per target.
 
     Every token is a target; the first is predicted from an EOS token. The closing EOS is not a target. As in

@@ -52,13 +52,13 @@ def choose_subset(num_full_blocks: int, *, subset_blocks: int, seed: int) -> np.
     return np.sort(chosen)
 
 
-def spread_sample(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
+def choose_spread_sample(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
     """Choose the midpoints of min(sample_blocks, num_blocks) equal intervals of blocks, as sorted int64."""
     count = min(sample_blocks, num_blocks)
     return (2 * np.arange(count) + 1) * num_blocks // (2 * count)
 
 
-def blocks_of_rank(indices: Sequence[int] | np.ndarray, *, batch_size: int, runtime: Runtime) -> np.ndarray:
+def select_rank_blocks(indices: Sequence[int] | np.ndarray, *, batch_size: int, runtime: Runtime) -> np.ndarray:
     """Return the blocks that this rank evaluates. Batches are assigned to ranks round-robin."""
     batch_indices = np.arange(len(indices)) // batch_size
     return np.asarray(indices)[batch_indices % runtime.ranks.size == runtime.ranks.rank]
@@ -88,7 +88,7 @@ def evaluate_blocks(
         entropy_floor: Entropy rate of the source in nats per token, if known.
     """
 
-    rank_indices = blocks_of_rank(indices, batch_size=batch_size, runtime=runtime)
+    rank_indices = select_rank_blocks(indices, batch_size=batch_size, runtime=runtime)
 
     def batches(size: int) -> Iterator[Batch]:
         for start in range(0, len(rank_indices), size):
@@ -149,7 +149,7 @@ def evaluate_batches(
                 batch_loss = loss_fn if loss_fn and len(batch.tokens) == batch_size else model.loss_sum
                 sums[0, step * world_size + rank] = batch_loss(batch.tokens, batch.targets)  # type: ignore[operator]
                 sums[1, step * world_size + rank] = batch.num_targets
-        runtime.ranks.add_up([sums])
+        runtime.ranks.all_reduce([sums])
         batch_sums = sums.cpu().numpy()
         total, num_targets = batch_sums.cumsum(axis=1)[:, -1].tolist() if num_steps else (0.0, 0.0)
         if not num_targets:
@@ -163,7 +163,7 @@ def evaluate_batches(
                 batches(1),
                 loss=loss,
                 floor=entropy_floor,
-                where=_format_after_update(update),
+                context=_format_after_update(update),
                 ranks=runtime.ranks,
             )
     return ValidationResult(

@@ -10,14 +10,18 @@ from torch import nn
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import EvaluationConfig
 from llama_c4.data.cache import TokenCache, TokenSplit
-from llama_c4.data.loading.indexed_blocks import KeptBlocks, even_blocks, num_blocks_with_rest
+from llama_c4.data.loading.indexed_blocks import (
+    InMemoryBlocks,
+    count_blocks_with_remainder,
+    select_evenly_spaced_blocks,
+)
 from llama_c4.evaluation.validation import (
     ValidationResult,
-    blocks_of_rank,
+    choose_spread_sample,
     choose_subset,
     evaluate_batches,
     evaluate_blocks,
-    spread_sample,
+    select_rank_blocks,
 )
 from llama_c4.model.compiled import compile_loss
 from llama_c4.runtime.compilation import LossFunction
@@ -64,10 +68,10 @@ class Validator:
         self._cache, self._config, self._train_context_length, self._runtime = cache, config, context_length, runtime
         self.subset_indices = choose_subset(full_blocks, subset_blocks=config.subset_blocks, seed=config.subset_seed)
         self._stop_requested = stop_requested
-        self._subset_blocks: KeptBlocks | None = None
+        self._subset_blocks: InMemoryBlocks | None = None
         sampled_tokens = config.sampled_train_tokens
         self._sample_indices = None if sampled_tokens is None else self._choose_sample(sampled_tokens)
-        self._sample_blocks: KeptBlocks | None = None
+        self._sample_blocks: InMemoryBlocks | None = None
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
     def subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
@@ -91,10 +95,10 @@ class Validator:
             self._sample_blocks = self._load_blocks(self._cache.train, self._sample_indices, self._train_context_length)
         return self._evaluate(model, self._cache.train, self._sample_blocks, len(self._sample_indices), None, update)
 
-    def _load_blocks(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> KeptBlocks:
+    def _load_blocks(self, split: TokenSplit, indices: np.ndarray, context_length: int) -> InMemoryBlocks:
         """Read this rank's share of the blocks into memory."""
-        rank_indices = blocks_of_rank(indices, batch_size=self._config.batch_size, runtime=self._runtime)
-        return KeptBlocks(split, rank_indices, context_length=context_length)
+        rank_indices = select_rank_blocks(indices, batch_size=self._config.batch_size, runtime=self._runtime)
+        return InMemoryBlocks(split, rank_indices, context_length=context_length)
 
     def _choose_sample(self, tokens: int) -> np.ndarray:
         length, sample_blocks = self._train_context_length, self._config.sample_blocks
@@ -104,14 +108,14 @@ class Validator:
                 f"tokens in {self._cache.path}. Lower it, or prepare more data."
             )
         if sample_blocks is None:
-            return spread_sample(tokens // length, sample_blocks=self._config.subset_blocks)
-        return even_blocks(tokens // length, wanted=sample_blocks)
+            return choose_spread_sample(tokens // length, sample_blocks=self._config.subset_blocks)
+        return select_evenly_spaced_blocks(tokens // length, max_blocks=sample_blocks)
 
     def _evaluate(
         self,
         model: nn.Module,
         split: TokenSplit,
-        blocks: KeptBlocks,
+        blocks: InMemoryBlocks,
         num_blocks: int,
         floor: float | None,
         update: int | None,
@@ -135,7 +139,7 @@ class Validator:
         return evaluate_blocks(
             model,
             split,
-            range(num_blocks_with_rest(split, self.context_length)),
+            range(count_blocks_with_remainder(split, self.context_length)),
             context_length=self.context_length,
             batch_size=self._config.batch_size,
             runtime=self._runtime,

@@ -9,10 +9,10 @@ from collections.abc import Mapping, MutableMapping
 from llama_c4.launch.settings.schema import LaunchConfig
 
 CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR")
-ANY = "any"
+ANY_ARCHITECTURE = "any"
 
 
-def allocated_cores(environ: Mapping[str, str]) -> int | None:
+def read_allocated_cores(environ: Mapping[str, str]) -> int | None:
     """Return the number of cores that SLURM allocated to this process, or None if it is unknown."""
     for name in ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"):
         if environ.get(name, "").isdigit():
@@ -20,7 +20,7 @@ def allocated_cores(environ: Mapping[str, str]) -> int | None:
     return None
 
 
-def keep_to_cores(cores: int | None, environ: MutableMapping[str, str]) -> None:
+def limit_threads(cores: int | None, environ: MutableMapping[str, str]) -> None:
     """Cap `OMP_NUM_THREADS` at `cores`, keeping a smaller value that is already set.
 
     Call this before importing torch. If a cluster does not bind jobs to cores, each job sees all cores of the node.
@@ -30,13 +30,15 @@ def keep_to_cores(cores: int | None, environ: MutableMapping[str, str]) -> None:
         environ["OMP_NUM_THREADS"] = str(cores)
 
 
-def passing_caches(environ: Mapping[str, str]) -> tuple[str, ...]:
+def find_temporary_cache_variables(environ: Mapping[str, str]) -> tuple[str, ...]:
     """List the compiler cache variables that point to temporary folders, which jobs must not inherit."""
     return tuple(name for name in CACHE_VARIABLES if environ.get(name, "").startswith(tempfile.gettempdir()))
 
 
-def variables(resources: LaunchConfig, architecture: str | None = None) -> dict[str, str]:
+def build_job_environment(resources: LaunchConfig, architecture: str | None = None) -> dict[str, str]:
     """Return the variables that `resources.environment` sets for an architecture (default: this machine's)."""
     by_architecture = resources.environment or {}
     machine = platform.machine() if architecture is None else architecture
-    return {name: str(value) for key in (ANY, machine) for name, value in by_architecture.get(key, {}).items()}
+    return {
+        name: str(value) for key in (ANY_ARCHITECTURE, machine) for name, value in by_architecture.get(key, {}).items()
+    }

@@ -18,7 +18,7 @@ CLUSTERS = {
 """Launcher name → `module:class`."""
 
 
-def cluster_named(name: str) -> Cluster:
+def load_cluster(name: str) -> Cluster:
     """Import and instantiate the launcher called `name`.
 
     Raises:

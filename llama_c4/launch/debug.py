@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.launch.file_queue import end_without_start, enqueue, statuses
+from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses
 from llama_c4.launch.job import begin, perform
-from llama_c4.launch.paths import SlotPlace
-from llama_c4.launch.stages import SlotStatus, Stage, hindrance, is_ready
+from llama_c4.launch.paths import SlotPaths
+from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
 from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
@@ -20,7 +20,7 @@ logger = get_logger(__name__)
 class DebugCluster:
     """A `Cluster` that runs its jobs inside `wait`."""
 
-    is_here = True
+    is_local = True
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
         return []
@@ -28,19 +28,19 @@ class DebugCluster:
     def submit(self, folder: Path, stages: Sequence[Stage]) -> None:
         enqueue(folder, stages, cluster="debug", is_alive=_is_alive)
 
-    def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
-        return statuses(folder, stages, is_alive=_is_alive)
+    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
+        return read_statuses(folder, stages, is_alive=_is_alive)
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
         return set()
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """Cancel the pending jobs. A running job must be stopped with Ctrl-C in the process that runs it."""
-        for status in self.statuses(folder, stages):
+        for status in self.read_statuses(folder, stages):
             if status.state == "pending":
-                end_without_start(folder, status, "cancelled", "cancelled")
+                end_pending_job(folder, status, "cancelled", "cancelled")
 
-    def leave(self, folder: Path) -> None:
+    def detach(self, folder: Path) -> None:
         """Do nothing: jobs cannot outlive this process, and this launcher has no `detach` setting."""
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
@@ -50,13 +50,13 @@ class DebugCluster:
             SystemExit: A signal stopped a run. The same command resumes it.
         """
         for stage in stages:
-            for status in self.statuses(folder, [stage]):
+            for status in self.read_statuses(folder, [stage]):
                 if status.state != "pending":
                     continue
-                current = self.statuses(folder, stages)
-                blocker = hindrance(stage, current)
+                current = self.read_statuses(folder, stages)
+                blocker = find_blocker(stage, current)
                 if blocker:
-                    end_without_start(folder, status, "cancelled", blocker)
+                    end_pending_job(folder, status, "cancelled", blocker)
                 elif is_ready(stage, current):
                     logger.info(f"{log_prefix}starting {stage.name} {status.slot}")
                     self._run(folder, status)
@@ -69,5 +69,5 @@ class DebugCluster:
             raise SystemExit(result.code)
 
 
-def _is_alive(paths: SlotPlace) -> bool:
+def _is_alive(paths: SlotPaths) -> bool:
     return False  # jobs run synchronously, so none is running when this is called

@@ -13,16 +13,16 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.launch.allocation import allocated_cores, keep_to_cores
-from llama_c4.launch.job import Ending, Start, begin, perform, was_cancelled
-from llama_c4.launch.paths import SlotPlace, read_record
-from llama_c4.launch.slurm.requeue import count_timeout, requeue, restarts_so_far
-from llama_c4.launch.stages import GOOD
+from llama_c4.launch.allocation import limit_threads, read_allocated_cores
+from llama_c4.launch.job import Attempt, AttemptResult, begin, perform, was_cancelled
+from llama_c4.launch.paths import SlotPaths, read_record
+from llama_c4.launch.slurm.requeue import count_timeout, read_restart_count, requeue
+from llama_c4.launch.stages import SUCCESSFUL
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, StopRequest
-from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.torch_import import fast_torch_import
 
 logger = get_logger(__name__)
 
@@ -38,13 +38,13 @@ def train_slot(folder: Path, stage: str, slot: int) -> None:
     from llama_c4.launch.stored_jobs import load_job
     from llama_c4.run.hydra.job import run_hydra_job
 
-    paths = SlotPlace(folder, stage, slot)
+    paths = SlotPaths(folder, stage, slot)
     job = load_job(folder / read_json(paths.plan)["runs"][slot]["config"])
     if (record := read_record(paths)) is not None:
         job = dataclasses.replace(job, scheduler_id=record.job)
 
     def train() -> int:
-        with importing_torch():
+        with fast_torch_import():
             import torch._dynamo  # noqa: F401  torch's optimizers import it
 
             from llama_c4.run.train import run_training
@@ -69,17 +69,17 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     job_id = environ["SLURM_JOB_ID"]
     array_id = environ.get("SLURM_ARRAY_JOB_ID")
     job = job_id if array_id is None else f"{array_id}_{environ['SLURM_ARRAY_TASK_ID']}"
-    paths = SlotPlace(Path(folder), stage, slot)
+    paths = SlotPaths(Path(folder), stage, slot)
     _redirect_output(paths.log)
     previous = read_record(paths)
-    if previous is not None and previous.job == job and previous.state in GOOD:
+    if previous is not None and previous.job == job and previous.state in SUCCESSFUL:
         # SLURM 24 restarts a job that was preempted with a grace period, even if the job then ran to completion.
         logger.info("SLURM restarted this job, but it is already finished")
         return
     attempt = begin(Path(folder), stage, slot, job=job)
     _log_attempt(attempt)
-    keep_to_cores(allocated_cores(environ), os.environ)
-    restarts, max_restarts = restarts_so_far(environ), attempt.submission.resources.restarts or 0
+    limit_threads(read_allocated_cores(environ), os.environ)
+    restarts, max_restarts = read_restart_count(environ), attempt.submission.resources.restarts or 0
     result = _fail_at_restart_limit(restarts) if restarts > max_restarts else perform(attempt)
     attempt.write(result)
     if result.state == "stopped":
@@ -87,7 +87,9 @@ def slurm_job(call: str, folder: str, stage: str, slot: int) -> None:
     _exit_with(result)
 
 
-def _requeue_or_fail(attempt: Start, result: Ending, job: str, *, restarts: int, max_restarts: int) -> Ending:
+def _requeue_or_fail(
+    attempt: Attempt, result: AttemptResult, job: str, *, restarts: int, max_restarts: int
+) -> AttemptResult:
     """Requeue a stopped job, or mark it as failed if that is impossible. Its record already has the state `stopped`."""
     if restarts >= max_restarts:
         failure = _fail_at_restart_limit(restarts)
@@ -96,15 +98,15 @@ def _requeue_or_fail(attempt: Start, result: Ending, job: str, *, restarts: int,
         if not reason:
             logger.info("SLURM will restart this job unless it is cancelled")
             return result
-        failure = Ending("failed", reason, result.code)
+        failure = AttemptResult("failed", reason, result.code)
     attempt.write(failure)
     logger.error(failure.reason)
     return failure
 
 
-def _fail_at_restart_limit(restarts: int) -> Ending:
+def _fail_at_restart_limit(restarts: int) -> AttemptResult:
     reason = f"restarted {restarts} times, the limit set by hydra.launcher.restarts; run the same command to resume"
-    return Ending("failed", reason, EXIT_STOPPED)
+    return AttemptResult("failed", reason, EXIT_STOPPED)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -115,10 +117,10 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("slot", type=int)
     parser.add_argument("--device", type=int, default=None)
     args = parser.parse_args(argv)
-    paths = SlotPlace(args.folder, args.stage, args.slot)
+    paths = SlotPaths(args.folder, args.stage, args.slot)
     try:
         lock = FolderLock(paths.lock.parent, paths.lock.name)  # held until the process exits
-    except FolderBusy:
+    except FolderBusyError:
         return  # already running: it was started by a driver that has since died
     if was_cancelled(paths):
         lock.release()
@@ -149,15 +151,15 @@ def _redirect_output(path: Path) -> None:
             os.dup2(file.fileno(), stream.fileno())
 
 
-def _log_attempt(attempt: Start) -> None:
+def _log_attempt(attempt: Attempt) -> None:
     record = attempt.record
     logger.info(
-        f"--- {attempt.place.stage} {attempt.place.slot}, attempt {record.starts}, job {record.job or record.pid}, "
+        f"--- {attempt.paths.stage} {attempt.paths.slot}, attempt {record.starts}, job {record.job or record.pid}, "
         f"{record.host}, {record.time}"
     )
 
 
-def _exit_with(result: Ending) -> None:
+def _exit_with(result: AttemptResult) -> None:
     sys.stdout.flush()
     if result.code:
         raise SystemExit(result.code)

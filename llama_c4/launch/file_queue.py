@@ -6,34 +6,41 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from llama_c4.launch.manifest import Submission, latest, new_submission, note, note_submitting, read_manifest
-from llama_c4.launch.paths import SlotPlace, SlotRecord, make_folders, read_record, write_record
+from llama_c4.launch.manifest import (
+    Submission,
+    create_submission,
+    find_latest_submission,
+    read_manifest,
+    record_event,
+    record_submitting,
+)
+from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, read_record, write_record
 from llama_c4.launch.stages import DONE, SlotState, SlotStatus, Stage
-from llama_c4.runtime.code_version import source_sha256
+from llama_c4.runtime.code_version import compute_source_sha256
 
-IsAlive = Callable[[SlotPlace], bool]
+IsAlive = Callable[[SlotPaths], bool]
 
 
 def enqueue(folder: Path, stages: Sequence[Stage], *, cluster: str, is_alive: IsAlive) -> None:
     """Add the new, failed, stopped and cancelled jobs to the manifest."""
-    code_hash = source_sha256()
+    code_hash = compute_source_sha256()
     for stage in stages:
         make_folders(folder, stage.name)
-        stage_statuses = statuses(folder, [stage], is_alive=is_alive)
+        stage_statuses = read_statuses(folder, [stage], is_alive=is_alive)
         submissions = read_manifest(folder)
         queued = {
             s.slot
             for s in stage_statuses
-            if s.state == "pending" and latest(submissions, stage.name, s.slot) is not None
+            if s.state == "pending" and find_latest_submission(submissions, stage.name, s.slot) is not None
         }
         slots = [s.slot for s in stage_statuses if s.state not in (*DONE, "running") and s.slot not in queued]
         if slots:
-            submission = new_submission(folder, stage, slots, cluster=cluster, code=code_hash)
-            note_submitting(folder, submission)
-            note(folder, "submitted", submission, job=None)
+            submission = create_submission(folder, stage, slots, cluster=cluster, code=code_hash)
+            record_submitting(folder, submission)
+            record_event(folder, "submitted", submission, job=None)
 
 
-def statuses(folder: Path, stages: Sequence[Stage], *, is_alive: IsAlive) -> list[SlotStatus]:
+def read_statuses(folder: Path, stages: Sequence[Stage], *, is_alive: IsAlive) -> list[SlotStatus]:
     """Derive each job's status from its record and from whether its process is alive."""
     submissions = read_manifest(folder)
     return [
@@ -46,8 +53,8 @@ def statuses(folder: Path, stages: Sequence[Stage], *, is_alive: IsAlive) -> lis
 def _read_status(
     folder: Path, submissions: Sequence[Submission], stage: str, slot: int, is_alive: IsAlive
 ) -> SlotStatus:
-    paths = SlotPlace(folder, stage, slot)
-    submission, record = latest(submissions, stage, slot), read_record(paths)
+    paths = SlotPaths(folder, stage, slot)
+    submission, record = find_latest_submission(submissions, stage, slot), read_record(paths)
     if record is None or submission is None:
         return SlotStatus(stage=stage, slot=slot, state="pending")
     state: SlotState = record.state
@@ -65,18 +72,18 @@ def _read_status(
     return SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=record.starts, reason=reason)
 
 
-def end_without_start(folder: Path, status: SlotStatus, state: SlotState, reason: str) -> None:
+def end_pending_job(folder: Path, status: SlotStatus, state: SlotState, reason: str) -> None:
     """Record the final state of a pending job that will not run."""
-    paths = SlotPlace(folder, status.stage, status.slot)
-    submission = latest(read_manifest(folder), status.stage, status.slot)
+    paths = SlotPaths(folder, status.stage, status.slot)
+    submission = find_latest_submission(read_manifest(folder), status.stage, status.slot)
     if submission is not None:
         record = SlotRecord(state=state, submission=submission.name, starts=status.starts, reason=reason)
         write_record(paths, record)
 
 
-def with_state(folder: Path, status: SlotStatus, state: SlotState, reason: str) -> None:
+def set_final_state(folder: Path, status: SlotStatus, state: SlotState, reason: str) -> None:
     """Overwrite the state and reason in a job's existing record."""
-    paths = SlotPlace(folder, status.stage, status.slot)
+    paths = SlotPaths(folder, status.stage, status.slot)
     record = read_record(paths)
     if record is not None:
         write_record(paths, dataclasses.replace(record, state=state, reason=reason))

@@ -19,19 +19,19 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
-from llama_c4.config.formatting import now
-from llama_c4.launch.manifest import Submission, latest, read_manifest
-from llama_c4.launch.paths import SlotPlace, SlotRecord, planned_slots, read_record, write_record
+from llama_c4.config.formatting import current_timestamp
+from llama_c4.launch.manifest import Submission, find_latest_submission, read_manifest
+from llama_c4.launch.paths import SlotPaths, SlotRecord, count_planned_slots, read_record, write_record
 from llama_c4.launch.stages import SlotState
 from llama_c4.log import get_logger
-from llama_c4.runtime.code_version import source_sha256
-from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXITS_OF_STOPPED
+from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, STOP_EXIT_CODES
 
 logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
-class Ending:
+class AttemptResult:
     """The final state of an attempt, the reason for it, and the process's exit code."""
 
     state: SlotState
@@ -40,30 +40,30 @@ class Ending:
 
 
 @dataclass(frozen=True)
-class Start:
+class Attempt:
     """One attempt of a job.
 
     Attributes:
         record: The job's record as written when the attempt began.
     """
 
-    place: SlotPlace
+    paths: SlotPaths
     submission: Submission
     record: SlotRecord
 
-    def write(self, result: Ending) -> None:
+    def write(self, result: AttemptResult) -> None:
         """Write the attempt's result to the job's record."""
-        write_record(self.place, dataclasses.replace(self.record, state=result.state, reason=result.reason))
+        write_record(self.paths, dataclasses.replace(self.record, state=result.state, reason=result.reason))
 
 
-def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int | None = None) -> Start:
+def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int | None = None) -> Attempt:
     """Look up the job's submission and record the job as running.
 
     Raises:
         CheckpointError: The manifest has no submission of this job.
     """
-    paths = SlotPlace(Path(folder), stage, slot)
-    submission = latest(read_manifest(paths.folder), stage, slot)
+    paths = SlotPaths(Path(folder), stage, slot)
+    submission = find_latest_submission(read_manifest(paths.folder), stage, slot)
     if submission is None:
         raise CheckpointError(f"{folder}: the manifest has no job {slot} of stage {stage}. Submit it first.")
     previous = read_record(paths)
@@ -75,49 +75,52 @@ def begin(folder: Path, stage: str, slot: int, *, job: str | None, device: int |
         device=device,
         host=socket.gethostname(),
         pid=os.getpid(),
-        time=now(),
+        time=current_timestamp(),
     )
     write_record(paths, record)
-    return Start(paths, submission, record)
+    return Attempt(paths, submission, record)
 
 
-def was_cancelled(paths: SlotPlace) -> bool:
+def was_cancelled(paths: SlotPaths) -> bool:
     """Check whether the job's latest submission was cancelled before the job began."""
-    record, submission = read_record(paths), latest(read_manifest(paths.folder), paths.stage, paths.slot)
+    record, submission = (
+        read_record(paths),
+        find_latest_submission(read_manifest(paths.folder), paths.stage, paths.slot),
+    )
     is_current = record is not None and submission is not None and record.submission == submission.name
     return is_current and record is not None and record.state == "cancelled"
 
 
-def perform(start: Start) -> Ending:
+def perform(start: Attempt) -> AttemptResult:
     """Run the job's function. Exceptions are logged and converted to a result instead of propagating."""
-    paths = start.place
+    paths = start.paths
     try:
-        num_planned = planned_slots(paths)
+        num_planned = count_planned_slots(paths)
         if num_planned is not None and paths.slot >= num_planned:
-            return Ending("skipped", "not needed: the stage's plan has fewer runs")
+            return AttemptResult("skipped", "not needed: the stage's plan has fewer runs")
         rejection = check_code_version(start.submission)
         if rejection:
             logger.error(rejection)
-            return Ending("failed", rejection, UserError.exit_code)
+            return AttemptResult("failed", rejection, UserError.exit_code)
         if minutes := start.submission.resources.timeout_min:
             timer = threading.Timer(60 * minutes, _stop_at_time_limit, [start.submission])
             timer.daemon = True
             timer.start()
-        function_named(start.submission.call)(paths.folder, paths.stage, paths.slot)
+        import_function(start.submission.call)(paths.folder, paths.stage, paths.slot)
     except SystemExit as stop:
         return _interpret_exit_code(stop.code)
     except KeyboardInterrupt:
-        return Ending("stopped", "interrupted", EXIT_INTERRUPTED)
+        return AttemptResult("stopped", "interrupted", EXIT_INTERRUPTED)
     except DivergedError as error:
         logger.error(str(error))
-        return Ending("diverged", str(error), error.exit_code)
+        return AttemptResult("diverged", str(error), error.exit_code)
     except (UserError, TrainingError) as error:
         logger.error(str(error))
-        return Ending("failed", str(error), error.exit_code)
+        return AttemptResult("failed", str(error), error.exit_code)
     except Exception as error:
         traceback.print_exc()
-        return Ending("failed", f"{type(error).__name__}: {error}", 1)
-    return Ending("succeeded")
+        return AttemptResult("failed", f"{type(error).__name__}: {error}", 1)
+    return AttemptResult("succeeded")
 
 
 def _stop_at_time_limit(submission: Submission) -> None:
@@ -125,15 +128,17 @@ def _stop_at_time_limit(submission: Submission) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _interpret_exit_code(code: object) -> Ending:
-    if code in EXITS_OF_STOPPED:
-        return Ending("stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", int(str(code)))
+def _interpret_exit_code(code: object) -> AttemptResult:
+    if code in STOP_EXIT_CODES:
+        return AttemptResult(
+            "stopped", "stopped by a signal or deadline; resumes from its latest checkpoint", int(str(code))
+        )
     if code in (None, 0):
-        return Ending("succeeded")
-    return Ending("failed", f"exit code {code}", code if isinstance(code, int) and 0 < code < 256 else 1)
+        return AttemptResult("succeeded")
+    return AttemptResult("failed", f"exit code {code}", code if isinstance(code, int) and 0 < code < 256 else 1)
 
 
-def function_named(call: str) -> Callable[..., Any]:
+def import_function(call: str) -> Callable[..., Any]:
     """Import a function given as `module:function`."""
     module, name = call.split(":")
     function: Callable[..., Any] = getattr(importlib.import_module(module), name)
@@ -142,7 +147,7 @@ def function_named(call: str) -> Callable[..., Any]:
 
 def check_code_version(submission: Submission) -> str:
     """Return an error message if the code changed since submission and `code_change` forbids that; otherwise ""."""
-    if source_sha256() == submission.code:
+    if compute_source_sha256() == submission.code:
         return ""
     message = f"the llama_c4 source code has changed since {submission.name} was submitted"
     if submission.resources.code_change == "refuse":

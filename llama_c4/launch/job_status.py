@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import counted
-from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.manifest import read_manifest, stages_of
-from llama_c4.launch.monitor import summary
-from llama_c4.launch.paths import MANIFEST, SlotPlace
+from llama_c4.config.formatting import format_count
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.manifest import list_submitted_stages, read_manifest
+from llama_c4.launch.monitor import summarize_states
+from llama_c4.launch.paths import MANIFEST, SlotPaths
 from llama_c4.launch.stages import Cluster, Stage
 
 
@@ -20,7 +20,7 @@ def show_all(outputs: Path) -> int:
         print(f"no job folders in {outputs}")
     for manifest in manifests:
         cluster, stages = _load_job_folder(manifest.parent)
-        print(f"{manifest.parent}\t{summary(cluster.statuses(manifest.parent, stages))}", flush=True)
+        print(f"{manifest.parent}\t{summarize_states(cluster.read_statuses(manifest.parent, stages))}", flush=True)
     return 0
 
 
@@ -29,12 +29,17 @@ def show_jobs(folder: Path) -> int:
     if not (folder / MANIFEST).exists() and _find_manifests(folder):
         return show_all(folder)
     cluster, stages = _load_job_folder(folder)
-    statuses = cluster.statuses(folder, stages)
+    statuses = cluster.read_statuses(folder, stages)
     for status in statuses:
-        log = SlotPlace(folder, status.stage, status.slot).log
-        columns = [f"{status.stage} {status.slot}", status.job or "-", status.state, counted(status.starts, "attempt")]
+        log = SlotPaths(folder, status.stage, status.slot).log
+        columns = [
+            f"{status.stage} {status.slot}",
+            status.job or "-",
+            status.state,
+            format_count(status.starts, "attempt"),
+        ]
         print("\t".join([*columns, str(log), status.reason.partition("\n")[0]]))
-    print(summary(statuses))
+    print(summarize_states(statuses))
     return 0
 
 
@@ -42,9 +47,9 @@ def cancel_jobs(folder: Path) -> int:
     """Cancel all pending and running jobs."""
     cluster, stages = _load_job_folder(folder)
     cluster.cancel(folder, stages)
-    statuses = cluster.statuses(folder, stages)
+    statuses = cluster.read_statuses(folder, stages)
     is_busy = any(status.state == "running" for status in statuses)
-    print(f"{summary(statuses)}{'; running jobs were asked to save a checkpoint and exit' if is_busy else ''}")
+    print(f"{summarize_states(statuses)}{'; running jobs were asked to save a checkpoint and exit' if is_busy else ''}")
     return 0
 
 
@@ -65,4 +70,4 @@ def _load_job_folder(folder: Path) -> tuple[Cluster, list[Stage]]:
         raise CheckpointError(
             f"{folder}: no jobs ({MANIFEST} is missing or empty). List job folders with `llama-c4 jobs [DIR]`."
         )
-    return cluster_named(submissions[-1].cluster), stages_of(submissions)
+    return load_cluster(submissions[-1].cluster), list_submitted_stages(submissions)

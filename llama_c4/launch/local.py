@@ -18,27 +18,27 @@ from contextlib import suppress
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.allocation import keep_to_cores, passing_caches, variables
-from llama_c4.launch.file_queue import end_without_start, enqueue, statuses, with_state
+from llama_c4.launch.allocation import build_job_environment, find_temporary_cache_variables, limit_threads
+from llama_c4.launch.file_queue import end_pending_job, enqueue, read_statuses, set_final_state
 from llama_c4.launch.local_gpus import build_gpu_environment, visible_gpus
-from llama_c4.launch.manifest import latest, read_manifest, stages_of
-from llama_c4.launch.monitor import Changes
-from llama_c4.launch.paths import SlotPlace, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
-from llama_c4.launch.stages import SlotStatus, Stage, hindrance, is_ready
-from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, FolderLock, is_locked
-from llama_c4.runtime.hardware.cpu_cores import usable_cores
+from llama_c4.launch.manifest import find_latest_submission, list_submitted_stages, read_manifest
+from llama_c4.launch.monitor import StatusLogger
+from llama_c4.launch.paths import SlotPaths, jobs_folder, locate_submitit_folder, make_submitit_folder, read_record
+from llama_c4.launch.stages import SlotStatus, Stage, find_blocker, is_ready
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock, is_locked
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
 
 POLL_SECONDS = 0.2
 CANCEL_SECONDS = 60.0
 """Time that a cancelled job gets to save a checkpoint before it is killed."""
 
-Key = tuple[str, int]
+JobKey = tuple[str, int]
 
 
 class LocalCluster:
     """A `Cluster` of local processes. Pending jobs start only while some process is in `wait`."""
 
-    is_here = True
+    is_local = True
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
         num_gpus = len(visible_gpus())
@@ -54,12 +54,12 @@ class LocalCluster:
             make_submitit_folder(folder, stage.resources)
         enqueue(folder, stages, cluster="local", is_alive=_is_alive)
 
-    def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
-        return statuses(folder, stages, is_alive=_is_alive)
+    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
+        return read_statuses(folder, stages, is_alive=_is_alive)
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
         states = ("running", "pending") if is_locked(jobs_folder(folder) / LOCK_FILE) else ("running",)
-        return {status.slot for status in self.statuses(folder, [stage]) if status.state in states}
+        return {status.slot for status in self.read_statuses(folder, [stage]) if status.state in states}
 
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """Cancel pending jobs, ask running jobs to save a checkpoint, and kill those that take too long.
@@ -67,27 +67,27 @@ class LocalCluster:
         Raises:
             ConfigError: A job is running on another host; nothing was cancelled.
         """
-        job_statuses = self.statuses(folder, stages)
+        job_statuses = self.read_statuses(folder, stages)
         running = [status for status in job_statuses if status.state == "running"]
         pids = [_read_local_pid(folder, status) for status in running]
         for status in job_statuses:
             if status.state == "pending":
-                end_without_start(folder, status, "cancelled", "cancelled")
+                end_pending_job(folder, status, "cancelled", "cancelled")
         for pid in pids:
             _send_signal(pid, signal.SIGTERM)
         deadline = time.monotonic() + CANCEL_SECONDS
         for status in running:
-            paths = SlotPlace(folder, status.stage, status.slot)
+            paths = SlotPaths(folder, status.stage, status.slot)
             while _is_alive(paths) and time.monotonic() < deadline:
                 time.sleep(POLL_SECONDS)
             if _is_alive(paths):
                 _send_signal(_read_local_pid(folder, status), signal.SIGKILL)
-        for updated in self.statuses(folder, stages):
+        for updated in self.read_statuses(folder, stages):
             was_running = any((s.stage, s.slot) == (updated.stage, updated.slot) for s in running)
             if was_running and updated.state in ("stopped", "failed"):
-                with_state(folder, updated, "cancelled", "cancelled")
+                set_final_state(folder, updated, "cancelled", "cancelled")
 
-    def leave(self, folder: Path) -> None:
+    def detach(self, folder: Path) -> None:
         """Start a background driver for the jobs. Raises CheckpointError if the folder cannot be locked."""
         if (lock := _try_driver_lock(folder)) is not None:
             lock.release()
@@ -106,15 +106,15 @@ class LocalCluster:
         Only one process starts the jobs of a folder. Other waiting processes watch, and take over if it dies.
         A job that a signal stopped is restarted by the next command, not by this one.
         """
-        queue, progress = _Queue(folder, stages), Changes(log_prefix)
+        queue, progress = _Queue(folder, stages), StatusLogger(log_prefix)
         lock: FolderLock | None = None
         try:
             while True:
                 lock = lock or _try_driver_lock(folder)
                 if lock is not None:
                     queue.start_ready_jobs()
-                job_statuses = self.statuses(folder, stages)
-                progress.look(job_statuses)
+                job_statuses = self.read_statuses(folder, stages)
+                progress.update(job_statuses)
                 if not queue.is_busy(job_statuses) and not _can_progress(stages, job_statuses):
                     return
                 time.sleep(POLL_SECONDS)
@@ -128,7 +128,7 @@ class _Queue:
 
     def __init__(self, folder: Path, stages: Sequence[Stage]) -> None:
         self._folder, self._stages = folder, stages
-        self._children: dict[Key, tuple[subprocess.Popen[bytes], int]] = {}
+        self._children: dict[JobKey, tuple[subprocess.Popen[bytes], int]] = {}
         gpus = visible_gpus()
         gpus_per_job = max([stage.resources.num_gpus or 1 for stage in stages], default=1)
         self._gpus = [gpus[i : i + gpus_per_job] for i in range(0, len(gpus) - gpus_per_job + 1, gpus_per_job)]
@@ -146,14 +146,14 @@ class _Queue:
         """Assign free devices to the jobs whose dependencies are satisfied, in stage order."""
         self._reap_processes()
         for stage in self._stages:
-            job_statuses = statuses(self._folder, self._stages, is_alive=_is_alive)
+            job_statuses = read_statuses(self._folder, self._stages, is_alive=_is_alive)
             stage_statuses = [s for s in job_statuses if s.stage == stage.name]
-            blocker = hindrance(stage, job_statuses)
+            blocker = find_blocker(stage, job_statuses)
             for status in stage_statuses:
                 if status.state != "pending" or (stage.name, status.slot) in self._list_live_children():
                     continue
                 if blocker:
-                    end_without_start(self._folder, status, "cancelled", blocker)
+                    end_pending_job(self._folder, status, "cancelled", blocker)
                 elif is_ready(stage, job_statuses) and self._is_below_parallel_limit(stage, stage_statuses):
                     free_devices = self._list_free_devices(job_statuses)
                     if not free_devices:
@@ -163,19 +163,19 @@ class _Queue:
     def _reap_processes(self) -> None:
         """Reap exited processes. A job that died before writing a record is marked as failed, not restarted."""
         ended = {key: process for key, (process, _) in self._children.items() if process.poll() is not None}
-        for status in statuses(self._folder, self._stages, is_alive=_is_alive):
+        for status in read_statuses(self._folder, self._stages, is_alive=_is_alive):
             process = ended.get((status.stage, status.slot))
             if process is None:
                 continue
             del self._children[status.stage, status.slot]
-            paths = SlotPlace(self._folder, status.stage, status.slot)
+            paths = SlotPaths(self._folder, status.stage, status.slot)
             record = read_record(paths)  # may be this process's, if the job is pending because it was resubmitted
             has_begun = record is not None and record.pid == process.pid
             if process.returncode and status.state == "pending" and not has_begun:
                 reason = f"exit code {process.returncode} during startup; see {paths.log}"
-                end_without_start(self._folder, status, "failed", reason)
+                end_pending_job(self._folder, status, "failed", reason)
 
-    def _list_live_children(self) -> list[Key]:
+    def _list_live_children(self) -> list[JobKey]:
         return [key for key, (process, _) in self._children.items() if process.poll() is None]
 
     def _is_below_parallel_limit(self, stage: Stage, stage_statuses: Sequence[SlotStatus]) -> bool:
@@ -184,14 +184,14 @@ class _Queue:
         return stage.resources.parallel is None or len(running) < stage.resources.parallel
 
     def _list_free_devices(self, job_statuses: Sequence[SlotStatus]) -> list[int]:
-        records = [read_record(SlotPlace(self._folder, s.stage, s.slot)) for s in job_statuses if s.state == "running"]
+        records = [read_record(SlotPaths(self._folder, s.stage, s.slot)) for s in job_statuses if s.state == "running"]
         busy = {record.device for record in records if record is not None}
         busy |= {device for process, device in self._children.values() if process.poll() is None}
         return [device for device in range(self._num_devices) if device not in busy]
 
     def _start(self, stage: Stage, slot: int, device: int) -> None:
-        paths = SlotPlace(self._folder, stage.name, slot)
-        submission = latest(read_manifest(self._folder), stage.name, slot)
+        paths = SlotPaths(self._folder, stage.name, slot)
+        submission = find_latest_submission(read_manifest(self._folder), stage.name, slot)
         assert submission is not None
         command = [sys.executable, "-u", "-m", "llama_c4.launch.entry", str(self._folder.resolve()), stage.name]
         if stage.resources.submitit_folder is not None:
@@ -212,11 +212,13 @@ class _Queue:
         self._children[stage.name, slot] = process, device
 
     def _build_environment(self, stage: Stage, device: int) -> dict[str, str]:
-        temporary_caches = passing_caches(os.environ)
-        environment = {k: v for k, v in os.environ.items() if k not in temporary_caches} | variables(stage.resources)
+        temporary_caches = find_temporary_cache_variables(os.environ)
+        environment = {k: v for k, v in os.environ.items() if k not in temporary_caches} | build_job_environment(
+            stage.resources
+        )
         if self._gpus:
             environment |= build_gpu_environment(self._gpus[device % len(self._gpus)])
-        keep_to_cores(stage.resources.cpus or max(1, usable_cores() // self._num_devices), environment)
+        limit_threads(stage.resources.cpus or max(1, count_usable_cores() // self._num_devices), environment)
         return environment
 
 
@@ -224,18 +226,19 @@ def _can_progress(stages: Sequence[Stage], job_statuses: Sequence[SlotStatus]) -
     """Check whether any pending job is ready to start, or to be cancelled because of a failed dependency."""
     waiting = {s.stage for s in job_statuses if s.state == "pending"}
     return any(
-        stage.name in waiting and (is_ready(stage, job_statuses) or hindrance(stage, job_statuses)) for stage in stages
+        stage.name in waiting and (is_ready(stage, job_statuses) or find_blocker(stage, job_statuses))
+        for stage in stages
     )
 
 
 def _try_driver_lock(folder: Path) -> FolderLock | None:
     try:
         return FolderLock(jobs_folder(folder))
-    except FolderBusy:
+    except FolderBusyError:
         return None
 
 
-def _is_alive(paths: SlotPlace) -> bool:
+def _is_alive(paths: SlotPaths) -> bool:
     return bool(is_locked(paths.lock))
 
 
@@ -245,7 +248,7 @@ def _read_local_pid(folder: Path, status: SlotStatus) -> int | None:
     Raises:
         ConfigError: The job runs on another host, so its pid may belong to an unrelated process here.
     """
-    record = read_record(SlotPlace(folder, status.stage, status.slot))
+    record = read_record(SlotPaths(folder, status.stage, status.slot))
     if record is None or record.state != "running":  # the pid of an earlier attempt may have been reused
         return None
     if record.host != socket.gethostname():
@@ -265,7 +268,7 @@ def _send_signal(pid: int | None, number: signal.Signals) -> None:
 def main(argv: Sequence[str]) -> None:
     """Run the jobs of a folder to completion."""
     folder = Path(argv[0])
-    LocalCluster().wait(folder, stages_of(read_manifest(folder)))
+    LocalCluster().wait(folder, list_submitted_stages(read_manifest(folder)))
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 
-from llama_c4.runtime.hardware.nvidia_driver import named_gpus
+from llama_c4.runtime.hardware.nvidia_driver import parse_visible_devices
 
 CUDA, HIP, ROCR = "CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"
 
@@ -17,12 +17,12 @@ def visible_gpus() -> list[str]:
     """List the GPUs named in the environment, or else all NVIDIA GPUs, counting each MIG instance separately."""
     has_nvidia = shutil.which("nvidia-smi") is not None
     if HIP in os.environ and not has_nvidia:
-        return named_gpus(os.environ[HIP])
+        return parse_visible_devices(os.environ[HIP])
     if CUDA in os.environ:
-        return named_gpus(os.environ[CUDA])
+        return parse_visible_devices(os.environ[CUDA])
     if not has_nvidia:
         # ROCr filters first; HIP numbers the remaining devices from 0.
-        return [str(index) for index in range(len(named_gpus(os.environ.get(ROCR, ""))))]
+        return [str(index) for index in range(len(parse_visible_devices(os.environ.get(ROCR, ""))))]
     listing = subprocess.run(["nvidia-smi", "--list-gpus"], capture_output=True, text=True).stdout
     gpus: list[str] = []
     for index, instances in re.findall(r"^GPU (\d+):.*((?:\n[ \t].*)*)", listing, flags=re.MULTILINE):

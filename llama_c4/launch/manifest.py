@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import now
+from llama_c4.config.formatting import current_timestamp
 from llama_c4.launch.paths import MANIFEST
 from llama_c4.launch.settings.schema import LaunchConfig, load_resources
 from llama_c4.launch.stages import Condition, Stage
@@ -56,7 +56,7 @@ class Submission:
     job: str | None = None
     cancelled: frozenset[int] = frozenset()
 
-    def job_of(self, slot: int) -> str | None:
+    def format_job_id(self, slot: int) -> str | None:
         """Return the scheduler's id of one job. A single job is not an array, so its id has no task suffix."""
         if self.job is None or len(self.slots) == 1:
             return self.job
@@ -75,7 +75,7 @@ class Submission:
         )
 
 
-def new_submission(
+def create_submission(
     folder: Path, stage: Stage, slots: Sequence[int], *, cluster: str, code: str, slurm_cluster: str | None = None
 ) -> Submission:
     """Create a uniquely named submission of some of a stage's jobs."""
@@ -96,15 +96,17 @@ def new_submission(
     )
 
 
-def note_submitting(folder: Path, submission: Submission) -> None:
+def record_submitting(folder: Path, submission: Submission) -> None:
     """Append the line that precedes a submission."""
     fields = {k: v for k, v in _to_dict(submission).items() if k not in ("step", "job", "cancelled")}
-    append_json_line(folder / MANIFEST, {"event": "submitting", "time": now(), **fields})
+    append_json_line(folder / MANIFEST, {"event": "submitting", "time": current_timestamp(), **fields})
 
 
-def note(folder: Path, event: str, submission: Submission, **details: Any) -> None:
+def record_event(folder: Path, event: str, submission: Submission, **details: Any) -> None:
     """Append an event: `submitted` (with `job`), `abandoned` (with `reason`) or `cancelled` (with `slots`)."""
-    append_json_line(folder / MANIFEST, {"event": event, "time": now(), "name": submission.name, **details})
+    append_json_line(
+        folder / MANIFEST, {"event": event, "time": current_timestamp(), "name": submission.name, **details}
+    )
 
 
 def _to_dict(submission: Submission) -> dict[str, Any]:
@@ -149,17 +151,17 @@ def _apply_event(line: dict[str, Any], submissions: dict[str, Submission]) -> No
     submissions[line["name"]] = changed
 
 
-def num_submitted(folder: Path) -> int:
+def count_submitted(folder: Path) -> int:
     """Count the jobs submitted so far, including resubmissions."""
     return sum(len(submission.slots) for submission in read_manifest(folder) if submission.step == "submitted")
 
 
-def latest(submissions: Iterable[Submission], stage: str, slot: int) -> Submission | None:
+def find_latest_submission(submissions: Iterable[Submission], stage: str, slot: int) -> Submission | None:
     """Return a job's latest submission that was not abandoned, or None."""
     matches = [s for s in submissions if s.stage == stage and slot in s.slots and s.step != "abandoned"]
     return matches[-1] if matches else None
 
 
-def stages_of(submissions: Iterable[Submission]) -> list[Stage]:
+def list_submitted_stages(submissions: Iterable[Submission]) -> list[Stage]:
     """List the submitted stages in order."""
     return list({s.stage: s.as_stage for s in submissions}.values())

@@ -6,17 +6,17 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from llama_c4.config.formatting import counted, path_word
-from llama_c4.launch.manifest import latest, num_submitted, read_manifest
+from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.launch.manifest import count_submitted, find_latest_submission, read_manifest
 from llama_c4.launch.settings.schema import FIELDS
-from llama_c4.launch.stages import ENDED, GOOD, Cluster, SlotStatus, Stage
+from llama_c4.launch.stages import ENDED, SUCCESSFUL, Cluster, SlotStatus, Stage
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
 logger = get_logger(__name__)
 
 
-def follow(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) -> list[SlotStatus]:
+def submit_and_wait(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) -> list[SlotStatus]:
     """Submit stages and wait for them.
 
     Returns:
@@ -24,27 +24,27 @@ def follow(folder: Path, stages: Sequence[Stage], *, on: str, cluster: Cluster) 
     Raises:
         TrainingError: The scheduler rejected a submission.
     """
-    num_before = num_submitted(folder)
+    num_before = count_submitted(folder)
     cluster.submit(folder, stages)
-    num_new, total = num_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
-    command = f"llama-c4 jobs {path_word(folder)}"
+    num_new, total = count_submitted(folder) - num_before, sum(stage.num_slots for stage in stages)
+    command = f"llama-c4 jobs {quote_path(folder)}"
     remark = "" if num_new == total else " (the others are pending, running or finished)"
     hint = f"list them with `{command}`, and add --cancel to cancel them"
-    logger.info(f"{num_new} of {counted(total, 'job')} submitted to {on}{remark}; {hint}")
-    statuses = cluster.statuses(folder, stages)
-    if not cluster.is_here and (outdated := _list_outdated_settings(folder, stages, statuses)):
+    logger.info(f"{num_new} of {format_count(total, 'job')} submitted to {on}{remark}; {hint}")
+    statuses = cluster.read_statuses(folder, stages)
+    if not cluster.is_local and (outdated := _list_outdated_settings(folder, stages, statuses)):
         hint = f"to apply the new settings, run `{command} --cancel` and then this command again"
         logger.info(f"pending and running jobs keep {', '.join(outdated)}; {hint}")
     all_ended = all(status.state in ENDED for status in statuses)
     if not all_ended and any(stage.resources.detach for stage in stages):
-        cluster.leave(folder)
+        cluster.detach(folder)
         return []
     try:
         cluster.wait(folder, stages, log_prefix=f"{on}: ")
     except KeyboardInterrupt:
         logger.error(f"running jobs continue; run the same command to monitor them, or `{command} --cancel`")
         raise
-    return cluster.statuses(folder, stages)
+    return cluster.read_statuses(folder, stages)
 
 
 def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Sequence[SlotStatus]) -> list[str]:
@@ -52,7 +52,7 @@ def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Seq
     submissions, requested = read_manifest(folder), {stage.name: stage.resources for stage in stages}
     outdated: dict[str, None] = {}
     for status in statuses:
-        submission = latest(submissions, status.stage, status.slot)
+        submission = find_latest_submission(submissions, status.stage, status.slot)
         if submission is not None and status.state not in ENDED:
             old, new = submission.resources, requested[status.stage]
             changed = [key for key in FIELDS if key != "detach" and getattr(old, key) != getattr(new, key)]
@@ -60,31 +60,31 @@ def _list_outdated_settings(folder: Path, stages: Sequence[Stage], statuses: Seq
     return list(outdated)
 
 
-def outcome(statuses: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
+def collect_outcome(statuses: Sequence[SlotStatus]) -> tuple[int, list[SlotStatus]]:
     """Return the exit code (0, 1 if a job failed, or 75 if a job was stopped) and the statuses of the failed jobs."""
-    unsuccessful = [status for status in statuses if status.state not in GOOD]
+    unsuccessful = [status for status in statuses if status.state not in SUCCESSFUL]
     stopped = [status for status in unsuccessful if status.state == "stopped"]
     failed = [status for status in unsuccessful if status.state != "stopped"]
     if stopped:
-        logger.error(f"{summary(stopped)}; run the same command to resume")
+        logger.error(f"{summarize_states(stopped)}; run the same command to resume")
     return (EXIT_STOPPED if stopped else 1 if failed else 0), failed
 
 
-def summary(statuses: Sequence[SlotStatus]) -> str:
+def summarize_states(statuses: Sequence[SlotStatus]) -> str:
     """Format the number of jobs in each state, such as `1 failed, 4 running, 1 succeeded`."""
     counts = Counter(status.state for status in statuses)
     return ", ".join(f"{count} {state}" for state, count in sorted(counts.items()))
 
 
-class Changes:
+class StatusLogger:
     """Logs the summary of job states whenever it changes."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
         self._last = ""
 
-    def look(self, statuses: Sequence[SlotStatus]) -> None:
-        current = summary(statuses)
+    def update(self, statuses: Sequence[SlotStatus]) -> None:
+        current = summarize_states(statuses)
         if current != self._last:
             self._last = current
             logger.info(f"{self._prefix}{current}")

@@ -18,7 +18,7 @@ MANIFEST = "manifest.jsonl"
 
 
 @dataclass(frozen=True)
-class SlotPlace:
+class SlotPaths:
     """The paths of one job's files."""
 
     folder: Path
@@ -101,7 +101,7 @@ def make_submitit_folder(folder: Path, resources: LaunchConfig) -> None:
 
 def make_folders(folder: Path, stage: str) -> None:
     """Create all folders that a stage's jobs write to. Raises CheckpointError on failure."""
-    paths = SlotPlace(folder, stage, 0)
+    paths = SlotPaths(folder, stage, 0)
     for path in (jobs_folder(folder), paths.record.parent, paths.log.parent):
         try:
             path.mkdir(parents=True, exist_ok=True)
@@ -110,7 +110,7 @@ def make_folders(folder: Path, stage: str) -> None:
             raise CheckpointError(f"{path}: cannot create the folder ({error.strerror}). {hint}") from error
 
 
-def read_record(paths: SlotPlace) -> SlotRecord | None:
+def read_record(paths: SlotPaths) -> SlotRecord | None:
     """Read a job's record, or return None if the job never started.
 
     Raises:
@@ -127,12 +127,12 @@ def read_record(paths: SlotPlace) -> SlotRecord | None:
         ) from error
 
 
-def write_record(paths: SlotPlace, record: SlotRecord) -> None:
+def write_record(paths: SlotPaths, record: SlotRecord) -> None:
     """Write a job's record atomically."""
     write_json(paths.record, dataclasses.asdict(record))
 
 
-def planned_slots(paths: SlotPlace) -> int | None:
+def count_planned_slots(paths: SlotPaths) -> int | None:
     """Return the number of jobs in the stage's plan, or None if the plan does not exist yet."""
     if not paths.plan.exists():
         return None

@@ -73,7 +73,7 @@ class SlotStatus:
     reason: str = ""
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         """The state and its reason, formatted for messages."""
         return self.state if self.reason == self.state else f"{self.state}: {self.reason or 'reason unknown'}"
 
@@ -81,7 +81,7 @@ class SlotStatus:
 class Cluster(Protocol):
     """A launcher with a job queue, on SLURM or on this machine."""
 
-    is_here: bool
+    is_local: bool
     """True if jobs run on this machine and start only while some process is in `wait`."""
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
@@ -97,7 +97,7 @@ class Cluster(Protocol):
             TrainingError: The scheduler rejected a submission. The earlier submissions are in the manifest.
         """
 
-    def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
+    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
         """Read the status of every job from the scheduler and the files."""
 
     def find_active(self, folder: Path, stage: Stage) -> set[int]:
@@ -106,20 +106,20 @@ class Cluster(Protocol):
     def cancel(self, folder: Path, stages: Sequence[Stage]) -> None:
         """Cancel all jobs that have not ended."""
 
-    def leave(self, folder: Path) -> None:
+    def detach(self, folder: Path) -> None:
         """Let the jobs continue after this process exits."""
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
         """Block until every job has ended or needs another command. Log each status change after `log_prefix`."""
 
 
-GOOD = ("succeeded", "skipped")
-DONE = (*GOOD, "diverged")
+SUCCESSFUL = ("succeeded", "skipped")
+DONE = (*SUCCESSFUL, "diverged")
 """States that are not resubmitted. A recipe that diverged would diverge again."""
 ENDED = (*DONE, "failed", "cancelled")
 
 
-def hindrance(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
+def find_blocker(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
     """Return the reason why a failed dependency keeps a stage from ever starting, or "" if it may still start.
 
     Args:
@@ -127,7 +127,7 @@ def hindrance(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
     """
     if stage.condition != "succeeded":
         return ""
-    unsuccessful = [s for s in statuses if s.stage in stage.after and s.state in ENDED and s.state not in GOOD]
+    unsuccessful = [s for s in statuses if s.stage in stage.after and s.state in ENDED and s.state not in SUCCESSFUL]
     return (
         f"{unsuccessful[0].stage} did not succeed: job {unsuccessful[0].slot} {unsuccessful[0].state}"
         if unsuccessful
@@ -138,4 +138,4 @@ def hindrance(stage: Stage, statuses: Sequence[SlotStatus]) -> str:
 def is_ready(stage: Stage, statuses: Sequence[SlotStatus]) -> bool:
     """Check whether a stage's dependencies are satisfied."""
     dependencies = [s for s in statuses if s.stage in stage.after]
-    return all(s.state in (ENDED if stage.condition == "ended" else GOOD) for s in dependencies)
+    return all(s.state in (ENDED if stage.condition == "ended" else SUCCESSFUL) for s in dependencies)

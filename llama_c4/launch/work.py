@@ -19,17 +19,17 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
-from llama_c4.config.formatting import counted
-from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.job import function_named
-from llama_c4.launch.monitor import follow, outcome
-from llama_c4.launch.paths import SlotPlace, make_folders
+from llama_c4.config.formatting import format_count
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.job import import_function
+from llama_c4.launch.monitor import collect_outcome, submit_and_wait
+from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig, warn_about_idle_gpus
 from llama_c4.launch.stages import Stage
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import make_folder, read_json, write_json, write_text
-from llama_c4.runtime.stop_signals import ended_by_signals
-from llama_c4.runtime.torch_import import importing_torch
+from llama_c4.runtime.stop_signals import exit_on_stop_signal
+from llama_c4.runtime.torch_import import fast_torch_import
 
 logger = get_logger(__name__)
 
@@ -37,7 +37,7 @@ WORK_CALL = "llama_c4.launch.work:do_units"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Unit:
+class WorkUnit:
     """One function call to run in a job.
 
     Attributes:
@@ -53,12 +53,14 @@ class Unit:
     reads: Path
 
     @property
-    def tree(self) -> dict[str, Any]:
+    def serialized(self) -> dict[str, Any]:
         """The unit as plain JSON values."""
         return asdict(self) | {"reads": [str(self.reads), self.reads.stat().st_mtime_ns]}
 
 
-def run_work(work: Mapping[str, Sequence[Unit]], *, num_jobs: int, on: str, launch: LaunchConfig, outputs: Path) -> int:
+def run_work(
+    work: Mapping[str, Sequence[WorkUnit]], *, num_jobs: int, on: str, launch: LaunchConfig, outputs: Path
+) -> int:
     """Distribute units over jobs and, unless `launch.detach` is set, wait for them and print the results.
 
     The job folder is named by a hash of the units. Running the same command again therefore resubmits the unsuccessful
@@ -74,9 +76,10 @@ def run_work(work: Mapping[str, Sequence[Unit]], *, num_jobs: int, on: str, laun
         ConfigError: The launcher's checks found that the jobs would be rejected.
         TrainingError: The scheduler rejected the jobs.
     """
-    cluster, names = cluster_named(on), list(work)
+    cluster, names = load_cluster(on), list(work)
     plans = {
-        name: _distribute_units([u.tree for u in work[name]], num_jobs if name == names[0] else 1) for name in names
+        name: _distribute_units([u.serialized for u in work[name]], num_jobs if name == names[0] else 1)
+        for name in names
     }
     stages = [
         Stage(name=name, num_slots=len(plans[name]), call=WORK_CALL, after=tuple(names[:i][-1:]), resources=launch)
@@ -90,18 +93,18 @@ def run_work(work: Mapping[str, Sequence[Unit]], *, num_jobs: int, on: str, laun
     for name, plan in plans.items():
         make_folders(folder, name)
         make_folder(_locate_result(folder, name, 0).parent)
-        write_json(SlotPlace(folder, name, 0).plan, {"runs": plan})
-    units_text, jobs_text = counted(len(work[names[0]]), "work unit"), counted(len(plans[names[0]]), "job")
+        write_json(SlotPaths(folder, name, 0).plan, {"runs": plan})
+    units_text, jobs_text = format_count(len(work[names[0]]), "work unit"), format_count(len(plans[names[0]]), "job")
     logger.info(f"{names[0]}: {units_text} in {jobs_text}")
-    statuses = follow(folder, stages, on=on, cluster=cluster)
-    code, failed = outcome(statuses)
+    statuses = submit_and_wait(folder, stages, on=on, cluster=cluster)
+    code, failed = collect_outcome(statuses)
     if statuses:
         paths = [_locate_result(folder, names[-1], number) for number in range(len(work[names[-1]]))]
         print(*(path.read_text() for path in paths if path.exists()), sep="\n", flush=True)
     for status in failed:
-        log = SlotPlace(folder, status.stage, status.slot).log
+        log = SlotPaths(folder, status.stage, status.slot).log
         log_hint = f"; see {log}" if log.exists() else ""
-        logger.error(f"{status.stage} {status.slot}: {status.told}{log_hint}")
+        logger.error(f"{status.stage} {status.slot}: {status.description}{log_hint}")
     return code
 
 
@@ -113,15 +116,15 @@ def do_units(folder: Path, stage: str, slot: int) -> None:
         SystemExit: A signal stopped the job.
     """
     errors = []
-    for unit in read_json(SlotPlace(folder, stage, slot).plan)["runs"][slot]:
+    for unit in read_json(SlotPaths(folder, stage, slot).plan)["runs"][slot]:
         path = _locate_result(folder, stage, unit["number"])
         if path.exists():
             continue
         logger.info(unit["label"])
         try:
-            with ended_by_signals():
-                with importing_torch():
-                    function = function_named(unit["call"])
+            with exit_on_stop_signal():
+                with fast_torch_import():
+                    function = import_function(unit["call"])
                 write_text(path, function(**unit["arguments"]))
         except (UserError, TrainingError) as error:
             errors.append(f"{unit['label']}: {error}")

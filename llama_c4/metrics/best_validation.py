@@ -18,7 +18,7 @@ class BestTracker:
     def __init__(self) -> None:
         self.record: dict[str, Any] | None = None
 
-    def offer(self, record: Record) -> bool:
+    def update(self, record: Record) -> bool:
         """Compare a record with the best so far, and return True if it is the new best."""
         loss = record["loss"]
         # Every comparison with NaN is false, so check finiteness first.

@@ -15,13 +15,13 @@ from typing import IO, Literal, TextIO
 from rich.console import Console
 from rich.text import Text
 
-from llama_c4.config.formatting import duration
+from llama_c4.config.formatting import format_duration
 from llama_c4.log import get_logger
-from llama_c4.metrics.console_text import TimeLeft, line_of, number
-from llama_c4.metrics.formatting import count
+from llama_c4.metrics.console_text import TimeLeft, format_number, format_record
+from llama_c4.metrics.formatting import format_compact
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.sinks import FINAL, TRAINING, Display
-from llama_c4.runtime.progress_line import live_line, progress_line
+from llama_c4.runtime.progress_line import build_live_line, render_progress_line
 from llama_c4.training_plan import TrainingPlan
 
 logger = get_logger(__name__)
@@ -73,17 +73,17 @@ class GuardedStream:
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self.is_dead = False
+        self.has_failed = False
         self.encoding = getattr(stream, "encoding", None) or "ascii"
 
     def write(self, text: str) -> int:
-        if not self.is_dead:
+        if not self.has_failed:
             encodable = text.encode(self.encoding, "replace").decode(self.encoding)
             self._attempt(lambda: self._stream.write(encodable))
         return len(text)
 
     def flush(self) -> None:
-        if not self.is_dead:
+        if not self.has_failed:
             self._attempt(self._stream.flush)
 
     def isatty(self) -> bool:
@@ -107,7 +107,7 @@ class GuardedStream:
         try:
             action()
         except (OSError, ValueError):
-            self.is_dead = True
+            self.has_failed = True
             with contextlib.suppress(OSError, ValueError):
                 descriptor = self._stream.fileno()
                 null = os.open(os.devnull, os.O_WRONLY)
@@ -158,12 +158,12 @@ class PlainSink:
         self._plan = plan
         self._final_targets = final_targets
         self._timestamp = timestamp
-        self._pace = TimeLeft(plan.total_targets, final_targets)
+        self._time_left = TimeLeft(plan.total_targets, final_targets)
 
     def write(self, record: Record) -> None:
-        self._pace.add(record)
-        time_left = self._pace.seconds_left(record["targets"]) if record["kind"] == "train" else None
-        self.message(line_of(record, plan=self._plan, seconds_left=time_left))
+        self._time_left.add(record)
+        time_left = self._time_left.seconds_left(record["targets"]) if record["kind"] == "train" else None
+        self.message(format_record(record, plan=self._plan, seconds_left=time_left))
 
     def message(self, text: str) -> None:
         prefix = f"{self._timestamp()}  " if self._timestamp else ""
@@ -175,10 +175,10 @@ class PlainSink:
 
     def phase(self, name: str) -> None:
         """Announce the final evaluation, the only long phase that produces no lines."""
-        if name == FINAL and self._pace.begin_final():
-            time_left = duration(self._pace.seconds_left(self._plan.total_targets))
+        if name == FINAL and self._time_left.begin_final():
+            time_left = format_duration(self._time_left.seconds_left(self._plan.total_targets))
             self.message(
-                f"evaluating the full validation split, {count(self._final_targets)} targets  {time_left} left"
+                f"evaluating the full validation split, {format_compact(self._final_targets)} targets  {time_left} left"
             )
 
     def close(self, exit_code: int) -> None:
@@ -193,22 +193,22 @@ class BarSink:
     def __init__(self, stream: GuardedStream, *, plan: TrainingPlan, final_targets: int = 0) -> None:
         self._plan = plan
         self._console = Console(file=stream.as_file(), force_terminal=True, highlight=False, emoji=False)
-        self._pace = TimeLeft(plan.total_targets, final_targets)
+        self._time_left = TimeLeft(plan.total_targets, final_targets)
         self._train: Record | None = None
         self._validation: Record | None = None
         self._phase = "startup"
         self._targets = 0
-        self._live = live_line(self._console, self._line, descriptor=stream.fileno)
+        self._live = build_live_line(self._console, self._render, descriptor=stream.fileno)
         self._live.start()
 
     def write(self, record: Record) -> None:
-        self._pace.add(record)
+        self._time_left.add(record)
         if record["kind"] == "train":
             self._train = record
             return
         if record["kind"] == "validation":
             self._validation = record
-        self.message(line_of(record, plan=self._plan))
+        self.message(format_record(record, plan=self._plan))
 
     def message(self, text: str) -> None:
         self._console.print(Text(text))
@@ -219,26 +219,26 @@ class BarSink:
     def phase(self, name: str) -> None:
         self._phase = name
         if name == FINAL:
-            self._pace.begin_final()
+            self._time_left.begin_final()
 
     def close(self, exit_code: int) -> None:
         self._phase = TRAINING
         self._live.stop()
 
-    def _line(self, width: int) -> Text:
-        return bar_line(
+    def _render(self, width: int) -> Text:
+        return render_bar(
             width=width,
             targets=self._targets,
             plan=self._plan,
             train=self._train,
             validation=self._validation,
             phase=self._phase,
-            seconds_left=self._pace.seconds_left(self._targets),
+            seconds_left=self._time_left.seconds_left(self._targets),
             can_draw=not self._console.options.ascii_only,
         )
 
 
-def bar_line(
+def render_bar(
     *,
     width: int,
     targets: int,
@@ -258,13 +258,19 @@ def bar_line(
         can_draw: Whether the terminal supports box-drawing characters.
     """
     fraction = targets / plan.total_targets
-    fields = [(0, f"{100 * fraction:5.1f}%"), (3, f"{count(targets)}/{count(plan.total_targets)} targets")]
+    fields = [
+        (0, f"{100 * fraction:5.1f}%"),
+        (3, f"{format_compact(targets)}/{format_compact(plan.total_targets)} targets"),
+    ]
     if train is not None:
-        fields.append((1, f"loss {number(train['loss'], '.4f')}"))
+        fields.append((1, f"loss {format_number(train['loss'], '.4f')}"))
     if validation is not None:
-        fields.append((5, f"validation {number(validation['loss'], '.4f')}"))
+        fields.append((5, f"validation {format_number(validation['loss'], '.4f')}"))
     if train is not None:
-        fields += [(6, f"lr {number(train['lr'], '.2e')}"), (4, f"{count(train['targets_per_second'])}/s")]
-    fields.append((2, f"{duration(seconds_left)} left"))
+        fields += [
+            (6, f"lr {format_number(train['lr'], '.2e')}"),
+            (4, f"{format_compact(train['targets_per_second'])}/s"),
+        ]
+    fields.append((2, f"{format_duration(seconds_left)} left"))
     label = "" if phase == TRAINING else phase
-    return progress_line(fraction, fields, width=width, label=label, can_draw=can_draw)
+    return render_progress_line(fraction, fields, width=width, label=label, supports_unicode=can_draw)

@@ -6,13 +6,13 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from llama_c4.config.formatting import MISSING, duration
-from llama_c4.metrics.formatting import count
+from llama_c4.config.formatting import MISSING, format_duration
+from llama_c4.metrics.formatting import format_compact
 from llama_c4.metrics.records import VALIDATIONS, Record
 from llama_c4.training_plan import TrainingPlan
 
 
-def number(value: float | None, format_spec: str) -> str:
+def format_number(value: float | None, format_spec: str) -> str:
     """Format a number with a spec such as ".4f", or return a dash for None. NaN and infinity are shown as such."""
     return MISSING if value is None else format(value, format_spec)
 
@@ -30,43 +30,43 @@ class TimeLeft:
     """
 
     def __init__(self, total_targets: int, final_targets: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
-        self._total, self._final_targets, self._clock = total_targets, final_targets, clock
-        self._first: tuple[int, float] | None = None
+        self._total_targets, self._final_targets, self._clock = total_targets, final_targets, clock
+        self._first_sample: tuple[int, float] | None = None
         self._rate: float | None = None
-        self._final: float | None = None
+        self._final_seconds: float | None = None
         self._is_final = False
         self._end: float | None = None
 
     def add(self, record: Record) -> None:
         """Update the estimate with a record."""
         if record["kind"] == "validation":
-            self._final = self._final_targets * record["seconds"] / record["num_targets"]
+            self._final_seconds = self._final_targets * record["seconds"] / record["num_targets"]
         elif record["kind"] == "train":
             self._add_training(record)
 
     def _add_training(self, record: Record) -> None:
         targets, elapsed = record["targets"], record["elapsed_seconds"]
-        if self._first is None:
-            self._first = targets, elapsed
+        if self._first_sample is None:
+            self._first_sample = targets, elapsed
             self._rate = record["targets_per_second"]
-        elif elapsed > self._first[1]:
-            self._rate = (targets - self._first[0]) / (elapsed - self._first[1])
+        elif elapsed > self._first_sample[1]:
+            self._rate = (targets - self._first_sample[0]) / (elapsed - self._first_sample[1])
 
     def begin_final(self) -> bool:
         """Start timing the final evaluation. Returns False if another run in this process has already started it."""
         is_first, self._is_final = not self._is_final, True
-        if is_first and self._final is not None:
-            self._end = self._clock() + self._final
+        if is_first and self._final_seconds is not None:
+            self._end = self._clock() + self._final_seconds
         return is_first
 
     def seconds_left(self, targets: int) -> float | None:
         """Estimate the seconds from `targets` to the end of the run; None before the first measurement."""
         if self._end is not None:
             return max(0.0, self._end - self._clock())
-        return (self._total - targets) / self._rate + (self._final or 0.0) if self._rate else None
+        return (self._total_targets - targets) / self._rate + (self._final_seconds or 0.0) if self._rate else None
 
 
-def line_of(record: Record, *, plan: TrainingPlan, seconds_left: float | None = None) -> str:
+def format_record(record: Record, *, plan: TrainingPlan, seconds_left: float | None = None) -> str:
     """Format a record as one line."""
     if record["kind"] == "train":
         return _format_train(record, plan, seconds_left)
@@ -88,12 +88,12 @@ def _format_train(record: Record, plan: TrainingPlan, seconds_left: float | None
     parts = (
         f"update {record['update']}/{plan.num_updates}",
         f"epoch {record['epoch']}/{plan.num_epochs}",
-        f"{count(record['targets'])}/{count(plan.total_targets)} targets",
-        f"loss {number(record['loss'], '.4f')}",
-        f"lr {number(record['lr'], '.2e')}",
-        f"grad norm {number(record['grad_norm'], '.3g')}",
-        f"{count(record['targets_per_second'])} targets/s",
-        f"{duration(seconds_left)} left",
+        f"{format_compact(record['targets'])}/{format_compact(plan.total_targets)} targets",
+        f"loss {format_number(record['loss'], '.4f')}",
+        f"lr {format_number(record['lr'], '.2e')}",
+        f"grad norm {format_number(record['grad_norm'], '.3g')}",
+        f"{format_compact(record['targets_per_second'])} targets/s",
+        f"{format_duration(seconds_left)} left",
     )
     return "  ".join(parts)
 
@@ -101,9 +101,9 @@ def _format_train(record: Record, plan: TrainingPlan, seconds_left: float | None
 def _format_validation(record: Mapping[str, Any]) -> str:
     bits = record["bits_per_byte"]
     label = {"full": "full validation", "sample": "training sample"}.get(record["scope"], "validation")
-    parts = [f"loss {number(record['loss'], '.4f')}", f"perplexity {number(record['perplexity'], '.4g')}"]
+    parts = [f"loss {format_number(record['loss'], '.4f')}", f"perplexity {format_number(record['perplexity'], '.4g')}"]
     parts += [] if bits is None else [f"{bits:.4f} bits per byte"]
-    parts += [f"{count(record['num_targets'])} targets in {duration(record['seconds'])}"]
+    parts += [f"{format_compact(record['num_targets'])} targets in {format_duration(record['seconds'])}"]
     return f"{label} after update {record['update']}, epoch {record['epoch']}: {', '.join(parts)}"
 
 
@@ -121,8 +121,8 @@ def _format_agreement(record: Mapping[str, Any]) -> str:
     trained, evaluated, full = (record[f"{name}_loss"] for name in ("training", "evaluation", "full_precision"))
     return (
         f"forward check after update {record['update']}, epoch {record['epoch']}: loss "
-        f"{number(trained, '.4f')} in training, {number(evaluated, '.4f')} in evaluation, "
-        f"{number(full, '.4f')} in full precision"
+        f"{format_number(trained, '.4f')} in training, {format_number(evaluated, '.4f')} in evaluation, "
+        f"{format_number(full, '.4f')} in full precision"
     )
 
 
@@ -131,7 +131,7 @@ def _format_dynamics_time(record: Mapping[str, Any]) -> str:
     prefix = "seconds/"
     seconds = {key.removeprefix(prefix): value for key, value in record.items() if key.startswith(prefix)}
     parts = [f"{name} {seconds[name]:.1f} s" for name in sorted(seconds, key=lambda name: -seconds[name])]
-    return f"dynamics measurements took {duration(sum(seconds.values()))}: {', '.join(parts)}"
+    return f"dynamics measurements took {format_duration(sum(seconds.values()))}: {', '.join(parts)}"
 
 
 def _format_value(value: Any) -> str:

@@ -6,13 +6,13 @@ import math
 from collections.abc import Sequence
 from datetime import timedelta
 
-from llama_c4.config.formatting import MISSING, show
+from llama_c4.config.formatting import MISSING, format_value
 from llama_c4.runtime.atomic_io import format_bytes
 
 _SCALES = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 
 
-def count(value: float | None) -> str:
+def format_compact(value: float | None) -> str:
     """Format a count or rate with the suffix k, M, B or T, as in 408.1M. Values below 1000 have no suffix."""
     if value is None or not math.isfinite(value):
         return MISSING if value is None else f"{value:g}"
@@ -23,28 +23,28 @@ def count(value: float | None) -> str:
     return f"{value:.4g}"
 
 
-def tick(value: float) -> str:
+def format_tick(value: float) -> str:
     """Format an axis tick with a suffix and without rounding to one decimal, as in 1.25k."""
     scale, suffix = next(((s, c) for s, c in _SCALES if abs(value) >= s), (1.0, ""))
     return f"{value / scale:.6g}{suffix}"
 
 
-def whole(value: float | None) -> str:
+def format_integer(value: float | None) -> str:
     """Format an exact integer with thousands separators."""
     return MISSING if value is None else f"{value:,.0f}"
 
 
-def loss(value: float | None) -> str:
+def format_loss(value: float | None) -> str:
     """Format a loss to four decimals. NaN and infinity are shown as such."""
     return MISSING if value is None else f"{value:.4f}"
 
 
-def setting(value: object) -> str:
+def format_setting(value: object) -> str:
     """Format a config value as it is written in an override."""
-    return printable(show(value))
+    return escape_control_characters(format_value(value))
 
 
-def age(value: float | None) -> str:
+def format_age(value: float | None) -> str:
     """Format elapsed seconds in the largest unit that fits, as in `3 h`."""
     if value is None:
         return MISSING
@@ -56,22 +56,22 @@ def age(value: float | None) -> str:
     return f"{since.seconds // 3_600} h" if since < timedelta(days=1) else f"{since.days} d"
 
 
-def memory(value: float | None) -> str:
+def format_memory(value: float | None) -> str:
     """Format a byte count in binary units."""
     return MISSING if value is None else format_bytes(int(value))
 
 
-def percent(part: float | None, total: float | None) -> str:
+def format_percent(part: float | None, total: float | None) -> str:
     """Format a fraction as an integer percentage, rounded down so that 100% means done."""
     return f"{math.floor(100 * part / total)}%" if part is not None and total else MISSING
 
 
-def printable(text: str) -> str:
+def escape_control_characters(text: str) -> str:
     r"""Escape control characters (\x1b), so that a name cannot control the terminal or break a table row."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-def aligned(rows: Sequence[Sequence[str]]) -> str:
+def align_columns(rows: Sequence[Sequence[str]]) -> str:
     """Format rows as a table, with each column as wide as its widest cell."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) for row in rows)

@@ -105,17 +105,17 @@ class RunLogger:
         for display in self._displays:
             display.advance(progress.update, update.end_targets)
         if progress.update % self._log_every == 0 or progress.update == self._num_updates:
-            self.log_record(self._train_record(progress, update, outcome, lr))
+            self.log_record(self._build_train_record(progress, update, outcome, lr))
             self._window = Window()
         for worker, reason in outcome.diverged.items():
-            self._worker_diverged(worker, reason, progress, update)
+            self._log_worker_divergence(worker, reason, progress, update)
 
-    def _worker_diverged(self, worker: int, reason: str, progress: Progress, update: Update) -> None:
+    def _log_worker_divergence(self, worker: int, reason: str, progress: Progress, update: Update) -> None:
         position = {"update": progress.update, "epoch": update.epoch, "targets": update.end_targets}
         self.log_record({"kind": "diverged", "worker": worker, **position})
         self.message(f"warning: worker {worker} diverged and is frozen; the other workers continue: {reason}")
 
-    def _train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
+    def _build_train_record(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> Record:
         window = self._window.fetch(outcome)  # waits for the device, so the timings below include its work
         training, elapsed = self._clock.training_seconds, self._clock.elapsed_seconds
         record = {
@@ -148,10 +148,10 @@ class RunLogger:
         for sink in (*self._sinks, *self._displays):
             sink.write(record)
         self._rows = self._journal.rows
-        if record["kind"] == "validation" and record["scope"] == "subset" and self._best.offer(record):
+        if record["kind"] == "validation" and record["scope"] == "subset" and self._best.update(record):
             self._on_best(self.best)
 
-    def show(self, record: Record) -> None:
+    def log_external(self, record: Record) -> None:
         """Send a record only to the external sinks, because it is stored in a separate file."""
         for sink in self._sinks[1:]:
             sink.write(record)

@@ -11,7 +11,7 @@ from llama_c4.metrics.records import Record, perplexity
 from llama_c4.metrics.sinks import Display
 
 
-class PackScreen:
+class PackDisplay:
     """Gives each lane a display and shows their merged records.
 
     A record is shown once all open lanes have written it, with the mean of their finite losses, the perplexity of that
@@ -20,49 +20,49 @@ class PackScreen:
     """
 
     def __init__(self, display: Display, labels: Sequence[str]) -> None:
-        self._screen = display
-        self._open = {label: LaneDisplay(self, label) for label in labels}
-        self._waiting: dict[tuple[object, ...], dict[str, Record]] = {}
+        self._display = display
+        self._open_lanes = {label: LaneDisplay(self, label) for label in labels}
+        self._pending_records: dict[tuple[object, ...], dict[str, Record]] = {}
 
     def lane(self, label: str) -> LaneDisplay:
         """Return the display of one lane."""
-        return self._open[label]
+        return self._open_lanes[label]
 
-    def take(self, label: str, record: Record) -> None:
+    def write(self, label: str, record: Record) -> None:
         """Add a lane's record, and show the merged record once it is complete."""
         key = (record["kind"], record.get("scope"), record.get("update"))
-        self._waiting.setdefault(key, {})[label] = record
+        self._pending_records.setdefault(key, {})[label] = record
         self._show_complete()
 
     def message(self, label: str, text: str) -> None:
         """Show a lane's message, prefixed with its label."""
-        self._screen.message(f"[{label}] {text}")
+        self._display.message(f"[{label}] {text}")
 
     def advance(self, label: str, update: int, targets: int) -> None:
         """Forward the position of the first open lane. All lanes advance together."""
         if self._is_first(label):
-            self._screen.advance(update, targets)
+            self._display.advance(update, targets)
 
     def phase(self, label: str, name: str) -> None:
         """Forward the phase of the first open lane."""
         if self._is_first(label):
-            self._screen.phase(name)
+            self._display.phase(name)
 
     def close(self, label: str, exit_code: int) -> None:
         """Close a lane. Closing the last lane closes the shared display."""
-        if self._open.pop(label, None) is not None:
+        if self._open_lanes.pop(label, None) is not None:
             self._show_complete()
-            if not self._open:
-                self._screen.close(exit_code)
+            if not self._open_lanes:
+                self._display.close(exit_code)
 
     def _is_first(self, label: str) -> bool:
-        return label == next(iter(self._open), None)
+        return label == next(iter(self._open_lanes), None)
 
     def _show_complete(self) -> None:
-        for key, records in list(self._waiting.items()):
-            if self._open.keys() <= records.keys():
-                del self._waiting[key]
-                self._screen.write(_merge_records(list(records.values())))
+        for key, records in list(self._pending_records.items()):
+            if self._open_lanes.keys() <= records.keys():
+                del self._pending_records[key]
+                self._display.write(_merge_records(list(records.values())))
 
 
 def _merge_records(records: Sequence[Record]) -> dict[str, Any]:
@@ -81,11 +81,11 @@ def _merge_records(records: Sequence[Record]) -> dict[str, Any]:
 class LaneDisplay:
     """The display of one lane; implements `Display`."""
 
-    def __init__(self, pack: PackScreen, label: str) -> None:
+    def __init__(self, pack: PackDisplay, label: str) -> None:
         self._pack, self._label = pack, label
 
     def write(self, record: Record) -> None:
-        self._pack.take(self._label, record)
+        self._pack.write(self._label, record)
 
     def message(self, text: str) -> None:
         self._pack.message(self._label, text)

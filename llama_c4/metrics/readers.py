@@ -9,9 +9,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.metrics.records import Record, from_line
 
@@ -27,9 +27,9 @@ _NUMERIC_FIELDS = {
 def read_settings(path: Path, errors: list[str]) -> dict[str, Any]:
     """Read a config.yaml as dotted key → value, in file order. Returns an empty dict if it is corrupt."""
     try:
-        return flat(read_tree(path))
+        return flatten_keys(read_tree(path))
     except ConfigError as error:
-        errors += error.faults
+        errors += error.messages
         return {}
 
 
@@ -55,7 +55,7 @@ def read_lines(path: Path, errors: list[str]) -> tuple[Record, ...]:
             line_errors.append(f"{path}, line {number}: {error}")
     errors += line_errors[:_MAX_ERRORS_PER_FILE]
     if len(line_errors) > _MAX_ERRORS_PER_FILE:
-        errors.append(f"{path}: {counted(len(line_errors) - _MAX_ERRORS_PER_FILE, 'more corrupt line')}")
+        errors.append(f"{path}: {format_count(len(line_errors) - _MAX_ERRORS_PER_FILE, 'more corrupt line')}")
     return tuple(records)
 
 

@@ -68,14 +68,14 @@ def check_record(record: Record) -> None:
     missing = [field for field in FIELDS.get(record.get("kind", ""), ("kind",)) if field not in record]
     if missing:
         raise ValueError(f"a record of kind {record.get('kind')!r} lacks {', '.join(missing)}")
-    invalid = {key: type(value).__qualname__ for key, value in record.items() if type(value) not in _PLAIN}
+    invalid = {key: type(value).__qualname__ for key, value in record.items() if type(value) not in _SCALAR_TYPES}
     if invalid:
         raise ValueError(
             f"a record of kind {record['kind']!r} has values that are not plain numbers or strings: {invalid}"
         )
 
 
-_PLAIN = (bool, int, float, str, type(None))
+_SCALAR_TYPES = (bool, int, float, str, type(None))
 
 
 def to_strict(record: Record) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from typing import Literal, Protocol
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.metrics.records import Record, from_line, to_line
-from llama_c4.runtime.atomic_io import write_failure
+from llama_c4.runtime.atomic_io import describe_write_error
 
 TRAINING = "training"
 """The default phase. The other phases are startup, evaluation, saving and `FINAL`."""
@@ -71,14 +71,14 @@ class JsonlSink:
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o644)
         except OSError as error:
             raise TrainingError(f"{path}: cannot be opened ({error.strerror})") from error
-        self._ends = list(self._row_ends(path.read_bytes()))
-        self._cut_to(self.rows)
+        self._ends = list(self._find_row_ends(path.read_bytes()))
+        self._truncate(self.rows)
 
     @property
     def rows(self) -> int:
         return len(self._ends)
 
-    def _row_ends(self, data: bytes) -> Iterator[int]:
+    def _find_row_ends(self, data: bytes) -> Iterator[int]:
         """Yield the byte offset after each row."""
         position = 0
         while (end := data.find(b"\n", position) + 1) > 0:
@@ -93,7 +93,7 @@ class JsonlSink:
             yield end
             position = end
 
-    def _cut_to(self, rows: int) -> None:
+    def _truncate(self, rows: int) -> None:
         self._ends = self._ends[:rows]
         os.ftruncate(self._descriptor, self._ends[-1] if self._ends else 0)
 
@@ -108,7 +108,7 @@ class JsonlSink:
                 f"{self.path}: has {self.rows} records, but the checkpoint was saved after {rows}. "
                 "Restore the file, or start again with another run.name."
             )
-        self._cut_to(rows)
+        self._truncate(rows)
 
     def write(self, record: Record) -> None:
         """Append a record."""
@@ -119,8 +119,8 @@ class JsonlSink:
             while unwritten:
                 unwritten = unwritten[os.write(self._descriptor, unwritten) :]
         except OSError as error:
-            self._cut_to(self.rows)
-            failure = write_failure(self.path, error, needed_bytes=len(data))
+            self._truncate(self.rows)
+            failure = describe_write_error(self.path, error, needed_bytes=len(data))
             raise TrainingError(f"{failure}. Free some space and run the same command to resume.") from error
         self._ends.append(end)
 

@@ -14,8 +14,8 @@ class TrainingClock:
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self._clock = clock
         self._started = clock()
-        self._before = 0.0
-        self._paused = 0.0
+        self._previous_seconds = 0.0
+        self._paused_seconds = 0.0
         self._paused_at: float | None = None
 
     def pause(self) -> None:
@@ -26,7 +26,7 @@ class TrainingClock:
     def resume(self) -> None:
         """Resume counting training time."""
         assert self._paused_at is not None
-        self._paused += self._clock() - self._paused_at
+        self._paused_seconds += self._clock() - self._paused_at
         self._paused_at = None
 
     @contextmanager
@@ -43,14 +43,14 @@ class TrainingClock:
     @property
     def elapsed_seconds(self) -> float:
         """Wall-clock time of this attempt, plus that of earlier attempts up to their last checkpoint."""
-        return self._before + self._clock() - self._started
+        return self._previous_seconds + self._clock() - self._started
 
     @property
     def training_seconds(self) -> float:
         """Elapsed seconds without pauses."""
         now = self._clock()
         in_pause = 0.0 if self._paused_at is None else now - self._paused_at
-        return self._before + now - self._started - self._paused - in_pause
+        return self._previous_seconds + now - self._started - self._paused_seconds - in_pause
 
     def state_dict(self) -> dict[str, Any]:
         """Return both times, for a checkpoint."""
@@ -58,8 +58,8 @@ class TrainingClock:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore both times, adding the time that this process has already spent."""
-        self._before = state["elapsed_seconds"]
-        self._paused += state["elapsed_seconds"] - state["training_seconds"]
+        self._previous_seconds = state["elapsed_seconds"]
+        self._paused_seconds += state["elapsed_seconds"] - state["training_seconds"]
 
 
 class PeakMemory:
@@ -77,7 +77,7 @@ class PeakMemory:
         self._read = read
         self._reset = reset
         self._peak: int | None = None
-        self._is_clean = False
+        self._was_reset = False
 
     def pause(self) -> None:
         """Save the current peak before a non-training phase."""
@@ -85,10 +85,10 @@ class PeakMemory:
 
     def resume(self) -> None:
         """Reset the high-water mark as training resumes."""
-        self._is_clean = bool(self._reset())
+        self._was_reset = bool(self._reset())
 
     @property
     def peak_bytes(self) -> int | None:
         """Peak training memory of this process; None if it cannot be separated from other phases."""
-        mark = self._read() if self._is_clean else None
+        mark = self._read() if self._was_reset else None
         return mark if self._peak is None else self._peak if mark is None else max(mark, self._peak)

@@ -42,7 +42,7 @@ CUBLAS_BYTES = 32 << 20
 """Size of the cuBLAS workspace."""
 MASK_BYTES = {"float64": 8, "float32": 4, "bfloat16": 2}
 """Bytes per element of an attention mask saved by a fused kernel."""
-SUM_BYTES = {"float32": 4, "compensated": 8, "float64": 8, "int64": 8}
+ACCUMULATOR_BYTES = {"float32": 4, "compensated": 8, "float64": 8, "int64": 8}
 """Bytes per parameter for each value of `trainer.accumulator`."""
 LANCZOS_VECTORS, DENSITY_VECTORS = 41, 16
 """Lanczos vectors stored by an in-run eigenvalue search, and by one random start of the spectral density."""
@@ -73,7 +73,7 @@ def num_parameters(config: ModelConfig) -> int:
 def num_non_embedding(config: ModelConfig) -> int:
     """Count the non-embedding parameters, which some papers report as the model size."""
     if isinstance(config, SpeedrunConfig):
-        return num_parameters(config) - speedrun_layout.num_tables(config)
+        return num_parameters(config) - speedrun_layout.num_embedding_parameters(config)
     return num_parameters(config) - config.vocab_size * config.hidden_size
 
 
@@ -85,7 +85,7 @@ def flops_per_target(config: ModelConfig) -> int:
     counts 6 FLOPs per weight that a token is multiplied with, plus attention over full windows.
     """
     if isinstance(config, SpeedrunConfig):
-        return 6 * (speedrun_layout.products_per_token(config) + speedrun_layout.scores_per_token(config))
+        return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
     attention = 12 * config.num_layers * config.context_length * config.hidden_size
     return 6 * num_parameters(config) + attention
 
@@ -195,7 +195,9 @@ def _activation_bytes_per_token(
 ) -> float:
     """Return the bytes of activations saved for backward per token."""
     if isinstance(config, SpeedrunConfig):
-        num_values = speedrun_layout.activations_per_token(config, narrow=precision == "bfloat16", recompute=recompute)
+        num_values = speedrun_layout.activations_per_token(
+            config, is_bfloat16=precision == "bfloat16", recompute=recompute
+        )
         return num_values * (8 if precision == "float64" else 4)
     hidden = config.hidden_size
     layers, per_layer = config.num_layers, SAVED_VECTORS[mode] * hidden + 3 * config.intermediate_size
@@ -221,7 +223,7 @@ def additional_memory_bytes(
         measured: Names of the `dynamics` settings that are enabled for at least one update.
     """
     element_bytes = 8 if precision == "float64" else 4
-    accumulator_bytes = SUM_BYTES[trainer.accumulator] if isinstance(trainer, FullBatchConfig) else 0
+    accumulator_bytes = ACCUMULATOR_BYTES[trainer.accumulator] if isinstance(trainer, FullBatchConfig) else 0
     return (
         accumulator_bytes + element_bytes * max((DYNAMICS_COPIES[name] for name in measured), default=0)
     ) * num_parameters(config)

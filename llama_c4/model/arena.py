@@ -49,12 +49,12 @@ class ArenaLayout:
         width: Total number of columns D, including padding.
     """
 
-    places: Mapping[str, ParameterSlice]
+    slices: Mapping[str, ParameterSlice]
     decayed: int
     width: int
 
     @classmethod
-    def of(cls, shapes: Mapping[str, tuple[int, ...]]) -> ArenaLayout:
+    def from_shapes(cls, shapes: Mapping[str, tuple[int, ...]]) -> ArenaLayout:
         """Lay out one worker's tensors in the given order, moving tensors with weight decay to the front."""
         in_order = sorted(shapes.items(), key=lambda item: len(item[1]) < 2)  # stable
         slices: dict[str, ParameterSlice] = {}
@@ -68,16 +68,16 @@ class ArenaLayout:
 
     def view(self, storage: Tensor, name: str) -> Tensor:
         """Return a view of the named tensor for all workers, [N, *shape]."""
-        columns = self.places[name]
+        columns = self.slices[name]
         return storage[:, columns.offset : columns.offset + columns.size].unflatten(1, columns.shape)
 
     def worker(self, storage: Tensor, index: int) -> dict[str, Tensor]:
         """Return views of one worker's tensors, by name."""
-        return {name: self.view(storage, name)[index] for name in self.places}
+        return {name: self.view(storage, name)[index] for name in self.slices}
 
     def mean(self, storage: Tensor) -> dict[str, Tensor]:
         """Average each tensor over the workers, in the storage's dtype."""
-        return {name: self.view(storage, name).mean(dim=0) for name in self.places}
+        return {name: self.view(storage, name).mean(dim=0) for name in self.slices}
 
     def to_json(self) -> dict[str, Any]:
         """Convert the layout to plain values for a checkpoint."""
@@ -85,7 +85,7 @@ class ArenaLayout:
             "alignment": ALIGNMENT,
             "decayed": self.decayed,
             "width": self.width,
-            "places": {name: [columns.offset, list(columns.shape)] for name, columns in self.places.items()},
+            "places": {name: [columns.offset, list(columns.shape)] for name, columns in self.slices.items()},
         }
 
     @classmethod
@@ -96,7 +96,7 @@ class ArenaLayout:
             CheckpointError: The layout is corrupt, or differs from what this version computes for the same shapes.
         """
         try:
-            layout = cls.of({name: tuple(shape) for name, (_, shape) in value["places"].items()})
+            layout = cls.from_shapes({name: tuple(shape) for name, (_, shape) in value["places"].items()})
         except (KeyError, TypeError, ValueError) as error:
             raise CheckpointError("the checkpoint's arena layout is corrupt") from error
         if layout.to_json() != dict(value):
@@ -120,11 +120,11 @@ class Arena:
         Raises:
             ValueError: The model has no worker axis, or is already in an arena.
         """
-        if model.num_workers is None or model.is_bound:
+        if model.num_workers is None or model.is_in_arena:
             raise ValueError("Arena expects a model that has a worker axis and is not already in an arena")
         _ignore_layout_warning()
         self.model, self.num_workers = model, model.num_workers
-        self.layout = ArenaLayout.of({name: tuple(p.shape[1:]) for name, p in model.named_parameters()})
+        self.layout = ArenaLayout.from_shapes({name: tuple(p.shape[1:]) for name, p in model.named_parameters()})
         embedding = model.embedding.weight
         self.parameters, self.gradients = (
             torch.zeros(self.num_workers, self.layout.width, dtype=embedding.dtype, device=embedding.device)
@@ -134,9 +134,9 @@ class Arena:
             view = self.layout.view(self.parameters, name)
             with torch.no_grad():
                 view.copy_(p)
-            _replace(model, name, nn.Parameter(view))
+            _set_parameter(model, name, nn.Parameter(view))
         self.clear_gradients()
-        model.is_bound = True
+        model.is_in_arena = True
 
     def worker_models(self) -> list[Llama]:
         """Return one model per worker, whose parameters and gradients are views of that worker's row."""
@@ -175,7 +175,7 @@ class Arena:
                 p.grad = self.layout.view(self.gradients, name)
 
 
-def _replace(model: nn.Module, name: str, parameter: nn.Parameter) -> None:
+def _set_parameter(model: nn.Module, name: str, parameter: nn.Parameter) -> None:
     path, _, leaf = name.rpartition(".")
     setattr(model.get_submodule(path), leaf, parameter)
 

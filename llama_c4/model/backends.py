@@ -13,11 +13,11 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from llama_c4.model.ops.attention import CausalAttention, build_attention
-from llama_c4.model.ops.fused import broadcast_scale, gate_lean, rms_norm_lean, unit_lean
-from llama_c4.model.ops.linear import product_dtype
+from llama_c4.model.ops.fused import broadcast_scale, fused_rms_norm, fused_swiglu, fused_unscaled_rms_norm
+from llama_c4.model.ops.linear import get_matmul_dtype
 
 
-class Forms(NamedTuple):
+class Backend(NamedTuple):
     """Implementations of the layer operations that differ between backends."""
 
     attend: CausalAttention
@@ -39,9 +39,9 @@ class Forms(NamedTuple):
     """SwiGLU activation: concatenated (gate, up), [..., 2F] → silu(gate) · up, [..., F]."""
 
 
-def build_forms(
+def build_backend(
     attention: str, *, device: torch.device, dtype: torch.dtype, head_size: int, masked: bool = False
-) -> Forms:
+) -> Backend:
     """Choose the backend for an attention implementation and a device.
 
     The reference backend can be differentiated any number of times. GPUs process many tokens per weight, so norm scales
@@ -49,10 +49,10 @@ def build_forms(
     """
     attend = build_attention(attention, device=device, dtype=dtype, head_size=head_size, masked=masked)
     if attention == "reference":
-        return Forms(attend, rms_norm, rms_norm, _no_fold, gate)
+        return Backend(attend, rms_norm, rms_norm, _no_fold, swiglu)
     if device.type == "cpu":
-        return Forms(attend, _fast_rms_norm, _fast_rms_norm, _no_fold, _fast_swiglu)
-    return Forms(attend, _unscaled_rms_norm, _fast_rms_norm, torch.mul, _fast_swiglu)
+        return Backend(attend, _fast_rms_norm, _fast_rms_norm, _no_fold, _fast_swiglu)
+    return Backend(attend, _unscaled_rms_norm, _fast_rms_norm, torch.mul, _fast_swiglu)
 
 
 def rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
@@ -61,22 +61,22 @@ def rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
 
 
 def _fast_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
-    return (rms_norm if torch.compiler.is_compiling() else rms_norm_lean)(x, scale, eps)
+    return (rms_norm if torch.compiler.is_compiling() else fused_rms_norm)(x, scale, eps)
 
 
 def _unscaled_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
-    return unit_lean(x, eps, product_dtype(x.device, scale.dtype))
+    return fused_unscaled_rms_norm(x, eps, get_matmul_dtype(x.device, scale.dtype))
 
 
 def _no_fold(weights: Tensor, scale: Tensor) -> Tensor:
     return weights
 
 
-def gate(gate_up: Tensor) -> Tensor:
+def swiglu(gate_up: Tensor) -> Tensor:
     """Compute silu(gate) · up from the concatenated gate and up projections."""
     gate, up = gate_up.chunk(2, dim=-1)
     return F.silu(gate) * up
 
 
 def _fast_swiglu(gate_up: Tensor) -> Tensor:
-    return gate(gate_up) if torch.compiler.is_compiling() else gate_lean(gate_up)
+    return swiglu(gate_up) if torch.compiler.is_compiling() else fused_swiglu(gate_up)

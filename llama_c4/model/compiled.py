@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from llama_c4.model.accounting import SOFTMAX_ROWS
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.ops.cross_entropy import EAGER, IGNORED, SliceKernels
+from llama_c4.model.ops.cross_entropy import EAGER_KERNELS, IGNORED, ChunkKernels
 from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 
 
@@ -29,24 +29,24 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
     if not isinstance(model, LanguageModel):
         return compile_for_shape(full_loss, shape=shape, mode=mode)
     piece_shape = (*shape[:-1], model.piece_length(shape[-1]))
-    if model.loss_form != "chunked" and piece_shape == shape:
+    if model.loss_impl != "chunked" and piece_shape == shape:
         return compile_for_shape(full_loss, shape=shape, mode=mode)
     hidden = compile_for_shape(model.hidden, shape=piece_shape, mode=mode)
     device = model.output_head.device.type
-    kernels = EAGER if device == "cpu" else compiled_kernels(SOFTMAX_ROWS[device], model.config.vocab_size)
+    kernels = EAGER_KERNELS if device == "cpu" else compile_chunk_kernels(SOFTMAX_ROWS[device], model.config.vocab_size)
 
     def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
-        return model.loss_of(model.hidden_in_pieces(tokens, hidden), targets, kernels=kernels)
+        return model.loss_from_hidden(model.hidden_in_pieces(tokens, hidden), targets, kernels=kernels)
 
     return loss_sum
 
 
-def compiled_kernels(rows: int, vocab_size: int) -> SliceKernels:
+def compile_chunk_kernels(rows: int, vocab_size: int) -> ChunkKernels:
     """Compile the loss kernels for chunks of `rows` rows. Other sizes use the eager kernels."""
-    return SliceKernels(
+    return ChunkKernels(
         *(
-            compile_for_shape(fused, shape=(rows, vocab_size), mode="default", otherwise=eager)
-            for fused, eager in zip((_row_losses, _softmax_gradient_), EAGER, strict=True)
+            compile_for_shape(fused, shape=(rows, vocab_size), mode="default", fallback=eager)
+            for fused, eager in zip((_row_losses, _softmax_gradient_), EAGER_KERNELS, strict=True)
         )
     )
 

@@ -12,29 +12,29 @@ from torch import Tensor
 
 from llama_c4.config.errors import DivergedError
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.layers import KeyValues, LayerWeights, weights_of
+from llama_c4.model.layers import KVCache, LayerWeights, fuse_layer_weights
 from llama_c4.model.llama import Llama
-from llama_c4.model.ops.attention_masks import visible_masks
+from llama_c4.model.ops.attention_masks import build_layer_masks
 from llama_c4.model.sampling import Sampling
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 
 
-class Reader:
+class CachedDecoder:
     """Incremental decoder for a Llama, with a KV cache. The weights must not change while it is in use."""
 
     def __init__(self, model: Llama) -> None:
         self._model = model
-        self._caches = [KeyValues(model.config.context_length) for _ in model.layers]
+        self._caches = [KVCache(model.config.context_length) for _ in model.layers]
         self._tokens: Tensor | None = None
         self._weights: list[LayerWeights] = []
 
     @property
-    def num_read(self) -> int:
+    def num_tokens(self) -> int:
         """Number of tokens fed so far."""
         return 0 if self._tokens is None else self._tokens.shape[-1]
 
-    def read(self, tokens: Tensor) -> Tensor:
+    def feed(self, tokens: Tensor) -> Tensor:
         """Append tokens to the sequence and predict the next token.
 
         Args:
@@ -46,11 +46,11 @@ class Reader:
         Raises:
             ValueError: The sequence exceeds the context length.
         """
-        model, start = self._model, self.num_read
+        model, start = self._model, self.num_tokens
         rope = model.rotary(start + tokens.shape[-1])[start:]
         self._tokens = tokens if self._tokens is None else torch.cat((self._tokens, tokens), dim=-1)
-        masks = visible_masks(self._tokens, model.config, first_query=start)
-        self._weights = self._weights or weights_of(model.layers)
+        masks = build_layer_masks(self._tokens, model.config, first_query=start)
+        self._weights = self._weights or fuse_layer_weights(model.layers)
         x = model.embedding(tokens)
         for i, (layer, weights, cache) in enumerate(zip(model.layers, self._weights, self._caches, strict=True)):
             x = layer(x, rope, masks[i % len(masks)], weights, cache)
@@ -65,20 +65,20 @@ class UncachedDecoder:
         self._tokens = torch.empty(0, dtype=torch.int64, device=model.output_head.device)
 
     @property
-    def num_read(self) -> int:
+    def num_tokens(self) -> int:
         return len(self._tokens)
 
-    def read(self, tokens: Tensor) -> Tensor:
+    def feed(self, tokens: Tensor) -> Tensor:
         """Append tokens [k] and return the next-token logits [V]."""
         self._tokens = torch.cat((self._tokens, tokens))
         return self._model.logits(self._model.hidden(self._tokens)[-1])
 
 
-def _build_decoder(model: LanguageModel) -> Reader | UncachedDecoder:
-    return Reader(model) if isinstance(model, Llama) else UncachedDecoder(model)
+def _build_decoder(model: LanguageModel) -> CachedDecoder | UncachedDecoder:
+    return CachedDecoder(model) if isinstance(model, Llama) else UncachedDecoder(model)
 
 
-def write_tokens(
+def generate_tokens(
     model: LanguageModel, tokens: Sequence[int], sampling: Sampling, *, eos_id: int, runtime: Runtime
 ) -> Iterator[int]:
     """Generate a continuation of `tokens`, one token at a time.
@@ -93,14 +93,14 @@ def write_tokens(
     Raises:
         DivergedError: The logits are not finite.
     """
-    context_length, rng = model.config.context_length, generator(sampling.seed, "text")
+    context_length, rng = model.config.context_length, make_generator(sampling.seed, "text")
     sequence, pending, decoder = list(tokens), list(tokens), _build_decoder(model)
     for _ in range(sampling.tokens):
-        if decoder.num_read + len(pending) > context_length:
+        if decoder.num_tokens + len(pending) > context_length:
             pending, decoder = sequence[-max(1, context_length // 2) :], _build_decoder(model)
         with torch.no_grad(), runtime.autocast():  # must not enclose `yield`, or it would affect the caller
-            logits = decoder.read(torch.tensor(pending, device=runtime.device))
-        token = choose(logits, sampling, rng)
+            logits = decoder.feed(torch.tensor(pending, device=runtime.device))
+        token = sample_token(logits, sampling, rng)
         if token == eos_id:
             return
         yield token
@@ -108,7 +108,7 @@ def write_tokens(
         pending = [token]
 
 
-def choose(logits: Tensor, sampling: Sampling, rng: torch.Generator) -> int:
+def sample_token(logits: Tensor, sampling: Sampling, rng: torch.Generator) -> int:
     """Sample a token from logits [V]. Sampling uses float64 on CPU, so it does not depend on the device.
 
     Raises:

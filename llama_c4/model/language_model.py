@@ -17,8 +17,15 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from llama_c4.config.schema import ModelConfig
-from llama_c4.model.double_backward.linear import contexts_of_recomputation
-from llama_c4.model.ops.cross_entropy import EAGER, AnyLossForm, SliceKernels, Softcap, cross_entropy_sum, target_losses
+from llama_c4.model.double_backward.linear import build_checkpoint_contexts
+from llama_c4.model.ops.cross_entropy import (
+    EAGER_KERNELS,
+    AnyLossImpl,
+    ChunkKernels,
+    Softcap,
+    cross_entropy_sum,
+    target_losses,
+)
 from llama_c4.model.ops.linear import linear
 
 Result = TypeVar("Result")
@@ -38,11 +45,11 @@ class LanguageModel(nn.Module, ABC):
             that the published optimizer applies to its matrices, in row-major order.
     """
 
-    loss_form: AnyLossForm
+    loss_impl: AnyLossImpl
     num_workers: int | None = None
-    is_bound: bool = False
+    is_in_arena: bool = False
     recompute: bool = False
-    cap: Softcap | None = None
+    softcap: Softcap | None = None
     banks: Mapping[str, tuple[float, ...]] = {}
 
     @property
@@ -67,19 +74,23 @@ class LanguageModel(nn.Module, ABC):
         """Apply `hidden`, possibly compiled. Models with a bounded receptive field split long rows to save memory."""
         return hidden(tokens)
 
-    def run_part(self, function: Callable[..., Result], *args: object) -> Result:
+    def maybe_checkpoint(self, function: Callable[..., Result], *args: object) -> Result:
         """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled."""
         if not (self.recompute and torch.is_grad_enabled()):
             return function(*args)
         # torch.compile would treat context_fn as a selective checkpointing policy, and has no double backward anyway.
-        kwargs: dict[str, Any] = {} if torch.compiler.is_compiling() else {"context_fn": contexts_of_recomputation}
+        kwargs: dict[str, Any] = {} if torch.compiler.is_compiling() else {"context_fn": build_checkpoint_contexts}
         result: Result = checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False, **kwargs)
         return result
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Project final hidden states to logits: [..., T, C] → [..., T, V]."""
         logits = linear(hidden, self.output_head)
-        return logits if self.cap is None else self.cap(logits.to(torch.promote_types(logits.dtype, torch.float32)))
+        return (
+            logits
+            if self.softcap is None
+            else self.softcap(logits.to(torch.promote_types(logits.dtype, torch.float32)))
+        )
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Compute logits: [..., T] → [..., T, V]."""
@@ -95,11 +106,13 @@ class LanguageModel(nn.Module, ABC):
         Returns:
             A scalar, or one sum per worker, [N]. If all targets are ignored, the loss and its gradients are 0.
         """
-        return self.loss_of(self.hidden_in_pieces(tokens, self.hidden), targets)
+        return self.loss_from_hidden(self.hidden_in_pieces(tokens, self.hidden), targets)
 
-    def loss_of(self, hidden: Tensor, targets: Tensor, *, kernels: SliceKernels = EAGER) -> Tensor:
+    def loss_from_hidden(self, hidden: Tensor, targets: Tensor, *, kernels: ChunkKernels = EAGER_KERNELS) -> Tensor:
         """Compute `loss_sum` from the final hidden states, [..., T, C]."""
-        return cross_entropy_sum(hidden, self.output_head, targets, form=self.loss_form, kernels=kernels, cap=self.cap)
+        return cross_entropy_sum(
+            hidden, self.output_head, targets, impl=self.loss_impl, kernels=kernels, cap=self.softcap
+        )
 
     def token_losses(self, tokens: Tensor, targets: Tensor) -> Tensor:
         """Compute the per-token cross-entropy without gradients. The model must not have a worker axis.
@@ -112,11 +125,13 @@ class LanguageModel(nn.Module, ABC):
             Losses [..., T], with NaN where the target is -100. The other entries add up to `loss_sum`.
         """
         with torch.no_grad():
-            return target_losses(self.hidden_in_pieces(tokens, self.hidden), self.output_head, targets, cap=self.cap)
+            return target_losses(
+                self.hidden_in_pieces(tokens, self.hidden), self.output_head, targets, cap=self.softcap
+            )
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Self:
         # Module.to, .half, .cuda etc. all call _apply, which would detach the parameters from the arena.
-        if self.is_bound:
+        if self.is_in_arena:
             raise RuntimeError(
                 "cannot move or cast a model whose parameters are in an arena. Build the model with the desired "
                 "device and dtype instead."

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.backends import Forms
+from llama_c4.model.backends import Backend
 from llama_c4.model.ops.attention_masks import Mask
-from llama_c4.model.ops.linear import NewParameter, Projection, linear, rounded
-from llama_c4.model.rope import interleave_halves, rotate
+from llama_c4.model.ops.linear import ParameterFactory, Projection, cast_for_matmul, linear
+from llama_c4.model.rope import apply_rope, interleave_halves
 
 
 class RMSNorm(nn.Module):
@@ -25,7 +25,7 @@ class RMSNorm(nn.Module):
     def __init__(
         self,
         size: int,
-        new_parameter: NewParameter,
+        new_parameter: ParameterFactory,
         *,
         eps: float,
         normalize: Callable[[Tensor, Tensor, float], Tensor],
@@ -39,7 +39,7 @@ class RMSNorm(nn.Module):
         return self.normalize(x.to(torch.promote_types(x.dtype, torch.float32)), self.weight, self.eps)
 
 
-class KeyValues:
+class KVCache:
     """KV cache of one layer, for generation."""
 
     def __init__(self, length: int) -> None:
@@ -60,14 +60,14 @@ class KeyValues:
 class SelfAttention(nn.Module):
     """Causal multi-head self-attention with RoPE."""
 
-    def __init__(self, config: LlamaConfig, new_parameter: NewParameter, *, forms: Forms) -> None:
+    def __init__(self, config: LlamaConfig, new_parameter: ParameterFactory, *, backend: Backend) -> None:
         super().__init__()
         hidden_size = config.hidden_size
-        self.num_heads, self.head_size, self.attend = config.num_heads, hidden_size // config.num_heads, forms.attend
+        self.num_heads, self.head_size, self.attend = config.num_heads, hidden_size // config.num_heads, backend.attend
         self.wq, self.wk, self.wv, self.wo = (Projection(hidden_size, hidden_size, new_parameter) for _ in range(4))
 
     def forward(
-        self, x: Tensor, weights: LayerWeights, rope: Tensor, mask: Mask, cache: KeyValues | None = None
+        self, x: Tensor, weights: LayerWeights, rope: Tensor, mask: Mask, cache: KVCache | None = None
     ) -> Tensor:
         """Apply attention to x [..., T, C].
 
@@ -77,46 +77,48 @@ class SelfAttention(nn.Module):
             mask: Attention mask; see `CausalAttention`.
             cache: KV cache of the preceding positions. It is extended with these positions.
         """
-        qkv = linear(x, weights.heads).unflatten(-1, (-1, self.head_size))  # [..., T, 3H, K]
+        qkv = linear(x, weights.qkv).unflatten(-1, (-1, self.head_size))  # [..., T, 3H, K]
         if torch.compiler.is_compiling():
             q, k, v = qkv.chunk(3, dim=-2)
-            q, k = (rotate(heads.to(rope.dtype), rope).to(v.dtype) for heads in (q, k))
+            q, k = (apply_rope(heads.to(rope.dtype), rope).to(v.dtype) for heads in (q, k))
             v = v.clone()  # a view would keep all of qkv alive for backward
         else:
             qk, v = qkv.split((2 * self.num_heads, self.num_heads), dim=-2)
-            q, k = rotate(qk.to(rope.dtype), rope).to(v.dtype).chunk(2, dim=-2)
+            q, k = apply_rope(qk.to(rope.dtype), rope).to(v.dtype).chunk(2, dim=-2)
         q, k, v = (heads.transpose(-3, -2) for heads in (q, k, v))  # [..., H, T, K]
         if cache is not None:
             k, v = cache.extend(k, v)
         output = self.attend(q, k, v, mask)
-        return linear(output.transpose(-3, -2).flatten(-2), weights.mixed)
+        return linear(output.transpose(-3, -2).flatten(-2), weights.out)
 
 
 class SwiGLU(nn.Module):
     """SwiGLU feed-forward network, (silu(x W_gateᵀ) · x W_upᵀ) W_downᵀ."""
 
-    def __init__(self, hidden_size: int, intermediate_size: int, new_parameter: NewParameter, *, forms: Forms) -> None:
+    def __init__(
+        self, hidden_size: int, intermediate_size: int, new_parameter: ParameterFactory, *, backend: Backend
+    ) -> None:
         super().__init__()
-        self.gate = forms.gate
+        self.gate = backend.gate
         self.w_gate = Projection(hidden_size, intermediate_size, new_parameter)
         self.w_up = Projection(hidden_size, intermediate_size, new_parameter)
         self.w_down = Projection(intermediate_size, hidden_size, new_parameter)
 
     def forward(self, x: Tensor, weights: LayerWeights) -> Tensor:
         """Apply the network to x [..., C]."""
-        return linear(self.gate(linear(x, weights.inner)), weights.down)  # C → 2F → F → C
+        return linear(self.gate(linear(x, weights.gate_up)), weights.down)  # C → 2F → F → C
 
 
 class TransformerLayer(nn.Module):
     """Pre-norm transformer layer: x + attention(norm(x)), followed by x + ffn(norm(x))."""
 
-    def __init__(self, config: LlamaConfig, new_parameter: NewParameter, *, forms: Forms) -> None:
+    def __init__(self, config: LlamaConfig, new_parameter: ParameterFactory, *, backend: Backend) -> None:
         super().__init__()
         hidden_size, intermediate_size, eps = config.hidden_size, config.intermediate_size, config.norm_eps
-        self.attention_norm = RMSNorm(hidden_size, new_parameter, eps=eps, normalize=forms.normalize)
-        self.attention = SelfAttention(config, new_parameter, forms=forms)
-        self.ffn_norm = RMSNorm(hidden_size, new_parameter, eps=eps, normalize=forms.normalize)
-        self.ffn, self.fold = SwiGLU(hidden_size, intermediate_size, new_parameter, forms=forms), forms.fold
+        self.attention_norm = RMSNorm(hidden_size, new_parameter, eps=eps, normalize=backend.normalize)
+        self.attention = SelfAttention(config, new_parameter, backend=backend)
+        self.ffn_norm = RMSNorm(hidden_size, new_parameter, eps=eps, normalize=backend.normalize)
+        self.ffn, self.fold = SwiGLU(hidden_size, intermediate_size, new_parameter, backend=backend), backend.fold
 
     def forward(
         self,
@@ -124,7 +126,7 @@ class TransformerLayer(nn.Module):
         rope: Tensor,
         mask: Mask,
         weights: LayerWeights | None = None,
-        cache: KeyValues | None = None,
+        cache: KVCache | None = None,
     ) -> Tensor:
         """Apply the layer to x [..., T, C]; see `SelfAttention.forward`. If `weights` is None, they are fused here."""
         weights = weights or self._fuse_weights()
@@ -132,7 +134,7 @@ class TransformerLayer(nn.Module):
         return x + self.ffn(self.ffn_norm(x), weights)
 
     def _fuse_weights(self) -> LayerWeights:
-        """Fuse this layer's weights. Used on CPU, where it makes fewer copies than `weights_of`."""
+        """Fuse this layer's weights. Used on CPU, where it makes fewer copies than `fuse_layer_weights`."""
         attention, ffn = self.attention, self.ffn
         q, k = (
             interleave_halves(projection.weight, attention.head_size) for projection in (attention.wq, attention.wk)
@@ -152,17 +154,17 @@ class LayerWeights(NamedTuple):
     On CPU, one fused QKV matmul is about 20% faster than three separate matmuls.
     """
 
-    heads: Tensor
+    qkv: Tensor
     """Query, key and value projections, [3C, C]. Query and key rows are reordered by `interleave_halves`."""
-    mixed: Tensor
+    out: Tensor
     """Attention output projection, [C, C]."""
-    inner: Tensor
+    gate_up: Tensor
     """Gate and up projections, [2F, C]."""
     down: Tensor
     """Down projection, [C, F]."""
 
 
-def weights_of(layers: Iterable[nn.Module]) -> list[LayerWeights]:
+def fuse_layer_weights(layers: Iterable[nn.Module]) -> list[LayerWeights]:
     """Fuse the weights of all layers at once. On GPU, this takes a few kernels instead of a dozen per layer."""
     blocks = cast(list[TransformerLayer], list(layers))
     attention, ffn, fold = [layer.attention for layer in blocks], [layer.ffn for layer in blocks], blocks[0].fold
@@ -177,7 +179,7 @@ def weights_of(layers: Iterable[nn.Module]) -> list[LayerWeights]:
         ),
         _stack_projections((f.w_down,) for f in ffn),
     )
-    return [LayerWeights(*weights) for weights in zip(*(rounded(w).unbind(-3) for w in stacked), strict=True)]
+    return [LayerWeights(*weights) for weights in zip(*(cast_for_matmul(w).unbind(-3) for w in stacked), strict=True)]
 
 
 def _stack_projections(projections: Iterable[Sequence[Projection]]) -> Tensor:

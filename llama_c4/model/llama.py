@@ -25,14 +25,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.backends import build_forms
+from llama_c4.model.backends import build_backend
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.model.layers import RMSNorm, TransformerLayer, weights_of
-from llama_c4.model.ops.attention_masks import sees_whole_past, visible_masks
-from llama_c4.model.ops.cross_entropy import LossForm
-from llama_c4.model.ops.linear import NewParameter
+from llama_c4.model.layers import RMSNorm, TransformerLayer, fuse_layer_weights
+from llama_c4.model.ops.attention_masks import build_layer_masks, is_plain_causal
+from llama_c4.model.ops.cross_entropy import LossImpl
+from llama_c4.model.ops.linear import ParameterFactory
 from llama_c4.model.rope import RotaryTable
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 
 RESIDUAL_PROJECTIONS = ("attention.wo.weight", "ffn.w_down.weight")
 """Projections that write to the residual stream. Their initial std is divided by sqrt(2 · num_layers)."""
@@ -58,7 +58,7 @@ class Llama(LanguageModel):
         config: LlamaConfig,
         *,
         attention: str,
-        loss: LossForm,
+        loss: LossImpl,
         device: torch.device | str = "cpu",
         dtype: torch.dtype = torch.float32,
         products: torch.dtype | None = None,
@@ -66,9 +66,9 @@ class Llama(LanguageModel):
     ) -> None:
         super().__init__()
         device = torch.device(device)
-        _check(config, dtype)
+        _check_config(config, dtype)
         self._config = config
-        self.loss_form = loss
+        self.loss_impl = loss
         self.num_workers = num_workers
         worker_axis = () if num_workers is None else (num_workers,)
 
@@ -76,12 +76,14 @@ class Llama(LanguageModel):
             return nn.Parameter(torch.empty(*worker_axis, *shape, device=device, dtype=dtype))
 
         head_size = config.hidden_size // config.num_heads
-        needs_mask = not sees_whole_past(config)
-        backend = build_forms(attention, device=device, dtype=products or dtype, head_size=head_size, masked=needs_mask)
-        self.in_blocks = attention == "flex"
+        needs_mask = not is_plain_causal(config)
+        backend = build_backend(
+            attention, device=device, dtype=products or dtype, head_size=head_size, masked=needs_mask
+        )
+        self.uses_flex_attention = attention == "flex"
         self.embedding = Embedding(config.vocab_size, config.hidden_size, new_parameter)
         self.layers = nn.ModuleList(
-            TransformerLayer(config, new_parameter, forms=backend) for _ in range(config.num_layers)
+            TransformerLayer(config, new_parameter, backend=backend) for _ in range(config.num_layers)
         )
         self.norm = RMSNorm(config.hidden_size, new_parameter, eps=config.norm_eps, normalize=backend.normalize_last)
         self.rotary = RotaryTable(
@@ -98,21 +100,21 @@ class Llama(LanguageModel):
 
     def hidden(self, tokens: Tensor) -> Tensor:
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
-        use_block_mask = self.in_blocks and torch.compiler.is_compiling()
+        use_block_mask = self.uses_flex_attention and torch.compiler.is_compiling()
         rope = self.rotary(tokens.shape[-1])
-        masks = visible_masks(tokens, self.config, use_block_mask=use_block_mask)
+        masks = build_layer_masks(tokens, self.config, use_block_mask=use_block_mask)
         x = self.embedding(tokens)  # [..., T, C]
         # On GPU, fuse the weights of all layers at once to save kernel launches. On CPU, each layer fuses its weights.
-        fused_weights = weights_of(self.layers) if x.is_cuda else [None] * len(self.layers)
+        fused_weights = fuse_layer_weights(self.layers) if x.is_cuda else [None] * len(self.layers)
         for i, (layer, weights) in enumerate(zip(self.layers, fused_weights, strict=True)):
-            x = self.run_part(layer, x, rope, masks[i % len(masks)], weights)
+            x = self.maybe_checkpoint(layer, x, rope, masks[i % len(masks)], weights)
         return self.norm(x)
 
 
 class Embedding(nn.Module):
     """Token embedding with a weight [V, C] or [N, V, C], which is tied to the output head."""
 
-    def __init__(self, vocab_size: int, hidden_size: int, new_parameter: NewParameter) -> None:
+    def __init__(self, vocab_size: int, hidden_size: int, new_parameter: ParameterFactory) -> None:
         super().__init__()
         self.weight = new_parameter(vocab_size, hidden_size)
 
@@ -132,7 +134,7 @@ def build_model(
     device: torch.device | str,
     dtype: torch.dtype,
     attention: str,
-    loss: LossForm,
+    loss: LossImpl,
     products: torch.dtype | None = None,
     num_workers: int | None = None,
 ) -> Llama:
@@ -156,12 +158,12 @@ def build_model(
         products=products,
         num_workers=num_workers,
     )
-    initialize(model, seed=seed)
+    init_weights(model, seed=seed)
     return model
 
 
 @torch.no_grad()
-def initialize(model: Llama, *, seed: int | Sequence[int]) -> None:
+def init_weights(model: Llama, *, seed: int | Sequence[int]) -> None:
     """Initialize all parameters in place, from one shared seed or from one seed per worker.
 
     Raises:
@@ -180,7 +182,7 @@ def initialize(model: Llama, *, seed: int | Sequence[int]) -> None:
 
 def _init_from_seed(parameters: dict[str, Tensor], config: LlamaConfig, *, has_worker_axis: bool, seed: int) -> None:
     """Draw the weights of a single model, and broadcast them along the worker axis if there is one."""
-    rng = generator(seed, "initial weights")
+    rng = make_generator(seed, "initial weights")
     for name, parameter in parameters.items():
         shape = parameter.shape[1:] if has_worker_axis else parameter.shape
         if len(shape) < 2:
@@ -191,7 +193,7 @@ def _init_from_seed(parameters: dict[str, Tensor], config: LlamaConfig, *, has_w
         parameter.copy_(values)
 
 
-def _check(config: LlamaConfig, dtype: torch.dtype) -> None:
+def _check_config(config: LlamaConfig, dtype: torch.dtype) -> None:
     if dtype not in (torch.float32, torch.float64):
         raise ValueError(
             f"dtype={str(dtype).removeprefix('torch.')}: parameters must be float32 or float64, because small updates "

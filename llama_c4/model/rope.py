@@ -42,7 +42,7 @@ class RotaryTable(nn.Module):
 
     def _compute(self, device: torch.device, dtype: torch.dtype) -> Tensor:
         table_dtype = torch.float64 if dtype == torch.float64 else torch.float32
-        return rotary_table(self.length, self.head_size, self.theta, dtype=table_dtype).to(device)
+        return compute_rope_table(self.length, self.head_size, self.theta, dtype=table_dtype).to(device)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> RotaryTable:
         # Module.to, .half, .cuda, .to_empty etc. all call _apply. Use an empty tensor to find the new device and dtype.
@@ -51,7 +51,7 @@ class RotaryTable(nn.Module):
         return self
 
 
-def rotary_table(length: int, head_size: int, theta: float, *, dtype: torch.dtype) -> Tensor:
+def compute_rope_table(length: int, head_size: int, theta: float, *, dtype: torch.dtype) -> Tensor:
     """Compute (cos, sin) of m · theta^(-2i/K) for m < length and i < K/2 in `dtype`, [length, K/2, 2]."""
     exponents = torch.arange(0, head_size, 2, dtype=dtype) / head_size
     angles = torch.outer(torch.arange(length, dtype=dtype), 1.0 / theta**exponents)
@@ -64,7 +64,7 @@ def interleave_halves(weight: Tensor, head_size: int) -> Tensor:
     return halves.transpose(-3, -2).flatten(-4, -2)
 
 
-def rotate(heads: Tensor, table: Tensor) -> Tensor:
+def apply_rope(heads: Tensor, table: Tensor) -> Tensor:
     """Rotate each feature pair by the angle of its position.
 
     Args:

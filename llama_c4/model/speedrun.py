@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from llama_c4.config.schema import SpeedrunConfig
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.ops.attention import CausalAttention, build_attention
-from llama_c4.model.ops.cross_entropy import LossForm, Softcap
+from llama_c4.model.ops.cross_entropy import LossImpl, Softcap
 from llama_c4.model.speedrun_layers import (
     ForwardContext,
     SavedActivations,
@@ -49,13 +49,13 @@ from llama_c4.model.speedrun_layout import (
     LAYERS,
     PLANES,
     REMOVED_MLP,
+    bank_lr_multipliers,
     head_sizes,
-    multipliers,
     parameter_shapes,
     piece_length,
     receptive_field,
 )
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 
 LOGIT_SOFTCAP = Softcap(height=23.0, shift=5.0, width=7.5)
 X0_GATES = {0: (0, 18), 1: (0, 19), 2: (0, 20), 4: (1, 6), 5: (1, 7), 7: (1, 8)}
@@ -74,7 +74,7 @@ class Speedrun(LanguageModel):
         products: Matmul dtype under autocast. Defaults to `dtype`.
     """
 
-    cap = LOGIT_SOFTCAP
+    softcap = LOGIT_SOFTCAP
     qk_bank: nn.Parameter
     vo_bank: nn.Parameter
     mlp_bank: nn.Parameter
@@ -99,16 +99,16 @@ class Speedrun(LanguageModel):
         config: SpeedrunConfig,
         *,
         attention: str,
-        loss: LossForm,
+        loss: LossImpl,
         device: torch.device | str = "cpu",
         dtype: torch.dtype = torch.float32,
         products: torch.dtype | None = None,
     ) -> None:
         super().__init__()
         device, size = torch.device(device), config.hidden_size // HEADS
-        self._config, self.loss_form = config, loss
+        self._config, self.loss_impl = config, loss
         self.in_blocks = attention == "flex"
-        self.banks = multipliers()
+        self.banks = bank_lr_multipliers()
         self.attend: CausalAttention = build_attention(
             attention, device=device, dtype=products or dtype, head_size=size, masked=True
         )
@@ -132,12 +132,12 @@ class Speedrun(LanguageModel):
         for layer in range(LAYERS - 1):
             if layer == 4:
                 saved["gates 1"] = self._gates(1, x)
-            x = self.run_part(self._layer, layer, x, dict(saved), context)
+            x = self.maybe_checkpoint(self._layer, layer, x, dict(saved), context)
             if layer in (3, 7):
                 saved[f"c{layer}"] = x
         saved["c9"] = x
-        x, saved["b10"] = self.run_part(self._last_layer, x, dict(saved), context)
-        return rms_norm(self.run_part(self._final_mix, x, saved))
+        x, saved["b10"] = self.maybe_checkpoint(self._last_layer, x, dict(saved), context)
+        return rms_norm(self.maybe_checkpoint(self._final_mix, x, saved))
 
     def piece_length(self, length: int) -> int:
         return piece_length(self.config, length)
@@ -251,7 +251,7 @@ def build_speedrun(
     device: torch.device | str,
     dtype: torch.dtype,
     attention: str,
-    loss: LossForm,
+    loss: LossImpl,
     products: torch.dtype | None = None,
 ) -> Speedrun:
     """Build a speedrun model and initialize it from a seed, without touching the global RNG state.
@@ -267,7 +267,7 @@ def build_speedrun(
         dtype=dtype,
         products=products,
     )
-    rng = generator(seed, "initial weights")
+    rng = make_generator(seed, "initial weights")
     with torch.no_grad():
         for name, p in model.named_parameters():
             p.copy_(_init_parameter(name, tuple(p.shape), config, rng))

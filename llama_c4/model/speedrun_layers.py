@@ -18,11 +18,11 @@ from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.schema import SpeedrunConfig, WindowConfig
 from llama_c4.model.ops.attention import CausalAttention
-from llama_c4.model.ops.attention_masks import earliest_visible, segment_begins
-from llama_c4.model.ops.flex_attention import block_mask
+from llama_c4.model.ops.attention_masks import find_earliest_keys, find_segment_starts
+from llama_c4.model.ops.flex_attention import build_block_mask
 from llama_c4.model.ops.linear import linear
-from llama_c4.model.ops.sliced_attention import sliced_attention, sliced_masks
-from llama_c4.model.rope import rotate
+from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
+from llama_c4.model.rope import apply_rope
 from llama_c4.model.speedrun_layout import ATTENTION, HEADS, head_sizes
 
 NORM_EPS = 2.0**-23
@@ -106,7 +106,7 @@ def apply_attention(
     # QK-norm, then RoPE on the first D/2 features.
     qk = rms_norm(qk.to(inputs.angles.dtype))
     rope_size = 2 * inputs.angles.shape[-2]
-    qk = torch.cat((rotate(qk[..., :rope_size], inputs.angles), qk[..., rope_size:]), dim=-1)
+    qk = torch.cat((apply_rope(qk[..., :rope_size], inputs.angles), qk[..., rope_size:]), dim=-1)
     q, k = qk.chunk(2, dim=-2)
     if kind == "wide":
         k = torch.cat((k[..., :rope_size], _shift_keys(k[..., rope_size:])), dim=-1)
@@ -145,7 +145,7 @@ def build_attention_inputs(
     """Build the mask, the RoPE table in `dtype` and the scale of each kind of attention layer for tokens [..., T]."""
     length = tokens.shape[-1]
     cap = config.segment_cap if length <= config.context_length else None
-    starts = segment_begins(tokens == config.document_begin, cap=cap)
+    starts = find_segment_starts(tokens == config.document_begin, cap=cap)
     position = torch.arange(length, device=tokens.device, dtype=torch.float64).unsqueeze(-1)
     partner = torch.arange(HEADS, device=tokens.device).remainder_(2).repeat(2)
     pairs = config.hidden_size // HEADS // 4
@@ -160,8 +160,8 @@ def build_attention_inputs(
         # Pairing doubles the sequence length, and with it each segment. The window is not doubled.
         key_starts = (2 * starts).repeat_interleave(2, dim=-1) if kind == "paired" else starts
         angles = torch.stack((phases.cos(), -phases.sin()), dim=-1).to(dtype)
-        earliest = earliest_visible(key_starts, window=window.positions)
-        mask = block_mask(earliest) if use_block_mask else sliced_masks(earliest, window=window.positions)
+        earliest = find_earliest_keys(key_starts, window=window.positions)
+        mask = build_block_mask(earliest) if use_block_mask else build_sliced_masks(earliest, window=window.positions)
         inputs[kind] = AttentionInputs(mask, angles, scale)
     return inputs
 

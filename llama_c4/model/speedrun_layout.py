@@ -87,7 +87,7 @@ def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
     }
 
 
-def multipliers() -> dict[str, tuple[float, ...]]:
+def bank_lr_multipliers() -> dict[str, tuple[float, ...]]:
     """Return the published learning-rate multiplier of each matrix: 2 for down projections, 0 for the unused MLP."""
     mlp = [(0.0, 0.0) if index == REMOVED_MLP else (1.0, 2.0) for index in range(LAYERS + 1)]
     return {
@@ -102,7 +102,7 @@ def num_parameters(config: SpeedrunConfig) -> int:
     return sum(map(math.prod, parameter_shapes(config).values()))
 
 
-def num_tables(config: SpeedrunConfig) -> int:
+def num_embedding_parameters(config: SpeedrunConfig) -> int:
     """Count the elements of the tied token embedding and of the value embeddings."""
     shapes = parameter_shapes(config)
     return math.prod(shapes["lm_head"]) + math.prod(shapes["value_embeds"])
@@ -114,7 +114,7 @@ def head_sizes(config: SpeedrunConfig, layer: int) -> tuple[int, int]:
     return (head_size if kind == "wide" else head_size // 2), (head_size // 2 if kind == "narrow" else head_size)
 
 
-def products_per_token(config: SpeedrunConfig) -> int:
+def matmul_macs_per_token(config: SpeedrunConfig) -> int:
     """Count the multiply-accumulates with weights in the forward pass of one token."""
     size, gate = config.hidden_size, config.gate_size
     attention = sum(2 * HEADS * size * sum(head_sizes(config, layer)) for layer in ATTENTION)
@@ -123,20 +123,20 @@ def products_per_token(config: SpeedrunConfig) -> int:
     return attention + mlp + size * config.vocab_size + mixing
 
 
-def scores_per_token(config: SpeedrunConfig) -> int:
+def attention_macs_per_token(config: SpeedrunConfig) -> int:
     """Count the attention multiply-accumulates in the forward pass of one token whose windows are full."""
     windows = {"wide": config.long_window.positions}
     num_keys = {layer: windows.get(a.kind, config.short_window.positions) + 1 for layer, a in ATTENTION.items()}
     return sum(HEADS * keys * sum(head_sizes(config, layer)) for layer, keys in num_keys.items())
 
 
-def activations_per_token(config: SpeedrunConfig, *, narrow: bool, recompute: bool) -> float:
+def activations_per_token(config: SpeedrunConfig, *, is_bfloat16: bool, recompute: bool) -> float:
     """Estimate the peak activation memory per token during training, in float32 values.
 
     Fused attention converts masks to floats and saves them: two windows of columns per query, and twice as many rows in
     paired layers.
     """
-    hidden_multiple, intermediate_multiple = ACTIVATIONS[narrow, recompute]
+    hidden_multiple, intermediate_multiple = ACTIVATIONS[is_bfloat16, recompute]
     short, long = config.short_window.positions, config.long_window.positions
     masks = (6 * short + 2 * long) / 4 + 2 * long if recompute else 16 * short + 4 * long
     return hidden_multiple * config.hidden_size + intermediate_multiple * config.intermediate_size + masks

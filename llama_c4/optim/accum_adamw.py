@@ -19,7 +19,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.optim.base import batches, check_saved
+from llama_c4.optim.base import check_optimizer_state, group_for_foreach
 
 SEMANTICS = "accum_adamw/1"
 """Name and version of the update rule. State saved under a different value is rejected."""
@@ -63,7 +63,7 @@ class AccumAdamW(torch.optim.Optimizer):
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Apply one update to every parameter that has a gradient."""
         for group in self.param_groups:
-            for params in batches(group, self.state, STATE_KEYS):
+            for params in group_for_foreach(group, self.state, STATE_KEYS):
                 self._update(params, group)
 
     def _update(self, params: list[Tensor], group: dict[str, Any]) -> None:
@@ -100,7 +100,7 @@ class AccumAdamW(torch.optim.Optimizer):
 
 def _check_state_dict(saved: dict[str, Any], groups: list[dict[str, Any]]) -> None:
     """Raise CheckpointError if the saved state is inconsistent or does not match this optimizer."""
-    check_saved(saved, groups, lambda live: dict.fromkeys(STATE_KEYS, tuple(live.parameter.shape)))
+    check_optimizer_state(saved, groups, lambda live: dict.fromkeys(STATE_KEYS, tuple(live.parameter.shape)))
     for saved_group, group in zip(saved["param_groups"], groups, strict=True):
         window = saved_group.get("window")
         if type(window) is not int or window != group["window"]:

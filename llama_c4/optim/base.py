@@ -13,18 +13,18 @@ from llama_c4.config.errors import CheckpointError
 
 
 @dataclass(frozen=True)
-class Live:
+class GroupedParameter:
     """A parameter and its parameter group."""
 
     parameter: Tensor
     group: Mapping[str, Any]
 
 
-StateShapes = Callable[[Live], Mapping[str, tuple[int, ...]]]
+StateShapes = Callable[[GroupedParameter], Mapping[str, tuple[int, ...]]]
 """Maps a parameter to the shapes of its state tensors, by key and excluding `step`."""
 
 
-def batches(
+def group_for_foreach(
     group: Mapping[str, Any], states: MutableMapping[Tensor, Any], keys: Sequence[str]
 ) -> Iterable[list[Tensor]]:
     """Group the parameters that have a gradient into lists that can be updated together.
@@ -45,7 +45,7 @@ def batches(
     return buckets.values()
 
 
-def check_saved(saved: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], shapes: StateShapes) -> None:
+def check_optimizer_state(saved: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], shapes: StateShapes) -> None:
     """Validate a saved optimizer state without modifying anything.
 
     Args:
@@ -59,13 +59,15 @@ def check_saved(saved: Mapping[str, Any], groups: Sequence[Mapping[str, Any]], s
     saved_sizes = [len(group["params"]) for group in saved["param_groups"]]
     if saved_sizes != (sizes := [len(group["params"]) for group in groups]):
         raise CheckpointError(f"the saved optimizer has groups of {saved_sizes} parameters, expected {sizes}")
-    parameters: dict[int, Live] = {}
+    parameters: dict[int, GroupedParameter] = {}
     for saved_group, group in zip(saved["param_groups"], groups, strict=True):
         if saved_group.get("semantics") != group["semantics"]:
             raise CheckpointError(
                 f"the saved optimizer has semantics={saved_group.get('semantics')!r}, expected {group['semantics']!r}"
             )
-        parameters |= {index: Live(p, group) for index, p in zip(saved_group["params"], group["params"], strict=True)}
+        parameters |= {
+            index: GroupedParameter(p, group) for index, p in zip(saved_group["params"], group["params"], strict=True)
+        }
     if unknown := set(saved["state"]) - set(parameters):
         raise CheckpointError(f"the saved optimizer has state for unknown parameters {sorted(unknown)}")
     for index, state in saved["state"].items():

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.config.class_path import custom_class
+from llama_c4.config.class_path import load_custom_class
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     AccumAdamWConfig,
@@ -25,15 +25,15 @@ from llama_c4.config.schema import (
     SGDConfig,
     SpeedrunOptimConfig,
 )
-from llama_c4.config.workers import single
+from llama_c4.config.workers import require_scalar
 from llama_c4.optim.accum_adamw import AccumAdamW
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
-from llama_c4.optim.momentum_schedule import rescaled
+from llama_c4.optim.momentum_schedule import rescale_steps
 from llama_c4.optim.muon_variants import build_rule
-from llama_c4.optim.param_groups import matrix_groups, param_groups
+from llama_c4.optim.param_groups import build_matrix_groups, build_param_groups
 from llama_c4.optim.sgd import Descent
 
-Groups = list[dict[str, Any]]
+ParamGroups = list[dict[str, Any]]
 """Parameter groups in the format of `torch.optim`."""
 
 
@@ -58,10 +58,10 @@ def build_optimizer(
                 "set runtime.precision=bfloat16 for mixed precision."
             )
     if isinstance(optim, MatrixConfig):
-        optim = rescaled(optim, num_updates)
-        groups = matrix_groups(model, optim)
+        optim = rescale_steps(optim, num_updates)
+        groups = build_matrix_groups(model, optim)
     else:
-        groups = param_groups(model, weight_decay=single(optim.weight_decay))
+        groups = build_param_groups(model, weight_decay=require_scalar(optim.weight_decay))
     return OPTIMIZERS[type(optim)](groups, optim, kernel, any(p.is_cuda for p in model.parameters()))
 
 
@@ -75,47 +75,51 @@ def set_lr(optimizer: torch.optim.Optimizer, lr: float | Tensor) -> None:
         group["lr"] = lr
 
 
-def build_adamw(groups: Groups, optim: AdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
+def build_adamw(groups: ParamGroups, optim: AdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
     """Build torch's AdamW. `auto` selects the fused kernel, which makes one pass over memory on CPU and CUDA."""
     kernel = "fused" if kernel == "auto" else kernel
     return torch.optim.AdamW(
         groups,
-        lr=single(optim.lr),
-        betas=(single(optim.beta1), single(optim.beta2)),
-        eps=single(optim.eps),
+        lr=require_scalar(optim.lr),
+        betas=(require_scalar(optim.beta1), require_scalar(optim.beta2)),
+        eps=require_scalar(optim.eps),
         fused=kernel == "fused",
         foreach=kernel == "foreach",
     )
 
 
-def build_accum_adamw(groups: Groups, optim: AccumAdamWConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
+def build_accum_adamw(
+    groups: ParamGroups, optim: AccumAdamWConfig, kernel: str, is_on_cuda: bool
+) -> torch.optim.Optimizer:
     """Build AccumAdamW. `auto` uses foreach on CUDA to save launches, and a loop on CPU to avoid temporaries."""
     return AccumAdamW(
         groups,
-        lr=single(optim.lr),
-        betas=(single(optim.beta1), single(optim.beta2)),
-        eps=single(optim.eps),
-        weight_decay=single(optim.weight_decay),
+        lr=require_scalar(optim.lr),
+        betas=(require_scalar(optim.beta1), require_scalar(optim.beta2)),
+        eps=require_scalar(optim.eps),
+        weight_decay=require_scalar(optim.weight_decay),
         window=optim.window,
         foreach=kernel == "foreach" or (kernel == "auto" and is_on_cuda),
     )
 
 
 def build_descent(
-    groups: Groups, optim: SGDConfig | MomentumConfig, kernel: str, is_on_cuda: bool
+    groups: ParamGroups, optim: SGDConfig | MomentumConfig, kernel: str, is_on_cuda: bool
 ) -> torch.optim.Optimizer:
     """Build SGD or a momentum variant. `auto` uses foreach on CUDA and a per-tensor loop on CPU."""
     return Descent(
         groups,
-        form=optim.name,
-        lr=single(optim.lr),
-        momentum=single(optim.momentum) if isinstance(optim, MomentumConfig) else 0.0,
-        weight_decay=single(optim.weight_decay),
+        variant=optim.name,
+        lr=require_scalar(optim.lr),
+        momentum=require_scalar(optim.momentum) if isinstance(optim, MomentumConfig) else 0.0,
+        weight_decay=require_scalar(optim.weight_decay),
         foreach=kernel == "foreach" or (kernel == "auto" and is_on_cuda),
     )
 
 
-def build_matrix_optimizer(groups: Groups, optim: MatrixConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
+def build_matrix_optimizer(
+    groups: ParamGroups, optim: MatrixConfig, kernel: str, is_on_cuda: bool
+) -> torch.optim.Optimizer:
     """Build a Muon-style optimizer.
 
     `auto` batches matrices of equal shape and uses fused AdamW for the other parameters. `foreach` changes only the
@@ -131,21 +135,21 @@ def build_matrix_optimizer(groups: Groups, optim: MatrixConfig, kernel: str, is_
     )
 
 
-def build_custom(groups: Groups, optim: CustomOptimConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
+def build_custom(groups: ParamGroups, optim: CustomOptimConfig, kernel: str, is_on_cuda: bool) -> torch.optim.Optimizer:
     """Build a custom optimizer. The kernel is passed as the group option `foreach`, which torch's classes honour."""
     kernel_options = {} if kernel == "auto" else {"foreach": kernel == "foreach"}
-    return checked_custom(optim)([{**group, **kernel_options} for group in groups], lr=optim.lr)
+    return load_custom_optimizer(optim)([{**group, **kernel_options} for group in groups], lr=optim.lr)
 
 
-def checked_custom(optim: CustomOptimConfig) -> Callable[..., torch.optim.Optimizer]:
+def load_custom_optimizer(optim: CustomOptimConfig) -> Callable[..., torch.optim.Optimizer]:
     """Import the custom optimizer class, bind its arguments, and test one step on a matrix and a vector.
 
     Raises:
-        ConfigError: `custom_class` rejects the class, or the step fails, e.g. because it needs a closure or sparse
+        ConfigError: `load_custom_class` rejects the class, or the step fails, e.g. because it needs a closure or sparse
             gradients.
     """
     reserved = {"params": "the model", "lr": "optim.lr", "weight_decay": "optim.weight_decay"}
-    factory = custom_class(optim, torch.optim.Optimizer, given=reserved)
+    factory = load_custom_class(optim, torch.optim.Optimizer, reserved=reserved)
     parameters = [torch.ones(shape, requires_grad=True) for shape in ([2, 2], [2])]
     try:
         optimizer = factory([{"params": [p], "weight_decay": 0.0} for p in parameters], lr=optim.lr)

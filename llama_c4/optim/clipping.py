@@ -65,7 +65,7 @@ def is_fused_adamw(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(optimizer, torch.optim.AdamW) and bool(optimizer.param_groups[0]["fused"])
 
 
-def step_scaled(
+def step_with_scaled_gradients(
     optimizer: torch.optim.Optimizer, gradients: list[Tensor], scale: Tensor, *, skip: Tensor | None = None
 ) -> None:
     """Step the optimizer as if every gradient had been multiplied by `scale`.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from fractions import Fraction
 
 from llama_c4.config.schema import ConstantConfig, CosineConfig, LinearConfig, LrScheduleConfig, OptimConfig, WsdConfig
-from llama_c4.config.workers import entries
+from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.training_plan import TrainingPlan, Update
 
 Multiplier = Callable[[int], float]
@@ -23,7 +23,7 @@ WorkerLrs = Callable[[float, Update], Sequence[float]]
 """Maps (the run's learning rate, update) to the learning rate of each worker."""
 
 
-def lr_of(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
+def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
     """Build the function from an update to its learning rate. With per-worker peaks, it uses the largest peak."""
     peak, batch_tokens = _peak_lr(optim), plan.batch_blocks * plan.context_length
     if isinstance(schedule, LinearConfig) and schedule.counts == "updates":
@@ -33,15 +33,15 @@ def lr_of(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) ->
     return lambda update: peak * multiplier(update.end_targets)
 
 
-def worker_lrs(optim: OptimConfig, num_workers: int) -> WorkerLrs:
+def build_worker_lrs(optim: OptimConfig, num_workers: int) -> WorkerLrs:
     """Build the function that rescales the run's learning rate to each worker's peak."""
     peak = _peak_lr(optim)
-    ratios = [worker_peak / peak if peak else 0.0 for worker_peak in entries(optim.lr, num_workers)]
+    ratios = [worker_peak / peak if peak else 0.0 for worker_peak in broadcast_to_workers(optim.lr, num_workers)]
     return lambda lr, update: [ratio * lr for ratio in ratios]
 
 
 def _peak_lr(optim: OptimConfig) -> float:
-    return max(entries(optim.lr, 1))
+    return max(broadcast_to_workers(optim.lr, 1))
 
 
 def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> Multiplier:
@@ -62,12 +62,12 @@ def warmup_targets(config: LrScheduleConfig, *, batch_tokens: int, total_targets
     return Fraction(str(config.warmup_fraction)) * total_targets
 
 
-def warmed_up(consumed: int, *, warmup: Fraction, after: Callable[[int], float]) -> float:
+def with_warmup(consumed: int, *, warmup: Fraction, after: Callable[[int], float]) -> float:
     """Return c/warmup for c <= warmup, else `after(c)`. A run shorter than the warm-up never reaches the peak."""
     return float(consumed / warmup) if consumed <= warmup and warmup > 0 else after(consumed)
 
 
-def progress(consumed: int, *, start: Fraction, end: int) -> float:
+def decay_progress(consumed: int, *, start: Fraction, end: int) -> float:
     """Compute q = (c − start) / (end − start), clamped to [0, 1]. An empty interval gives 1."""
     if start >= end:
         return 1.0
@@ -87,9 +87,9 @@ def build_cosine(config: CosineConfig, warmup: Fraction, total: int) -> Multipli
     r = config.min_lr_ratio
 
     def after(c: int) -> float:
-        return r + (1 - r) * (1 + math.cos(math.pi * progress(c, start=warmup, end=total))) / 2
+        return r + (1 - r) * (1 + math.cos(math.pi * decay_progress(c, start=warmup, end=total))) / 2
 
-    return lambda c: warmed_up(c, warmup=warmup, after=after)
+    return lambda c: with_warmup(c, warmup=warmup, after=after)
 
 
 def build_wsd(config: WsdConfig, warmup: Fraction, total: int) -> Multiplier:
@@ -99,9 +99,9 @@ def build_wsd(config: WsdConfig, warmup: Fraction, total: int) -> Multiplier:
     def after(c: int) -> float:
         if config.decay_fraction == 0:
             return 1.0
-        return 1 - math.sqrt(progress(c, start=start, end=total))
+        return 1 - math.sqrt(decay_progress(c, start=start, end=total))
 
-    return lambda c: warmed_up(c, warmup=warmup, after=after)
+    return lambda c: with_warmup(c, warmup=warmup, after=after)
 
 
 def build_linear(config: LinearConfig, warmup: Fraction, total: int) -> Multiplier:
@@ -117,14 +117,14 @@ def build_linear(config: LinearConfig, warmup: Fraction, total: int) -> Multipli
     def after(c: int) -> float:
         if config.decay_fraction == 0:
             return 1.0
-        return 1 - (1 - config.min_lr_ratio) * progress(c - offset, start=start, end=total)
+        return 1 - (1 - config.min_lr_ratio) * decay_progress(c - offset, start=start, end=total)
 
-    return lambda c: config.peak_ratio * warmed_up(c, warmup=warmup, after=after)
+    return lambda c: config.peak_ratio * with_warmup(c, warmup=warmup, after=after)
 
 
 def build_constant(config: ConstantConfig, warmup: Fraction, total: int) -> Multiplier:
     """Build the schedule that stays at 1 after the warm-up."""
-    return lambda c: warmed_up(c, warmup=warmup, after=lambda _: 1.0)
+    return lambda c: with_warmup(c, warmup=warmup, after=lambda _: 1.0)
 
 
 SCHEDULES: dict[type, Callable[..., Multiplier]] = {

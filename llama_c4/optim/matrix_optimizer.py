@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
 
-from llama_c4.optim.base import Live, check_saved
+from llama_c4.optim.base import GroupedParameter, check_optimizer_state
 from llama_c4.optim.gated_adam import gated_adam_
 from llama_c4.optim.muon_variants import MatrixRule
-from llama_c4.optim.orthogonalization import oriented
+from llama_c4.optim.orthogonalization import transpose_if_tall
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 
@@ -72,9 +72,9 @@ class MatrixOptimizer(torch.optim.Optimizer):
             elif group["role"] != "matrix":
                 self._step_adamw(group)
 
-    def _group_matrices(self) -> list[list[Live]]:
+    def _group_matrices(self) -> list[list[GroupedParameter]]:
         """Group matrices and banks by shape (up to transposition) and step if batched, else return them one by one."""
-        buckets: dict[Any, list[Live]] = {}
+        buckets: dict[Any, list[GroupedParameter]] = {}
         for group in self.param_groups:
             for p in group["params"] if group["role"] == "matrix" else ():
                 if p.grad is None:
@@ -82,12 +82,12 @@ class MatrixOptimizer(torch.optim.Optimizer):
                 if not self.state[p]:
                     shapes = self._rule.shapes(p)
                     self.state[p] = {"step": 0} | {key: p.new_zeros(shape) for key, shape in shapes.items()}
-                shape = oriented(p, p).shape[-2:]
+                shape = transpose_if_tall(p, p).shape[-2:]
                 key = (shape, self.state[p]["step"], p.device, p.dtype) if self._is_batched else p
-                buckets.setdefault(key, []).append(Live(p, group))
+                buckets.setdefault(key, []).append(GroupedParameter(p, group))
         return list(buckets.values())
 
-    def _update_matrices(self, matrices: list[Live]) -> None:
+    def _update_matrices(self, matrices: list[GroupedParameter]) -> None:
         params = [entry.parameter for entry in matrices]
         states = [self.state[p] for p in params]
         grads = [p.grad for p in params if p.grad is not None]
@@ -96,9 +96,9 @@ class MatrixOptimizer(torch.optim.Optimizer):
             p, group = entry.parameter, entry.group
             lr, m = group["lr"], group["lr_ratio"]
             eta = lr * m * self._shape_factor(p)
-            mask = self._rule.gate(p, direction, state)
+            mask = self._rule.decay_mask(p, direction, state)
             decay = lr * group["weight_decay"]
-            if self._rule.decays_by_length:
+            if self._rule.scales_decay_by_step_size:
                 decay = decay * eta
             elif isinstance(m, Tensor):
                 decay = decay * m.sign()
@@ -109,7 +109,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
             _subtract(p, direction, eta)
             state["step"] += 1
 
-    def update_lengths(self) -> dict[Tensor, float | Tensor]:
+    def step_sizes(self) -> dict[Tensor, float | Tensor]:
         """Return η / lr for each matrix, the spectral norm of a Muon update at lr = 1. A bank has one per matrix."""
         groups = [group for group in self.param_groups if group["role"] == "matrix"]
         return {p: group["lr_ratio"] * self._shape_factor(p) for group in groups for p in group["params"]}
@@ -165,10 +165,10 @@ class MatrixOptimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
-        check_saved(state_dict, self.param_groups, self._state_shapes)
+        check_optimizer_state(state_dict, self.param_groups, self._state_shapes)
         super().load_state_dict(state_dict)
 
-    def _state_shapes(self, entry: Live) -> dict[str, tuple[int, ...]]:
+    def _state_shapes(self, entry: GroupedParameter) -> dict[str, tuple[int, ...]]:
         if entry.group["role"] == "matrix":
             return self._rule.shapes(entry.parameter)
         return dict.fromkeys(MOMENTS, tuple(entry.parameter.shape))

@@ -7,13 +7,13 @@ from fractions import Fraction
 from typing import Any, cast
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import MatrixConfig, OptimConfig, ScheduledMomentumConfig
 
 STEP_KEYS = ("momentum_warmup_steps", "momentum_cooldown_start", "momentum_cooldown_steps", "engage_step")
 
 
-def rescaled(config: MatrixConfig, num_updates: int | None) -> MatrixConfig:
+def rescale_steps(config: MatrixConfig, num_updates: int | None) -> MatrixConfig:
     """Rescale the config's step counts from a run of `rescaled_from` updates to `num_updates`, if both are set."""
     if not isinstance(config, ScheduledMomentumConfig) or config.rescaled_from is None or num_updates is None:
         return config
@@ -38,7 +38,7 @@ def momentum_at(step: int, config: ScheduledMomentumConfig) -> float:
     return config.momentum_start + (config.momentum - config.momentum_start) * min(warmup, 1 - cooldown)
 
 
-def check_events(optim: OptimConfig, *, num_updates: int) -> None:
+def check_scheduled_steps(optim: OptimConfig, *, num_updates: int) -> None:
     """Reject events that are scheduled after the end of the run, because they would silently never happen.
 
     Raises:
@@ -46,7 +46,7 @@ def check_events(optim: OptimConfig, *, num_updates: int) -> None:
     """
     if not isinstance(optim, ScheduledMomentumConfig):
         return
-    length, reason = num_updates, f"the run has {counted(num_updates, 'update')}"
+    length, reason = num_updates, f"the run has {format_count(num_updates, 'update')}"
     if optim.rescaled_from is not None:
         length, reason = optim.rescaled_from, f"steps refer to optim.rescaled_from={optim.rescaled_from} updates"
     for key in ("momentum_cooldown_start", "engage_step"):

@@ -21,10 +21,10 @@ from llama_c4.optim.orthogonalization import (
     ANVIL,
     NEWTON_SCHULZ,
     POLAR_EXPRESS,
-    frobenius,
-    oriented,
+    frobenius_norm,
+    normalize_frobenius,
     orthogonalize,
-    unit_norm,
+    transpose_if_tall,
 )
 
 MatrixState = dict[str, Any]
@@ -42,7 +42,7 @@ class MatrixRule(Protocol):
     """
 
     semantics: str
-    decays_by_length: bool
+    scales_decay_by_step_size: bool
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         """Return the shape of each state tensor of a parameter, by key."""
@@ -56,7 +56,7 @@ class MatrixRule(Protocol):
             states: State of each matrix, with the keys of `shapes`.
         """
 
-    def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
+    def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         """Return a mask of the elements that weight decay applies to, or None if it applies to all."""
 
 
@@ -67,7 +67,7 @@ class Muon:
     """
 
     semantics = "muon/1"
-    decays_by_length = False
+    scales_decay_by_step_size = False
 
     def __init__(self, config: MuonConfig) -> None:
         self._momentum, self._dtype = config.momentum, config.orthogonalize_in
@@ -79,10 +79,10 @@ class Muon:
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], self._momentum)
         x = _stack(nesterov)
-        x = x / frobenius(x).clamp(min=1e-7)
+        x = x / frobenius_norm(x).clamp(min=1e-7)
         return _unstack(orthogonalize(x, self._coefficients, dtype=_resolve_dtype(self._dtype, x)), grads)
 
-    def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
+    def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return None
 
 
@@ -97,18 +97,18 @@ class NorMuon:
     def __init__(self, config: NorMuonConfig) -> None:
         self._config = config
         self.semantics = f"normuon/{config.decay_version}"
-        self.decays_by_length = config.decay_version == 2
+        self.scales_decay_by_step_size = config.decay_version == 2
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         return {"momentum": tuple(p.shape), "lane_energy": _second_moment_shape(p, longer=True)}
 
     def directions(self, step: int, grads: Sequence[Tensor], states: Sequence[MatrixState]) -> list[Tensor]:
         nesterov = _nesterov_momentum(grads, [state["momentum"] for state in states], momentum_at(step, self._config))
-        x = unit_norm(_stack(nesterov), margin=1.02, eps=1e-6)
+        x = normalize_frobenius(_stack(nesterov), margin=1.02, eps=1e-6)
         u = orthogonalize(x, POLAR_EXPRESS, dtype=_resolve_dtype(self._config.orthogonalize_in, x))
-        return _unstack(equalize(u, states, grads, dim=-2, beta=self._config.beta2), grads)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=-2, beta=self._config.beta2), grads)
 
-    def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
+    def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return direction * x >= 0
 
 
@@ -124,7 +124,7 @@ class Anvil:
         self._config = config
         version = config.version if isinstance(config, AnvilConfig) else 3
         self.semantics = f"anvil/{version}" if isinstance(config, AnvilConfig) else "speedrun/1"
-        self.decays_by_length = self._normalizes_longer_side = version == 3
+        self.scales_decay_by_step_size = self._normalizes_longer_side = version == 3
 
     def shapes(self, p: Tensor) -> dict[str, tuple[int, ...]]:
         moment_shape = _second_moment_shape(p, longer=self._normalizes_longer_side)
@@ -139,12 +139,12 @@ class Anvil:
         torch._foreach_lerp_(slow, list(grads), 1 - config.slow_beta)
         nesterov = torch._foreach_lerp(list(grads), torch._foreach_lerp(slow, fast, weight), mu)
         margin = ANVIL_MARGINS[config.orthogonalize_in]
-        x = unit_norm(_stack(nesterov), margin=margin, eps=1e-6)
+        x = normalize_frobenius(_stack(nesterov), margin=margin, eps=1e-6)
         u = orthogonalize(x, ANVIL, dtype=_resolve_dtype(config.orthogonalize_in, x))
         dim = -2 if self._normalizes_longer_side else -1
-        return _unstack(equalize(u, states, grads, dim=dim, beta=config.beta2), grads)
+        return _unstack(normalize_by_second_moment(u, states, grads, dim=dim, beta=config.beta2), grads)
 
-    def gate(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
+    def decay_mask(self, x: Tensor, direction: Tensor, state: MatrixState) -> Tensor | None:
         return state["slow"] * x >= 0
 
 
@@ -157,7 +157,9 @@ def build_rule(config: MatrixConfig) -> MatrixRule:
     return rule
 
 
-def equalize(u: Tensor, states: Sequence[MatrixState], matrices: Sequence[Tensor], *, dim: int, beta: float) -> Tensor:
+def normalize_by_second_moment(
+    u: Tensor, states: Sequence[MatrixState], matrices: Sequence[Tensor], *, dim: int, beta: float
+) -> Tensor:
     """Divide rows or columns by the square root of their second moment, preserving each matrix's Frobenius norm.
 
     The second moment is an exponential moving average of the row's or column's mean square. It is stored as
@@ -175,7 +177,7 @@ def equalize(u: Tensor, states: Sequence[MatrixState], matrices: Sequence[Tensor
     for state, second_moment in zip(states, _unstack(second_moments, matrices), strict=True):
         state["lane_energy"].copy_(second_moment)
     scaled = u * second_moments.clamp_(min=MIN_SECOND_MOMENT).rsqrt_()
-    return scaled * (frobenius(u) / frobenius(scaled).clamp(min=MIN_SECOND_MOMENT))
+    return scaled * (frobenius_norm(u) / frobenius_norm(scaled).clamp(min=MIN_SECOND_MOMENT))
 
 
 def _nesterov_momentum(grads: Sequence[Tensor], momenta: list[Tensor], momentum: float) -> Sequence[Tensor]:
@@ -196,7 +198,7 @@ def _stack(tensors: Sequence[Tensor], matrices: Sequence[Tensor] | None = None) 
     Args:
         matrices: Tensors whose shapes decide what is transposed. Defaults to `tensors`.
     """
-    transposed = [oriented(x, matrix) for x, matrix in zip(tensors, matrices or tensors, strict=True)]
+    transposed = [transpose_if_tall(x, matrix) for x, matrix in zip(tensors, matrices or tensors, strict=True)]
     return torch.cat([x.reshape(-1, *x.shape[-2:]) for x in transposed])
 
 
@@ -204,7 +206,7 @@ def _unstack(stack: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
     """Invert `_stack`, restoring the original matrices and banks."""
     parts = stack.split([math.prod(matrix.shape[:-2]) for matrix in matrices])
     return [
-        oriented(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix)
+        transpose_if_tall(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix)
         for x, matrix in zip(parts, matrices, strict=True)
     ]
 

@@ -25,7 +25,7 @@ def is_built_in(optimizer: torch.optim.Optimizer) -> bool:
     return isinstance(optimizer, torch.optim.AdamW) or "semantics" in optimizer.param_groups[0]
 
 
-def optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
+def named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
     """Return the class name, rule settings and per-parameter state. Steps move to CPU; nothing else is copied."""
     parameters = {
         name: {key: _to_cpu(value) if key == "step" else value for key, value in optimizer.state[p].items()}
@@ -34,7 +34,7 @@ def optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[
     }
     saved: dict[str, Any] = {
         "name": type(optimizer).__name__,
-        "rule": rule_of(optimizer),
+        "rule": get_rule_settings(optimizer),
         "parameters": parameters,
     }
     if not is_built_in(optimizer):
@@ -49,7 +49,7 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module, sav
     Raises:
         CheckpointError: The optimizer, rule, parameters or shapes differ. The optimizer is left unchanged.
     """
-    actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, rule_of(optimizer))
+    actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, get_rule_settings(optimizer))
     if actual != expected:
         raise CheckpointError(
             f"the checkpoint's optimizer is {actual[0]} {actual[1]}, but this run uses {expected[0]} {expected[1]}"
@@ -82,7 +82,7 @@ def _check_shapes(name: str, state: dict[str, Any], p: Tensor | None) -> None:
             )
 
 
-def rule_of(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
+def get_rule_settings(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Return the optimizer's values for the `RULE_KEYS` that it has."""
     return {key: optimizer.param_groups[0][key] for key in RULE_KEYS if key in optimizer.param_groups[0]}
 

@@ -22,18 +22,18 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-Map = tuple[float, float, float]
+Coefficients = tuple[float, float, float]
 """The coefficients (a, b, c) of one step."""
 
-NEWTON_SCHULZ: Map = (3.4445, -4.7750, 2.0315)
-POLAR_EXPRESS: tuple[Map, ...] = (
+NEWTON_SCHULZ: Coefficients = (3.4445, -4.7750, 2.0315)
+POLAR_EXPRESS: tuple[Coefficients, ...] = (
     (8.156554524902461, -22.48329292557795, 15.878769915207462),
     (4.042929935166739, -2.808917465908714, 0.5000178451051316),
     (3.8916678022926607, -2.772484153217685, 0.5060648178503393),
     (3.285753657755655, -2.3681294933425376, 0.46449024233003106),
     (2.3465413258596377, -1.7097828382687081, 0.42323551169305323),
 )
-ANVIL: tuple[Map, ...] = (
+ANVIL: tuple[Coefficients, ...] = (
     (3.923798038567, -6.095026865488, 3.905234618423),
     (3.278126713798, -3.328923386476, 0.989127286973),
     (3.505298394150, -5.137358782410, 1.968325560615),
@@ -43,7 +43,7 @@ ANVIL: tuple[Map, ...] = (
 )
 
 
-def oriented(x: Tensor, like: Tensor) -> Tensor:
+def transpose_if_tall(x: Tensor, like: Tensor) -> Tensor:
     """Transpose x if `like` is tall or square. Applying it twice restores x.
 
     Args:
@@ -53,17 +53,17 @@ def oriented(x: Tensor, like: Tensor) -> Tensor:
     return x.mT if like.shape[-2] >= like.shape[-1] else x
 
 
-def frobenius(x: Tensor) -> Tensor:
+def frobenius_norm(x: Tensor) -> Tensor:
     """Compute the Frobenius norm of each matrix: [k, s, l] → [k, 1, 1]."""
     return torch.linalg.vector_norm(x, dim=(-2, -1), keepdim=True)
 
 
-def unit_norm(x: Tensor, *, margin: float, eps: float) -> Tensor:
+def normalize_frobenius(x: Tensor, *, margin: float, eps: float) -> Tensor:
     """Compute x / (margin · ‖x‖_F + eps) for each matrix of [k, s, l]."""
-    return x / (margin * frobenius(x) + eps)
+    return x / (margin * frobenius_norm(x) + eps)
 
 
-def orthogonalize(x: Tensor, steps: Sequence[Map], *, dtype: torch.dtype) -> Tensor:
+def orthogonalize(x: Tensor, steps: Sequence[Coefficients], *, dtype: torch.dtype) -> Tensor:
     """Apply the polynomial steps to each matrix of x.
 
     All k matrices share batched matmuls, which saves kernel launches and lets small matrices use all CPU cores.

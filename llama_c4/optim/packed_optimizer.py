@@ -16,19 +16,19 @@ from torch import Tensor
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import AccumAdamWConfig, AdamWConfig, MomentumConfig, OptimConfig, SGDConfig
-from llama_c4.config.workers import for_worker, single
-from llama_c4.optim.build import OPTIMIZERS, Groups, set_lr
-from llama_c4.optim.clipping import step_scaled
-from llama_c4.optim.named_state import rule_of
+from llama_c4.config.workers import require_scalar, select_worker
+from llama_c4.optim.build import OPTIMIZERS, ParamGroups, set_lr
+from llama_c4.optim.clipping import step_with_scaled_gradients
+from llama_c4.optim.named_state import get_rule_settings
 
-STORAGES: dict[type, tuple[str, ...]] = {
+MOMENT_KEYS: dict[type, tuple[str, ...]] = {
     AdamWConfig: ("exp_avg", "exp_avg_sq"),
     AccumAdamWConfig: ("exp_avg", "exp_avg_sq", "window_mean"),
     SGDConfig: (),
     MomentumConfig: ("momentum",),
 }
 """State tensors of each element-wise optimizer. Other optimizers cannot work on flat arena rows."""
-FIRST_STEP: dict[type, Callable[[torch.device], Any]] = {
+INITIAL_STEP: dict[type, Callable[[torch.device], Any]] = {
     # Like torch's AdamW, whose fused kernel needs the step count on the parameters' device.
     AdamWConfig: lambda device: torch.zeros((), dtype=torch.float32, device=device),
     AccumAdamWConfig: lambda device: 0,
@@ -66,16 +66,18 @@ class LocalOptimizers:
             decayed: Weight decay applies only to the columns [0, decayed).
             kernel: `auto`, `fused`, `foreach` or `plain`.
         """
-        self.storages = {name: torch.zeros_like(arena.parameters) for name in STORAGES[type(optim)]}
+        self.storages = {name: torch.zeros_like(arena.parameters) for name in MOMENT_KEYS[type(optim)]}
         self._parameters, self._gradients = arena.parameters, arena.gradients
-        self._initial_step = FIRST_STEP[type(optim)]
+        self._initial_step = INITIAL_STEP[type(optim)]
         self._column_ranges = (slice(0, decayed), slice(decayed, arena.parameters.shape[1]))
         self._optimizers = [self._build(optim, arena, worker, kernel) for worker in range(arena.num_workers)]
 
     def _build(self, optim: OptimConfig, arena: _Arena, worker: int, kernel: str) -> torch.optim.Optimizer:
-        worker_config = for_worker(optim, worker)
-        groups: Groups = []
-        for columns, weight_decay in zip(self._column_ranges, (single(worker_config.weight_decay), 0.0), strict=True):
+        worker_config = select_worker(optim, worker)
+        groups: ParamGroups = []
+        for columns, weight_decay in zip(
+            self._column_ranges, (require_scalar(worker_config.weight_decay), 0.0), strict=True
+        ):
             row = arena.parameters[worker, columns].detach()
             row.grad = arena.gradients[worker, columns]
             groups.append({"params": [row], "weight_decay": weight_decay})
@@ -93,7 +95,7 @@ class LocalOptimizers:
         return chain.from_iterable(optimizer.param_groups for optimizer in self._optimizers)
 
     @property
-    def one(self) -> torch.optim.Optimizer:
+    def first(self) -> torch.optim.Optimizer:
         """The optimizer of worker 0. All workers use the same class and kernel."""
         return self._optimizers[0]
 
@@ -102,23 +104,23 @@ class LocalOptimizers:
         lrs: Sequence[float | Tensor],
         scales: Tensor,
         *,
-        without: Collection[int] = (),
+        frozen: Collection[int] = (),
         skip: Tensor | None = None,
     ) -> None:
         """Step every worker's optimizer. Gradients may be scaled in place.
 
         Args:
             scales: Factor for each worker's gradient, [N]. It causes no host synchronization.
-            without: Indices of workers to leave unchanged.
+            frozen: Indices of workers to leave unchanged.
             skip: Device flag that skips the step for all workers; see `step_with_scaled_gradients`.
         """
         for worker, (optimizer, lr, scale) in enumerate(zip(self._optimizers, lrs, scales, strict=True)):
-            if worker not in without:
+            if worker not in frozen:
                 set_lr(optimizer, lr)
-                step_scaled(optimizer, [self._gradients[worker]], scale, skip=skip)
+                step_with_scaled_gradients(optimizer, [self._gradients[worker]], scale, skip=skip)
 
     @property
-    def counts(self) -> list[int]:
+    def step_counts(self) -> list[int]:
         """Number of steps that each worker has taken."""
         return [int(states[0]["step"]) for states in map(_group_states, self._optimizers)]
 
@@ -130,14 +132,14 @@ class LocalOptimizers:
         """
         step = _group_states(self._optimizers[worker])[0]["step"]
         parameters: dict[str, dict[str, Any]] = {}
-        if self.counts[worker]:
+        if self.step_counts[worker]:
             for name in split_row(self._parameters, worker):
                 parameters[name] = {"step": step.cpu() if isinstance(step, Tensor) else step}
             for moment, storage in self.storages.items():
                 for name, tensor in split_row(storage, worker).items():
                     parameters[name][moment] = tensor
         optimizer = self._optimizers[worker]
-        return {"name": type(optimizer).__name__, "rule": rule_of(optimizer), "parameters": parameters}
+        return {"name": type(optimizer).__name__, "rule": get_rule_settings(optimizer), "parameters": parameters}
 
     def load_worker_state(self, worker: int, saved: Mapping[str, Any], split_row: SplitRow) -> None:
         """Load one worker's state, saved by `worker_state` or by a single-model optimizer.
@@ -146,7 +148,7 @@ class LocalOptimizers:
             CheckpointError: The optimizer, rule, tensors or shapes differ. Nothing is changed.
         """
         optimizer, states = self._optimizers[worker], saved["parameters"]
-        actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, rule_of(optimizer))
+        actual, expected = (saved["name"], saved["rule"]), (type(optimizer).__name__, get_rule_settings(optimizer))
         if actual != expected:
             raise CheckpointError(
                 f"the checkpoint's optimizer is {actual[0]} {actual[1]}, but this run uses {expected[0]} {expected[1]}"
@@ -173,8 +175,8 @@ class LocalOptimizers:
         """Return the class name, rule settings, step counts and moment storages. Tensors are not copied."""
         return {
             "name": type(self._optimizers[0]).__name__,
-            "rule": rule_of(self._optimizers[0]),
-            "counts": self.counts,
+            "rule": get_rule_settings(self._optimizers[0]),
+            "counts": self.step_counts,
             "storages": self.storages,
         }
 

@@ -20,7 +20,7 @@ from llama_c4.config.schema import (
     SpeedrunOptimConfig,
 )
 
-LAYERS = "layers."
+LAYER_PREFIX = "layers."
 """Name prefix of the parameters in transformer layers."""
 DOWN_PROJECTION_SUFFIX = "ffn.w_down.weight"
 """Name suffix of the down projections."""
@@ -39,7 +39,7 @@ ADAM_TABLE_ENTRIES = {
 """Entry of `optim.adam` for each parameter name suffix. Other parameters use the entry with their name."""
 
 
-def param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any]]:
+def build_param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any]]:
     """Split the parameters into groups with and without weight decay, preserving their order.
 
     Parameters with two or more dimensions get weight decay. A tied tensor is a single parameter, so it decays once.
@@ -55,7 +55,7 @@ def param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any
     return [group for group in groups if group["params"]]
 
 
-def matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str, Any]]:
+def build_matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str, Any]]:
     """Build the parameter groups of a Muon-style optimizer.
 
     Layer matrices and `model.banks` are orthogonalized; banks use the model's per-matrix learning-rate ratios. The
@@ -80,12 +80,12 @@ def matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str, Any]]
             groups.append({"params": [p], "lr_ratio": ratios.view(*p.shape[:-2], 1, 1)})
         elif p.dim() > 2 and not banks:
             raise ConfigError(f"optim={optim.name}: expected matrices, but {name} has shape {tuple(p.shape)}")
-        elif p.dim() == 2 and name.startswith(LAYERS):
+        elif p.dim() == 2 and name.startswith(LAYER_PREFIX):
             (down_projections if name.endswith(DOWN_PROJECTION_SUFFIX) else matrices).append(p)
         else:
             others[name] = p
     if not matrices and not down_projections and not banks:
-        raise ConfigError(f"optim={optim.name}: the model has no matrix in {LAYERS}*. Set optim=adamw.")
+        raise ConfigError(f"optim={optim.name}: the model has no matrix in {LAYER_PREFIX}*. Set optim=adamw.")
     groups = [group | {"role": "matrix", "weight_decay": optim.weight_decay} for group in groups]
     groups += (
         _table_groups(others, optim.adam) if isinstance(optim, SpeedrunOptimConfig) else _adamw_groups(others, optim)
@@ -102,12 +102,12 @@ def _adamw_groups(
     )
     decay = optim.embedding.weight_decay
     return [
-        {"role": "embedding", "params": embeddings, "weight_decay": decay, **_adamw(optim.embedding)},
-        {"role": "norm", "params": norms, "weight_decay": 0.0, **_adamw(optim.norms)},
+        {"role": "embedding", "params": embeddings, "weight_decay": decay, **_adamw_options(optim.embedding)},
+        {"role": "norm", "params": norms, "weight_decay": 0.0, **_adamw_options(optim.norms)},
     ]
 
 
-def _adamw(config: NormsAdamWConfig) -> dict[str, Any]:
+def _adamw_options(config: NormsAdamWConfig) -> dict[str, Any]:
     return {"lr_ratio": config.lr_ratio, "betas": (config.beta1, config.beta2), "eps": config.eps}
 
 

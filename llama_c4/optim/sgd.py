@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.optim.base import Live, batches, check_saved
+from llama_c4.optim.base import GroupedParameter, check_optimizer_state, group_for_foreach
 
 Direction = Callable[[list[Tensor], list[Tensor], float], list[Tensor]]
 """Maps (gradients, momentum buffers, β) to update directions, updating the buffers in place."""
@@ -58,28 +58,28 @@ class Descent(torch.optim.Optimizer):
     """
 
     def __init__(
-        self, params: Iterable[Any], *, form: str, lr: float, momentum: float, weight_decay: float, foreach: bool
+        self, params: Iterable[Any], *, variant: str, lr: float, momentum: float, weight_decay: float, foreach: bool
     ) -> None:
         """Create the optimizer.
 
         Args:
             params: Parameters or parameter groups.
-            form: A key of `DIRECTIONS`.
+            variant: A key of `DIRECTIONS`.
             lr: Learning rate. The schedule overwrites it in the groups before each step.
             momentum: β; ignored by sgd.
             weight_decay: Decoupled weight decay.
             foreach: Use multi-tensor operations.
         """
         defaults = {"lr": lr, "momentum": momentum, "weight_decay": weight_decay, "foreach": foreach}
-        super().__init__(params, defaults | {"semantics": f"{form}/1"})
-        self._direction = DIRECTIONS[form]
-        self._keys = () if form == "sgd" else ("momentum",)
+        super().__init__(params, defaults | {"semantics": f"{variant}/1"})
+        self._direction = DIRECTIONS[variant]
+        self._keys = () if variant == "sgd" else ("momentum",)
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Apply one update to every parameter that has a gradient."""
         for group in self.param_groups:
-            for params in batches(group, self.state, self._keys):
+            for params in group_for_foreach(group, self.state, self._keys):
                 self._update(params, group)
 
     def _update(self, params: list[Tensor], group: dict[str, Any]) -> None:
@@ -93,8 +93,8 @@ class Descent(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
-        check_saved(state_dict, self.param_groups, self._shapes)
+        check_optimizer_state(state_dict, self.param_groups, self._shapes)
         super().load_state_dict(state_dict)
 
-    def _shapes(self, entry: Live) -> dict[str, tuple[int, ...]]:
+    def _shapes(self, entry: GroupedParameter) -> dict[str, tuple[int, ...]]:
         return dict.fromkeys(self._keys, tuple(entry.parameter.shape))

@@ -12,7 +12,7 @@ from typing import Literal
 Differences = tuple[float, float, float, float]
 """Relative errors of the losses, first gradient, its worst tensor and the weight change; see `Trace.differences`."""
 
-ALLOWED: dict[str, Differences] = {
+TOLERANCES: dict[str, Differences] = {
     "float64": (1e-13, 1e-13, 1e-12, 1e-11),
     "float32": (1e-5, 1e-5, 1e-4, 1e-3),
     "bfloat16": (1e-3, 3e-2, 0.1, 0.3),
@@ -46,7 +46,7 @@ CHUNKED = ("runtime.loss=chunked", "runtime.compile=true")
 
 
 @dataclass(frozen=True)
-class Row:
+class ParityCase:
     """An implementation and its reference: one row of the output table.
 
     Attributes:
@@ -59,38 +59,40 @@ class Row:
         is_bounded: If False, the differences are reported but not checked.
     """
 
-    what: str
-    against: str
+    label: str
+    reference_label: str
     group: str
-    changed: tuple[str, ...] = ()
+    overrides: tuple[str, ...] = ()
     shared_overrides: tuple[str, ...] = ()
     kind: Literal["settings", "workers", "transformers", "full_size"] = "settings"
     is_bounded: bool = True
 
 
-def _build_attention_case(name: str, *base: str) -> Row:
-    return Row(f"attention={name}", "reference", "attention", (f"runtime.attention={name}",), base)
+def _build_attention_case(name: str, *base: str) -> ParityCase:
+    return ParityCase(f"attention={name}", "reference", "attention", (f"runtime.attention={name}",), base)
 
 
-ROWS = (
+CASES = (
     _build_attention_case("auto"),
     _build_attention_case("math"),
     _build_attention_case("efficient"),
     _build_attention_case("flash", *BFLOAT16),  # flash and cudnn have no float32 kernels
     _build_attention_case("cudnn", *BFLOAT16),
-    Row("attention=flex", "reference", "attention", ("runtime.attention=flex", "runtime.compile=true"), DOCUMENTS),
-    Row("loss=chunked", "plain", "loss", ("runtime.loss=chunked",)),
-    Row("optimizer_kernel=fused", "plain", "optimizer", ("runtime.optimizer_kernel=fused",)),
-    Row("optimizer_kernel=foreach", "plain", "optimizer", ("runtime.optimizer_kernel=foreach",)),
-    Row(f"{SEQUENCES} micro-steps", "1 micro-step", "accumulation", ("training.micro_batch_size=1",)),
-    Row(f"{WORKERS} packed workers", "sequential", "packed", ("runtime.batch_workers=true",), kind="workers"),
-    Row("transformers' model", "ours", "transformers", kind="transformers"),
-    Row("compiled", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS),
-    Row("compiled, full size", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS, kind="full_size"),
-    Row("loss=chunked, compiled", "plain", "compiled", CHUNKED, SLICES),
-    Row("loss=chunked, compiled", "plain", "compiled", CHUNKED, (*SLICES, *BFLOAT16)),
-    Row("cuda_graph", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN)),
-    Row("cuda_graph, averaging", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN, *AVERAGING)),
-    Row("precision=bfloat16", "configured", "bfloat16", BFLOAT16, is_bounded=False),
+    ParityCase(
+        "attention=flex", "reference", "attention", ("runtime.attention=flex", "runtime.compile=true"), DOCUMENTS
+    ),
+    ParityCase("loss=chunked", "plain", "loss", ("runtime.loss=chunked",)),
+    ParityCase("optimizer_kernel=fused", "plain", "optimizer", ("runtime.optimizer_kernel=fused",)),
+    ParityCase("optimizer_kernel=foreach", "plain", "optimizer", ("runtime.optimizer_kernel=foreach",)),
+    ParityCase(f"{SEQUENCES} micro-steps", "1 micro-step", "accumulation", ("training.micro_batch_size=1",)),
+    ParityCase(f"{WORKERS} packed workers", "sequential", "packed", ("runtime.batch_workers=true",), kind="workers"),
+    ParityCase("transformers' model", "ours", "transformers", kind="transformers"),
+    ParityCase("compiled", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS),
+    ParityCase("compiled, full size", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS, kind="full_size"),
+    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, SLICES),
+    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, (*SLICES, *BFLOAT16)),
+    ParityCase("cuda_graph", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN)),
+    ParityCase("cuda_graph, averaging", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN, *AVERAGING)),
+    ParityCase("precision=bfloat16", "configured", "bfloat16", BFLOAT16, is_bounded=False),
 )
-GROUPS = tuple(dict.fromkeys(row.group for row in ROWS))
+GROUPS = tuple(dict.fromkeys(row.group for row in CASES))

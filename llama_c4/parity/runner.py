@@ -11,12 +11,12 @@ from typing import Literal
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.config.schema import RunConfig, SpeedrunConfig
-from llama_c4.parity.cases import ALLOWED, PLAIN, ROWS, SEQUENCES, UPDATES, WORKERS, Differences, Row
-from llama_c4.parity.trace import Trace, joined, trace_losses
-from llama_c4.parity.transformers_engine import their_engine_of
-from llama_c4.run.build import engine_of, micro_batch_size, set_up_run
+from llama_c4.parity.cases import CASES, PLAIN, SEQUENCES, TOLERANCES, UPDATES, WORKERS, Differences, ParityCase
+from llama_c4.parity.trace import Trace, concat_traces, trace_losses
+from llama_c4.parity.transformers_engine import build_transformers_engine
+from llama_c4.run.build import build_engine, resolve_micro_batch_size, set_up_run
 from llama_c4.runtime.compilation import CompilationError
-from llama_c4.runtime.device_and_precision import kind_of_device
+from llama_c4.runtime.device_and_precision import resolve_device_type
 
 ALLOWED_KEYS = ("model", "optim", "runtime=", "runtime.device=", "runtime.precision=", "runtime.threads=")
 """Prefixes of the overrides that the command accepts. The parity cases set everything else."""
@@ -46,7 +46,7 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
         flush=True,
     )
     tracer, outcomes = _CaseTracer(overrides), Counter[str]()
-    for row in ROWS:
+    for row in CASES:
         if row.group in skip:
             outcomes["skipped"] += 1
             continue
@@ -58,21 +58,21 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
     return min(1, outcomes["failed"])
 
 
-def _compare(row: Row, tracer: _CaseTracer) -> tuple[str, Literal["passed", "failed", "skipped", "unbounded"]]:
+def _compare(row: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passed", "failed", "skipped", "unbounded"]]:
     """Run both sides of a row, and return its output line and outcome."""
     try:
         if row.kind == "full_size":
             row = replace(row, shared_overrides=(*row.shared_overrides, *tracer.list_full_size_overrides()))
-        variant, reference = tracer.way(row), tracer.reference(row)
+        variant, reference = tracer.trace_variant(row), tracer.trace_reference(row)
     except CompilationError as error:  # not an optional feature: compilation is the default on a GPU
-        return f"{row.what:26s} {row.against:12s} NO: {error} (--skip {row.group} omits this row)", "failed"
+        return f"{row.label:26s} {row.reference_label:12s} NO: {error} (--skip {row.group} omits this row)", "failed"
     except ConfigError as error:
-        return f"{row.what:26s} {row.against:12s} cannot run here: {error.faults[0]}", "skipped"
+        return f"{row.label:26s} {row.reference_label:12s} cannot run here: {error.messages[0]}", "skipped"
     except (DivergedError, RuntimeError) as error:  # a broken kernel must not stop the other cases
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        return f"{row.what:26s} {row.against:12s} NO: {reason}", "failed"
+        return f"{row.label:26s} {row.reference_label:12s} NO: {reason}", "failed"
     differences = variant.differences(reference)
-    cells = (row.what, row.against, reference.precision, *(f"{d:.1e}" for d in differences))
+    cells = (row.label, row.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
     if not row.is_bounded:
         return ROW_FORMAT.format(*cells, "not checked", ""), "unbounded"
     tolerances = _get_tolerances(row, reference)
@@ -83,10 +83,10 @@ def _compare(row: Row, tracer: _CaseTracer) -> tuple[str, Literal["passed", "fai
     return line, "passed" if is_within else "failed"
 
 
-def _get_tolerances(row: Row, reference: Trace) -> Differences:
+def _get_tolerances(row: ParityCase, reference: Trace) -> Differences:
     # transformers computes norms and RoPE tables in float32, even in a float64 model.
     is_hf_float64 = row.kind == "transformers" and reference.precision == "float64"
-    return ALLOWED["float32" if is_hf_float64 else reference.precision]
+    return TOLERANCES["float32" if is_hf_float64 else reference.precision]
 
 
 class _CaseTracer:
@@ -103,8 +103,8 @@ class _CaseTracer:
         budget += [f"training.total_updates={UPDATES}", f"training.epoch_updates={UPDATES}"]
         defaults = ["data=markov", "lr_schedule=constant", "lr_schedule.warmup_steps=1", "runtime.precision=float32"]
         self._common = [*budget, *defaults, *user_overrides]
-        self._plain = cache(lambda base, worker: trace_losses(self._config(*base), worker=worker))
-        self._plain((), 0)  # a failure here is a user error, not a failed case
+        self._cached_reference = cache(lambda base, worker: trace_losses(self._compose(*base), worker=worker))
+        self._cached_reference((), 0)  # a failure here is a user error, not a failed case
 
     def list_full_size_overrides(self) -> list[str]:
         """Describe one real micro-batch of the chosen model (default: 20m); a Llama is cut to two layers.
@@ -113,10 +113,10 @@ class _CaseTracer:
             ConfigError: The device is a CPU, where this takes minutes and training does not compile by default.
         """
         model = [] if any(override.startswith("model=") for override in self._overrides) else ["model=20m"]
-        if kind_of_device(self._config().runtime.device).type != "cuda":
+        if resolve_device_type(self._compose().runtime.device).type != "cuda":
             raise ConfigError("it needs a GPU")
         config, runtime = set_up_run(compose_config([*model, "data=markov", *self._overrides, "runtime.compile=true"]))
-        size = micro_batch_size(config)
+        size = resolve_micro_batch_size(config)
         has_fixed_depth = isinstance(config.model, SpeedrunConfig) or config.model.window_blocks is not None
         return [
             *model,
@@ -126,18 +126,20 @@ class _CaseTracer:
             f"runtime.precision={runtime.precision}",
         ]
 
-    def reference(self, row: Row) -> Trace:
+    def trace_reference(self, row: ParityCase) -> Trace:
         """Train the reference configuration of a case."""
-        return joined([self._plain(row.shared_overrides, i) for i in range(WORKERS if row.kind == "workers" else 1)])
+        return concat_traces(
+            [self._cached_reference(row.shared_overrides, i) for i in range(WORKERS if row.kind == "workers" else 1)]
+        )
 
-    def way(self, row: Row) -> Trace:
+    def trace_variant(self, row: ParityCase) -> Trace:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
         if row.kind == "workers":
-            return trace_losses(self._config("topology=identity", f"topology.num_workers={WORKERS}", *row.changed))
-        config = self._config(*row.shared_overrides, *row.changed)
-        return trace_losses(config, build=their_engine_of if row.kind == "transformers" else engine_of)
+            return trace_losses(self._compose("topology=identity", f"topology.num_workers={WORKERS}", *row.overrides))
+        config = self._compose(*row.shared_overrides, *row.overrides)
+        return trace_losses(config, build=build_transformers_engine if row.kind == "transformers" else build_engine)
 
-    def _config(self, *overrides: str) -> RunConfig:
+    def _compose(self, *overrides: str) -> RunConfig:
         """Compose a config. If a key is overridden several times, the last override wins."""
         return compose_config(
             list({override.partition("=")[0]: override for override in (*self._common, *PLAIN, *overrides)}.values())

@@ -16,14 +16,14 @@ import torch
 from torch import Tensor
 
 from llama_c4.config.schema import ModelConfig, RunConfig
-from llama_c4.config.workers import dealt_workers, num_workers
+from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.data.batch import IGNORED, Batch
-from llama_c4.optim.lr_schedule import lr_of
+from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.parity.cases import Differences
-from llama_c4.run.build import Engine, engine_of, micro_step_blocks
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import Engine, build_engine, count_micro_step_blocks
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import Precision, Runtime, build_runtime
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress, TrainingPlan
 
@@ -70,7 +70,7 @@ class Trace:
         return float(losses), float(gradient), float(worst), float(weight_change)
 
 
-def joined(traces: Sequence[Trace]) -> Trace:
+def concat_traces(traces: Sequence[Trace]) -> Trace:
     """Concatenate single-model traces into one trace with a worker for each."""
     losses = torch.cat([trace.losses for trace in traces], dim=1)
     gradient, start, end = (
@@ -81,22 +81,22 @@ def joined(traces: Sequence[Trace]) -> Trace:
     )
 
 
-def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = engine_of) -> Trace:
+def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_engine) -> Trace:
     """Train a configuration for all its updates and return the trace. The first update ignores every eighth target.
 
     Args:
         config: A single model or packed workers. Each worker gets different tokens.
     """
     runtime = build_runtime(config.runtime)
-    plan, workers = plan_of(config), num_workers(config.topology)
+    plan, workers = build_run_plan(config), num_workers(config.topology)
     engine = build(config, runtime, plan)
     tokens = torch.stack([_sample_tokens(config.model, plan, i) for i in (range(workers) if workers else [worker])])
     if not workers:
         tokens = tokens[0]
     start, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
     labels[..., : plan.update(0).end_block, ::8] = IGNORED
-    losses, gradient, step, num_splits = [], start, micro_step_blocks(config), dealt_workers(config.topology)
-    lr = lr_of(config.optim, config.lr_schedule, plan)
+    losses, gradient, step, num_splits = [], start, count_micro_step_blocks(config), num_data_shards(config.topology)
+    lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
         for first in range(update.first_block, update.end_block, step):
             rows = slice(first // num_splits, min(first + step, update.end_block) // num_splits)
@@ -114,7 +114,7 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = engine_of
 def _sample_tokens(model: ModelConfig, plan: TrainingPlan, worker: int) -> Tensor:
     """Sample a worker's random token blocks, [blocks, T + 1]."""
     shape = (plan.total_blocks, model.context_length + 1)
-    return torch.randint(model.vocab_size, shape, generator=generator(worker, "parity"))
+    return torch.randint(model.vocab_size, shape, generator=make_generator(worker, "parity"))
 
 
 def _get_gradients(engine: Engine) -> list[Tensors]:

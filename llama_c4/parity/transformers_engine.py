@@ -8,14 +8,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from llama_c4.checkpoint.huggingface import their_names
-from llama_c4.checkpoint.huggingface_config import their_config
+from llama_c4.checkpoint.huggingface import map_to_hf_names
+from llama_c4.checkpoint.huggingface_config import build_hf_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.workers import single
+from llama_c4.config.workers import require_scalar
 from llama_c4.model.llama import Llama
 from llama_c4.optim.build import build_optimizer
-from llama_c4.run.build import packed_model_of
+from llama_c4.run.build import build_packed_model
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import TrainingPlan
@@ -28,16 +28,16 @@ class _HuggingFaceAdapter(nn.Module):
         super().__init__()
         for name, child in model.named_children():
             self.add_module(name, child)
-        self._forward = [hf_model]  # the list keeps its parameters from being registered
-        self._names = their_names(model.config)
+        self._hf_model = [hf_model]  # the list keeps its parameters from being registered
+        self._names = map_to_hf_names(model.config)
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         weights: dict[str, Tensor] = {self._names[name]: p for name, p in self.named_parameters()}
-        output: Any = functional_call(self._forward[0], weights, kwargs={"input_ids": tokens, "use_cache": False})
+        output: Any = functional_call(self._hf_model[0], weights, kwargs={"input_ids": tokens, "use_cache": False})
         return F.cross_entropy(output.logits.flatten(0, -2), targets.flatten(), reduction="sum")
 
 
-def their_engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> SyncEngine:
+def build_transformers_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> SyncEngine:
     """Build an engine with our optimizer and initial weights around the Hugging Face model.
 
     Raises:
@@ -47,8 +47,8 @@ def their_engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> 
         from transformers import LlamaConfig, LlamaForCausalLM
     except ImportError as error:
         raise ConfigError("transformers is not installed") from error
-    model = packed_model_of(config, runtime, workers=None)
-    settings = their_config(model.config, dtype=str(runtime.param_dtype).removeprefix("torch."), eos_id=None)
+    model = build_packed_model(config, runtime, workers=None)
+    settings = build_hf_config(model.config, dtype=str(runtime.param_dtype).removeprefix("torch."), eos_id=None)
     hf_model: nn.Module = LlamaForCausalLM(LlamaConfig.from_dict(settings))
     hf_model = hf_model.to(device=runtime.device, dtype=runtime.param_dtype)
     adapter = _HuggingFaceAdapter(model, hf_model)
@@ -56,6 +56,6 @@ def their_engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> 
         adapter,
         build_optimizer(config.optim, adapter, kernel=runtime.optimizer_kernel, num_updates=plan.num_updates),
         runtime,
-        grad_clip=single(config.optim.grad_clip),
+        grad_clip=require_scalar(config.optim.grad_clip),
         micro_batch_shape=(config.training.micro_batch_size, config.model.context_length),
     )

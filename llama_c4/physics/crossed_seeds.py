@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
-from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
-from llama_c4.stats.variance_components import shares
+from llama_c4.stats.variance_components import estimate_variance_components
 
 COMPONENT_NAMES = ("initial weights", "data order", "interaction")
 
@@ -25,7 +25,7 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     Raises:
         ConfigError: A pair has no finite final loss, or the runs belong to several recipes.
     """
-    if len(recipes := recipes_of(runs)) != 1:
+    if len(recipes := group_by_recipe(runs)) != 1:
         raise ConfigError(
             f"found {len(recipes)} recipes, expected one. Pass a folder whose runs differ only in {SEED} and "
             f"{DATA_SEED}."
@@ -58,7 +58,7 @@ def main() -> None:
         print(f"| {seed} | {' | '.join(f'{loss:.4f}' for loss in row)} |")
     print(f"\nmean {losses.mean():.4f}, standard deviation across runs {losses.std(ddof=1):.4f} nats per target\n")
     print("| source | standard deviation (nats) | fraction of variance | 95% CI |\n| --- | --- | --- | --- |")
-    for name, share in zip(COMPONENT_NAMES, shares(losses), strict=True):
+    for name, share in zip(COMPONENT_NAMES, estimate_variance_components(losses), strict=True):
         low, high = share.interval
         print(f"| {name} | {share.deviation:.4f} | {share.part:.0%} | {low:.0%} to {high:.0%} |")
 

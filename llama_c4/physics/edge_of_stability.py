@@ -40,7 +40,7 @@ class SharpnessPoint:
     sharpness: float
 
 
-def watch_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int = 0) -> Iterator[SharpnessPoint]:
+def track_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int = 0) -> Iterator[SharpnessPoint]:
     """Train a small network with full-batch gradients, and measure its sharpness periodically.
 
     Args:
@@ -62,5 +62,5 @@ def watch_sharpness(optim: OptimConfig, *, updates: int, every: int, seed: int =
         if update % every == 0:
             with hessian.graphs_kept():
                 scale = stability_scale(optimizer, objective.parameters)
-                extremes, eigenvectors = relative_sharpness(hessian, scale, known=eigenvectors)
+                extremes, eigenvectors = relative_sharpness(hessian, scale, warm_start=eigenvectors)
             yield SharpnessPoint(update, objective.loss(), extremes.top[0].value)

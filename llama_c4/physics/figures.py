@@ -15,9 +15,9 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import OptimConfig
 from llama_c4.physics.batch_size import noise_scale_at_target, tuned_updates
-from llama_c4.physics.edge_of_stability import SharpnessPoint, watch_sharpness
+from llama_c4.physics.edge_of_stability import SharpnessPoint, track_sharpness
 from llama_c4.report.plotting.palette import LIGHT, MARKERS
-from llama_c4.report.plotting.render import Axes, png_of
+from llama_c4.report.plotting.render import Axes, render_custom_png
 
 ADAM = ["optim=adamw", "optim.beta1=0.9", "optim.beta2=0.99"]
 RUNS: dict[str, dict[str, list[str]]] = {
@@ -30,7 +30,7 @@ BATCH_SIZES = (4, 8, 16, 32, 64, 128, 256, 512)
 REPLICAS = 256
 
 
-def constant_optimizer(overrides: Sequence[str]) -> OptimConfig:
+def build_optim_config(overrides: Sequence[str]) -> OptimConfig:
     """Build an optimizer config without weight decay and clipping, which would obscure the edge of stability."""
     return compose_config(["model=tiny", "optim.weight_decay=0", "optim.grad_clip=null", *overrides]).optim
 
@@ -66,15 +66,17 @@ def main() -> None:
     for title, (name, overrides) in zip(titles, RUNS.items(), strict=True):
         runs = {}
         for label, optimizer_overrides in overrides.items():
-            runs[label] = list(watch_sharpness(constant_optimizer(optimizer_overrides), updates=UPDATES, every=EVERY))
+            runs[label] = list(track_sharpness(build_optim_config(optimizer_overrides), updates=UPDATES, every=EVERY))
             late = [point.sharpness for point in runs[label][len(runs[label]) // 2 :]]
             print(f"{name}  {label}: second half {min(late):.3f} to {max(late):.3f}, mean {sum(late) / len(late):.3f}")
-        (out / f"{name}.png").write_bytes(png_of(title, partial(draw_sharpness, runs=runs)))
+        (out / f"{name}.png").write_bytes(render_custom_png(title, partial(draw_sharpness, runs=runs)))
     b_noise = noise_scale_at_target(examples=4096).b_simple
     updates = {size: tuned_updates(size, b_noise=b_noise, replicas=REPLICAS) for size in BATCH_SIZES}
     for size, count in updates.items():
         print(f"batch_size  B {size}: {count:.1f} updates, {count * size:.0f} examples")
-    image = png_of("Batch size and the gradient noise scale", partial(draw_batches, updates=updates, b_noise=b_noise))
+    image = render_custom_png(
+        "Batch size and the gradient noise scale", partial(draw_batches, updates=updates, b_noise=b_noise)
+    )
     (out / "batch_size.png").write_bytes(image)
 
 

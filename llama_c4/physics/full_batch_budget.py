@@ -19,7 +19,7 @@ from statistics import fmean
 import numpy as np
 
 from llama_c4.config.errors import ConfigError, UserError
-from llama_c4.results.final_losses import RecipeRuns, recipes_of
+from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
 from llama_c4.results.run_summary import scan
 
 MIN_BATCH_SIZES = 3
@@ -60,7 +60,7 @@ def count_updates_to_loss(recipe: RecipeRuns, loss: float) -> float:
     return float(np.interp(loss, best_so_far[::-1], updates[::-1], left=math.inf))
 
 
-def fastest(recipes: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
+def find_fastest_recipes(recipes: Sequence[RecipeRuns], loss: float) -> dict[int, tuple[float, RecipeRuns]]:
     """Map each batch size B that reached the loss on fresh data to S(B) and the recipe that achieved it."""
     best: dict[int, tuple[float, RecipeRuns]] = {}
     for recipe in recipes:
@@ -106,7 +106,7 @@ def main() -> None:
     parser.add_argument("--fixed-tokens", type=int, required=True, help="number of targets in the full batch")
     args = parser.parse_args()
     try:
-        best = fastest(recipes_of(scan(args.runs)), args.loss)
+        best = find_fastest_recipes(group_by_recipe(scan(args.runs)), args.loss)
         law = fit({size: updates for size, (updates, _) in best.items()})
     except UserError as error:
         parser.error(str(error))

@@ -16,8 +16,8 @@ from statistics import fmean, stdev
 from llama_c4.config.errors import UserError
 from llama_c4.metrics import formatting
 from llama_c4.report.plotting.palette import LIGHT, MARKERS
-from llama_c4.report.plotting.render import Axes, png_of
-from llama_c4.results.final_losses import RecipeRuns, recipes_of
+from llama_c4.report.plotting.render import Axes, render_custom_png
+from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
 from llama_c4.results.run_summary import RunSummary, scan
 
 HEADINGS = (
@@ -42,15 +42,15 @@ def describe_data(recipe: RecipeRuns) -> str:
     return f"{'full batch' if is_full_batch else 'small batches'} on {fixed_tokens:,} fixed targets"
 
 
-def cells(recipe: RecipeRuns) -> tuple[str, ...]:
+def format_row(recipe: RecipeRuns) -> tuple[str, ...]:
     """Format one table row for `HEADINGS`. Losses are in nats per target, as mean ± standard deviation over seeds."""
     run = recipe.runs[0]
     return (
         describe_data(recipe),
-        formatting.whole(run.settings.get("training.batch_tokens")),
-        formatting.whole(run.update),
-        formatting.count(run.targets),
-        formatting.whole(len(recipe.runs)),
+        formatting.format_integer(run.settings.get("training.batch_tokens")),
+        formatting.format_integer(run.update),
+        formatting.format_compact(run.targets),
+        formatting.format_integer(len(recipe.runs)),
         _format_seed_mean(recipe, lambda run: run.training_sample_loss),
         _format_seed_mean(recipe, lambda run: run.subset_loss),
         _format_seed_mean(recipe, lambda run: run.best_subset_loss),
@@ -61,10 +61,10 @@ def _format_seed_mean(recipe: RecipeRuns, get_loss: Callable[[RunSummary], float
     losses = [loss for run in recipe.runs if (loss := get_loss(run)) is not None]
     if len(losses) < len(recipe.runs):
         return formatting.MISSING
-    return formatting.loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
+    return formatting.format_loss(fmean(losses)) + (f" ± {stdev(losses):.4f}" if len(losses) > 1 else "")
 
 
-def both_losses(run: RunSummary) -> list[tuple[float, float]]:
+def read_loss_pairs(run: RunSummary) -> list[tuple[float, float]]:
     """Return (training sample loss, validation loss) for each epoch that has both."""
     validation = {record["update"]: record["loss"] for record in run.of_kind("validation")}
     sampled = run.of_kind("training_sample")
@@ -75,7 +75,7 @@ def draw(axes: Axes, recipes: Sequence[RecipeRuns]) -> None:
     """Draw one line per seed, colored by recipe, with a marker at its end. Training progresses to the right."""
     for index, recipe in enumerate(recipes):
         for seed, run in enumerate(recipe.runs):
-            x, y = zip(*both_losses(run), strict=True)
+            x, y = zip(*read_loss_pairs(run), strict=True)
             label = f"{describe_data(recipe)}, {run.update} updates" if seed == 0 else None
             (line,) = axes.plot(x, y, color=LIGHT[f"s{index}"], linewidth=1.4, label=label)
             axes.plot(x[-1:], y[-1:], MARKERS[index], color=line.get_color())
@@ -90,12 +90,12 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True, help="PNG file to write")
     args = parser.parse_args()
     try:
-        recipes = [recipe for recipe in recipes_of(scan(args.runs)) if all(map(both_losses, recipe.runs))]
+        recipes = [recipe for recipe in group_by_recipe(scan(args.runs)) if all(map(read_loss_pairs, recipe.runs))]
     except UserError as error:
         parser.error(str(error))
-    for row in (HEADINGS, ("---",) * len(HEADINGS), *(cells(recipe) for recipe in recipes)):
+    for row in (HEADINGS, ("---",) * len(HEADINGS), *(format_row(recipe) for recipe in recipes)):
         print(f"| {' | '.join(row)} |")
-    args.out.write_bytes(png_of("Full batch, small batches, fresh data", partial(draw, recipes=recipes)))
+    args.out.write_bytes(render_custom_png("Full batch, small batches, fresh data", partial(draw, recipes=recipes)))
 
 
 if __name__ == "__main__":

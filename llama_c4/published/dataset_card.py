@@ -49,7 +49,7 @@ ROUNDING = {"bfloat16": "2^-8", "float32": "2^-24"}
 
 
 @dataclass(frozen=True, kw_only=True)
-class Card:
+class DatasetCard:
     """The description of one run in a dataset card.
 
     Attributes:
@@ -65,25 +65,25 @@ class Card:
     stored_dtype: str
 
 
-def card_header(title: str) -> str:
+def format_card_header(title: str) -> str:
     """Format the YAML front matter and the heading of a dataset card."""
     metadata = yaml.safe_dump({"pretty_name": title, "tags": TAGS, "viewer": False}, allow_unicode=True)
     return f"---\n{metadata}---\n\n# {escape_markdown(title)}\n"
 
 
-def write_card(folder: Path, card: Card) -> None:
+def write_card(folder: Path, card: DatasetCard) -> None:
     """Write README.md for a dataset export with its first run."""
     parts = [
-        card_header(card.title),
+        format_card_header(card.title),
         "Training runs of llama_c4 with all their records, one section per run.\n",
         "Steps count from 0. Records have `update`, which counts from 1: update u is step u - 1.\n",
         "`sha256sum -c SHA256SUMS` verifies all files. Add your licence and the training text's licence here.\n",
-        run_section(folder, card),
+        format_run_section(folder, card),
     ]
     (folder / "README.md").write_text("\n".join(parts), encoding="utf-8")
 
 
-def run_section(folder: Path, card: Card) -> str:
+def format_run_section(folder: Path, card: DatasetCard) -> str:
     """Describe one run of the dataset export in `folder`."""
     contents = [
         (f"`{path}`", description)
@@ -109,7 +109,7 @@ def run_section(folder: Path, card: Card) -> str:
     return "\n".join(parts)
 
 
-def write_card_of_analyses(folder: Path) -> None:
+def write_analyses_card(folder: Path) -> None:
     """Write README.md for the analyses of checkpoints."""
     parts = [
         "# Curvature at the checkpoints\n",

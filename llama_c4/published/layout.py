@@ -25,14 +25,14 @@ from safetensors.torch import save
 
 from llama_c4.checkpoint.paths import (
     ANALYSIS_FOLDER,
-    PROBE_SETS,
+    CHECKSUMS_FILE,
+    PROBE_SET_PATTERN,
     PUBLISHED_ANALYSES,
     SCALARS_FILE,
     STEP_FOLDERS,
-    SUMS_FILE,
     UNITS_FILE,
     WEIGHTS_FILE,
-    state_files,
+    list_checkpoints,
 )
 from llama_c4.checkpoint.weights import StoredWeights, load_weights
 from llama_c4.config.errors import CheckpointError
@@ -53,7 +53,7 @@ def copy_run(run_dir: Path, folder: Path) -> None:
     folder.mkdir(parents=True)
     # Copy checkpoints first: if the run is still training, the copied records then cover every copied checkpoint.
     _copy_checkpoints(run_dir, folder / "checkpoints")
-    probe_sets = (path.relative_to(run_dir) for path in sorted((run_dir / SCALARS_FILE.parent).glob(PROBE_SETS)))
+    probe_sets = (path.relative_to(run_dir) for path in sorted((run_dir / SCALARS_FILE.parent).glob(PROBE_SET_PATTERN)))
     for file in filter(lambda name: (run_dir / name).is_file(), (*PLAIN_FILES, *probe_sets)):
         (folder / file).parent.mkdir(exist_ok=True)
         shutil.copyfile(run_dir / file, folder / file)
@@ -75,7 +75,7 @@ def copy_run(run_dir: Path, folder: Path) -> None:
 
 def _copy_checkpoints(run_dir: Path, folder: Path) -> None:
     """Copy each checkpoint, and write its weights as safetensors."""
-    for file in state_files(run_dir):
+    for file in list_checkpoints(run_dir):
         try:
             with file.open("rb") as source:
                 _copy_checkpoint(load_weights(file), source, folder)
@@ -96,14 +96,16 @@ def _copy_checkpoint(stored: StoredWeights, source: BinaryIO, folder: Path) -> N
         shutil.copyfileobj(source, copy)
 
 
-def write_sums(folder: Path) -> int:
+def write_checksums(folder: Path) -> int:
     """Write SHA256SUMS for all files of a folder, in the format of `sha256sum`, and return the number of files."""
-    files = sorted(path for path in folder.rglob("*") if path.is_file() and path.name != SUMS_FILE)
-    (folder / SUMS_FILE).write_text("".join(checksum_line(path, folder) for path in files), encoding="utf-8")
+    files = sorted(path for path in folder.rglob("*") if path.is_file() and path.name != CHECKSUMS_FILE)
+    (folder / CHECKSUMS_FILE).write_text(
+        "".join(format_checksum_line(path, folder) for path in files), encoding="utf-8"
+    )
     return len(files)
 
 
-def checksum_line(path: Path, root: Path) -> str:
+def format_checksum_line(path: Path, root: Path) -> str:
     """Compute a file's line in the SHA256SUMS of the folder `root`."""
     with path.open("rb") as file:
         return f"{hashlib.file_digest(file, 'sha256').hexdigest()}  {path.relative_to(root).as_posix()}\n"

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from llama_c4.checkpoint.paths import (
     ANALYSIS_FOLDER,
+    CHECKPOINTS_FOLDER,
     CONFIG_FILE,
-    EXPORT_FOLDER,
-    PROBE_SETS,
+    PROBE_SET_PATTERN,
     PUBLISHED_ANALYSES,
     SCALARS_FILE,
     STATE_FILE,
@@ -28,8 +28,8 @@ from llama_c4.checkpoint.paths import (
     UNITS_FILE,
     UPDATES_FOLDER,
     WEIGHTS_FILE,
-    final_path,
-    steps_in,
+    get_final_path,
+    list_steps,
 )
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.yaml_io import write_tree
@@ -38,7 +38,7 @@ from llama_c4.metrics.records import to_line
 from llama_c4.published.readers.detect import read_foreign_run
 from llama_c4.published.readers.files import ENVIRONMENT_FILE, RECORDS_FILE, RESULT_FILE, SETTINGS_FILE, RunFiles
 from llama_c4.published.readers.tiny_llm import RESOLVED_FILE
-from llama_c4.runtime.atomic_io import json_text, write_failure
+from llama_c4.runtime.atomic_io import describe_write_error, format_strict_json
 
 VIEWS = Path("outputs", "caches", "published")
 _MAX_ERRORS = 5
@@ -53,7 +53,7 @@ def is_published(folder: Path) -> bool:
         return False  # our own run folder, which has lost its configuration
     if (folder / RESOLVED_FILE).is_file() and (has_status or (folder / RESULT_FILE).is_file()):
         return True
-    return (folder / RECORDS_FILE).is_file() or any((folder / EXPORT_FOLDER).glob(f"step_*/{WEIGHTS_FILE}"))
+    return (folder / RECORDS_FILE).is_file() or any((folder / CHECKPOINTS_FOLDER).glob(f"step_*/{WEIGHTS_FILE}"))
 
 
 def is_foreign(folder: Path) -> bool:
@@ -75,7 +75,7 @@ def as_run_folder(published: Path) -> Path:
     try:
         link_run(published, view)
     except OSError as error:
-        raise TrainingError(write_failure(view, error, needed_bytes=0)) from error
+        raise TrainingError(describe_write_error(view, error, needed_bytes=0)) from error
     return view
 
 
@@ -99,7 +99,7 @@ def link_run(published: Path, folder: Path) -> None:
         return
     result = read_json(published / RESULT_FILE, [])
     status = {"state": result.get("status", "published"), "run_id": result.get("run_id", folder.name), "message": ""}
-    _write_atomically(folder / STATUS_FILE, json_text(status).encode(), published=published)
+    _write_atomically(folder / STATUS_FILE, format_strict_json(status).encode(), published=published)
 
 
 def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
@@ -107,20 +107,20 @@ def _list_links(published: Path) -> Iterator[tuple[Path, Path]]:
     for name in (CONFIG_FILE, RECORDS_FILE, RESULT_FILE, SCALARS_FILE, UNITS_FILE):
         if (published / name).is_file():
             yield Path(name), published / name
-    for file in (published / SCALARS_FILE).parent.glob(PROBE_SETS):
+    for file in (published / SCALARS_FILE).parent.glob(PROBE_SET_PATTERN):
         yield file.relative_to(published), file
     yield from _list_step_links(published, *STEP_FOLDERS)
-    for folder, step in steps_in(published / EXPORT_FOLDER):
+    for folder, step in list_steps(published / CHECKPOINTS_FOLDER):
         if (checkpoint := folder / "resume_state" / STATE_FILE).is_file():
-            yield final_path(step), checkpoint
-    for folder, step in steps_in(published / PUBLISHED_ANALYSES):
+            yield get_final_path(step), checkpoint
+    for folder, step in list_steps(published / PUBLISHED_ANALYSES):
         for file in folder.iterdir():
             yield ANALYSIS_FOLDER / f"update_{step:08d}" / file.name, file
 
 
 def _list_step_links(published: Path, *folders: Path) -> Iterator[tuple[Path, Path]]:
     for folder in folders:
-        for file, step in steps_in(published / folder):
+        for file, step in list_steps(published / folder):
             yield folder / f"update_{step + 1:08d}{file.suffix}", file
 
 

@@ -9,21 +9,27 @@ from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.metrics import formatting
-from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.plotting.catalog import wanted_plots
-from llama_c4.report.plotting.grouping import Line, lines_of, shown_runs
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.plotting.catalog import select_plots
+from llama_c4.report.plotting.grouping import Line, build_lines, select_plotted_runs
 from llama_c4.report.plotting.palette import DARK, LIGHT
 from llama_c4.report.plotting.spec import LAYOUTS, Layout, Plot
-from llama_c4.report.run_details import cards, look_key, run_details, runs_table, state_badge
-from llama_c4.report.samples import samples_of_best
-from llama_c4.report.seed_table import MAX_ROWS, seeds_together
-from llama_c4.report.study_summary import section, studies
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.report.run_details import (
+    render_legend_key,
+    render_metric_cards,
+    render_run_details,
+    render_runs_table,
+    render_state_badge,
+)
+from llama_c4.report.samples import render_samples
+from llama_c4.report.seed_table import MAX_ROWS, render_seed_table
+from llama_c4.report.study_summary import build_studies, render_study_section
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.dynamics_records import load_dynamics
 from llama_c4.results.run_summary import RunSummary, read_run, scan
-from llama_c4.runtime.atomic_io import replace_files, write_failure
+from llama_c4.runtime.atomic_io import atomic_write_files, describe_write_error
 from llama_c4.studies.question import read_question
-from llama_c4.studies.run_table import ranked
+from llama_c4.studies.run_table import sort_by_rank
 
 # Block all scripts and network requests, even if a run's name or message contains markup.
 CONTENT_SECURITY_POLICY = "default-src 'none'; style-src 'unsafe-inline'; img-src data:"
@@ -46,9 +52,9 @@ def write_report(run_dirs: Sequence[Path], out: Path, *, formats: Collection[str
         TrainingError: The files cannot be written.
     """
     _check_out(out)
-    runs = ranked(_read_runs(run_dirs))
+    runs = sort_by_rank(_read_runs(run_dirs))
     question = read_question(run_dirs[0]) if len(run_dirs) == 1 else None
-    write_page(runs, out, front=section(studies(runs), question), formats=formats)
+    write_page(runs, out, front=render_study_section(build_studies(runs), question), formats=formats)
 
 
 def write_page(
@@ -56,7 +62,7 @@ def write_page(
     out: Path,
     *,
     title: str = "",
-    front: Markup = NOTHING,
+    front: Markup = EMPTY_MARKUP,
     is_ranked: bool = False,
     formats: Collection[str] = (),
 ) -> None:
@@ -75,30 +81,31 @@ def write_page(
         TrainingError: The files cannot be written.
     """
     from llama_c4.report.plotting.render import (  # imports matplotlib, which takes a second
-        figure_file,
-        svg,
+        render_figure_file,
+        render_svg,
     )
 
     _check_out(out)
-    runs_with_dynamics = {run.path: with_dynamics(run) for run in shown_runs(runs)}
+    runs_with_dynamics = {run.path: load_dynamics(run) for run in select_plotted_runs(runs)}
     runs = [runs_with_dynamics.get(run.path, run) for run in runs]
     plotted_runs = list(runs_with_dynamics.values())
-    plots = wanted_plots(plotted_runs)
+    plots = select_plots(plotted_runs)
     folder = out.with_name(f"{out.stem}_figures")
     contents = {
-        folder / f"{plot.name}.{file_format}": figure_file(plot, plotted_runs, file_format)
+        folder / f"{plot.name}.{file_format}": render_figure_file(plot, plotted_runs, file_format)
         for plot in plots
         for file_format in dict.fromkeys(("png", *formats))
     }
-    drawings = {(plot, layout): svg(plot, plotted_runs, layout) for plot in plots for layout in LAYOUTS}
-    contents[out] = page(runs, drawings, title=title, front=front, is_ranked=is_ranked).encode()
+    drawings = {(plot, layout): render_svg(plot, plotted_runs, layout) for plot in plots for layout in LAYOUTS}
+    contents[out] = render_page(runs, drawings, title=title, front=front, is_ranked=is_ranked).encode()
     try:
         out.parent.mkdir(parents=True, exist_ok=True)
-        replace_files(contents)
+        atomic_write_files(contents)
     except OSError as error:
         needed_bytes = sum(map(len, contents.values()))
         raise TrainingError(
-            f"{write_failure(out, error, needed_bytes=needed_bytes)}. No report was written. Free some space, or "
+            f"{describe_write_error(out, error, needed_bytes=needed_bytes)}. No report was written. "
+            f"Free some space, or "
             "choose another --out."
         ) from error
 
@@ -125,25 +132,25 @@ def _read_runs(run_dirs: Sequence[Path]) -> list[RunSummary]:
     return list(runs.values())
 
 
-def page(
+def render_page(
     runs: Sequence[RunSummary],
     drawings: Drawings,
     *,
     title: str = "",
-    front: Markup = NOTHING,
+    front: Markup = EMPTY_MARKUP,
     is_ranked: bool = False,
 ) -> Markup:
     """Render the HTML document from the runs (best first) and the SVG of each plot and layout."""
     title = title or (runs[0].name if len(runs) == 1 else f"{len(runs)} runs")
-    plotted_runs = shown_runs(runs)
-    lines = lines_of(plotted_runs)
-    figures = _figures(plotted_runs, lines, drawings, len(runs))
+    plotted_runs = select_plotted_runs(runs)
+    lines = build_lines(plotted_runs)
+    figures = _render_figures(plotted_runs, lines, drawings, len(runs))
     parts = (
         _render_alerts(runs),
         _render_overview(runs, lines, is_ranked=is_ranked),
         figures,
-        samples_of_best(runs),
-        run_details(runs),
+        render_samples(runs),
+        render_run_details(runs),
     )
     body = element("main", _render_header(title, runs), front, *parts)
     head = element(
@@ -152,11 +159,11 @@ def page(
         element("meta", attributes={"http-equiv": "Content-Security-Policy", "content": CONTENT_SECURITY_POLICY}),
         element("meta", attributes={"name": "viewport", "content": "width=device-width, initial-scale=1"}),
         element("link", attributes={"rel": "icon", "href": "data:,"}),
-        element("title", formatting.printable(title)),
+        element("title", formatting.escape_control_characters(title)),
         element("style", _render_css()),
     )
     document = element("html", head, element("body", body), attributes={"lang": "en"})
-    return together(Markup("<!doctype html>\n"), document)
+    return join_markup(Markup("<!doctype html>\n"), document)
 
 
 def _render_css() -> Markup:
@@ -167,42 +174,50 @@ def _render_css() -> Markup:
 
 def _render_header(title: str, runs: Sequence[RunSummary]) -> Markup:
     subtitle = f"Generated {datetime.now(UTC):%Y-%m-%d %H:%M} UTC. A target is a token that counts in the loss."
-    badge = [" ", state_badge(runs[0])] if len(runs) == 1 else []
-    return element("header", element("h1", formatting.printable(title), badge), element("p.muted", subtitle))
+    badge = [" ", render_state_badge(runs[0])] if len(runs) == 1 else []
+    return element(
+        "header", element("h1", formatting.escape_control_characters(title), badge), element("p.muted", subtitle)
+    )
 
 
 def _render_alerts(runs: Sequence[RunSummary]) -> Markup:
     alerts = [_describe_failure(run) for run in runs if run.is_diverged or run.state == "failed"]
     alerts += [_describe_diverged_workers(run) for run in runs if run.diverged_workers]
-    alerts += [f"Corrupt: {formatting.printable(error)}" for run in runs for error in run.faults]
+    alerts += [f"Corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.faults]
     if len(alerts) > MAX_ALERTS:
         alerts[MAX_ALERTS - 1 :] = [f"{len(alerts) - MAX_ALERTS + 1:,} more; see the state column of the run table"]
-    return element("div.alert", element("ul", [element("li", text) for text in alerts])) if alerts else NOTHING
+    return element("div.alert", element("ul", [element("li", text) for text in alerts])) if alerts else EMPTY_MARKUP
 
 
 def _describe_failure(run: RunSummary) -> str:
     outcome = "diverged, ranked last" if run.is_diverged else "failed"
     reason = run.status.get("message") or "a loss or gradient norm is not finite"
-    return f"{formatting.printable(run.name)} {outcome}: {formatting.printable(str(reason))}"
+    return (
+        f"{formatting.escape_control_characters(run.name)} {outcome}: "
+        f"{formatting.escape_control_characters(str(reason))}"
+    )
 
 
 def _describe_diverged_workers(run: RunSummary) -> str:
     workers = ", ".join(map(str, run.diverged_workers))
-    return f"{formatting.printable(run.name)}: diverged workers: {workers}; the other workers continued training"
+    return (
+        f"{formatting.escape_control_characters(run.name)}: diverged workers: {workers}; "
+        f"the other workers continued training"
+    )
 
 
 def _render_overview(runs: Sequence[RunSummary], lines: Sequence[Line], *, is_ranked: bool) -> Markup:
     """Render, for each corpus, the key metrics of the best run and a table of all runs if there are several."""
     if len(runs) == 1:
-        return cards(runs[0])
+        return render_metric_cards(runs[0])
     style_indices = {run.path: style_index for style_index, line in enumerate(lines) for run in line.runs}
-    corpora = by_corpus(runs)
-    return together(
+    corpora = group_by_corpus(runs)
+    return join_markup(
         _render_corpus(
             corpus_runs,
             style_indices,
             name if len(corpora) > 1 else "",
-            NOTHING if is_ranked else seeds_together(corpus_runs),
+            EMPTY_MARKUP if is_ranked else render_seed_table(corpus_runs),
         )
         for name, corpus_runs in corpora.items()
     )
@@ -212,38 +227,38 @@ def _render_corpus(
     runs: Sequence[RunSummary], style_indices: Mapping[Path, int], corpus: str, ranking: Markup
 ) -> Markup:
     """Render the tables of one corpus. Losses on different corpora or vocabularies are not comparable."""
-    best, corpus_suffix = runs[0], f" on {formatting.printable(corpus)}" if corpus else ""
-    heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", formatting.printable(best.name))
-    best_run_cards = NOTHING if best.is_diverged else together(heading, cards(best))
-    table = runs_table(runs, style_indices)
+    best, corpus_suffix = runs[0], f" on {formatting.escape_control_characters(corpus)}" if corpus else ""
+    heading = element("h2", f"Best of {len(runs):,}{corpus_suffix}: ", formatting.escape_control_characters(best.name))
+    best_run_cards = EMPTY_MARKUP if best.is_diverged else join_markup(heading, render_metric_cards(best))
+    table = render_runs_table(runs, style_indices)
     if len(runs) > MAX_ROWS:
         table = element("details", element("summary", f"All {len(runs):,} runs"), table)
-    return together(best_run_cards, ranking, element("h2", f"Runs{corpus_suffix}"), table)
+    return join_markup(best_run_cards, ranking, element("h2", f"Runs{corpus_suffix}"), table)
 
 
-def _figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawings, num_runs: int) -> Markup:
+def _render_figures(runs: Sequence[RunSummary], lines: Sequence[Line], drawings: Drawings, num_runs: int) -> Markup:
     figures = [
-        _render_figure(plot, lines, drawings) for plot in wanted_plots(runs) if any(plot.curves(run) for run in runs)
+        _render_figure(plot, lines, drawings) for plot in select_plots(runs) if any(plot.curves(run) for run in runs)
     ]
     content = element("div.plots", figures) if figures else element("p.muted", "No metrics have been logged yet.")
     selection_note = (
         f"Showing the {len(lines)} best recipes ({len(runs)} of {num_runs:,} runs). To plot others: "
         "llama-c4 report RUN RUN --out FILE.html"
     )
-    note = element("p.muted", selection_note) if len(runs) < num_runs else NOTHING
-    return together(element("h2", "Figures"), note, content)
+    note = element("p.muted", selection_note) if len(runs) < num_runs else EMPTY_MARKUP
+    return join_markup(element("h2", "Figures"), note, content)
 
 
 def _render_figure(plot: Plot, lines: Sequence[Line], drawings: Drawings) -> Markup:
     svgs = [element(f"div.{layout.name}", drawings[plot, layout]) for layout in LAYOUTS]
     legend_items = [
-        element("li", look_key(style_index), element("span", formatting.printable(name)))
-        for style_index, name in plot.keys(lines)
+        element("li", render_legend_key(style_index), element("span", formatting.escape_control_characters(name)))
+        for style_index, name in plot.legend_entries(lines)
     ]
     symbols = {"x": "× and shading", "v": "▼"}
-    notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.marks(lines))
-    if spread := plot.spread(lines):
+    notes = "".join(f" {symbols[marker]}: {meaning}." for marker, meaning in plot.undrawable_marks(lines))
+    if spread := plot.describe_bands(lines):
         notes += f" Curves are means across seeds; bands and bars: {spread}."
-    legend = element("ul.legend", legend_items) if legend_items else NOTHING
+    legend = element("ul.legend", legend_items) if legend_items else EMPTY_MARKUP
     caption = element("figcaption", plot.caption + notes)
     return element("figure", element("h3", plot.title), svgs, legend, caption, attributes={"id": plot.name})

@@ -14,7 +14,7 @@ class Markup(str):
     __slots__ = ()
 
 
-NOTHING = Markup("")
+EMPTY_MARKUP = Markup("")
 
 
 def element(tag: str, *children: str | Iterable[str], attributes: Mapping[str, str] | None = None) -> Markup:
@@ -29,10 +29,10 @@ def element(tag: str, *children: str | Iterable[str], attributes: Mapping[str, s
     attribute_text = "".join(f' {key}="{html.escape(value, quote=True)}"' for key, value in all_attributes.items())
     if name in _VOID_TAGS:
         return Markup(f"<{name}{attribute_text}>")
-    return Markup(f"<{name}{attribute_text}>{together(*children)}</{name}>")
+    return Markup(f"<{name}{attribute_text}>{join_markup(*children)}</{name}>")
 
 
-def together(*children: str | Iterable[str]) -> Markup:
+def join_markup(*children: str | Iterable[str]) -> Markup:
     """Concatenate children, escaping plain strings."""
     return Markup("".join(_escape_child(child) for child in children))
 
@@ -40,4 +40,4 @@ def together(*children: str | Iterable[str]) -> Markup:
 def _escape_child(child: str | Iterable[str]) -> str:
     if isinstance(child, Markup):
         return child
-    return html.escape(child, quote=False) if isinstance(child, str) else together(*child)
+    return html.escape(child, quote=False) if isinstance(child, str) else join_markup(*child)

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.compose import load_config
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import leaves, setting_of
-from llama_c4.config.formatting import duration
-from llama_c4.config.overrides.from_config import override, overrides_of
+from llama_c4.config.fields import leaves, to_schema_key
+from llama_c4.config.formatting import format_duration
+from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
 from llama_c4.published.linked_folder import is_foreign
-from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.plotting.palette import stroke
-from llama_c4.results.labels import differing, said
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.plotting.palette import get_line_style
+from llama_c4.results.labels import find_differing_keys, format_setting_value
 from llama_c4.results.run_summary import RunSummary
 
 # Outlines of matplotlib's markers in a box of 30 x 12 around (15, 6).
@@ -36,14 +36,14 @@ MAX_DETAILS, TRUNCATED_DETAILS = 50, 10
 """A report with more than `MAX_DETAILS` runs shows details only for the best `TRUNCATED_DETAILS`."""
 
 
-def state_badge(run: RunSummary) -> Markup:
+def render_state_badge(run: RunSummary) -> Markup:
     is_bad = run.is_diverged or run.state == "failed"
-    return element("span.state bad" if is_bad else "span.state", formatting.printable(run.state))
+    return element("span.state bad" if is_bad else "span.state", formatting.escape_control_characters(run.state))
 
 
-def look_key(index: int) -> Markup:
+def render_legend_key(index: int) -> Markup:
     """Render the legend key (colour, dashes and marker) of a style index."""
-    style = stroke(index)
+    style = get_line_style(index)
     dashes = {"stroke-dasharray": " ".join(f"{2 * dash:g}" for dash in style.dashes)} if style.dashes else {}
     colour = f"var(--{style.colour})"
     line = element("path", attributes={"d": "M0 6h30", "stroke": colour, "stroke-width": "2", **dashes})
@@ -51,7 +51,7 @@ def look_key(index: int) -> Markup:
     return element("svg.key", line, marker, attributes={"viewBox": "0 0 30 12", "aria-hidden": "true"})
 
 
-def cards(run: RunSummary) -> Markup:
+def render_metric_cards(run: RunSummary) -> Markup:
     """Render a run's key metrics."""
     measured = run.evaluated or run.headline
     scope = "full validation split" if run.final_loss is not None else "latest validation subset"
@@ -60,100 +60,111 @@ def cards(run: RunSummary) -> Markup:
     non_embedding = run.environment.get("non_embedding_parameters")
     training, elapsed = run.seconds("training_seconds"), run.seconds("elapsed_seconds")
     items = [
-        ("loss", formatting.loss(measured.get("loss")), f"nats per target, {scope}"),
-        ("perplexity", formatting.count(measured.get("perplexity")), scope),
-        ("bits per byte", formatting.loss(measured.get("bits_per_byte")), scope),
+        ("loss", formatting.format_loss(measured.get("loss")), f"nats per target, {scope}"),
+        ("perplexity", formatting.format_compact(measured.get("perplexity")), scope),
+        ("bits per byte", formatting.format_loss(measured.get("bits_per_byte")), scope),
         (
             "targets",
-            formatting.count(run.targets),
-            f"of {formatting.count(run.total_targets)}; {formatting.whole(run.update)} updates",
+            formatting.format_compact(run.targets),
+            f"of {formatting.format_compact(run.total_targets)}; {formatting.format_integer(run.update)} updates",
         ),
         (
             "parameters",
-            formatting.count(run.num_parameters),
-            f"unique; {formatting.count(non_embedding)} without the embedding",
+            formatting.format_compact(run.num_parameters),
+            f"unique; {formatting.format_compact(non_embedding)} without the embedding",
         ),
-        ("throughput", formatting.count(run.rate), "targets per second, median over windows"),
-        ("peak memory", formatting.memory(run.peak_memory_bytes), "during training"),
-        ("time", duration(training), f"training; {duration(elapsed)} in total"),
+        ("throughput", formatting.format_compact(run.rate), "targets per second, median over windows"),
+        ("peak memory", formatting.format_memory(run.peak_memory_bytes), "during training"),
+        ("time", format_duration(training), f"training; {format_duration(elapsed)} in total"),
     ]
     if losses := run.worker_losses:
-        loss_range = f"packed; losses from {formatting.loss(min(losses))} to {formatting.loss(max(losses))}"
-        items.insert(3, ("workers", formatting.whole(run.settings.get("topology.num_workers")), loss_range))
-    return element("dl.cards", [card(*item) for item in items])
+        loss_range = (
+            f"packed; losses from {formatting.format_loss(min(losses))} to {formatting.format_loss(max(losses))}"
+        )
+        items.insert(3, ("workers", formatting.format_integer(run.settings.get("topology.num_workers")), loss_range))
+    return element("dl.cards", [render_metric_card(*item) for item in items])
 
 
-def card(name: str, value: str, remark: str) -> Markup:
+def render_metric_card(name: str, value: str, remark: str) -> Markup:
     return element("div", element("dt", name), element("dd", value), element("dd.muted", remark))
 
 
-def differing_settings(runs: Sequence[RunSummary]) -> list[str]:
+def find_table_keys(runs: Sequence[RunSummary]) -> list[str]:
     """List the dotted keys, except `run.*`, whose values differ between runs, with `*.name` keys first."""
-    return sorted(differing([run.settings for run in runs]), key=lambda key: not key.endswith(".name"))
+    return sorted(find_differing_keys([run.settings for run in runs]), key=lambda key: not key.endswith(".name"))
 
 
-def runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, int]) -> Markup:
+def render_runs_table(runs: Sequence[RunSummary], style_indices: Mapping[Path, int]) -> Markup:
     """Render one row per run, with the settings that differ and a legend key for each plotted run."""
-    keys = differing_settings(runs)
+    keys = find_table_keys(runs)
     headings = [element("th", "run"), element("th", "state")]
     headings += [element("th.number", heading) for heading in ("final loss", "subset loss", "done")]
     headings += [element("th", key) for key in keys]
     headings += [element("th.number", heading) for heading in ("targets/s", "training")]
-    rows = [_row(run, style_indices.get(run.path), keys) for run in runs]
-    return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
+    rows = [_render_row(run, style_indices.get(run.path), keys) for run in runs]
+    return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
 
 
-def _row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> Markup:
-    progress = formatting.percent(run.targets, run.total_targets)
-    losses = (final_loss(run), formatting.loss(run.subset_loss), progress)
-    speed = (formatting.count(run.rate), duration(run.seconds("training_seconds")))
+def _render_row(run: RunSummary, style_index: int | None, keys: Sequence[str]) -> Markup:
+    progress = formatting.format_percent(run.targets, run.total_targets)
+    losses = (format_final_loss(run), formatting.format_loss(run.subset_loss), progress)
+    speed = (formatting.format_compact(run.rate), format_duration(run.seconds("training_seconds")))
     return element(
         "tr",
-        element("td.name", NOTHING if style_index is None else look_key(style_index), formatting.printable(run.name)),
-        element("td", state_badge(run)),
+        element(
+            "td.name",
+            EMPTY_MARKUP if style_index is None else render_legend_key(style_index),
+            formatting.escape_control_characters(run.name),
+        ),
+        element("td", render_state_badge(run)),
         [element("td.number", text) for text in losses],
-        [element("td.setting", said(run.settings, key)) for key in keys],
+        [element("td.setting", format_setting_value(run.settings, key)) for key in keys],
         [element("td.number", text) for text in speed],
     )
 
 
-def final_loss(run: RunSummary) -> str:
+def format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` with its update."""
     if run.evaluated is None:
-        return formatting.loss(run.final_loss)
-    return f"{formatting.loss(run.evaluated['loss'])} (evaluated after update {run.evaluated.get('update')})"
+        return formatting.format_loss(run.final_loss)
+    return f"{formatting.format_loss(run.evaluated['loss'])} (evaluated after update {run.evaluated.get('update')})"
 
 
-def scrolling(*parts: str | Iterable[str]) -> Markup:
+def render_scrolling_table(*parts: str | Iterable[str]) -> Markup:
     """Render a table that scrolls horizontally if it is wider than the page."""
     return element("div.scroll", element("table", *parts), attributes={"tabindex": "0"})
 
 
-def run_details(runs: Sequence[RunSummary]) -> Markup:
+def render_run_details(runs: Sequence[RunSummary]) -> Markup:
     """Render the details section: expanded for one run, collapsed for several, and truncated for many."""
     detailed_runs = runs if len(runs) <= MAX_DETAILS else runs[:TRUNCATED_DETAILS]
     selection_note = (
         f"Showing the best {len(detailed_runs)} of {len(runs):,} runs. For another: llama-c4 report RUN --out FILE.html"
     )
-    note = element("p.muted", selection_note) if len(detailed_runs) < len(runs) else NOTHING
-    return together(element("h2", "Details"), note, [_render_details(run, len(runs) == 1) for run in detailed_runs])
+    note = element("p.muted", selection_note) if len(detailed_runs) < len(runs) else EMPTY_MARKUP
+    return join_markup(element("h2", "Details"), note, [_render_details(run, len(runs) == 1) for run in detailed_runs])
 
 
 def _render_details(run: RunSummary, is_only_run: bool) -> Markup:
-    title = "Settings, environment, lineage" if is_only_run else formatting.printable(run.name)
+    title = "Settings, environment, lineage" if is_only_run else formatting.escape_control_characters(run.name)
     message = run.status.get("message")
     return element(
         "details",
         element("summary", title),
-        element("p", "Status: ", state_badge(run), f" {formatting.printable(str(message))}" if message else ""),
-        element("p.muted", formatting.printable(str(run.place))),
-        NOTHING if is_only_run else cards(run),
+        element(
+            "p",
+            "Status: ",
+            render_state_badge(run),
+            f" {formatting.escape_control_characters(str(message))}" if message else "",
+        ),
+        element("p.muted", formatting.escape_control_characters(str(run.place))),
+        EMPTY_MARKUP if is_only_run else render_metric_cards(run),
         element("h3", "How to reproduce"),
         _render_reproduction(run),
         element("h3", f"Attempts: {len(run.lineage)}"),
         _render_lineage(run),
         _render_collapsed("Settings", _render_settings(run)),
-        _render_collapsed("Environment", _render_key_values(flat(run.environment))),
+        _render_collapsed("Environment", _render_key_values(flatten_keys(run.environment))),
         attributes={"open": ""} if is_only_run else {},
     )
 
@@ -167,28 +178,32 @@ def _render_reproduction(run: RunSummary) -> Markup:
     if run.published is not None and is_foreign(run.published):
         return element("p.muted", "Use the program that trained this run.")
     try:
-        overrides = overrides_of(load_config(run.path))
+        overrides = to_overrides(load_config(run.path))
     except ConfigError as error:
-        return element("p.muted", "This version cannot run these settings: ", formatting.printable(str(error)))
+        return element(
+            "p.muted", "This version cannot run these settings: ", formatting.escape_control_characters(str(error))
+        )
     args = shlex.join(overrides)
-    name = shlex.quote(override("run.name", f"{run.place.name}-again"))
-    return element("pre", f"{_code(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}")
+    name = shlex.quote(format_override("run.name", f"{run.place.name}-again"))
+    return element("pre", f"{_format_commit_comment(run)}llama-c4 prepare {args}\nllama-c4 train {args} {name}")
 
 
-def _code(run: RunSummary) -> str:
+def _format_commit_comment(run: RunSummary) -> str:
     git = run.environment.get("git") or {}
     if not git.get("commit"):
         return ""
     changed = ", with uncommitted changes" if git.get("dirty") else ""
-    return f"# at commit {formatting.printable(str(git['commit']))}{changed}\n"
+    return f"# at commit {formatting.escape_control_characters(str(git['commit']))}{changed}\n"
 
 
 def _render_lineage(run: RunSummary) -> Markup:
     if not run.lineage:
         return element("p.muted", "No lineage.jsonl.")
     keys = list(dict.fromkeys(key for line in run.lineage for key in line))
-    rows = [element("tr", [element("td", _plain(line.get(key))) for key in keys]) for line in run.lineage]
-    return scrolling(element("thead", element("tr", [element("th", key) for key in keys])), element("tbody", rows))
+    rows = [element("tr", [element("td", _format_value(line.get(key))) for key in keys]) for line in run.lineage]
+    return render_scrolling_table(
+        element("thead", element("tr", [element("th", key) for key in keys])), element("tbody", rows)
+    )
 
 
 def _render_settings(run: RunSummary) -> Markup:
@@ -196,28 +211,30 @@ def _render_settings(run: RunSummary) -> Markup:
         element(
             "tr",
             element("td.setting", key),
-            element("td.setting", formatting.setting(value)),
+            element("td.setting", formatting.format_setting(value)),
             *_render_setting_doc(key),
         )
         for key, value in run.settings.items()
     ]
     headings = [element("th", heading) for heading in ("setting", "value", "kind", "meaning")]
-    return scrolling(element("thead", element("tr", headings)), element("tbody", rows))
+    return render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
 
 
 def _render_setting_doc(key: str) -> tuple[Markup, Markup]:
     """Render a setting's kind and docstring from the current schema."""
-    leaf = leaves().get(setting_of(key))
+    leaf = leaves().get(to_schema_key(key))
     kind, doc = (leaf[0].kind, leaf[0].doc) if leaf else ("unknown to this version", "")
     return element("td", kind), element("td.muted", doc)
 
 
 def _render_key_values(values: Mapping[str, Any]) -> Markup:
-    rows = [element("tr", element("td.setting", key), element("td", _plain(value))) for key, value in values.items()]
-    return scrolling(element("tbody", rows)) if rows else element("p.muted", "Not recorded.")
+    rows = [
+        element("tr", element("td.setting", key), element("td", _format_value(value))) for key, value in values.items()
+    ]
+    return render_scrolling_table(element("tbody", rows)) if rows else element("p.muted", "Not recorded.")
 
 
-def _plain(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, (dict, list)):
-        return formatting.printable(json.dumps(value, ensure_ascii=False))
-    return formatting.MISSING if value is None else formatting.setting(value)
+        return formatting.escape_control_characters(json.dumps(value, ensure_ascii=False))
+    return formatting.MISSING if value is None else formatting.format_setting(value)

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 
 from llama_c4.metrics import formatting
-from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.run_details import scrolling
-from llama_c4.results.final_losses import RecipeRuns, final_loss, recipes_of
-from llama_c4.results.labels import differing, said
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.run_details import render_scrolling_table
+from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
+from llama_c4.results.labels import find_differing_keys, format_setting_value
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
-from llama_c4.studies.ranking import CAPTION, Place, behind_words, ranking_of, with_reach
+from llama_c4.studies.ranking import CAPTION, RankingEntry, format_gap_to_best, format_loss_with_ci, rank_recipes
 
 MAX_ROWS = 50
 """Tables with more rows are collapsed."""
@@ -20,48 +20,54 @@ def _get_final_subset_loss(run: RunSummary) -> float | None:
     return run.subset_loss if run.targets == run.total_targets else None
 
 
-def seeds_together(runs: Sequence[RunSummary]) -> Markup:
+def render_seed_table(runs: Sequence[RunSummary]) -> Markup:
     """Render one row per recipe, best first; empty if no recipe has several finished seeds."""
-    recipes = recipes_of(runs)
-    has_final = any(final_loss(run) is not None for run in runs if not run.is_diverged)
-    get_loss, name = (final_loss, "final loss") if has_final else (_get_final_subset_loss, "subset loss")
-    ranking = ranking_of({recipe.label: recipe.losses_by(get_loss) for recipe in recipes})
-    if all(entry.seeds == 1 for entry in ranking.places):
-        return NOTHING
-    columns = {name: {entry.recipe: entry for entry in ranking.places}}
+    recipes = group_by_recipe(runs)
+    has_final = any(get_final_loss(run) is not None for run in runs if not run.is_diverged)
+    get_loss, name = (get_final_loss, "final loss") if has_final else (_get_final_subset_loss, "subset loss")
+    ranking = rank_recipes({recipe.label: recipe.collect_losses(get_loss) for recipe in recipes})
+    if all(entry.seeds == 1 for entry in ranking.entries):
+        return EMPTY_MARKUP
+    columns = {name: {entry.recipe: entry for entry in ranking.entries}}
     if any(run.training_sample_loss is not None for run in runs):
         columns["training sample"] = _rank_by(recipes, lambda run: run.training_sample_loss)
         columns["best subset loss"] = _rank_by(recipes, lambda run: run.best_subset_loss)
-    return together(element("h2", "Results across seeds"), _render_table(recipes, columns))
+    return join_markup(element("h2", "Results across seeds"), _render_table(recipes, columns))
 
 
-def _rank_by(recipes: Sequence[RecipeRuns], get_loss: Callable[[RunSummary], float | None]) -> dict[str, Place]:
-    ranking = ranking_of({recipe.label: recipe.losses_by(get_loss) for recipe in recipes})
-    return {entry.recipe: entry for entry in ranking.places}
+def _rank_by(recipes: Sequence[RecipeRuns], get_loss: Callable[[RunSummary], float | None]) -> dict[str, RankingEntry]:
+    ranking = rank_recipes({recipe.label: recipe.collect_losses(get_loss) for recipe in recipes})
+    return {entry.recipe: entry for entry in ranking.entries}
 
 
-def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[str, Place]]) -> Markup:
+def _render_table(recipes: Sequence[RecipeRuns], columns: Mapping[str, Mapping[str, RankingEntry]]) -> Markup:
     """Render one row per recipe with the settings that differ, sorted by the first loss column."""
     (name, first), *others = columns.items()
     order = {recipe: index for index, recipe in enumerate(first)}
-    keys = differing([{k: v for k, v in r.runs[0].settings.items() if k not in (SEED, DATA_SEED)} for r in recipes])
+    keys = find_differing_keys(
+        [{k: v for k, v in r.runs[0].settings.items() if k not in (SEED, DATA_SEED)} for r in recipes]
+    )
     headings = [element("th", key) for key in keys]
     headings += [element("th.number", name), element("th", "may be the best"), element("th.number", "Δ loss")]
     headings += [element("th.number", heading) for heading in (*(heading for heading, _ in others), "seeds")]
     rows = []
     for recipe in sorted(recipes, key=lambda recipe: order.get(recipe.label, len(order))):
         entry = first.get(recipe.label)
-        cells = [element("td.setting", said(recipe.runs[0].settings, key)) for key in keys]
-        cells += [element("td.number", with_reach(entry)), element("td", "yes" if entry and entry.may_be_best else "")]
-        other_losses = [with_reach(entries.get(recipe.label)) for _, entries in others]
+        cells = [element("td.setting", format_setting_value(recipe.runs[0].settings, key)) for key in keys]
         cells += [
-            element("td.number", text) for text in (behind_words(entry), *other_losses, _format_seed_counts(recipe))
+            element("td.number", format_loss_with_ci(entry)),
+            element("td", "yes" if entry and entry.may_be_best else ""),
+        ]
+        other_losses = [format_loss_with_ci(entries.get(recipe.label)) for _, entries in others]
+        cells += [
+            element("td.number", text)
+            for text in (format_gap_to_best(entry), *other_losses, _format_seed_counts(recipe))
         ]
         rows.append(element("tr", cells))
-    table = scrolling(element("thead", element("tr", headings)), element("tbody", rows))
+    table = render_scrolling_table(element("thead", element("tr", headings)), element("tbody", rows))
     if len(rows) > MAX_ROWS:
         table = element("details", element("summary", f"All {len(rows):,} recipes"), table)
-    return together(table, element("p.muted", CAPTION))
+    return join_markup(table, element("p.muted", CAPTION))
 
 
 def _format_seed_counts(recipe: RecipeRuns) -> str:
@@ -69,4 +75,4 @@ def _format_seed_counts(recipe: RecipeRuns) -> str:
     diverged = sum(run.is_diverged for run in recipe.runs)
     unfinished = len({run.draw for run in recipe.runs}) - len(recipe.losses)
     parts = [f"{diverged} diverged" if diverged else "", f"{unfinished} not finished" if unfinished else ""]
-    return ", ".join(filter(None, [formatting.whole(len(recipe.runs)), *parts]))
+    return ", ".join(filter(None, [formatting.format_integer(len(recipe.runs)), *parts]))

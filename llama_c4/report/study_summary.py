@@ -14,24 +14,24 @@ from typing import Any
 
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import counted, duration, escape_markdown, path_word
+from llama_c4.config.formatting import escape_markdown, format_count, format_duration, quote_path
 from llama_c4.metrics import formatting
-from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.run_details import scrolling
-from llama_c4.results.corpus import by_corpus
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.run_details import render_scrolling_table
+from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.run_summary import RunSummary, scan
 from llama_c4.stats.t_tests import TIE
-from llama_c4.studies.diagnostics import seed_label
+from llama_c4.studies.diagnostics import format_seed
 from llama_c4.studies.method_descriptions import (
     TEST_COLUMNS,
-    contrast_cells,
+    build_contrast_cells,
     describe_methods,
     describe_noise,
     format_interval,
 )
 from llama_c4.studies.question import read_question
-from llama_c4.studies.ranking import Place, Ranking, advise_on_rival
-from llama_c4.studies.setting_effects import Claim, Study, studies_of
+from llama_c4.studies.ranking import Ranking, RankingEntry, advise_on_rival
+from llama_c4.studies.setting_effects import SettingEffect, Study, group_into_studies
 from llama_c4.studies.table_formats import Cell, Number, Table
 
 MAX_EFFECT_ROWS = 12
@@ -68,15 +68,15 @@ def read_studies(folder: Path, *, noise: float | None = None, paired: bool | Non
     runs = scan(folder)
     if not runs and read_question(folder) is None:
         raise CheckpointError(f"{folder}: no run folder found. Pass a folder with a config.yaml, or its parent.")
-    groups = studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
+    groups = build_studies(runs, is_campaign=(folder / "campaign.yaml").is_file())
     return [dataclasses.replace(study, sd=noise, paired=paired) for study in groups]
 
 
-def studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[Study]:
+def build_studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[Study]:
     """Group runs into studies with comparable losses. Campaign stages are sorted by start time."""
     if is_campaign:
         runs = sorted(runs, key=lambda run: str(run.lineage[0].get("time")) if run.lineage else "")
-    corpora = by_corpus(runs)
+    corpora = group_by_corpus(runs)
     corpus = (
         {run.path: name for name, corpus_runs in corpora.items() for run in corpus_runs} if len(corpora) > 1 else {}
     )
@@ -85,7 +85,7 @@ def studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[St
         stage = f"stage {run.path.parent.name}" if is_campaign else ""
         return ", ".join(filter(None, (stage, corpus.get(run.path, ""))))
 
-    return studies_of(runs, group=group, share_noise=not corpus)  # seed variance depends on the corpus
+    return group_into_studies(runs, group=group, share_noise=not corpus)  # seed variance depends on the corpus
 
 
 # --- prose ------------------------------------------------------------------------------------------------------------
@@ -94,12 +94,15 @@ def studies(runs: Sequence[RunSummary], *, is_campaign: bool = False) -> list[St
 def describe_study(study: Study) -> Iterator[tuple[str, str]]:
     """Yield (JSON key, description) pairs in page order."""
     ranking = study.ranking
-    if ranking.places:
+    if ranking.entries:
         yield "best", _describe_best(study)
         yield "next", "; ".join(_suggest_next_steps(study))
         yield "noise", _describe_seed_variance(ranking)
-    if ranking.nearest is not None:
-        yield "power", f"{ranking.nearest.could_show:.4f} at 80% power, in an unadjusted test of the best two"
+    if ranking.runner_up_difference is not None:
+        yield (
+            "power",
+            f"{ranking.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
+        )
         yield "search", _describe_selection_bias(ranking)
     if ranking.contrasts:
         yield "methods", describe_methods(ranking.contrasts.values()).removesuffix(".")
@@ -113,7 +116,7 @@ def describe_study(study: Study) -> Iterator[tuple[str, str]]:
 
 def _describe_best(study: Study) -> str:
     ranking = study.ranking
-    best, *others = ranking.places
+    best, *others = ranking.entries
     interval = "" if best.reach is None else f", 95% CI [{best.loss - best.reach:.4f}, {best.loss + best.reach:.4f}]"
     text = (
         f"{_format_recipe(best.recipe)} with {best.loss:.4f} nats per token{interval}, {_format_seed_count(best.seeds)}"
@@ -133,12 +136,12 @@ def _describe_best(study: Study) -> str:
     return ". ".join(parts)
 
 
-def _is_equivalent(entry: Place) -> bool:
+def _is_equivalent(entry: RankingEntry) -> bool:
     """Check whether the CI of the difference from the best recipe is within the equivalence margin."""
     return entry.behind_low is not None and max(abs(entry.behind_low), abs(entry.behind_high or 0.0)) <= TIE
 
 
-def _is_worse(entry: Place) -> bool:
+def _is_worse(entry: RankingEntry) -> bool:
     """Check whether a recipe is significantly worse than the best and not equivalent to it."""
     return entry.may_be_best is False and (entry.behind_high is None or entry.behind_high > TIE)
 
@@ -146,30 +149,35 @@ def _is_worse(entry: Place) -> bool:
 def _suggest_next_steps(study: Study) -> Iterator[str]:
     """Yield suggestions for further runs."""
     ranking = study.ranking
-    for key, end in study.edges.items():
+    for key, end in study.boundary_optima.items():
         direction = "higher" if end == "highest" else "lower"
         yield f"the loss is still decreasing at the {end} {_format_code(key)}: try {direction} values"
-    best, runner_up = ranking.places[0], ranking.nearest
-    if len(ranking.places) < 2:
+    best, runner_up = ranking.entries[0], ranking.runner_up_difference
+    if len(ranking.entries) < 2:
         yield "run a second recipe for comparison"
     elif runner_up is None:
         yield "run the best recipes again with other seeds, such as `runtime.seed=43,44`"
-    elif not ranking.rivals:
+    elif not ranking.contenders:
         yield f"rerun {_format_recipe(best.recipe)} on new seeds before reporting its loss"
     else:
-        yield f"for {_format_recipe(best.recipe)} and {_format_recipe(ranking.rivals[0])}, {advise_on_rival(ranking)}"
+        yield (
+            f"for {_format_recipe(best.recipe)} and {_format_recipe(ranking.contenders[0])}, {advise_on_rival(ranking)}"
+        )
 
 
 def _describe_seed_variance(ranking: Ranking) -> str:
     if ranking.noise is None:
         return "unknown, because no recipe has two seeds with different losses"
-    text = describe_noise(ranking.noise, ranking.lender and f"of {_format_code(ranking.lender)}")
+    text = describe_noise(ranking.noise, ranking.noise_source and f"of {_format_code(ranking.noise_source)}")
     return f"{text}. Variances differ between recipes (Bartlett's test, p < 0.01)" if ranking.noise.is_uneven else text
 
 
 def _describe_selection_bias(ranking: Ranking) -> str:
-    best, *others = ranking.places
-    text = f"the lowest of {len(ranking.places):,} means is about {ranking.luck:.4f} too low if all recipes are equal"
+    best, *others = ranking.entries
+    text = (
+        f"the lowest of {len(ranking.entries):,} means is about {ranking.selection_bias:.4f} too low if all recipes "
+        f"are equal"
+    )
     shared = {seed for entry in others for seed in ranking.losses[entry.recipe]}
     extra = [loss for seed, loss in ranking.losses[best.recipe].items() if seed not in shared]
     if not 0 < len(extra) < best.seeds:
@@ -181,23 +189,23 @@ def _describe_selection_bias(ranking: Ranking) -> str:
 
 
 def _describe_fixed_settings(study: Study) -> str:
-    constant = study.constant
+    constant = study.fixed_settings
     listed_keys = [key for key in IMPORTANT_KEYS if constant.get(key, "null") != "null"][:10]
     sizes = {run.num_parameters for run in study.runs if run.num_parameters is not None}
-    parts = [f"{formatting.count(size)} parameters" for size in sizes] if len(sizes) == 1 else []
+    parts = [f"{formatting.format_compact(size)} parameters" for size in sizes] if len(sizes) == 1 else []
     parts += [_format_override(key, constant[key]) for key in listed_keys]
     num_unlisted = len(constant) - len(listed_keys)
     return ", ".join([*parts, *([f"{num_unlisted} more settings"] if num_unlisted else [])])
 
 
 def _describe_missing_runs(study: Study) -> str:
-    runs = [f"{_format_code(name)} {_escape_backticks(state)}" for name, state in study.missing.items()]
+    runs = [f"{_format_code(name)} {_escape_backticks(state)}" for name, state in study.missing_runs.items()]
     diverging = (
-        f". No recipe with {_format_list([_format_code(value) for value in study.walls])} has finished"
-        if study.walls
+        f". No recipe with {_format_list([_format_code(value) for value in study.diverging_values])} has finished"
+        if study.diverging_values
         else ""
     )
-    return f"{len(runs)} of {counted(len(study.runs), 'run')}: {_format_list(runs)}{diverging}" if runs else "none"
+    return f"{len(runs)} of {format_count(len(study.runs), 'run')}: {_format_list(runs)}{diverging}" if runs else "none"
 
 
 def _describe_cost(study: Study) -> str:
@@ -205,8 +213,8 @@ def _describe_cost(study: Study) -> str:
         return sum(run.seconds("elapsed_seconds") or 0 for run in runs)
 
     total = seconds(study.runs)
-    text = f"{counted(len(study.runs), 'run')}, {duration(total)} in total"
-    worse = [entry.recipe for entry in study.ranking.places if _is_worse(entry)]
+    text = f"{format_count(len(study.runs), 'run')}, {format_duration(total)} in total"
+    worse = [entry.recipe for entry in study.ranking.entries if _is_worse(entry)]
     spent = sum(seconds(study.recipes[recipe].runs) for recipe in worse)
     return f"{text}, {spent / total:.0%} of it on significantly worse recipes" if spent else text
 
@@ -225,7 +233,7 @@ def _format_commit(git: Mapping[str, Any]) -> str:
 
 def _describe_question(question: Mapping[str, str] | None) -> str:
     if question is not None:
-        return formatting.printable(
+        return formatting.escape_control_characters(
             f"Preregistered on {question['time'][:10]}, before the first result: {question['question']}"
         )
     return (
@@ -234,7 +242,7 @@ def _describe_question(question: Mapping[str, str] | None) -> str:
     )
 
 
-def _row(study: Study, effect: Claim) -> tuple[str, ...]:
+def _format_row(study: Study, effect: SettingEffect) -> tuple[str, ...]:
     """Format an effect for the columns in `HEADER`."""
     contrast = study.ranking.contrasts.get(effect.recipe)
     interval = format_interval(contrast.interval) if contrast else "unknown"
@@ -243,19 +251,19 @@ def _row(study: Study, effect: Claim) -> tuple[str, ...]:
     return value, best, f"{effect.costs:+.4f}", interval, str(df), str(p), str(effect.seeds), _format_result(effect)
 
 
-def _format_result(effect: Claim) -> str:
+def _format_result(effect: SettingEffect) -> str:
     return "worse (one run, no CI)" if effect.is_far else RESULTS[effect.verdict]
 
 
 def _write_introduction(all_studies: Sequence[Study], question: Mapping[str, str] | None) -> list[str]:
     """Write the paragraphs before the first study, as unescaped plain text."""
-    return [_describe_question(question), *([TABLE_CAPTION] if any(study.claims for study in all_studies) else [])]
+    return [_describe_question(question), *([TABLE_CAPTION] if any(study.effects for study in all_studies) else [])]
 
 
 def _describe_omitted_rows(study: Study) -> list[str]:
     """Return a note on the number of effects that the table omits, if any."""
-    num_omitted = len(study.claims) - MAX_EFFECT_ROWS
-    return [f"`--json` has {counted(num_omitted, 'row')} more."] if num_omitted > 0 else []
+    num_omitted = len(study.effects) - MAX_EFFECT_ROWS
+    return [f"`--json` has {format_count(num_omitted, 'row')} more."] if num_omitted > 0 else []
 
 
 def _format_override(key: str, value: str) -> str:
@@ -278,7 +286,7 @@ def _format_list(texts: Sequence[str]) -> str:
 
 
 def _escape_backticks(text: str) -> str:
-    return formatting.printable(text).replace("`", "'")
+    return formatting.escape_control_characters(text).replace("`", "'")
 
 
 def _format_code(text: str) -> str:
@@ -294,21 +302,25 @@ def build_table(all_studies: Sequence[Study]) -> Table:
     notes = [TABLE_CAPTION]
     for study in all_studies:
         contrasts = study.ranking.contrasts
-        for effect in study.claims:
+        for effect in study.effects:
             numbers = Number(effect.seeds, "d"), Number(effect.costs, "+.4f")
-            test = contrast_cells(contrasts.get(effect.recipe))
+            test = build_contrast_cells(contrasts.get(effect.recipe))
             rows.append(
                 [study.name, effect.setting, effect.value, effect.best, *numbers, *test, _format_result(effect)]
             )
         texts = [describe_methods(contrasts.values()), *(f"Warning: {warning}" for warning in study.warnings)]
-        texts += [f"Warning: {counted(len(study.missing), 'run')} without a final loss"] if study.missing else []
+        texts += (
+            [f"Warning: {format_count(len(study.missing_runs), 'run')} without a final loss"]
+            if study.missing_runs
+            else []
+        )
         notes += [f"{study.name}: {text}" if study.name else text for text in texts]
     header = ["study", "setting", "value", "best value", "n", "difference", *TEST_COLUMNS, "result"]
     first = 0 if any(study.name for study in all_studies) else 1
     return Table(header[first:], [row[first:] for row in rows], notes)
 
 
-def markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
+def render_markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
     """Render the card of a folder, or of studies already read from it. The output is deterministic."""
     all_studies = read_studies(folder) if all_studies is None else all_studies
     parts = [
@@ -317,22 +329,26 @@ def markdown(folder: Path, all_studies: Sequence[Study] | None = None) -> str:
     ]
     for study in all_studies:
         if study.name:
-            parts.append(f"## {escape_markdown(formatting.printable(study.name))}")
-        if study.claims:
+            parts.append(f"## {escape_markdown(formatting.escape_control_characters(study.name))}")
+        if study.effects:
             rows = [
-                [cell.replace("|", r"\|") for cell in _row(study, effect)] for effect in study.claims[:MAX_EFFECT_ROWS]
+                [cell.replace("|", r"\|") for cell in _format_row(study, effect)]
+                for effect in study.effects[:MAX_EFFECT_ROWS]
             ]
             lines = [HEADER, ["---:" if is_number else "---" for is_number in IS_NUMERIC_COLUMN], *rows]
             parts += ["\n".join(f"| {' | '.join(line)} |" for line in lines), *_describe_omitted_rows(study)]
         items = [f"* **{LABELS.get(name, name)}**: {text}." for name, text in describe_study(study)]
-        items += [f"* **warning**: {escape_markdown(formatting.printable(warning))}" for warning in study.warnings]
+        items += [
+            f"* **warning**: {escape_markdown(formatting.escape_control_characters(warning))}"
+            for warning in study.warnings
+        ]
         parts.append("\n".join(items))
     if not all_studies:
         parts.append("No run has started yet.")
-    return "\n\n".join([*parts, f"Generated by {_format_code(f'llama-c4 card {path_word(folder)}')}."]) + "\n"
+    return "\n\n".join([*parts, f"Generated by {_format_code(f'llama-c4 card {quote_path(folder)}')}."]) + "\n"
 
 
-def tree(folder: Path, all_studies: Sequence[Study] | None = None) -> dict[str, Any]:
+def card_to_json(folder: Path, all_studies: Sequence[Study] | None = None) -> dict[str, Any]:
     """Convert the card to JSON values; a loss that is not finite becomes null."""
     all_studies = read_studies(folder) if all_studies is None else all_studies
     return {
@@ -350,10 +366,10 @@ def _study_to_json(study: Study) -> dict[str, Any]:
         "noise": noise and _nonfinite_to_none(dataclasses.asdict(noise)),
         "recipes": study.ranking.rows(),
         "losses": {
-            label: _nonfinite_to_none({seed_label(seed): loss for seed, loss in runs.items()})
+            label: _nonfinite_to_none({format_seed(seed): loss for seed, loss in runs.items()})
             for label, runs in losses.items()
         },
-        "claims": [dataclasses.asdict(effect) | {"verdict": effect.verdict} for effect in study.claims],
+        "claims": [dataclasses.asdict(effect) | {"verdict": effect.verdict} for effect in study.effects],
         "facts": dict(describe_study(study)),
         "warnings": study.warnings,
     }
@@ -363,28 +379,28 @@ def _nonfinite_to_none(values: Mapping[str, Any]) -> dict[str, Any]:
     return {key: None if isinstance(x, float) and not math.isfinite(x) else x for key, x in values.items()}
 
 
-def section(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> Markup:
+def render_study_section(all_studies: Sequence[Study], question: Mapping[str, str] | None = None) -> Markup:
     """Render the card as the first section of a report, omitting studies with a single run."""
     multi_run_studies = [study for study in all_studies if len(study.runs) > 1]
     if not multi_run_studies:
-        return NOTHING
+        return EMPTY_MARKUP
     head = [element("p.muted", text) for text in _write_introduction(multi_run_studies, question)]
-    return together(element("h2", "Summary"), head, [_render_study(study) for study in multi_run_studies])
+    return join_markup(element("h2", "Summary"), head, [_render_study(study) for study in multi_run_studies])
 
 
 def _render_study(study: Study) -> Markup:
-    title = element("h3", _escape_backticks(study.name)) if study.name else NOTHING
+    title = element("h3", _escape_backticks(study.name)) if study.name else EMPTY_MARKUP
     items: list[tuple[str, str]] = [
         (LABELS.get(name, name), _render_code_spans(f"{text}.")) for name, text in describe_study(study)
     ]
-    items += [("warning", formatting.printable(warning)) for warning in study.warnings]
+    items += [("warning", formatting.escape_control_characters(warning)) for warning in study.warnings]
     fact_list = element("ul", [element("li", element("strong", label), ": ", text) for label, text in items])
-    if not study.claims:
-        return together(title, fact_list)
-    rows = [_render_row("td", _row(study, effect)) for effect in study.claims[:MAX_EFFECT_ROWS]]
-    table = scrolling(element("thead", _render_row("th", HEADER)), element("tbody", rows))
+    if not study.effects:
+        return join_markup(title, fact_list)
+    rows = [_render_row("td", _format_row(study, effect)) for effect in study.effects[:MAX_EFFECT_ROWS]]
+    table = render_scrolling_table(element("thead", _render_row("th", HEADER)), element("tbody", rows))
     omitted_note = [element("p.muted", _render_code_spans(text)) for text in _describe_omitted_rows(study)]
-    return together(title, table, omitted_note, fact_list)
+    return join_markup(title, table, omitted_note, fact_list)
 
 
 def _render_row(tag: str, texts: Sequence[str]) -> Markup:
@@ -396,4 +412,4 @@ def _render_row(tag: str, texts: Sequence[str]) -> Markup:
 
 def _render_code_spans(text: str) -> Markup:
     """Convert backtick spans to `<code>` elements."""
-    return together(element("code", part) if index % 2 else part for index, part in enumerate(text.split("`")))
+    return join_markup(element("code", part) if index % 2 else part for index, part in enumerate(text.split("`")))

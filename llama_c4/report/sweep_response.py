@@ -13,12 +13,12 @@ from itertools import chain
 from typing import Any
 
 from llama_c4.metrics import formatting
-from llama_c4.report.markup import NOTHING, Markup, element, together
-from llama_c4.report.plotting.palette import NUM_HUES, stroke
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element, join_markup
+from llama_c4.report.plotting.palette import NUM_HUES, get_line_style
 from llama_c4.report.plotting.spec import LAYOUTS, Layout
-from llama_c4.report.run_details import look_key, scrolling
-from llama_c4.stats.optimum_fit import Valley, response
-from llama_c4.stats.seed_variance import moderated
+from llama_c4.report.run_details import render_legend_key, render_scrolling_table
+from llama_c4.stats.optimum_fit import FittedMinimum, fit_optimum
+from llama_c4.stats.seed_variance import estimate_moderated_noise
 
 DARKEST_PERCENT = 60
 """Colour intensity of the heat map cell with the lowest loss."""
@@ -39,66 +39,70 @@ class SweepPoint:
     recipe: Mapping[str, Any]
     loss: float | None
     losses: Mapping[Any, float] = field(default_factory=dict)
-    reach: float | None = None
+    half_width: float | None = None
     reason: str = ""
 
 
-def varying(points: Sequence[SweepPoint]) -> list[str]:
+def find_swept_keys(points: Sequence[SweepPoint]) -> list[str]:
     """List the keys that have more than one value, in recipe order."""
     keys = points[0].recipe if points else ()
-    return [key for key in keys if len({formatting.setting(point.recipe[key]) for point in points}) > 1]
+    return [key for key in keys if len({formatting.format_setting(point.recipe[key]) for point in points}) > 1]
 
 
 # --- one setting ------------------------------------------------------------------------------------------------------
 
 
-def response_chart(points: Sequence[SweepPoint], key: str, *, title: str) -> Markup:
+def render_response_chart(points: Sequence[SweepPoint], key: str, *, title: str) -> Markup:
     """Plot the loss against a numeric setting on a log axis, with one line per combination of the other settings.
 
     Fitted optima are marked. The result is empty if the setting has fewer than two positive values.
     """
     points = [p for p in points if isinstance(p.recipe.get(key), (int, float)) and p.recipe[key] > 0]
     if len({p.recipe[key] for p in points}) < 2 or not any(p.loss is not None for p in points):
-        return NOTHING
+        return EMPTY_MARKUP
     series: dict[str, list[SweepPoint]] = {}
-    others = [other for other in varying(points) if other != key]
+    others = [other for other in find_swept_keys(points) if other != key]
     for point in sorted(points, key=lambda p: p.recipe[key]):
-        name = " ".join(f"{other}={formatting.setting(point.recipe[other])}" for other in others)
+        name = " ".join(f"{other}={formatting.format_setting(point.recipe[other])}" for other in others)
         series.setdefault(name, []).append(point)
     minima = _fit_minima(list(series.values()), key)
     svgs = [
         element(f"div.{layout.name}", _draw_chart(list(series.values()), minima, key, layout, title))
         for layout in LAYOUTS
     ]
-    legend_items = [element("li", together(look_key(i), element("span", name))) for i, name in enumerate(series)]
-    legend = element("ul.legend", legend_items) if len(series) > 1 else NOTHING
-    has_bars = any(p.reach for p in points)
+    legend_items = [
+        element("li", join_markup(render_legend_key(i), element("span", name))) for i, name in enumerate(series)
+    ]
+    legend = element("ul.legend", legend_items) if len(series) > 1 else EMPTY_MARKUP
+    has_bars = any(p.half_width for p in points)
     caption = "Final loss on the full validation split" + (", mean across seeds; bars: 95% CI. " if has_bars else ". ")
     caption += "× at the top: no loss, see the ranking. " if any(p.loss is None for p in points) else ""
     caption += "At the bottom: the fitted optimum with its 95% CI." if any(minima) else ""
     return element("figure", element("h3", title), svgs, legend, element("figcaption", caption))
 
 
-def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[Valley | None]:
+def _fit_minima(series: Sequence[Sequence[SweepPoint]], key: str) -> list[FittedMinimum | None]:
     """Fit the minimum of each line, using a variance estimate from all lines."""
-    noise = moderated({str(index): point.losses for index, point in enumerate(chain.from_iterable(series))})
+    noise = estimate_moderated_noise(
+        {str(index): point.losses for index, point in enumerate(chain.from_iterable(series))}
+    )
     diverged: Mapping[Any, float] = {None: math.nan}
     cells = [{p.recipe[key]: p.losses if p.loss is not None else diverged for p in points} for points in series]
-    fits = [response(losses, noise) if noise else None for losses in cells]
-    return [None if fit is None else fit.valley for fit in fits]
+    fits = [fit_optimum(losses, noise) if noise else None for losses in cells]
+    return [None if fit is None else fit.minimum for fit in fits]
 
 
 def _draw_chart(
-    series: Sequence[Sequence[SweepPoint]], minima: Sequence[Valley | None], key: str, layout: Layout, title: str
+    series: Sequence[Sequence[SweepPoint]], minima: Sequence[FittedMinimum | None], key: str, layout: Layout, title: str
 ) -> Markup:
-    from llama_c4.report.plotting.render import svg_of  # imports matplotlib, which takes a second
+    from llama_c4.report.plotting.render import render_custom_svg  # imports matplotlib, which takes a second
 
     titles: dict[str, str] = {}
 
     def draw(axes: Any, colours: Mapping[str, str]) -> None:
         axes.set_xscale("log")
         for index, points in enumerate(series):
-            style = stroke(index)
+            style = get_line_style(index)
             colour = colours[style.colour]
             losses = [math.nan if point.loss is None else point.loss for point in points]
             dashes = (0, style.dashes) if style.dashes else "-"
@@ -106,14 +110,14 @@ def _draw_chart(
             for point in points:
                 x, gid = point.recipe[key], f"point-{len(titles)}"
                 if point.loss is None:
-                    titles[gid] = formatting.printable(point.reason)
+                    titles[gid] = formatting.escape_control_characters(point.reason)
                     mark = {"transform": axes.get_xaxis_transform(), "markersize": 8, "markeredgewidth": 2}
                     axes.plot(x, 0.97 - 0.05 * (index % NUM_HUES), "x", color=colour, gid=gid, **mark)
                     continue
                 titles[gid] = f"{x:g}: {point.loss:.6f}"
                 axes.plot(x, point.loss, style.marker, color=colour, markersize=7, gid=gid)
-                if point.reach:
-                    axes.vlines(x, point.loss - point.reach, point.loss + point.reach, color=colour)
+                if point.half_width:
+                    axes.vlines(x, point.loss - point.half_width, point.loss + point.half_width, color=colour)
             if minimum := minima[index]:
                 low, high = minimum.interval
                 bounds = [
@@ -126,11 +130,11 @@ def _draw_chart(
                 axes.plot(bounds, [height, height], linewidth=2, **plot_args)
                 axes.plot(minimum.optimum, height, "D", markersize=7, gid=gid, **plot_args)
         ticks = _select_ticks(sorted({float(point.recipe[key]) for points in series for point in points}), layout)
-        axes.set_xticks(ticks, [formatting.tick(value) for value in ticks])
+        axes.set_xticks(ticks, [formatting.format_tick(value) for value in ticks])
         axes.set_xticks([], minor=True)
         axes.set(xlabel=key, ylabel="nats per target")
 
-    return svg_of(re.sub(r"[^\w.-]+", "-", title), draw, layout, titles=titles)
+    return render_custom_svg(re.sub(r"[^\w.-]+", "-", title), draw, layout, titles=titles)
 
 
 def _select_ticks(values: Sequence[float], layout: Layout) -> list[float]:
@@ -139,7 +143,7 @@ def _select_ticks(values: Sequence[float], layout: Layout) -> list[float]:
     next_free = -math.inf
     for value in values:
         position = 0.75 * layout.width * math.log(value / values[0]) / math.log(values[-1] / values[0])
-        half_width = 0.33 * layout.font * len(formatting.tick(value))
+        half_width = 0.33 * layout.font * len(formatting.format_tick(value))
         if position - half_width > next_free:
             ticks.append(value)
             next_free = position + half_width + 4
@@ -149,20 +153,20 @@ def _select_ticks(values: Sequence[float], layout: Layout) -> list[float]:
 # --- two settings -----------------------------------------------------------------------------------------------------
 
 
-def heat_map(points: Sequence[SweepPoint], *, title: str) -> Markup:
+def render_heat_map(points: Sequence[SweepPoint], *, title: str) -> Markup:
     """Render the loss over the first two swept settings, minimized over any others. Darker cells have lower losses.
 
     The result is empty if fewer than two settings vary.
     """
-    keys = varying(points)
+    keys = find_swept_keys(points)
     finite = [p.loss for p in points if p.loss is not None]
     if len(keys) < 2 or not finite:
-        return NOTHING
+        return EMPTY_MARKUP
     row_key, column_key = keys[:2]
     rows, columns = _list_values(points, row_key), _list_values(points, column_key)
     best_by_cell: dict[tuple[str, str], SweepPoint] = {}
     for point in points:
-        cell = (formatting.setting(point.recipe[row_key]), formatting.setting(point.recipe[column_key]))
+        cell = (formatting.format_setting(point.recipe[row_key]), formatting.format_setting(point.recipe[column_key]))
         best_by_cell[cell] = min(
             best_by_cell.get(cell, point), point, key=lambda p: math.inf if p.loss is None else p.loss
         )
@@ -177,7 +181,7 @@ def heat_map(points: Sequence[SweepPoint], *, title: str) -> Markup:
     ]
     rest = f" Best over {', '.join(keys[2:])}." if keys[2:] else ""
     caption = f"Final loss on the full validation split, in nats per target; darker is lower.{rest}"
-    table = scrolling(element("thead", head), element("tbody", cells))
+    table = render_scrolling_table(element("thead", head), element("tbody", cells))
     return element("figure", element("h3", title), table, element("figcaption", caption))
 
 
@@ -186,7 +190,7 @@ def _list_values(points: Sequence[SweepPoint], key: str) -> list[str]:
     values = [p.recipe[key] for p in points]
     if all(isinstance(value, (int, float)) for value in values):
         values = sorted(values)
-    return list(dict.fromkeys(formatting.setting(value) for value in values))
+    return list(dict.fromkeys(formatting.format_setting(value) for value in values))
 
 
 def _render_cell(point: SweepPoint | None, best: float, worst: float) -> Markup:
@@ -194,9 +198,9 @@ def _render_cell(point: SweepPoint | None, best: float, worst: float) -> Markup:
         return element(
             "td.cell",
             formatting.MISSING,
-            attributes={"title": formatting.printable(point.reason if point else "not run")},
+            attributes={"title": formatting.escape_control_characters(point.reason if point else "not run")},
         )
     intensity = 1.0 if worst == best else (worst - point.loss) / (worst - best)
     shade = f"background: color-mix(in srgb, var(--s0) {DARKEST_PERCENT * intensity:.0f}%, transparent)"
     tag = "td.cell best" if point.loss == best else "td.cell"
-    return element(tag, formatting.loss(point.loss), attributes={"style": shade})
+    return element(tag, formatting.format_loss(point.loss), attributes={"style": shade})

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from llama_c4.results.labels import apart, labels
+from llama_c4.results.labels import build_run_labels, disambiguate
 from llama_c4.results.run_summary import RunSummary
 
 # Data settings that select or order tokens without changing the corpus.
@@ -22,14 +22,14 @@ _PREPARATION_KEYS = ("prepare_processes", "train_tokens", "shuffle_documents", "
 _NON_CORPUS_KEYS = {f"data.{name}" for name in (*_LOADING_KEYS, *_PREPARATION_KEYS)}
 
 
-def by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
+def group_by_corpus(runs: Iterable[RunSummary]) -> dict[str, list[RunSummary]]:
     """Group runs with the same corpus and vocabulary under a descriptive name."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(repr(_get_corpus_settings(run)), []).append(run)
     corpora = [_get_corpus_settings(group[0]) for group in groups.values()]
     names = [f"{corpus.get('data.name', 'unknown')}, {_format_vocabulary(corpus)}" for corpus in corpora]
-    names = apart(names, lambda indices: labels([corpora[index] for index in indices]))
+    names = disambiguate(names, lambda indices: build_run_labels([corpora[index] for index in indices]))
     return dict(zip(names, groups.values(), strict=True))
 
 

@@ -30,7 +30,7 @@ _CURVES = {
 _SECANT = "secant/"
 
 
-def with_dynamics(run: RunSummary) -> RunSummary:
+def load_dynamics(run: RunSummary) -> RunSummary:
     """Return the run with dynamics/scalars.jsonl and the results in dynamics/analysis added to its records.
 
     Scalar rows have the kind `dynamics`, and some also get the arrays of their curves. Post-hoc curvature results use
@@ -47,7 +47,7 @@ def with_dynamics(run: RunSummary) -> RunSummary:
         errors.append(f"{scalars}: measurements are missing (found {len(rows)} of {expected_rows} rows)")
     has_arrays = (run.path / ARRAYS_FOLDER).is_dir()  # a published run may lack them
     for scalar_key, array_keys in _CURVES.items() if has_arrays else ():
-        for row in thinned([row for row in rows if row.get(scalar_key) is not None]):
+        for row in subsample_rows([row for row in rows if row.get(scalar_key) is not None]):
             row |= _read_arrays(run.path / ARRAYS_FOLDER / f"update_{row['update']:08d}.npz", array_keys, errors)
     rows = [part for row in rows for part in _split_secant_row(row)]
     rows += _read_analysis_results(run.path / "dynamics" / "analysis", errors)
@@ -55,7 +55,7 @@ def with_dynamics(run: RunSummary) -> RunSummary:
     return dataclasses.replace(run, records=(*run.records, *rows), faults=(*run.faults, *errors))
 
 
-def thinned(rows: Sequence[R]) -> list[R]:
+def subsample_rows(rows: Sequence[R]) -> list[R]:
     """Select at most `MAX_PLOTTED_UPDATES` evenly spaced rows, including the first and the last."""
     indices = np.linspace(0, len(rows) - 1, min(MAX_PLOTTED_UPDATES, len(rows))).round().astype(int)
     return [rows[index] for index in indices]

@@ -7,8 +7,8 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.labels import apart, labels, short_names
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
 from llama_c4.stats.seed_variance import NEAR
 
@@ -30,15 +30,15 @@ class RecipeRuns:
 
         Runs without a final loss are omitted. If several runs have the same seed, the first is used.
         """
-        return self.losses_by(final_loss)
+        return self.collect_losses(get_final_loss)
 
-    def losses_by(self, get_loss: Callable[[RunSummary], float | None]) -> dict[Hashable, float]:
+    def collect_losses(self, get_loss: Callable[[RunSummary], float | None]) -> dict[Hashable, float]:
         """Map seeds to losses like `losses`, but take each run's loss from `get_loss`."""
         losses = {run.draw: math.nan if run.is_diverged else get_loss(run) for run in reversed(self.runs)}
         return {seed: loss for seed, loss in reversed(losses.items()) if loss is not None}
 
 
-def final_loss(run: RunSummary) -> float | None:
+def get_final_loss(run: RunSummary) -> float | None:
     """Return the final loss, falling back to `llama-c4 evaluate` of the final weights; NaN if the run diverged."""
     if run.is_diverged:
         return math.nan
@@ -47,22 +47,24 @@ def final_loss(run: RunSummary) -> float | None:
     return evaluated.get("loss") if run.final_loss is None and is_last else run.final_loss
 
 
-def recipes_of(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
+def group_by_recipe(runs: Sequence[RunSummary]) -> list[RecipeRuns]:
     """Group runs by recipe, in order of first appearance."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
         groups.setdefault(run.recipe, []).append(run)
     recipes = list(groups.values())
     settings = [{k: v for k, v in group[0].settings.items() if k not in (SEED, DATA_SEED)} for group in recipes]
-    names = apart(labels(settings), lambda indices: short_names([recipes[index][0].name for index in indices]))
-    names = apart(names, lambda indices: [str(recipes[index][0].path) for index in indices])
+    names = disambiguate(
+        build_run_labels(settings), lambda indices: shorten_names([recipes[index][0].name for index in indices])
+    )
+    names = disambiguate(names, lambda indices: [str(recipes[index][0].path) for index in indices])
     return [RecipeRuns(name, tuple(group)) for name, group in zip(names, recipes, strict=True)]
 
 
-def recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRuns]:
+def find_recipes_near(loss: float, runs: Sequence[RunSummary]) -> list[RecipeRuns]:
     """Find the recipes on the first run's corpus whose mean is within `NEAR` of `loss`, for a variance estimate."""
     groups: dict[str, list[RunSummary]] = {}
-    for run in next(iter(by_corpus(runs).values())):  # split by folder too: the code may differ
+    for run in next(iter(group_by_corpus(runs).values())):  # split by folder too: the code may differ
         groups.setdefault(f"{run.path.parent} {run.recipe}", []).append(run)
     recipes = [RecipeRuns(name, tuple(group)) for name, group in groups.items()]
     return [recipe for recipe in recipes if recipe.losses and abs(fmean(recipe.losses.values()) - loss) <= NEAR]

@@ -8,33 +8,33 @@ from functools import cache
 from itertools import takewhile
 from typing import Any
 
-from llama_c4.config.conf_files import SHAPE, model_names
-from llama_c4.config.fields import added_settings, leaves, setting_of
+from llama_c4.config.conf_files import SHAPE_FIELDS, model_names
+from llama_c4.config.fields import added_settings, leaves, to_schema_key
 from llama_c4.metrics import formatting
 from llama_c4.results.run_summary import DATA_SEED, SEED
 
 Settings = Mapping[str, Any]
 
-MAX_WORDS = 3
+MAX_LABEL_KEYS = 3
 """Maximum number of settings in a label, unless more are needed to distinguish the runs."""
 _MAX_VALUE_CHARS = 24
 
 
-def labels(runs: Sequence[Settings]) -> list[str]:
+def build_run_labels(runs: Sequence[Settings]) -> list[str]:
     """Build a label for each run, such as `muon lr=0.02`, with recipe settings first.
 
     Runs with the same settings get the same label. Labels are empty if no setting differs.
     """
     named = [with_model_name(settings) for settings in runs]
-    keys = _telling_keys(named, sorted(differing(named), key=place_of))
+    keys = _select_label_keys(named, sorted(find_differing_keys(named), key=label_sort_key))
     suffixes = [key.rpartition(".")[2] for key in keys]
     display_keys = {
         key: key if suffixes.count(suffix) > 1 else suffix for key, suffix in zip(keys, suffixes, strict=True)
     }
-    return [_label(settings, display_keys) for settings in named]
+    return [_format_label(settings, display_keys) for settings in named]
 
 
-def differing(runs: Sequence[Settings]) -> list[str]:
+def find_differing_keys(runs: Sequence[Settings]) -> list[str]:
     """List the dotted keys, except `run.*`, whose values differ between runs, in config order."""
     if len(runs) < 2:
         return []
@@ -44,13 +44,13 @@ def differing(runs: Sequence[Settings]) -> list[str]:
         key
         for key in keys
         if any(_get_value(settings, key) != _get_value(runs[0], key) for settings in runs)
-        and len({said(settings, key) for settings in runs}) > 1
+        and len({format_setting_value(settings, key) for settings in runs}) > 1
     ]
 
 
-def said(settings: Settings, key: str) -> str:
+def format_setting_value(settings: Settings, key: str) -> str:
     value = _get_value(settings, key)
-    return formatting.MISSING if value is ... else formatting.setting(value)
+    return formatting.MISSING if value is ... else formatting.format_setting(value)
 
 
 def _get_value(settings: Settings, key: str) -> Any:
@@ -60,16 +60,16 @@ def _get_value(settings: Settings, key: str) -> Any:
 
 def with_model_name(settings: Settings) -> Settings:
     """Replace the model's shape settings with its preset name, such as 20m, if they match a preset."""
-    shape = tuple(size for field in SHAPE if isinstance(size := settings.get(f"model.{field}"), int))
+    shape = tuple(size for field in SHAPE_FIELDS if isinstance(size := settings.get(f"model.{field}"), int))
     name = model_names().get(shape)
     if name is None:
         return settings
-    rest = {key: value for key, value in settings.items() if key.removeprefix("model.") not in SHAPE}
+    rest = {key: value for key, value in settings.items() if key.removeprefix("model.") not in SHAPE_FIELDS}
     return {"model.name": name} | {key: value for key, value in rest.items() if key != "model.name"}
 
 
-def _telling_keys(runs: Sequence[Settings], keys: Sequence[str]) -> list[str]:
-    """Select a minimal set of keys that distinguishes the runs, then add recipe keys up to `MAX_WORDS`."""
+def _select_label_keys(runs: Sequence[Settings], keys: Sequence[str]) -> list[str]:
+    """Select a minimal set of keys that distinguishes the runs, then add recipe keys up to `MAX_LABEL_KEYS`."""
     kept: list[str] = []
     for key in keys:
         if _count_distinct(runs, [*kept, key]) > _count_distinct(runs, kept):
@@ -78,30 +78,32 @@ def _telling_keys(runs: Sequence[Settings], keys: Sequence[str]) -> list[str]:
         others = [other for other in kept if other != key]
         if _count_distinct(runs, others) == _count_distinct(runs, kept):
             kept = others
-    extra = [key for key in keys if key not in kept and is_recipe(key)][: max(0, MAX_WORDS - len(kept))]
+    extra = [key for key in keys if key not in kept and is_recipe_key(key)][: max(0, MAX_LABEL_KEYS - len(kept))]
     return [key for key in keys if key in (*kept, *extra)]
 
 
 def _count_distinct(runs: Sequence[Settings], keys: Sequence[str]) -> int:
-    return len({tuple(said(settings, key) for key in keys) for settings in runs})
+    return len({tuple(format_setting_value(settings, key) for key in keys) for settings in runs})
 
 
-def place_of(key: str) -> tuple[bool, bool, bool]:
+def label_sort_key(key: str) -> tuple[bool, bool, bool]:
     """Order keys: recipe settings (`*.name` first), then the seed, then all others."""
-    return not is_recipe(key), key != SEED, not key.endswith(".name")
+    return not is_recipe_key(key), key != SEED, not key.endswith(".name")
 
 
 @cache
-def is_recipe(key: str) -> bool:
+def is_recipe_key(key: str) -> bool:
     """Check whether a setting other than the seeds affects the results. Unknown settings are assumed to affect them."""
-    leaf = leaves().get(setting_of(key))
+    leaf = leaves().get(to_schema_key(key))
     return key not in (SEED, DATA_SEED) and (leaf is None or leaf[0].kind == "recipe")
 
 
-def _label(settings: Settings, display_keys: Mapping[str, str]) -> str:
+def _format_label(settings: Settings, display_keys: Mapping[str, str]) -> str:
     """Format a label. `*.name` values have no key, and settings that the run lacks are omitted unless it lacks all."""
     present = {key: display_key for key, display_key in display_keys.items() if key in settings} or display_keys
-    parts = [(key, display_key, _shorten_value(said(settings, key))) for key, display_key in present.items()]
+    parts = [
+        (key, display_key, _shorten_value(format_setting_value(settings, key))) for key, display_key in present.items()
+    ]
     return " ".join(value if key.endswith(".name") else f"{display_key}={value}" for key, display_key, value in parts)
 
 
@@ -112,7 +114,7 @@ def _shorten_value(value: str) -> str:
     return value if len(value) <= _MAX_VALUE_CHARS else f"…{value[1 - _MAX_VALUE_CHARS :]}"
 
 
-def apart(names: Sequence[str], get_suffixes: Callable[[list[int]], Sequence[str]]) -> list[str]:
+def disambiguate(names: Sequence[str], get_suffixes: Callable[[list[int]], Sequence[str]]) -> list[str]:
     """Append a suffix to duplicate names if the suffixes distinguish them.
 
     Args:
@@ -136,23 +138,23 @@ MAX_NAME_CHARS = 76
 _RECIPE_HASH = re.compile("[0-9a-f]{8}")
 
 
-def without_digits(name: str) -> str:
+def strip_recipe_hash(name: str) -> str:
     """Remove the trailing recipe hash from a run name."""
     head, _, end = name.rpartition("-")
     return head if head and _RECIPE_HASH.fullmatch(end) else name
 
 
-def short_names(names: Sequence[str]) -> list[str]:
+def shorten_names(names: Sequence[str]) -> list[str]:
     """Remove the recipe hash and any common prefix and suffix from run names, as long as they stay distinct.
 
     Names that are still too long are elided in the middle.
     """
-    split_names = [without_digits(name).split("-") for name in names]
+    split_names = [strip_recipe_hash(name).split("-") for name in names]
     for candidates in (_strip_common_parts(split_names), split_names):
         joined = ["-".join(parts) for parts in candidates]
         if all(joined) and len(set(joined)) == len(names) > 1:
-            return [elided(name) for name in joined]
-    return [elided(name) for name in names]
+            return [elide_middle(name) for name in joined]
+    return [elide_middle(name) for name in names]
 
 
 def _strip_common_parts(names: Sequence[list[str]]) -> list[list[str]]:
@@ -167,7 +169,7 @@ def _count_common_prefix(names: Sequence[list[str]]) -> int:
     return sum(1 for _ in takewhile(lambda column: len(set(column)) == 1, zip(*names, strict=False)))
 
 
-def elided(name: str, max_chars: int = MAX_NAME_CHARS) -> str:
+def elide_middle(name: str, max_chars: int = MAX_NAME_CHARS) -> str:
     """Replace the middle of a name with `…` if it is longer than `max_chars`."""
     keep = (max_chars - 1) // 2
     return name if len(name) <= max_chars else f"{name[:keep]}…{name[-keep:]}"

@@ -17,11 +17,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from llama_c4.checkpoint.paths import SUMS_FILE, is_hydra_output, state_files
+from llama_c4.checkpoint.paths import CHECKSUMS_FILE, is_hydra_output, list_checkpoints
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.fields import added_settings, leaves, setting_of
+from llama_c4.config.fields import added_settings, leaves, to_schema_key
 from llama_c4.log import get_logger
-from llama_c4.metrics.formatting import printable
+from llama_c4.metrics.formatting import escape_control_characters
 from llama_c4.metrics.readers import read_json, read_lines, read_settings
 from llama_c4.metrics.records import Record
 from llama_c4.published.linked_folder import as_run_folder, is_published
@@ -116,7 +116,7 @@ class RunSummary:
     def is_diverged(self) -> bool:
         """Whether the run reported divergence, or logged a non-finite loss or gradient norm."""
         is_reported = "diverged" in (self.status.get("state"), self.result.get("status"))
-        return is_reported or any(not math.isfinite(value) for value in self._watched_numbers())
+        return is_reported or any(not math.isfinite(value) for value in self._iter_losses_and_grad_norms())
 
     @cached_property
     def diverged_workers(self) -> list[int]:
@@ -135,7 +135,7 @@ class RunSummary:
     def final_loss(self) -> float | None:
         """Loss on the full validation split after the last update, in nats per target."""
         loss = self.result.get("loss")
-        return loss if loss is not None else self._last("final_validation", "loss")
+        return loss if loss is not None else self._get_latest("final_validation", "loss")
 
     @property
     def evaluated(self) -> Record | None:
@@ -162,7 +162,7 @@ class RunSummary:
     @property
     def subset_loss(self) -> float | None:
         """Loss of the latest subset validation, nats per target."""
-        return self._last("validation", "loss")
+        return self._get_latest("validation", "loss")
 
     @property
     def best_subset_loss(self) -> float | None:
@@ -173,7 +173,7 @@ class RunSummary:
     @property
     def training_sample_loss(self) -> float | None:
         """Latest loss on the fixed sample of the training set, in nats per target."""
-        return self._last("training_sample", "loss")
+        return self._get_latest("training_sample", "loss")
 
     @property
     def lr(self) -> float | list[float] | None:
@@ -193,12 +193,12 @@ class RunSummary:
 
     @property
     def update(self) -> int | None:
-        return _first_not_none(self.status.get("update"), self._last("train", "update"))
+        return _first_not_none(self.status.get("update"), self._get_latest("train", "update"))
 
     @property
     def targets(self) -> int | None:
         """Prediction targets consumed."""
-        return _first_not_none(self.status.get("targets"), self._last("train", "targets"))
+        return _first_not_none(self.status.get("targets"), self._get_latest("train", "targets"))
 
     @property
     def total_targets(self) -> int | None:
@@ -218,7 +218,7 @@ class RunSummary:
 
     def seconds(self, field: str) -> float | None:
         """Return `training_seconds` or `elapsed_seconds` from the result, or else from the latest logging window."""
-        return _first_not_none(self.result.get(field), self._last("train", field))
+        return _first_not_none(self.result.get(field), self._get_latest("train", field))
 
     def of_kind(self, kind: str) -> list[Record]:
         """Return the records of one kind, such as `train` or `validation`."""
@@ -231,10 +231,10 @@ class RunSummary:
             groups.setdefault(record.get("kind"), []).append(record)
         return groups
 
-    def _last(self, kind: str, field: str) -> Any:
+    def _get_latest(self, kind: str, field: str) -> Any:
         return next((r[field] for r in reversed(self.of_kind(kind)) if r.get(field) is not None), None)
 
-    def _watched_numbers(self) -> Iterator[float]:
+    def _iter_losses_and_grad_norms(self) -> Iterator[float]:
         for record in (*self.records, self.result):
             fields = (record.get("loss"), record.get("grad_norm"))
             yield from (value for value in fields if isinstance(value, (int, float)))
@@ -245,7 +245,7 @@ def _defines_recipe(key: str, is_full_batch: bool) -> bool:
     """Check whether a setting distinguishes recipes. Unknown settings are assumed to distinguish them."""
     if key in (SEED, DATA_SEED) or key.startswith(("run.", "logging.")):
         return False
-    leaf = leaves().get(setting_of(key))
+    leaf = leaves().get(to_schema_key(key))
     is_recipe = leaf is None or leaf[0].kind == "recipe" or key in _EVALUATION_DATA_KEYS
     return is_recipe or (is_full_batch and key == "training.micro_batch_size")
 
@@ -276,7 +276,7 @@ def read_run(run_dir: Path) -> RunSummary:
         has_process=_has_process(run_dir, status),
         seen_at=_last_modified_time(run_dir),
         evaluations=evaluations,
-        has_state=bool(state_files(run_dir)),
+        has_state=bool(list_checkpoints(run_dir)),
     )
 
 
@@ -290,7 +290,7 @@ def scan(folder: Path) -> list[RunSummary]:
     """
     if not folder.is_dir():
         raise CheckpointError(f"{folder}: not a folder. Pass the folder that contains the runs (run.output_dir).")
-    runs = [read_run(path) for path in _read_planned_runs(folder) or run_folders(folder)]
+    runs = [read_run(path) for path in _read_planned_runs(folder) or find_run_folders(folder)]
     _warn_about_foreign_runs(runs)
     return runs
 
@@ -300,12 +300,12 @@ def _warn_about_foreign_runs(runs: Sequence[RunSummary]) -> None:
     names_by_assumptions: dict[str, list[str]] = {}
     for run in runs:
         for error in run.status.get("read_errors", ()):
-            logger.warning(printable(f"skipped {error}"))
+            logger.warning(escape_control_characters(f"skipped {error}"))
         if assumptions := run.status.get("assumptions"):
             names_by_assumptions.setdefault(assumptions, []).append(run.name)
     for assumptions, (first, *others) in names_by_assumptions.items():
         names = f"{first} and {len(others)} more" if others else first
-        logger.warning(printable(f"{names}: unknown log format. Assumed: {assumptions}"))
+        logger.warning(escape_control_characters(f"{names}: unknown log format. Assumed: {assumptions}"))
 
 
 def _read_planned_runs(folder: Path) -> list[Path]:
@@ -315,7 +315,7 @@ def _read_planned_runs(folder: Path) -> list[Path]:
     return [run for run in runs if (run / "config.yaml").is_file()]
 
 
-def run_folders(folder: Path) -> Iterator[Path]:
+def find_run_folders(folder: Path) -> Iterator[Path]:
     """Yield the run folders at or below a folder, with the exclusions of `scan`."""
     if is_hydra_output(folder):
         return
@@ -328,9 +328,9 @@ def run_folders(folder: Path) -> Iterator[Path]:
         return
     for child in sorted(folder.iterdir()):
         is_excluded = _OLD_RUN.search(child.name) or child.name == "caches" or child.name[0] == "."
-        is_dataset_export = (child / SUMS_FILE).is_file()
+        is_dataset_export = (child / CHECKSUMS_FILE).is_file()
         if child.is_dir() and not child.is_symlink() and not is_excluded and not is_dataset_export:
-            yield from run_folders(child)
+            yield from find_run_folders(child)
 
 
 def _first_not_none(*values: Any) -> Any:

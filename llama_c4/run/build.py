@@ -11,12 +11,12 @@ from typing import Any
 
 import torch
 
-from llama_c4.checkpoint.paths import run_folder_of
+from llama_c4.checkpoint.paths import find_run_folder
 from llama_c4.checkpoint.run_folder import read_status
-from llama_c4.config.architecture import llama_only
+from llama_c4.config.architecture import require_llama
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.overrides.from_config import override, overrides_of
+from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.config.schema import (
     AdaptiveConsensusConfig,
     EvaluationConfig,
@@ -26,27 +26,27 @@ from llama_c4.config.schema import (
     SpeedrunConfig,
     TopologyConfig,
 )
-from llama_c4.config.validation.rules import unrecordable
-from llama_c4.config.workers import data_seed, dealt_workers, entries, num_workers, single
+from llama_c4.config.validation.rules import list_cuda_graph_obstacles
+from llama_c4.config.workers import broadcast_to_workers, data_seed, num_data_shards, num_workers, require_scalar
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import cache_differences, check_cache
+from llama_c4.data.cache_match import check_cache, compare_cache
 from llama_c4.data.loading.loader import BlockStream, build_stream
 from llama_c4.data.loading.rank_stream import RankStream
 from llama_c4.data.loading.worker_streams import SeparateStreams, SharedStream, SplitStream
-from llama_c4.evaluation.probe import Which
+from llama_c4.evaluation.probe import ValidationScope
 from llama_c4.model.arena import Arena
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.speedrun import build_speedrun
 from llama_c4.optim.build import build_optimizer
-from llama_c4.optim.lr_schedule import WorkerLrs, lr_of, worker_lrs
+from llama_c4.optim.lr_schedule import WorkerLrs, build_lr_function, build_worker_lrs
 from llama_c4.optim.packed_optimizer import LocalOptimizers
-from llama_c4.run.estimate import loss_form_of, takes_whole_set, tuned_recipe
+from llama_c4.run.estimate import describe_tuned_recipe, is_batch_whole_set, resolve_loss_backend
 from llama_c4.run.memory_fit import fit_to_memory
 from llama_c4.runtime.atomic_io import read_json
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
-from llama_c4.runtime.distributed import ALONE, Ranks
-from llama_c4.runtime.environment_record import hardware
+from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
+from llama_c4.runtime.environment_record import describe_hardware
 from llama_c4.runtime.hardware.mkl import restore_kernels
 from llama_c4.topology.adaptive_consensus import AdaptiveConsensus
 from llama_c4.topology.graphs import build_topology
@@ -69,7 +69,7 @@ graph costs almost nothing when the run is not launch-bound.
 """
 
 
-def micro_batch_size(config: RunConfig, ranks: Ranks = ALONE) -> int:
+def resolve_micro_batch_size(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
     """Return the number of sequences per forward pass on one rank.
 
     This is `training.micro_batch_size`, capped at a rank's share of the batch. Full-batch runs are not capped, because
@@ -81,12 +81,14 @@ def micro_batch_size(config: RunConfig, ranks: Ranks = ALONE) -> int:
     return min(config.training.micro_batch_size, -(-batch // ranks.size))
 
 
-def micro_step_blocks(config: RunConfig, ranks: Ranks = ALONE) -> int:
+def count_micro_step_blocks(config: RunConfig, ranks: Ranks = SINGLE_PROCESS) -> int:
     """Count the sequences that a full micro-step reads, over all ranks and all workers that split the stream."""
-    return micro_batch_size(config, ranks) * ranks.size * dealt_workers(config.topology)
+    return resolve_micro_batch_size(config, ranks) * ranks.size * num_data_shards(config.topology)
 
 
-def set_up_run(config: RunConfig, *, ranks: Ranks = ALONE, folder: Path | None = None) -> tuple[RunConfig, Runtime]:
+def set_up_run(
+    config: RunConfig, *, ranks: Ranks = SINGLE_PROCESS, folder: Path | None = None
+) -> tuple[RunConfig, Runtime]:
     """Build the runtime of a training run, and fit the configuration to the device's memory.
 
     Args:
@@ -110,7 +112,7 @@ def _resumes_with_avx512(config: RunConfig, folder: Path) -> bool:
     return is_resumed and isinstance(environment, dict) and environment.get("mkl") == "avx512"
 
 
-def runtime_of(config: RunConfig, *, ranks: Ranks = ALONE) -> Runtime:
+def build_exact_runtime(config: RunConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Runtime:
     """Build the runtime for exactly this configuration, as benchmarks need it. Raises as `set_up_run`."""
     return _resolve_cuda_graph(config, build_runtime(config.runtime, ranks=ranks))
 
@@ -119,13 +121,15 @@ def _resolve_cuda_graph(config: RunConfig, runtime: Runtime) -> Runtime:
     """Resolve `runtime.cuda_graph=auto`: use graphs where kernel launches would limit throughput."""
     if config.runtime.cuda_graph != "auto" or runtime.device.type != "cuda" or runtime.ranks.size > 1:
         return runtime
-    targets_per_forward = micro_batch_size(config) * config.model.context_length
+    targets_per_forward = resolve_micro_batch_size(config) * config.model.context_length
     if runtime.batch_workers:
         targets_per_forward *= num_workers(config.topology) or 1
-    return replace(runtime, cuda_graph=targets_per_forward <= CUDA_GRAPH_MAX_TARGETS and not any(unrecordable(config)))
+    return replace(
+        runtime, cuda_graph=targets_per_forward <= CUDA_GRAPH_MAX_TARGETS and not any(list_cuda_graph_obstacles(config))
+    )
 
 
-def stream_of(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime: Runtime) -> BlockStream:
+def build_training_stream(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime: Runtime) -> BlockStream:
     """Build the training stream for this rank or for packed workers. Raises DataError if the cache is too small."""
     topology, seed, ranks = config.topology, data_seed(config.runtime), runtime.ranks
     open_stream = partial(
@@ -135,41 +139,43 @@ def stream_of(config: RunConfig, cache: TokenCache, plan: TrainingPlan, runtime:
         context_length=plan.context_length,
         total_blocks=plan.total_blocks,
         device=runtime.device,
-        num_workers=dealt_workers(topology),
-        takes_whole_set=takes_whole_set(config.data, config.training),
+        num_workers=num_data_shards(topology),
+        is_full_batch=is_batch_whole_set(config.data, config.training),
     )
     if not isinstance(topology, PackedConfig):
-        stream = open_stream(seed=single(seed))
+        stream = open_stream(seed=require_scalar(seed))
         if ranks.size == 1:
             return stream
-        size, length = micro_batch_size(config, ranks), config.model.context_length
+        size, length = resolve_micro_batch_size(config, ranks), config.model.context_length
         return RankStream(stream, rank=ranks.rank, micro_batch_size=size, context_length=length)
     if topology.streams == "separate":
-        return SeparateStreams([open_stream(seed=worker_seed) for worker_seed in entries(seed, topology.num_workers)])
-    stream = open_stream(seed=single(seed))
+        return SeparateStreams(
+            [open_stream(seed=worker_seed) for worker_seed in broadcast_to_workers(seed, topology.num_workers)]
+        )
+    stream = open_stream(seed=require_scalar(seed))
     return (SplitStream if topology.streams == "split" else SharedStream)(stream, topology.num_workers)
 
 
-def trained_cache_of(config: RunConfig, identity: str | None, *, state: Path) -> TokenCache:
+def open_trained_cache(config: RunConfig, identity: str | None, *, checkpoint: Path) -> TokenCache:
     """Open the token cache that a checkpoint was trained on, or an extension of that cache.
 
     Args:
         config: Gives the cache's location and preparation settings.
         identity: The cache identity in the checkpoint. If None or empty, any cache with the same settings is accepted.
-        state: The checkpoint's path, used to locate the cache and in error messages.
+        checkpoint: The checkpoint's path, used to locate the cache and in error messages.
     Raises:
         DataError: The cache is missing, incomplete or corrupt, or `identity` is unknown and the settings differ.
         CheckpointError: The cache has a different identity.
     """
-    cache = TokenCache.open(_find_cache_folder(config, state))
+    cache = TokenCache.open(_find_cache_folder(config, checkpoint))
     if not identity:
         check_cache(cache, config.data, vocab_size=config.model.vocab_size)
         return cache
     if identity in {cache.identity, *cache.ancestors}:
         return cache
-    listed = "".join(f"\n  {d}" for d in cache_differences(cache, config.data, vocab_size=config.model.vocab_size))
+    listed = "".join(f"\n  {d}" for d in compare_cache(cache, config.data, vocab_size=config.model.vocab_size))
     raise CheckpointError(
-        f"{state}: trained on token cache {identity[:16]}…, but {cache.path} is cache "
+        f"{checkpoint}: trained on token cache {identity[:16]}…, but {cache.path} is cache "
         f"{cache.identity[:16]}…{listed and ', prepared with different settings:'}{listed}\n"
         f"Set data.cache_dir to the cache used for training{_format_rebuild_hint(config)}"
     )
@@ -177,7 +183,7 @@ def trained_cache_of(config: RunConfig, identity: str | None, *, state: Path) ->
 
 def _find_cache_folder(config: RunConfig, checkpoint: Path) -> Path:
     """Resolve `data.cache_dir` relative to the working directory or, failing that, to the run's launch directory."""
-    cache_dir, run_dir, configured = Path(config.data.cache_dir), run_folder_of(checkpoint), run_folder(config)
+    cache_dir, run_dir, configured = Path(config.data.cache_dir), find_run_folder(checkpoint), run_folder(config)
     if (
         cache_dir.exists()
         or run_dir is None
@@ -192,21 +198,21 @@ def _find_cache_folder(config: RunConfig, checkpoint: Path) -> Path:
 def _format_rebuild_hint(config: RunConfig) -> str:
     """Format the command that rebuilds the cache elsewhere, or "" if the config cannot be written as overrides."""
     try:
-        overrides = overrides_of(config)
+        overrides = to_overrides(config)
     except ConfigError:
         return ""
-    cache_override = override("data.cache_dir", f"{config.data.cache_dir}-again")
+    cache_override = format_override("data.cache_dir", f"{config.data.cache_dir}-again")
     args = shlex.join([*(o for o in overrides if not o.startswith("data.cache_dir=")), cache_override])
     return f"; if it was deleted, prepare it again in another folder:\n  llama-c4 prepare {args}"
 
 
-def model_of(config: RunConfig, runtime: Runtime) -> LanguageModel:
+def build_run_model(config: RunConfig, runtime: Runtime) -> LanguageModel:
     """Build the model and initialize its weights from the run's seed.
 
     Raises:
         ConfigError: The attention backend is not available.
     """
-    seed = entries(config.runtime.seed, 1)[0]
+    seed = broadcast_to_workers(config.runtime.seed, 1)[0]
     if isinstance(config.model, SpeedrunConfig):
         model: LanguageModel = build_speedrun(config.model, seed=seed, **_resolve_model_options(config, runtime))
     else:
@@ -215,14 +221,14 @@ def model_of(config: RunConfig, runtime: Runtime) -> LanguageModel:
     return model
 
 
-def packed_model_of(config: RunConfig, runtime: Runtime, *, workers: int | None) -> Llama:
+def build_packed_model(config: RunConfig, runtime: Runtime, *, workers: int | None) -> Llama:
     """Build a model of `workers` packed workers, each initialized from its seed, or a single model for None.
 
     Raises:
         ConfigError: The attention backend is not available, or the architecture is not Llama.
     """
-    seed = config.runtime.seed if workers is not None else entries(config.runtime.seed, 1)[0]
-    model_config = llama_only(config.model, "a packed topology")
+    seed = config.runtime.seed if workers is not None else broadcast_to_workers(config.runtime.seed, 1)[0]
+    model_config = require_llama(config.model, "a packed topology")
     model = build_model(model_config, seed=seed, num_workers=workers, **_resolve_model_options(config, runtime))
     model.recompute = config.runtime.recompute
     return model
@@ -237,22 +243,22 @@ def _resolve_model_options(config: RunConfig, runtime: Runtime) -> dict[str, Any
         "device": runtime.device,
         "dtype": runtime.param_dtype,
         "attention": attention,
-        "loss": loss_form_of(config, runtime.device.type),
+        "loss": resolve_loss_backend(config, runtime.device.type),
         "products": torch.bfloat16 if runtime.precision == "bfloat16" else None,
     }
 
 
-def engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
+def build_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine:
     """Build the model, optimizer and training engine in their initial state.
 
     Raises:
         ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
     if isinstance(config.topology, PackedConfig):
-        return packed_engine_of(config, config.topology, runtime, plan)
-    model = model_of(config, runtime)
+        return build_packed_engine(config, config.topology, runtime, plan)
+    model = build_run_model(config, runtime)
     optimizer = build_optimizer(config.optim, model, kernel=runtime.optimizer_kernel, num_updates=plan.num_updates)
-    grad_clip, size = single(config.optim.grad_clip), micro_batch_size(config, runtime.ranks)
+    grad_clip, size = require_scalar(config.optim.grad_clip), resolve_micro_batch_size(config, runtime.ranks)
     shape = (size, config.model.context_length)
     if not isinstance(config.trainer, FullBatchConfig):
         engine_class = GraphedSyncEngine if runtime.cuda_graph else SyncEngine
@@ -269,7 +275,7 @@ def engine_of(config: RunConfig, runtime: Runtime, plan: TrainingPlan) -> Engine
     )
 
 
-def packed_engine_of(
+def build_packed_engine(
     config: RunConfig, packed: PackedConfig, runtime: Runtime, plan: TrainingPlan, *, lrs: WorkerLrs | None = None
 ) -> PackedEngine:
     """Build the engine for packed workers. Without `lrs`, each worker follows the schedule from its own peak rate.
@@ -278,19 +284,21 @@ def packed_engine_of(
         ConfigError: The topology, attention backend or optimizer kernel is not available.
     """
     topology = build_topology(packed)
-    arena = Arena(packed_model_of(config, runtime, workers=packed.num_workers))
+    arena = Arena(build_packed_model(config, runtime, workers=packed.num_workers))
     return (GraphedPackedEngine if runtime.cuda_graph else PackedEngine)(
         arena,
         LocalOptimizers(config.optim, arena, decayed=arena.layout.decayed, kernel=runtime.optimizer_kernel),
         runtime,
         topology=topology,
-        gamma=_build_gamma_schedule(packed.adaptive_consensus, plan, lr_of(config.optim, config.lr_schedule, plan)),
+        gamma=_build_gamma_schedule(
+            packed.adaptive_consensus, plan, build_lr_function(config.optim, config.lr_schedule, plan)
+        ),
         scheme=packed.scheme,
         is_mixing=packed.name != "identity",
-        lrs=lrs or worker_lrs(config.optim, packed.num_workers),
-        grad_clips=entries(config.optim.grad_clip, packed.num_workers),
+        lrs=lrs or build_worker_lrs(config.optim, packed.num_workers),
+        grad_clips=broadcast_to_workers(config.optim.grad_clip, packed.num_workers),
         micro_batch_shape=(packed.num_workers, config.training.micro_batch_size, config.model.context_length),
-        snapshot=lambda: packed_model_of(config, runtime, workers=None),
+        snapshot=lambda: build_packed_model(config, runtime, workers=None),
     )
 
 
@@ -303,29 +311,29 @@ def _build_gamma_schedule(
     return AdaptiveConsensus(adaptive, num_updates=plan.num_updates, lr=lambda index: lr(plan.update(index)))
 
 
-def which_of(topology: TopologyConfig, evaluation: EvaluationConfig) -> Which:
+def select_validated_models(topology: TopologyConfig, evaluation: EvaluationConfig) -> ValidationScope:
     """Select the models to validate: the mean model and, if requested, each worker. Without mixing, only workers."""
     if not isinstance(topology, PackedConfig):
-        return Which()
+        return ValidationScope()
     is_mixing = topology.name != "identity"
-    return Which(mean=is_mixing, workers=not is_mixing or evaluation.per_worker is True)
+    return ValidationScope(mean=is_mixing, workers=not is_mixing or evaluation.per_worker is True)
 
 
-def tuned_for(config: RunConfig, runtime: Runtime) -> str:
+def describe_tuning_setup(config: RunConfig, runtime: Runtime) -> str:
     """Describe what tuned settings depend on: the CPU or GPU, torch version, model shape, batch size and precision.
 
     The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
     """
-    machine = hardware(runtime.device)
+    machine = describe_hardware(runtime.device)
     device = (
         f"{machine['usable_cores']} cores of {machine['cpu']}" if machine["gpu"] is None else machine["gpu"]["name"]
     )
-    return ", ".join((device, f"torch {torch.__version__}", tuned_recipe(config), runtime.precision))
+    return ", ".join((device, f"torch {torch.__version__}", describe_tuned_recipe(config), runtime.precision))
 
 
 def check_tuning(config: RunConfig, runtime: Runtime) -> None:
     """Raise ConfigError if the runtime settings were tuned for a different machine or recipe."""
-    if (tuned := config.runtime.tuned_for) is not None and tuned != (current := tuned_for(config, runtime)):
+    if (tuned := config.runtime.tuned_for) is not None and tuned != (current := describe_tuning_setup(config, runtime)):
         tuned_fields, current_fields = tuned.split(", "), current.split(", ")
         if len(tuned_fields) == len(current_fields):  # report only the fields that differ
             differing = [(a, b) for a, b in zip(tuned_fields, current_fields, strict=True) if a != b]

@@ -14,29 +14,29 @@ from typing import Any
 
 from llama_c4.checkpoint.paths import CONFIG_FILE
 from llama_c4.checkpoint.run_folder import RESULT_FILE, check_same_run, check_usable
-from llama_c4.config.compose import compose_config, load_config, words_of_cache
+from llama_c4.config.compose import compose_config, list_cache_overrides, load_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError, DataError, UserError
 from llama_c4.config.fields import leaves
 from llama_c4.config.identity import recipe_differences, run_folder
-from llama_c4.config.overrides.from_config import override
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
-from llama_c4.config.workers import dealt_workers
+from llama_c4.config.workers import num_data_shards
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import (
     OTHER_SETTINGS,
-    capacity_fault,
     check_cache,
     check_document_token,
-    taken_on_trust,
+    find_capacity_error,
+    find_source_changes,
 )
 from llama_c4.data.cache_summary import split_warnings
 from llama_c4.log import get_logger
 from llama_c4.optim.lr_schedule import last_extensible_target
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.loggers import check_loggers
-from llama_c4.runtime.torchrun_env import own_place
+from llama_c4.runtime.torchrun_env import read_rank_info
 from llama_c4.training_plan import TrainingPlan
 
 logger = get_logger(__name__)
@@ -58,7 +58,7 @@ NON_DATA_PREFIXES = (
 
 
 @dataclass(frozen=True)
-class Prepared:
+class RunInputs:
     """A run's training plan and its validated token cache."""
 
     plan: TrainingPlan
@@ -85,11 +85,11 @@ def can_extend(saved: Path, config: RunConfig) -> bool:
         saved_config = load_config(saved, ["training.extend=true"])
     except ConfigError:
         return False
-    total, batch = plan_of(saved_config).total_targets, saved_config.training.batch_tokens
+    total, batch = build_run_plan(saved_config).total_targets, saved_config.training.batch_tokens
     has_decayed = (saved.parent / RESULT_FILE).exists() and total != last_extensible_target(
         saved_config.lr_schedule, batch_tokens=batch, total_targets=total
     )
-    return total < plan_of(config).total_targets and not has_decayed
+    return total < build_run_plan(config).total_targets and not has_decayed
 
 
 def is_done(config: RunConfig) -> bool:
@@ -100,7 +100,7 @@ def is_done(config: RunConfig) -> bool:
         return False
 
 
-def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
+def open_run_inputs(config: RunConfig, overrides: Sequence[str]) -> RunInputs:
     """Build a run's training plan and open a token cache that is large enough for it.
 
     Args:
@@ -110,22 +110,22 @@ def prepared(config: RunConfig, overrides: Sequence[str]) -> Prepared:
         DataError: The cache is unusable or too small. The message gives the command that prepares it.
     """
     check_loggers(config.logging)
-    plan = plan_of(config)
+    plan = build_run_plan(config)
     # Remove the `+` prefixes and quotes that sweeps add, so that suggested commands look hand-typed.
     args = [re.sub(r"='(?!null')([\w./:-]+)'$", r"=\1", _drop_plus(arg)) for arg in overrides]
     command = _join_prepare_command(args)
     try:
-        inputs = Prepared(plan, _open_sufficient_cache(config, plan, args, command=command))
+        inputs = RunInputs(plan, _open_sufficient_cache(config, plan, args, command=command))
     except DataError as error:
         is_mismatch = OTHER_SETTINGS in str(error)
-        suggestion = preparation(args, {"data.cache_dir": _suggest_cache_dir(config)} if is_mismatch else {})
+        suggestion = format_prepare_command(args, {"data.cache_dir": _suggest_cache_dir(config)} if is_mismatch else {})
         raise DataError(str(error).replace(command, suggestion)) from None
     keys = {arg.partition("=")[0] for arg in args}
     if keys & {"data.files", "data.tokenizer"} or "data.cache_dir" not in keys:  # a bare cache_dir is used as is
-        for line in taken_on_trust(inputs.cache, config.data):
-            _tell(line)
+        for line in find_source_changes(inputs.cache, config.data):
+            _warn_once(line)
     for warning in split_warnings(inputs.cache):
-        _tell(warning)
+        _warn_once(warning)
     return inputs
 
 
@@ -135,9 +135,9 @@ def _drop_plus(text: str) -> str:
 
 
 @cache
-def _tell(message: str) -> None:
+def _warn_once(message: str) -> None:
     """Log a warning once per process, even if it applies to many runs of a sweep, and only on rank 0."""
-    if own_place().rank == 0:
+    if read_rank_info().rank == 0:
         logger.warning(message)
 
 
@@ -156,7 +156,7 @@ def _join_prepare_command(overrides: list[str]) -> str:
     return shlex.join(["llama-c4", "prepare", *overrides])
 
 
-def preparation(overrides: Sequence[str], changes: Mapping[str, Any]) -> str:
+def format_prepare_command(overrides: Sequence[str], changes: Mapping[str, Any]) -> str:
     """Format the `llama-c4 prepare` command for a run's cache, with some settings changed.
 
     Args:
@@ -164,11 +164,11 @@ def preparation(overrides: Sequence[str], changes: Mapping[str, Any]) -> str:
         changes: Dotted key → new value.
     """
     kept = [arg for arg in _select_data_overrides([*overrides]) if arg.partition("=")[0] not in changes]
-    changed = [override(key, value) for key, value in changes.items()]
+    changed = [format_override(key, value) for key, value in changes.items()]
     if "data.cache_dir" not in changes:
         return _join_prepare_command([*kept, *changed])
     # The new folder has no cache to read defaults from, so spell out the old cache's settings that are needed.
-    cache_settings = [arg.lstrip("+") for arg in words_of_cache(overrides)]
+    cache_settings = [arg.lstrip("+") for arg in list_cache_overrides(overrides)]
     cache_settings = [arg for arg in cache_settings if arg.partition("=")[0] not in changes]
     expected = compose_config([*kept, *cache_settings, *changed])
     for arg in cache_settings:
@@ -184,7 +184,7 @@ def _select_data_overrides(overrides: list[str]) -> list[str]:
     reduced = [arg for arg in overrides if not arg.startswith(NON_DATA_PREFIXES)]
     try:
         configs = [compose_config(candidate) for candidate in (overrides, reduced)]
-        requirements = [(config.data, config.model, plan_of(config).total_blocks) for config in configs]
+        requirements = [(config.data, config.model, build_run_plan(config).total_blocks) for config in configs]
     except ConfigError:  # a dropped override is required by another override or by a sweep file
         return overrides
     return reduced if requirements[0] == requirements[1] else overrides
@@ -194,23 +194,23 @@ def _open_sufficient_cache(
     config: RunConfig, plan: TrainingPlan, overrides: Sequence[str], *, command: str
 ) -> TokenCache:
     """Open the run's cache. Raises DataError if it is unusable or too small for the plan."""
-    cache = cache_of(config, command=command)
-    error = capacity_fault(
+    cache = open_run_cache(config, command=command)
+    error = find_capacity_error(
         cache,
         config.data,
         needed_blocks=plan.total_blocks,
         context_length=config.model.context_length,
-        num_workers=dealt_workers(config.topology),
+        num_workers=num_data_shards(config.topology),
         budget=" ".join([*_build_budget_resets(overrides), TOTAL_TOKENS_KEY]),
-        budget_times=_compute_budget_multiplier(overrides, plan.total_targets),
-        command=partial(preparation, overrides),
+        budget_multiplier=_compute_budget_multiplier(overrides, plan.total_targets),
+        command=partial(format_prepare_command, overrides),
     )
     if error is not None:
         raise DataError(error)
     return cache
 
 
-def cache_of(config: RunConfig, *, command: str | None = None) -> TokenCache:
+def open_run_cache(config: RunConfig, *, command: str | None = None) -> TokenCache:
     """Open the token cache and check that it matches the config.
 
     Args:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import cache
 from typing import Literal
 
-from llama_c4.checkpoint.epoch_policy import export_epochs
+from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import (
     CustomOptimConfig,
@@ -16,7 +16,7 @@ from llama_c4.config.schema import (
     TrainingConfig,
 )
 from llama_c4.config.validation.rules import measured_dynamics
-from llama_c4.config.workers import batches_workers, compiles, dealt_workers, num_workers
+from llama_c4.config.workers import num_data_shards, num_workers, should_batch_workers, should_compile
 from llama_c4.model.accounting import (
     additional_memory_bytes,
     choose_loss,
@@ -24,26 +24,26 @@ from llama_c4.model.accounting import (
     estimate_memory_bytes,
     num_parameters,
 )
-from llama_c4.optim.momentum_schedule import check_events
+from llama_c4.optim.momentum_schedule import check_scheduled_steps
 from llama_c4.training_plan import TrainingPlan, build_plan
 
 _build_plan = cache(build_plan)  # checks and forecasts request the same plan repeatedly
 
 
-def plan_of(config: RunConfig) -> TrainingPlan:
+def build_run_plan(config: RunConfig) -> TrainingPlan:
     """Build and validate the run's training plan.
 
     Raises:
         ConfigError: The budget, epochs and batch size are inconsistent, or a setting refers to an update or epoch that
             the run never reaches.
     """
-    plan = updates_of(config)
-    check_events(config.optim, num_updates=plan.num_updates)
-    export_epochs(config.training, num_epochs=plan.num_epochs)
+    plan = build_benchmark_plan(config)
+    check_scheduled_steps(config.optim, num_updates=plan.num_updates)
+    select_checkpoint_epochs(config.training, num_epochs=plan.num_epochs)
     return plan
 
 
-def updates_of(config: RunConfig) -> TrainingPlan:
+def build_benchmark_plan(config: RunConfig) -> TrainingPlan:
     """Build the training plan without checking scheduled events, which a short benchmark need not reach.
 
     Raises:
@@ -53,10 +53,10 @@ def updates_of(config: RunConfig) -> TrainingPlan:
         config.training,
         num_parameters=num_parameters(config.model),
         context_length=config.model.context_length,
-        num_workers=dealt_workers(config.topology),
+        num_workers=num_data_shards(config.topology),
     )
     misaligned = next((end for end in plan.boundaries if end % plan.batch_blocks), None)
-    if takes_whole_set(config.data, config.training) and misaligned is not None:
+    if is_batch_whole_set(config.data, config.training) and misaligned is not None:
         fixed = config.data.fixed_tokens
         raise ConfigError(
             f"data.fixed_tokens={fixed}: an epoch ends after {misaligned * plan.context_length} targets, in the middle "
@@ -72,9 +72,9 @@ def check_job(config: RunConfig) -> None:
     Raises:
         ConfigError: The plan or custom optimizer is invalid, or the runtime settings were tuned for another recipe.
     """
-    plan_of(config)
+    build_run_plan(config)
     check_optimizer(config.optim)
-    tuned, recipe = config.runtime.tuned_for, tuned_recipe(config)
+    tuned, recipe = config.runtime.tuned_for, describe_tuned_recipe(config)
     if tuned is not None and f", {recipe}, " not in tuned:
         raise ConfigError(
             f"runtime=tuned was tuned for {tuned}, but this run uses {recipe}. Put it in a separate sweep with its "
@@ -89,14 +89,14 @@ def check_optimizer(optim: OptimConfig) -> None:
         ConfigError: The class cannot be imported or used.
     """
     if isinstance(optim, CustomOptimConfig):
-        from llama_c4.optim.build import checked_custom
+        from llama_c4.optim.build import load_custom_optimizer
         from llama_c4.run.hydra.job import scratch_job
 
         with scratch_job():
-            checked_custom(optim)
+            load_custom_optimizer(optim)
 
 
-def tuned_recipe(config: RunConfig) -> str:
+def describe_tuned_recipe(config: RunConfig) -> str:
     """Describe the parts of the recipe that tuned settings depend on: the model shape and batch size.
 
     The text is stored in `runtime.tuned_for` and compared later, so its format must not change.
@@ -111,12 +111,12 @@ def tuned_recipe(config: RunConfig) -> str:
     return f"{shape}, {batch}"
 
 
-def takes_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
+def is_batch_whole_set(data: DataConfig, training: TrainingConfig) -> bool:
     """Check whether each update's batch is the whole fixed set."""
     return data.fixed_tokens == training.batch_tokens
 
 
-def loss_form_of(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
+def resolve_loss_backend(config: RunConfig, device_type: str) -> Literal["plain", "chunked"]:
     """Resolve `runtime.loss` to a cross-entropy implementation. `auto` follows benchmark results."""
     if config.runtime.loss != "auto":
         return config.runtime.loss
@@ -128,7 +128,7 @@ def loss_form_of(config: RunConfig, device_type: str) -> Literal["plain", "chunk
     )
 
 
-def memory_bytes(config: RunConfig, device_type: str) -> int:
+def estimate_run_memory(config: RunConfig, device_type: str) -> int:
     """Estimate the peak tensor memory of training or of validating one sequence, within a third.
 
     `auto` assumes a GPU with bfloat16 and a working compiler; `run.memory_fit.resolve_auto` substitutes a known device.
@@ -140,18 +140,18 @@ def memory_bytes(config: RunConfig, device_type: str) -> int:
         config.model,
         micro_batch_size=min(batch_sequences, config.training.micro_batch_size),
         precision=precision,
-        loss=loss_form_of(config, device_type),
+        loss=resolve_loss_backend(config, device_type),
         device_type=device_type,
-        compiled=compiles(config.runtime, device_type),
+        compiled=should_compile(config.runtime, device_type),
         num_workers=num_workers(config.topology) or 1,
-        batch_workers=batches_workers(config.runtime, device_type),
+        batch_workers=should_batch_workers(config.runtime, device_type),
         recompute=config.runtime.recompute,
     )
     training += additional_memory_bytes(config.model, config.trainer, measured, precision=precision)
-    return max(training, evaluation_bytes(config, device_type, batch_size=1))
+    return max(training, estimate_validation_memory(config, device_type, batch_size=1))
 
 
-def evaluation_bytes(config: RunConfig, device_type: str, *, batch_size: int) -> int:
+def estimate_validation_memory(config: RunConfig, device_type: str, *, batch_size: int) -> int:
     """Estimate the peak tensor memory of a validation with this batch size, training state included."""
     precision = _assume_precision(config, device_type)
     return additional_memory_bytes(config.model, config.trainer, (), precision=precision) + estimate_evaluation_bytes(
@@ -159,7 +159,7 @@ def evaluation_bytes(config: RunConfig, device_type: str, *, batch_size: int) ->
         batch_size=batch_size,
         context_length=config.evaluation.context_length or config.model.context_length,
         precision=precision,
-        loss=loss_form_of(config, device_type),
+        loss=resolve_loss_backend(config, device_type),
         device_type=device_type,
         num_workers=num_workers(config.topology) or 1,
     )

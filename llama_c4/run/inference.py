@@ -8,24 +8,24 @@ from pathlib import Path
 from typing import Any, Literal, final
 
 from llama_c4.checkpoint.huggingface import read_weights_file
-from llama_c4.checkpoint.paths import WEIGHTS_FILE, config_beside, lone_weights, run_folder_of
+from llama_c4.checkpoint.paths import WEIGHTS_FILE, find_config_folder, find_run_folder, find_standalone_weights
 from llama_c4.checkpoint.weights import StoredWeights, Weights, load_weights
 from llama_c4.config.compose import load_config, parse_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.overrides.from_config import override
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.workers import check_is_one_model
+from llama_c4.config.workers import check_single_model
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.tokenization.tokenizer import Tokenizer
-from llama_c4.evaluation.text import continuation, text_loss
+from llama_c4.evaluation.text import compute_text_loss, generate_text
 from llama_c4.log import get_logger
 from llama_c4.metrics.readers import read_lines
 from llama_c4.metrics.records import FIELDS
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
-from llama_c4.run.build import model_of, trained_cache_of
+from llama_c4.run.build import build_run_model, open_trained_cache
 from llama_c4.run.model_tokenizer import find_tokenizer
-from llama_c4.run.published.import_run import opened_weights
+from llama_c4.run.published.import_run import resolve_weights_path
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
 from llama_c4.runtime.process_state import library_call
 
@@ -42,7 +42,7 @@ PORTABLE_OVERRIDES = (
     "runtime.mkl=auto",
 )
 """Overrides that replace a run's machine-specific settings, so that it loads on any machine."""
-ON_ANOTHER = (*PORTABLE_OVERRIDES, "runtime.device=cpu")
+INSPECTION_OVERRIDES = (*PORTABLE_OVERRIDES, "runtime.device=cpu")
 """Overrides for a process that only inspects a run whose computation happens on another machine."""
 
 
@@ -67,14 +67,14 @@ class LoadedRun:
         Raises:
             CheckpointError: There is no such worker.
         """
-        self.model.load_state_dict(dict(self.weights.of(worker)))
+        self.model.load_state_dict(dict(self.weights.select(worker)))
         return self.model
 
     @cached_property
     def cache(self) -> TokenCache:
         """The token cache that the model was trained on. Raises the errors of `open_trained_cache`."""
         identity = None if self.state is None else self.state.header.cache_identity
-        return trained_cache_of(self.config, identity, state=self.path)
+        return open_trained_cache(self.config, identity, checkpoint=self.path)
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -124,7 +124,7 @@ class LoadedRun:
     ) -> Iterator[str]:
         """Yield the continuation piece by piece as it is generated, without the prompt. See `generate`."""
         sampling = Sampling(tokens=tokens, temperature=temperature, top_k=top_k, seed=seed)
-        return continuation(self.model, self.tokenizer, text, sampling, runtime=self.runtime)
+        return generate_text(self.model, self.tokenizer, text, sampling, runtime=self.runtime)
 
     def loss(self, text: str) -> float:
         """Compute the mean cross-entropy of a text, in nats per target.
@@ -136,7 +136,7 @@ class LoadedRun:
         Raises:
             UserError: The tokenizer is unavailable, or the text is empty.
         """
-        return text_loss(self.model, self.tokenizer, text, runtime=self.runtime)
+        return compute_text_loss(self.model, self.tokenizer, text, runtime=self.runtime)
 
     def records(self, kind: str = "train") -> list[dict[str, Any]]:
         """Return the run's records of one kind, in order, as dicts: `pandas.DataFrame(run.records("train"))`.
@@ -147,7 +147,7 @@ class LoadedRun:
         Raises:
             UserError: The kind is unknown, or the weights are not inside their run folder.
         """
-        folder = run_folder_of(self.path)
+        folder = find_run_folder(self.path)
         if folder is None:
             raise CheckpointError(f"{self.path}: not inside a run folder; load the run folder to read its records")
         errors: list[str] = []
@@ -181,39 +181,39 @@ def load(
     """
     overrides = [] if device == "auto" else [f"runtime.device={device}"]
     if cache_dir is not None:
-        overrides.append(override("data.cache_dir", str(cache_dir)))
-    return load_here(opened_weights(Path(path).expanduser()), worker, overrides)
+        overrides.append(format_override("data.cache_dir", str(cache_dir)))
+    return load_with_overrides(resolve_weights_path(Path(path).expanduser()), worker, overrides)
 
 
-def load_here(path: Path, worker: int | None, overrides: Sequence[str]) -> LoadedRun:
+def load_with_overrides(path: Path, worker: int | None, overrides: Sequence[str]) -> LoadedRun:
     """Load a model like `load`, with overrides of `runtime` and `data.cache_dir`."""
-    run = open_run(path, overrides, here=[*PORTABLE_OVERRIDES, *overrides])
+    run = open_run(path, overrides, local_overrides=[*PORTABLE_OVERRIDES, *overrides])
     if run.state is not None:
-        check_is_one_model(run.config.topology, worker, source=run.path)
+        check_single_model(run.config.topology, worker, source=run.path)
     run.take(worker)
     return run
 
 
-def open_run(path: Path, overrides: Sequence[str], *, here: Sequence[str] | None = None) -> LoadedRun:
+def open_run(path: Path, overrides: Sequence[str], *, local_overrides: Sequence[str] | None = None) -> LoadedRun:
     """Read a run's weights and build its model, without loading the weights into it; see `LoadedRun.take`.
 
     Args:
         path: As for `load`.
         overrides: Applied to the run's config.
-        here: Used instead of `overrides` to build the runtime and the model. None uses `overrides`.
+        local_overrides: Used instead of `overrides` to build the runtime and the model. None uses `overrides`.
     Raises:
         CheckpointError: There is no valid checkpoint.
         ConfigError: An override is invalid, or this machine does not support a setting.
     """
-    override_lists = (overrides, overrides if here is None else here)
+    override_lists = (overrides, overrides if local_overrides is None else local_overrides)
     weights: Weights
-    if (file := lone_weights(path)) is None:
+    if (file := find_standalone_weights(path)) is None:
         weights = stored = load_weights(path.parent if path.is_file() and path.name == WEIGHTS_FILE else path)
-        for error in stored.passed_over:
+        for error in stored.skipped_errors:
             logger.warning(f"{error}; skipped")
         config, local_config = (parse_config(stored.header.config, args, source=stored.path) for args in override_lists)
     else:
-        folder = config_beside(file)
+        folder = find_config_folder(file)
         if folder is None:
             raise CheckpointError(
                 f"{file}: no config.yaml describes these weights. Copy the config.yaml of their run or export into "
@@ -222,4 +222,4 @@ def open_run(path: Path, overrides: Sequence[str], *, here: Sequence[str] | None
         config, local_config = (load_config(folder, args) for args in override_lists)
         weights = Weights(path=file, weights=read_weights_file(file, config.model), workers={})
     runtime = build_runtime(local_config.runtime)
-    return LoadedRun(weights, config, runtime, model_of(local_config, runtime))
+    return LoadedRun(weights, config, runtime, build_run_model(local_config, runtime))

@@ -18,35 +18,41 @@ from llama_c4.checkpoint.validation_sums import write_validation_sums
 from llama_c4.config.errors import DivergedError, TrainingError, UserError
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.evaluation.probe import full_record
+from llama_c4.evaluation.probe import run_final_validation
 from llama_c4.metrics.console import GuardedStream, PlainSink, open_log
 from llama_c4.metrics.records import to_strict
 from llama_c4.metrics.sinks import FINAL, Display
 from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.accounting import num_non_embedding, num_parameters
 from llama_c4.model.language_model import LanguageModel
-from llama_c4.optim.lr_schedule import lr_of
+from llama_c4.optim.lr_schedule import build_lr_function
 from llama_c4.run.build import (
     Engine,
-    micro_step_blocks,
-    which_of,
+    count_micro_step_blocks,
+    select_validated_models,
 )
 from llama_c4.run.hydra.job import find_active_job
 from llama_c4.run.hydra.job_logging import ProgressStream
-from llama_c4.run.probes import Shared, Trained, probes_of
+from llama_c4.run.probes import SharedContext, Trainable, build_probes
 from llama_c4.run.samples import write_samples
 from llama_c4.run.startup_summary import describe_run
-from llama_c4.run.storage import build_logger, build_states, header_of, parts_of, weights_digest
-from llama_c4.runtime.compilation import stopped_compilers
+from llama_c4.run.storage import (
+    build_checkpoint_header,
+    build_checkpointing,
+    build_components,
+    build_logger,
+    hash_weights,
+)
+from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.environment_record import environment
+from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.trainer.cuda_graphs import GraphedEngine, GraphedFullBatchEngine
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import train
 from llama_c4.trainer.packed import PackedEngine
-from llama_c4.trainer.reproducibility import make_sure
+from llama_c4.trainer.reproducibility import check_reproducibility
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
 
@@ -67,7 +73,7 @@ Phase = Callable[[str], AbstractContextManager[object]]
 
 
 @contextmanager
-def memory_told(runtime: Runtime) -> Iterator[None]:
+def translate_oom_error(runtime: Runtime) -> Iterator[None]:
     """Convert an out-of-memory error to a TrainingError that names the settings to lower."""
     try:
         yield
@@ -93,13 +99,13 @@ class Run:
     def __init__(
         self,
         config: RunConfig,
-        shared: Shared,
+        shared: SharedContext,
         stream: BlockStream,
-        engine: Trained,
+        engine: Trainable,
         folder: RunFolder,
         clock: TrainingClock,
         *,
-        screen: Display | None,
+        display: Display | None,
         phase: Phase | None = None,
         recorder: Recorder | None = None,
         standalone: bool = False,
@@ -109,7 +115,7 @@ class Run:
         Args:
             engine: The engine, or the lane of a pack, that is checkpointed and evaluated.
             clock: Started with the process.
-            screen: The console display, if any.
+            display: The console display, if any.
             phase: Times checkpoint saves. None uses this run's logger.
             recorder: The dynamics recorder, which observes the engine's updates and is checkpointed with the run.
             standalone: True if this is the command's only run.
@@ -121,9 +127,9 @@ class Run:
         self._is_finished = False
         if recorder is not None:
             cast("SyncEngine", engine).observer = recorder
-        self.environment = environment(self.runtime)
+        self.environment = describe_environment(self.runtime)
         self._log = open_log(folder.path / "run.log", plan=self.plan, final_targets=shared.final_targets)
-        displays: list[Display] = [self._log] if screen is None else [screen, self._log]
+        displays: list[Display] = [self._log] if display is None else [display, self._log]
         if (active := find_active_job(folder.path)) is not None and active.settings.logging:
             displays.append(
                 PlainSink(GuardedStream(ProgressStream()), plan=self.plan, final_targets=shared.final_targets)
@@ -139,25 +145,25 @@ class Run:
             standalone=standalone,
         )
         if isinstance(engine, GraphedEngine | GraphedFullBatchEngine):
-            engine.recorder.tell = self.logger.message
-        self._header = header_of(config, shared, self.environment)
-        self.states, self.store = build_states(
+            engine.graph_runner.log = self.logger.message
+        self._header = build_checkpoint_header(config, shared, self.environment)
+        self.checkpoint_loader, self.store = build_checkpointing(
             config,
             shared,
             engine,
             folder,
             header=self._header,
-            components=parts_of(engine, self.progress, stream, self.logger, recorder),
+            components=build_components(engine, self.progress, stream, self.logger, recorder),
             log=self.logger.message,
             saving=partial(phase or self.logger.phase, "saving"),
         )
-        self.probes = probes_of(config, shared, engine, folder.path, recorder, self.logger.message)
+        self.probes = build_probes(config, shared, engine, folder.path, recorder, self.logger.message)
 
-    def complete(self) -> int:
+    def execute(self) -> int:
         """Restore, train, evaluate and write the result. Return the exit code; status.json records the outcome."""
         code = 1
         try:
-            with self.failures_told():
+            with self.record_failures():
                 try:
                     with self.logger.phase("startup"):
                         self._restore()
@@ -168,8 +174,8 @@ class Run:
                         self.stream,
                         self.plan,
                         self.progress,
-                        micro_batch_size=micro_step_blocks(self.config, self.runtime.ranks),
-                        lr_of=lr_of(self.config.optim, self.config.lr_schedule, self.plan),
+                        micro_batch_size=count_micro_step_blocks(self.config, self.runtime.ranks),
+                        get_lr=build_lr_function(self.config.optim, self.config.lr_schedule, self.plan),
                         checkpoints=self.store,
                         logger=self.logger,
                         probes=self.probes,
@@ -177,7 +183,7 @@ class Run:
                     )
                 except Stopped:  # no progress since the restored checkpoint
                     is_done = False
-                code = self.finish() if is_done else self.stopped()
+                code = self.finish() if is_done else self.handle_stop()
             return code
         finally:
             self.close(code)
@@ -189,9 +195,9 @@ class Run:
 
     def _restore(self) -> None:
         """Load the latest checkpoint, if any, and broadcast its path to the other ranks."""
-        self.states.load_newest()
-        loaded = self.states.loaded
-        self.runtime.ranks.from_first(ResumePoint(None if loaded is None else loaded.path))
+        self.checkpoint_loader.load_latest()
+        loaded = self.checkpoint_loader.loaded
+        self.runtime.ranks.broadcast(ResumePoint(None if loaded is None else loaded.path))
         self.begin()
 
     def _verify_reproducibility(self, engine: FullBatchEngine) -> None:
@@ -199,33 +205,33 @@ class Run:
         trainer = self.config.trainer
         assert isinstance(trainer, FullBatchConfig)
         try:
-            make_sure(
+            check_reproducibility(
                 engine,
                 self.stream,
                 self.plan,
                 self.progress,
                 micro_batch_size=self.config.training.micro_batch_size,
                 run_dir=self.folder.path,
-                rechecked=trainer.rechecked_micro_batches,
+                max_rechecked=trainer.rechecked_micro_batches,
                 is_deterministic=self.runtime.deterministic,
                 # Poll only the local flag: the other ranks are waiting in the broadcast below.
                 stop_requested=lambda: self.stop.reason is not None,
-                tell=self.logger.message,
+                log=self.logger.message,
             )
         except Stopped:
-            self.runtime.ranks.from_first(None)
+            self.runtime.ranks.broadcast(None)
             raise
-        self.runtime.ranks.from_first((engine.calibration,))
+        self.runtime.ranks.broadcast((engine.calibration,))
 
     def begin(self) -> None:
         """Record the start of this attempt and log a summary, after any checkpoint has been loaded."""
-        self.states.drop_further()
+        self.checkpoint_loader.remove_later_checkpoints()
         self.logger.begin(update=self.progress.update, targets=self._targets)
         if self.recorder is not None:
-            self.recorder.begin(self.progress, self.logger.message, self.logger.show)
+            self.recorder.begin(self.progress, self.logger.message, self.logger.log_external)
         self.logger.backfill()
-        loaded = self.states.loaded
-        digests = {} if loaded else {"initial_weights": weights_digest(self.engine)}
+        loaded = self.checkpoint_loader.loaded
+        digests = {} if loaded else {"initial_weights": hash_weights(self.engine)}
         if loaded is None or loaded.is_extended:
             digests["blocks"] = self.stream.digest(self.plan.total_blocks)
         self.folder.record_start(
@@ -258,11 +264,13 @@ class Run:
         sums = None
         if self.config.evaluation.full_at_end:
             try:
-                with stopped_compilers(lambda: self.stop.requested), self.logger.phase(FINAL):
-                    models = which_of(self.config.topology, self.config.evaluation)
-                    record, sums = full_record(self.validator, self.engine, self.plan, self.progress, which=models)
+                with treat_compiler_error_as_stop(lambda: self.stop.requested), self.logger.phase(FINAL):
+                    models = select_validated_models(self.config.topology, self.config.evaluation)
+                    record, sums = run_final_validation(
+                        self.validator, self.engine, self.plan, self.progress, models=models
+                    )
             except Stopped:
-                return self.stopped()
+                return self.handle_stop()
             self.logger.log_record(record)
         if sums is not None:
             write_validation_sums(self.folder.path, self.progress.update, sums)
@@ -294,30 +302,30 @@ class Run:
         record = {"kind": "dynamics_time", "update": self.progress.update, "rows": self.recorder.rows}
         self.logger.log_record(record | shares | durations)
 
-    def stopped(self) -> int:
+    def handle_stop(self) -> int:
         """Mark the run as interrupted after a stop request, and return the exit code."""
         if self.progress.update == self.plan.num_updates:
-            self.store.rescue(self.progress)
+            self.store.save_recovery(self.progress)
         message = f"stopped by {self.stop.reason}; run the same command to resume"
         self._write_status("interrupted", message)
         self.logger.message(message)
         return self.stop.exit_code
 
     @contextmanager
-    def failures_told(self) -> Iterator[None]:
+    def record_failures(self) -> Iterator[None]:
         """Record any exception in the run folder and re-raise it.
 
         Raises:
             TrainingError: In place of torch's out-of-memory error.
         """
         try:
-            with memory_told(self.runtime):
+            with translate_oom_error(self.runtime):
                 yield
         except BaseException as error:
-            self.tell_failure(error)
+            self.record_failure(error)
             raise
 
-    def tell_failure(self, error: BaseException) -> None:
+    def record_failure(self, error: BaseException) -> None:
         """Write the error to status.json and run.log. The caller is responsible for printing it."""
         if self._is_finished:
             return
@@ -347,7 +355,7 @@ class Run:
 
     def _write_best(self, record: dict[str, Any] | None) -> None:
         if record is not None:
-            record = record | {"weights": self.store.weights_of(record["epoch"])}
+            record = record | {"weights": self.store.get_weights_path(record["epoch"])}
         self.folder.write_best(record)
 
     def _list_diverged_workers(self, record: dict[str, Any]) -> list[int]:

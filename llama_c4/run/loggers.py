@@ -43,34 +43,34 @@ def open_sinks(
     *,
     standalone: bool,
     written: Callable[[], int],
-    message: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> list[ExternalSink]:
     """Open the loggers that the config and the environment select.
 
     Args:
         standalone: Whether this is the command's only run.
         written: Returns the number of records so far, over all attempts.
-        message: Reports a warning.
+        log: Reports a warning.
     """
     sinks: list[ExternalSink] = []
     if config.logging.tensorboard:
         from llama_c4.metrics.tensorboard_sink import TensorBoardSink
 
-        sinks.append(TensorBoardSink(folder.path, message=message))
+        sinks.append(TensorBoardSink(folder.path, message=log))
     settings = config.logging.wandb
     run = resolve_run(settings, folder.path, run_id=folder.run_id, standalone=standalone)
     if (sweep_id := read_variable("sweep_id")) and (run is None or run.sweep_id != sweep_id):
         reason = "logging.wandb.mode or WANDB_MODE turns W&B off" if run is None else "a point must be a single run"
-        message(f"warning: WANDB_SWEEP_ID={sweep_id}: this run does not report to the sweep, because {reason}.")
+        log(f"warning: WANDB_SWEEP_ID={sweep_id}: this run does not report to the sweep, because {reason}.")
     if run is None:
         return sinks
     for key in ("project", "entity"):
         if (value := getattr(settings, key)) not in (None, getattr(run, key)):
-            message(f"warning: logging.wandb.{key}={value}: using the sweep's {key} {getattr(run, key)} instead.")
+            log(f"warning: logging.wandb.{key}={value}: using the sweep's {key} {getattr(run, key)} instead.")
     if (requested_id := read_variable("id")) not in (None, run.id):
-        message(f"WANDB_RUN_ID={requested_id} applies to a single new run; this run logs to {run.id}.")
+        log(f"WANDB_RUN_ID={requested_id} applies to a single new run; this run logs to {run.id}.")
     stored = load_run(folder.path, run_id=folder.run_id)
     is_new = stored is None or stored.address != run.address
     save_run(folder.path, run)
     tree = dataclasses.asdict(cast("Any", config))
-    return [*sinks, WandbSink(folder.path, run, config=tree, written=written, message=message, is_new=is_new)]
+    return [*sinks, WandbSink(folder.path, run, config=tree, count_records=written, message=log, is_new=is_new)]

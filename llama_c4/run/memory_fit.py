@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
-from llama_c4.config.compose import defaults_of
+from llama_c4.config.compose import compose_defaults
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.overrides.from_config import override
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.config.validation.rules import measured_dynamics
-from llama_c4.config.workers import dealt_workers, num_workers
-from llama_c4.run.estimate import evaluation_bytes, memory_bytes
+from llama_c4.config.workers import num_data_shards, num_workers
+from llama_c4.run.estimate import estimate_run_memory, estimate_validation_memory
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.runtime.hardware.memory import total_memory_bytes
+from llama_c4.runtime.hardware.memory import read_total_memory
 
 Settings = dict[str, Any]
 """Dotted key → value."""
@@ -43,7 +43,7 @@ def resolve_auto(config: RunConfig, runtime: Runtime) -> RunConfig:
 
 def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
     """Choose values that fit the GPU for the settings that the user left open; empty if nothing needs to change."""
-    if runtime.device.type != "cuda" or (available := total_memory_bytes(runtime.device)) is None:
+    if runtime.device.type != "cuda" or (available := read_total_memory(runtime.device)) is None:
         return {}
     config, budget = resolve_auto(config, runtime), TARGET_SHARE * available
     is_open = {MICRO_BATCH: config.runtime.fit_micro_batch, BATCH_WORKERS: config.runtime.batch_workers == "auto"}
@@ -51,25 +51,30 @@ def choose_memory_settings(config: RunConfig, runtime: Runtime) -> Settings:
     if config.runtime.tuned_for is not None:  # its memory was measured on this GPU
         candidates = [{}]
     # The first candidate within the budget, or else the smallest.
-    chosen = min(candidates, key=lambda settings: max(budget, memory_bytes(apply_settings(config, settings), "cuda")))
+    chosen = min(
+        candidates, key=lambda settings: max(budget, estimate_run_memory(apply_settings(config, settings), "cuda"))
+    )
     config, size = apply_settings(config, chosen), config.evaluation.batch_size
-    while size > 1 and evaluation_bytes(config, "cuda", batch_size=size) > budget:
+    while size > 1 and estimate_validation_memory(config, "cuda", batch_size=size) > budget:
         size //= 2
-    if size < config.evaluation.batch_size == defaults_of([])["evaluation"]["batch_size"]:
+    if size < config.evaluation.batch_size == compose_defaults([])["evaluation"]["batch_size"]:
         return chosen | {EVALUATION_BATCH: size}
     return chosen
 
 
 def fit_to_memory(config: RunConfig, runtime: Runtime) -> tuple[RunConfig, Runtime]:
     """Apply `choose_memory_settings`, and describe the changes in `Runtime.notes`. All ranks must call it."""
-    if runtime.device.type != "cuda" or (available := total_memory_bytes(runtime.device)) is None:
+    if runtime.device.type != "cuda" or (available := read_total_memory(runtime.device)) is None:
         return config, runtime
-    settings = runtime.ranks.from_first(choose_memory_settings(config, runtime))
+    settings = runtime.ranks.broadcast(choose_memory_settings(config, runtime))
     config, notes = apply_settings(config, settings), list(runtime.notes)
     memory, size = f"the GPU's {available / 2**30:.1f} GiB", config.evaluation.batch_size
     if settings:
         notes.append(f"using {_format(settings)} to fit {memory}; the recipe is unchanged")
-    if size > 1 and (needed := evaluation_bytes(resolve_auto(config, runtime), "cuda", batch_size=size)) > available:
+    if (
+        size > 1
+        and (needed := estimate_validation_memory(resolve_auto(config, runtime), "cuda", batch_size=size)) > available
+    ):
         notes.append(
             f"warning: {EVALUATION_BATCH}={size} may need {needed / 2**30:.1f} GiB, more than {memory}; lower it"
         )
@@ -86,8 +91,8 @@ def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> 
     Raises:
         ConfigError: The estimate exceeds it.
     """
-    config, available = resolve_auto(config, runtime), total_memory_bytes(runtime.device)
-    needed = memory_bytes(config, runtime.device.type)
+    config, available = resolve_auto(config, runtime), read_total_memory(runtime.device)
+    needed = estimate_run_memory(config, runtime.device.type)
     if available is not None and needed > share * available:
         raise ConfigError(
             f"{MICRO_BATCH}={config.training.micro_batch_size} needs about {needed / 2**30:.1f} GiB on "
@@ -98,13 +103,13 @@ def check_memory(config: RunConfig, runtime: Runtime, *, share: float = 1.0) -> 
 
 def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
     def fits(settings: Settings) -> bool:
-        return memory_bytes(apply_settings(config, settings), runtime.device.type) <= budget
+        return estimate_run_memory(apply_settings(config, settings), runtime.device.type) <= budget
 
     if settings := next(filter(fits, _list_alternatives(config, runtime)), None):
         has_preset = runtime.device.type == "cpu" and settings.get(MICRO_BATCH, 0) >= 4
         return f"set {_format(settings)}" + (" (runtime=cpu sets 4, the fastest on most CPUs)" if has_preset else "")
     if settings := next(filter(fits, _list_smaller_micro_batches(config)), None):
-        if (workers := dealt_workers(config.topology)) > 1:
+        if (workers := num_data_shards(config.topology)) > 1:
             settings["training.batch_tokens"] = workers * settings[MICRO_BATCH] * config.model.context_length
         return f"set {_format(settings)}, which changes the recipe"
     if config.evaluation.context_length and fits({"evaluation.context_length": None}):
@@ -115,7 +120,7 @@ def _suggest_fix(config: RunConfig, runtime: Runtime, budget: float) -> str:
 def _list_alternatives(config: RunConfig, runtime: Runtime) -> Iterator[Settings]:
     """Yield changes that keep the recipe, in order of preference; the first is no change."""
     sequential = {BATCH_WORKERS: False} if runtime.batch_workers and num_workers(config.topology) else {}
-    has_fixed_size = isinstance(config.trainer, FullBatchConfig) or dealt_workers(config.topology) > 1
+    has_fixed_size = isinstance(config.trainer, FullBatchConfig) or num_data_shards(config.topology) > 1
     for recompute in ({}, {RECOMPUTE: True}):
         for size in ({}, *([] if has_fixed_size else _list_smaller_micro_batches(config))):
             yield {**size, **recompute}
@@ -128,4 +133,4 @@ def _list_smaller_micro_batches(config: RunConfig) -> list[Settings]:
 
 
 def _format(settings: Settings) -> str:
-    return " ".join(override(key, value) for key, value in settings.items())
+    return " ".join(format_override(key, value) for key, value in settings.items())

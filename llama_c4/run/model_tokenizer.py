@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from llama_c4.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, run_folder_of
+from llama_c4.checkpoint.paths import TOKENIZER_FILE, TOKENIZER_INFO_FILE, find_run_folder
 from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import DataError
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
 from llama_c4.data.sources.hub import download_tokenizer
-from llama_c4.data.tokenization.tokenizer import UNUSED, Tokenizer, kept_tokenizer, read_tokenizer
-from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, vocabulary_of
+from llama_c4.data.tokenization.tokenizer import UNUSED_PREFIX, Tokenizer, load_cached_tokenizer, read_tokenizer
+from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
 from llama_c4.metrics.readers import read_json
-from llama_c4.run.build import trained_cache_of
-from llama_c4.runtime.atomic_io import json_text
+from llama_c4.run.build import open_trained_cache
+from llama_c4.runtime.atomic_io import format_strict_json
 
 GPT2, GPT2_REVISION = "openai-community/gpt2", "607a30d783dfa663caf39e06633721c8d4cfcd7e"
 GPT2_END_OF_TEXT = 50256
@@ -34,7 +34,7 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
     data = config.data
     identity, folder = None, weights.path if weights.path.is_dir() else weights.path.parent
     if isinstance(weights, StoredWeights):
-        identity, folder = weights.header.cache_identity, run_folder_of(weights.path) or folder
+        identity, folder = weights.header.cache_identity, find_run_folder(weights.path) or folder
     if (folder / TOKENIZER_INFO_FILE).is_file():
         return _read_exported(folder)
     if isinstance(data, TokenFilesConfig):
@@ -43,15 +43,15 @@ def find_tokenizer(config: RunConfig, weights: Weights) -> Tokenizer:
         raise DataError(f"{weights.path}: was trained on data={data.name}, which has no text; use a run on text")
     if identity is None and (folder / TOKENIZER_FILE).is_file():
         return read_tokenizer(folder, eos_token=data.eos_token)
-    cache = trained_cache_of(config, identity, state=weights.path)
-    return kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+    cache = open_trained_cache(config, identity, checkpoint=weights.path)
+    return load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
 
 
-def tokenizer_files(tokenizer: Tokenizer) -> dict[str, bytes]:
+def serialize_tokenizer(tokenizer: Tokenizer) -> dict[str, bytes]:
     """Serialize a tokenizer so that `find_tokenizer` restores exactly its encoding: file name → content."""
     whole = tokenizer.is_whole is not False
     info = {"fingerprint": tokenizer.fingerprint, "eos_token": tokenizer.eos_token, "whole": whole}
-    return {TOKENIZER_FILE: tokenizer.data, TOKENIZER_INFO_FILE: json_text(info).encode()}
+    return {TOKENIZER_FILE: tokenizer.data, TOKENIZER_INFO_FILE: format_strict_json(info).encode()}
 
 
 def _read_exported(folder: Path) -> Tokenizer:
@@ -75,15 +75,16 @@ def _load_for_token_files(data: TokenFilesConfig, file: Path, *, vocab_size: int
             raise DataError(f"{GPT2}: cannot download its {TOKENIZER_FILE} ({reason}); copy it to {file}") from error
     else:
         raise DataError(
-            f"data.document_begin={show(data.document_begin)}: the tokenizer of these token files is unknown (GPT-2's "
+            f"data.document_begin={format_value(data.document_begin)}: "
+            f"the tokenizer of these token files is unknown (GPT-2's "
             f"is used for {GPT2_END_OF_TEXT}); copy its {TOKENIZER_FILE} to {file}"
         )
     settings = parse(as_utf8(content), name)
-    tokens = {index: token for token, index in vocabulary_of(settings, name).items()}
+    tokens = {index: token for token, index in read_vocabulary(settings, name).items()}
     separator = data.document_begin
     if separator is None:
         special = [token["id"] for token in settings.get("added_tokens") or () if token.get("special")]
-        special = [index for index in special if not tokens[index].startswith(UNUSED)]
+        special = [index for index in special if not tokens[index].startswith(UNUSED_PREFIX)]
         separator = next((index for index in special if len(special) == 1 or tokens[index] in EOS_TOKENS), None)
     if separator is None:
         raise DataError(f"{name}: generation needs an end-of-text token; add the special token {EOS_TOKENS[0]}")

@@ -15,30 +15,30 @@ from pathlib import Path
 from typing import Any, cast, final
 
 from llama_c4.checkpoint.header import Position
-from llama_c4.checkpoint.paths import state_files
-from llama_c4.checkpoint.resume import positions
-from llama_c4.checkpoint.run_folder import read_status, tell_finished
+from llama_c4.checkpoint.paths import list_checkpoints
+from llama_c4.checkpoint.resume import index_checkpoints
+from llama_c4.checkpoint.run_folder import log_already_finished, read_status
 from llama_c4.config.errors import CheckpointError, DivergedError, TrainingError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.packed_runs import pack_config
 from llama_c4.config.schema import PackedConfig, RunConfig
-from llama_c4.config.workers import data_seed, single
+from llama_c4.config.workers import data_seed, require_scalar
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.data.loading.worker_streams import SeparateStreams
 from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
-from llama_c4.metrics.pack_console import PackScreen
+from llama_c4.metrics.pack_console import PackDisplay
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.throughput import TrainingClock
-from llama_c4.optim.lr_schedule import lr_of
-from llama_c4.run.build import check_tuning, packed_engine_of, set_up_run, stream_of
-from llama_c4.run.data_checks import Prepared, cache_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.build import build_packed_engine, build_training_stream, check_tuning, set_up_run
+from llama_c4.run.data_checks import RunInputs, open_run_cache
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.hydra.job import start_job
-from llama_c4.run.lifecycle import Run, memory_told
+from llama_c4.run.lifecycle import Run, translate_oom_error
 from llama_c4.run.memory_fit import apply_settings, check_memory
-from llama_c4.run.probes import Shared, shared_of
-from llama_c4.run.storage import claim
+from llama_c4.run.probes import SharedContext, build_shared_context
+from llama_c4.run.storage import claim_run_folder
 from llama_c4.run.train import run_training
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
@@ -64,7 +64,7 @@ class PackedRun:
 
     label: str
     config: RunConfig
-    work: Prepared | None = None
+    inputs: RunInputs | None = None
 
 
 def run_pack(jobs: Sequence[PackedRun], *, stop: Stop | None = None) -> dict[str, int]:
@@ -120,14 +120,14 @@ def _read_exit_code(config: RunConfig, path: Path) -> int | None:
     """Return the exit code of a finished or diverged run, or None if the run can start."""
     if not path.exists():
         return None  # do not create the folder before the run has passed its checks
-    with claim(config, path) as folder:
+    with claim_run_folder(config, path) as folder:
         if folder.is_finished:
-            tell_finished(path)
+            log_already_finished(path)
             return 0
         if read_status(path)["state"] == "diverged":
             logger.info(f"{path}: already diverged; run it outside a pack to try again")
             return 1
-        positions(path)  # raises if a checkpoint is unreadable
+        index_checkpoints(path)  # raises if a checkpoint is unreadable
         return None
 
 
@@ -136,9 +136,9 @@ def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
 
     A run with only corrupt checkpoints forms its own group, so that it fails with the same error as a standalone run.
     """
-    saved = {job.label: set(positions(run_folder(job.config))) for job in jobs}
+    saved = {job.label: set(index_checkpoints(run_folder(job.config))) for job in jobs}
     fresh, started = [job for job in jobs if not saved[job.label]], [job for job in jobs if saved[job.label]]
-    corrupt = [job for job in fresh if state_files(run_folder(job.config))]
+    corrupt = [job for job in fresh if list_checkpoints(run_folder(job.config))]
     if corrupt:
         return [*([job] for job in corrupt), *_group_by_position([job for job in jobs if job not in corrupt])]
     if started and not set.intersection(*(saved[job.label] for job in started)):
@@ -151,7 +151,7 @@ def _group_by_position(jobs: Sequence[PackedRun]) -> list[list[PackedRun]]:
 
 def _train_single(job: PackedRun, stop: Stop) -> int:
     try:
-        return run_training(job.config, work=job.work, stop=stop)
+        return run_training(job.config, inputs=job.inputs, stop=stop)
     except (UserError, TrainingError) as error:
         logger.error(f"[{job.label}] {error}")
         return error.exit_code
@@ -160,7 +160,7 @@ def _train_single(job: PackedRun, stop: Stop) -> int:
 def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
     configs = [job.config for job in jobs]
     packed = pack_config(configs)
-    inputs = jobs[0].work or Prepared(plan_of(configs[0]), cache_of(configs[0]))
+    inputs = jobs[0].inputs or RunInputs(build_run_plan(configs[0]), open_run_cache(configs[0]))
     plan = inputs.plan
     with ExitStack() as stack:
         clocks = [TrainingClock() for _ in jobs]
@@ -171,16 +171,16 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
         packed, runtime = set_up_run(packed, folder=run_folder(configs[0]))
         check_tuning(configs[0], runtime)
         check_memory(packed, runtime)
-        seed_global_generators(single(configs[0].runtime.seed))
+        seed_global_generators(require_scalar(configs[0].runtime.seed))
         streams_by_seed: dict[int, BlockStream] = {}
         for config in configs:
-            seed = single(data_seed(config.runtime))
+            seed = require_scalar(data_seed(config.runtime))
             if seed not in streams_by_seed:
-                streams_by_seed[seed] = stream_of(config, inputs.cache, plan, runtime)
+                streams_by_seed[seed] = build_training_stream(config, inputs.cache, plan, runtime)
                 stack.callback(streams_by_seed[seed].close)
-        streams = [streams_by_seed[single(data_seed(config.runtime))] for config in configs]
-        lr_schedules = [lr_of(config.optim, config.lr_schedule, plan) for config in configs]
-        engine = packed_engine_of(
+        streams = [streams_by_seed[require_scalar(data_seed(config.runtime))] for config in configs]
+        lr_schedules = [build_lr_function(config.optim, config.lr_schedule, plan) for config in configs]
+        engine = build_packed_engine(
             packed,
             cast("PackedConfig", packed.topology),
             runtime,
@@ -188,19 +188,19 @@ def _train_packed(jobs: Sequence[PackedRun], stop: Stop) -> dict[str, int]:
             lrs=lambda largest, update: [schedule(update) for schedule in lr_schedules],
         )
         if isinstance(engine, GraphedEngine):
-            engine.recorder.tell = logger.info
-        folders = [stack.enter_context(claim(config, run_folder(config))) for config in configs]
-        shared = shared_of(packed.evaluation, inputs, runtime, stop)
+            engine.graph_runner.log = logger.info
+        folders = [stack.enter_context(claim_run_folder(config, run_folder(config))) for config in configs]
+        shared = build_shared_context(packed.evaluation, inputs, runtime, stop)
         for config, folder in zip(configs, folders, strict=True):
             stack.enter_context(start_job(config, folder.path))
         final_targets = len(jobs) * shared.final_targets
         console = build_display(configs[0].logging.progress, stream=sys.stdout, plan=plan, final_targets=final_targets)
-        pack_console = None if console is None else PackScreen(console, [job.label for job in jobs])
+        pack_console = None if console is None else PackDisplay(console, [job.label for job in jobs])
         pack = _Pack(shared, engine, lr_schedules)
         for worker, (job, stream, folder, clock) in enumerate(zip(jobs, streams, folders, clocks, strict=True)):
             display = None if pack_console is None else pack_console.lane(job.label)
             lane = Lane(engine, worker)
-            run = Run(job.config, shared, stream, lane, folder, clock, screen=display, phase=pack.phase)
+            run = Run(job.config, shared, stream, lane, folder, clock, display=display, phase=pack.phase)
             pack.add(job.label, run, lane)
         return pack.complete(SeparateStreams(streams))
 
@@ -227,7 +227,9 @@ class _NoLanesLeft(Exception):
 class _Pack:
     """Runs the training loop for all lanes, acting as the loop's checkpointer, logger and probe."""
 
-    def __init__(self, shared: Shared, engine: PackedEngine, lr_schedules: Sequence[Callable[[Update], float]]) -> None:
+    def __init__(
+        self, shared: SharedContext, engine: PackedEngine, lr_schedules: Sequence[Callable[[Update], float]]
+    ) -> None:
         """Create a pack without runs.
 
         Args:
@@ -244,7 +246,7 @@ class _Pack:
     def complete(self, stream: SeparateStreams) -> dict[str, int]:
         """Restore, train, evaluate and write the results. Return label → exit code."""
         try:
-            with memory_told(self._shared.runtime):
+            with translate_oom_error(self._shared.runtime):
                 is_done = self._train(stream)
         except _NoLanesLeft:
             return self._codes
@@ -258,8 +260,8 @@ class _Pack:
             raise
         for member in list(self._active):
             try:
-                with member.run.failures_told():
-                    code = member.run.finish() if is_done else member.run.stopped()
+                with member.run.record_failures():
+                    code = member.run.finish() if is_done else member.run.handle_stop()
             except TrainingError as error:
                 code = error.exit_code
             self._remove(member, code)
@@ -275,7 +277,7 @@ class _Pack:
             self._shared.plan,
             progress,
             micro_batch_size=self._active[0].run.config.training.micro_batch_size,
-            lr_of=lambda update: max(schedule(update) for schedule in self._lr_schedules),
+            get_lr=lambda update: max(schedule(update) for schedule in self._lr_schedules),
             checkpoints=self,
             logger=self,
             probes=[self],
@@ -284,10 +286,10 @@ class _Pack:
 
     def _restore(self, progress: Progress) -> None:
         """Load all lanes from the latest position at which each has a valid checkpoint, or start from scratch."""
-        saved = [set(positions(member.run.folder.path)) for member in self._active]
+        saved = [set(index_checkpoints(member.run.folder.path)) for member in self._active]
         common = set.intersection(*saved)
         while common:
-            if all(member.run.states.load_at(max(common)) for member in self._active):
+            if all(member.run.checkpoint_loader.load_at(max(common)) for member in self._active):
                 progress.load_state_dict(self._active[0].run.progress.state_dict())
                 progress.observed = min(member.run.progress.observed for member in self._active)
                 break
@@ -301,7 +303,7 @@ class _Pack:
     def _remove(self, member: _LaneRun, code: int, error: BaseException | None = None, *, quiet: bool = False) -> None:
         """Remove a run from the pack. An error is recorded in the run's folder and, unless `quiet`, logged."""
         if error is not None:
-            member.run.tell_failure(error)
+            member.run.record_failure(error)
             if not quiet:
                 logger.error(f"[{member.label}] {error}")
         member.run.close(code)
@@ -320,7 +322,7 @@ class _Pack:
                 member.run.logger.log_update(
                     member.sync_progress(progress),
                     update,
-                    member.lane.outcome_of(outcome),
+                    member.lane.select_outcome(outcome),
                     self._lr_schedules[worker](update),
                 )
 
@@ -366,25 +368,25 @@ class _Pack:
         for member in self._active:
             member.run.store.save_if_due(member.sync_progress(progress), update)
 
-    def rescue_if_due(self, progress: Progress) -> None:
+    def save_recovery_if_due(self, progress: Progress) -> None:
         """Save recovery checkpoints of all lanes if any is due, so that the lanes keep a common position."""
         for member in self._active:
-            member.run.store.raise_failure()
-        if any(member.run.store.is_rescue_due for member in self._active):
+            member.run.store.raise_if_failed()
+        if any(member.run.store.is_recovery_due for member in self._active):
             self._wait_for_writes()
             for member in self._active:
-                member.run.store.begin_rescue(member.sync_progress(progress))
+                member.run.store.save_recovery_async(member.sync_progress(progress))
 
-    def rescue(self, progress: Progress) -> None:
+    def save_recovery(self, progress: Progress) -> None:
         """Save a recovery checkpoint of every lane."""
         self._wait_for_writes()
         for member in self._active:
-            member.run.store.rescue(member.sync_progress(progress))
+            member.run.store.save_recovery(member.sync_progress(progress))
 
     def _wait_for_writes(self) -> None:
         """Wait for all lanes' pending writes. Each lane keeps only two checkpoints, so no lane may get two ahead."""
         for member in self._active:
-            member.run.store.settle()
+            member.run.store.wait()
 
     def save_final(self, progress: Progress) -> None:
         """Save the final checkpoint of every lane."""

@@ -22,13 +22,13 @@ from llama_c4.data.loading.rank_stream import RankStream
 from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_sets import spread_set
-from llama_c4.dynamics.recording.files import DynamicsFiles, has_measured
+from llama_c4.dynamics.recording.files import DynamicsFiles, has_dynamics_files
 from llama_c4.dynamics.recording.partial_result import SearchState
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.evaluation.forward_consistency import ForwardPasses
 from llama_c4.evaluation.probe import (
-    AgreementProbe,
     ConsensusProbe,
+    ForwardConsistencyProbe,
     SubsetProbe,
     TrainingSampleProbe,
 )
@@ -38,21 +38,21 @@ from llama_c4.metrics.throughput import TrainingClock
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.run.build import (
     Engine,
-    micro_batch_size,
-    takes_whole_set,
-    which_of,
+    is_batch_whole_set,
+    resolve_micro_batch_size,
+    select_validated_models,
 )
-from llama_c4.run.data_checks import Prepared
+from llama_c4.run.data_checks import RunInputs
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.stop_signals import Stop
 from llama_c4.trainer.engine import Probe, Recorder
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.packed import PackedEngine
-from llama_c4.trainer.reproducibility import MicroBatchFiles
+from llama_c4.trainer.reproducibility import MicroBatchWriter
 from llama_c4.training_plan import TrainingPlan
 
 
-class Trained(Protocol):
+class Trainable(Protocol):
     """An object that can be checkpointed and evaluated: an engine, or one lane of a packed engine."""
 
     def evaluation_model(self) -> nn.Module: ...
@@ -62,7 +62,7 @@ class Trained(Protocol):
 
 
 @dataclass(frozen=True)
-class Shared:
+class SharedContext:
     """The objects that all runs in one process share.
 
     Attributes:
@@ -77,7 +77,9 @@ class Shared:
     final_targets: int
 
 
-def shared_of(evaluation: EvaluationConfig, inputs: Prepared, runtime: Runtime, stop: Stop) -> Shared:
+def build_shared_context(
+    evaluation: EvaluationConfig, inputs: RunInputs, runtime: Runtime, stop: Stop
+) -> SharedContext:
     """Build the validator, which a stop request interrupts, and bundle it with the plan, cache and runtime."""
     validator = Validator(
         inputs.cache,
@@ -87,22 +89,24 @@ def shared_of(evaluation: EvaluationConfig, inputs: Prepared, runtime: Runtime, 
         stop_requested=lambda: stop.requested,
     )
     final_targets = inputs.cache.validation.num_tokens - 1 if evaluation.full_at_end else 0
-    return Shared(inputs.plan, inputs.cache, runtime, stop, validator, final_targets)
+    return SharedContext(inputs.plan, inputs.cache, runtime, stop, validator, final_targets)
 
 
-def evaluations_of(topology: TopologyConfig, evaluation: EvaluationConfig, shared: Shared) -> list[Probe]:
+def build_evaluation_probes(
+    topology: TopologyConfig, evaluation: EvaluationConfig, shared: SharedContext
+) -> list[Probe]:
     """Build the evaluation probes, which all ranks run."""
-    models = which_of(topology, evaluation)
+    models = select_validated_models(topology, evaluation)
     probes: list[Probe] = [SubsetProbe(shared.validator, shared.plan, models)]
     if evaluation.sampled_train_tokens is not None:
         probes.append(TrainingSampleProbe(shared.validator, shared.plan, models))
     return probes
 
 
-def probes_of(
+def build_probes(
     config: RunConfig,
-    shared: Shared,
-    engine: Trained,
+    shared: SharedContext,
+    engine: Trainable,
     run_dir: Path,
     recorder: Recorder | None,
     log: Callable[[str], None],
@@ -114,7 +118,7 @@ def probes_of(
         recorder: The dynamics recorder, if any.
         log: Receives the probes' messages for the user.
     """
-    probes = evaluations_of(config.topology, config.evaluation, shared)
+    probes = build_evaluation_probes(config.topology, config.evaluation, shared)
     if isinstance(engine, PackedEngine):
         probes.append(ConsensusProbe(shared.plan, engine.consensus_distances))
     if config.evaluation.forward_tolerance is not None:
@@ -126,20 +130,20 @@ def probes_of(
                 subset_blocks=evaluation.subset_blocks,
                 seed=evaluation.subset_seed,
             ),
-            micro_batch_shape=(micro_batch_size(config, shared.runtime.ranks), length),
+            micro_batch_shape=(resolve_micro_batch_size(config, shared.runtime.ranks), length),
             runtime=shared.runtime,
         )
         tolerance = config.evaluation.forward_tolerance
-        probes.append(AgreementProbe(passes, shared.plan, tolerance=tolerance, message=log))
+        probes.append(ForwardConsistencyProbe(passes, shared.plan, tolerance=tolerance, log=log))
     if isinstance(engine, FullBatchEngine):
-        probes.append(MicroBatchFiles(run_dir, engine))
+        probes.append(MicroBatchWriter(run_dir, engine))
     if recorder is not None:
         probes.append(recorder)
     return probes
 
 
-def recorder_of(
-    config: RunConfig, shared: Shared, stream: BlockStream, engine: Engine, run_dir: Path, clock: TrainingClock
+def build_dynamics_recorder(
+    config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine, run_dir: Path, clock: TrainingClock
 ) -> DynamicsRecorder | None:
     """Build the dynamics recorder, or return None if nothing is measured or the workers are packed.
 
@@ -147,7 +151,7 @@ def recorder_of(
     attempt's
     measurements after the loaded checkpoint, and carries its counters into new checkpoints.
     """
-    if isinstance(engine, PackedEngine) or not (measured_dynamics(config.dynamics) or has_measured(run_dir)):
+    if isinstance(engine, PackedEngine) or not (measured_dynamics(config.dynamics) or has_dynamics_files(run_dir)):
         return None
     runtime, model, files = shared.runtime, cast("LanguageModel", engine.evaluation_model()), DynamicsFiles(run_dir)
     names = [name for name, _ in model.named_parameters()]
@@ -179,7 +183,7 @@ def recorder_of(
         return sequences
 
     def measure_set(model: LanguageModel, state: SearchState) -> np.ndarray:
-        full_stream = stream.whole if isinstance(stream, RankStream) else stream
+        full_stream = stream.stream if isinstance(stream, RankStream) else stream
         assert isinstance(full_stream, FixedSetStream)  # guaranteed by config validation
         return token_losses(
             model,
@@ -200,9 +204,9 @@ def recorder_of(
     context = RunContext(
         probe_set=cache_result(probe_set),
         optimizer=engine.optimizer,
-        is_exact=takes_whole_set(config.data, config.training),
+        is_full_batch=is_batch_whole_set(config.data, config.training),
         token_losses=measure_set,
         stop_requested=is_stopped,
-        not_training=not_training,
+        pause_training_timer=not_training,
     )
     return DynamicsRecorder(config.dynamics, model, files, context)

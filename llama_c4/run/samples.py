@@ -7,12 +7,12 @@ from pathlib import Path
 
 from llama_c4.config.schema import RunConfig, TextConfig
 from llama_c4.data.cache import TokenSplit
-from llama_c4.data.tokenization.tokenizer import kept_tokenizer
-from llama_c4.evaluation.text import continuation
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.evaluation.text import generate_text
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.model.sampling import Sampling
-from llama_c4.run.build import which_of
-from llama_c4.run.probes import Shared
+from llama_c4.run.build import select_validated_models
+from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.atomic_io import write_json
 
 SAMPLES_FILE = "samples.json"
@@ -24,7 +24,7 @@ SEARCH_TOKENS = 1 << 16
 
 
 def write_samples(
-    config: RunConfig, shared: Shared, get_model: Callable[[], LanguageModel], run_dir: Path, *, update: int
+    config: RunConfig, shared: SharedContext, get_model: Callable[[], LanguageModel], run_dir: Path, *, update: int
 ) -> None:
     """Generate `evaluation.samples` texts and write them to samples.json. A stop request skips the remaining samples.
 
@@ -38,16 +38,20 @@ def write_samples(
         TrainingError: The model has diverged, or the disk is full.
     """
     data, num_samples = config.data, config.evaluation.samples
-    if not num_samples or not isinstance(data, TextConfig) or not which_of(config.topology, config.evaluation).mean:
+    if (
+        not num_samples
+        or not isinstance(data, TextConfig)
+        or not select_validated_models(config.topology, config.evaluation).mean
+    ):
         return
-    tokenizer, model = kept_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), get_model()
+    tokenizer, model = load_cached_tokenizer(shared.cache.path, shared.cache.manifest["tokenizer"]), get_model()
     samples: list[dict[str, str]] = []
     for tokens in _iter_prompts(shared.cache.validation, tokenizer.eos_id):
         # Unlike `requested`, `reason` is not a collective; the other ranks have already exited.
         if len(samples) == num_samples or shared.stop.reason is not None:
             break
         text = tokenizer.decode(tokens).rstrip("\N{REPLACEMENT CHARACTER}")
-        pieces = continuation(model, tokenizer, text, SAMPLING, runtime=shared.runtime)
+        pieces = generate_text(model, tokenizer, text, SAMPLING, runtime=shared.runtime)
         samples.append({"text": text, "written": "".join(pieces)})
     settings = {"temperature": SAMPLING.temperature, "top_k": SAMPLING.top_k, "seed": SAMPLING.seed}
     write_json(run_dir / SAMPLES_FILE, {"update": update, **settings, "samples": samples})

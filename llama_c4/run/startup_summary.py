@@ -5,28 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import describe_cache
 from llama_c4.model.accounting import num_parameters
-from llama_c4.model.ops.linear import cpu_multiplies_bfloat16
+from llama_c4.model.ops.linear import cpu_supports_bfloat16
 from llama_c4.optim.lr_schedule import warmup_targets
-from llama_c4.run.build import micro_batch_size
-from llama_c4.run.estimate import loss_form_of
-from llama_c4.run.probes import Shared
+from llama_c4.run.build import resolve_micro_batch_size
+from llama_c4.run.estimate import resolve_loss_backend
+from llama_c4.run.probes import SharedContext
 from llama_c4.runtime.device_and_precision import Runtime
 
 
-def describe_run(config: RunConfig, shared: Shared, run_dir: Path) -> Iterator[str]:
+def describe_run(config: RunConfig, shared: SharedContext, run_dir: Path) -> Iterator[str]:
     """Yield the lines of the summary, including a hint if the warm-up takes more than half of the run."""
     plan, runtime = shared.plan, shared.runtime
     parameters, workers = num_parameters(config.model), num_workers(config.topology)
-    worker_prefix = "" if workers is None else f"{counted(workers, 'worker')} of "
+    worker_prefix = "" if workers is None else f"{format_count(workers, 'worker')} of "
     yield (
         f"{run_dir}: {worker_prefix}{parameters:,} parameters, {plan.total_targets:,} targets in "
-        f"{counted(plan.num_updates, 'update')} and {counted(plan.num_epochs, 'epoch')}, on "
-        f"{runtime.device} in {runtime.precision} with {counted(runtime.threads, 'thread')}"
+        f"{format_count(plan.num_updates, 'update')} and {format_count(plan.num_epochs, 'epoch')}, on "
+        f"{runtime.device} in {runtime.precision} with {format_count(runtime.threads, 'thread')}"
     )
     yield from runtime.notes
     yield _describe_runtime(config, runtime)
@@ -50,15 +50,15 @@ def describe_run(config: RunConfig, shared: Shared, run_dir: Path) -> Iterator[s
 def _describe_runtime(config: RunConfig, runtime: Runtime) -> str:
     """Format the resolved values of the performance settings."""
     compiled = "false" if runtime.compile_mode is None else f"true ({runtime.compile_mode})"
-    size = micro_batch_size(config, runtime.ranks)
+    size = resolve_micro_batch_size(config, runtime.ranks)
     line = (
         f"micro-batches of {size} x {config.model.context_length}, runtime.compile={compiled}, "
-        f"loss={loss_form_of(config, runtime.device.type)}, allocator={runtime.allocator}, mkl={runtime.mkl}"
+        f"loss={resolve_loss_backend(config, runtime.device.type)}, allocator={runtime.allocator}, mkl={runtime.mkl}"
     )
     if runtime.device.type == "cuda":
         line += f", cuda_graph={str(runtime.cuda_graph).lower()}"
     if num_workers(config.topology) is not None:
         line += f", batch_workers={str(runtime.batch_workers).lower()}"
-    if runtime.device.type == "cpu" and runtime.precision == "float32" and cpu_multiplies_bfloat16():
+    if runtime.device.type == "cpu" and runtime.precision == "float32" and cpu_supports_bfloat16():
         line += "; this CPU supports bfloat16: runtime.precision=bfloat16 is faster, but changes the recipe"
     return line

@@ -13,14 +13,14 @@ import torch
 from torch import Tensor
 
 from llama_c4 import __version__
-from llama_c4.checkpoint.components import Parts
+from llama_c4.checkpoint.components import Components
 from llama_c4.checkpoint.format import KIND_ORDINARY, KIND_PACKED
-from llama_c4.checkpoint.header import Position, StateHeader
-from llama_c4.checkpoint.resume import SavedStates
+from llama_c4.checkpoint.header import CheckpointHeader, Position
+from llama_c4.checkpoint.resume import CheckpointLoader
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.compose import load_config, to_yaml
-from llama_c4.config.identity import recipe_differences, recipe_identity, settings_of_kind
+from llama_c4.config.identity import recipe_differences, recipe_identity, select_settings
 from llama_c4.config.schema import DataConfig, RunConfig
 from llama_c4.data.loading.loader import BlockStream
 from llama_c4.metrics.logger import RunLogger
@@ -29,13 +29,13 @@ from llama_c4.metrics.throughput import PeakMemory, TrainingClock
 from llama_c4.optim.lr_schedule import last_extensible_target
 from llama_c4.run.data_checks import can_extend
 from llama_c4.run.loggers import open_sinks
-from llama_c4.run.probes import Shared, Trained
+from llama_c4.run.probes import SharedContext, Trainable
 from llama_c4.trainer.engine import Recorder
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.training_plan import Progress
 
 
-def claim(config: RunConfig, path: Path) -> RunFolder:
+def claim_run_folder(config: RunConfig, path: Path) -> RunFolder:
     """Claim the run folder for this process. Raises CheckpointError if it is in use or holds another run."""
     return RunFolder.claim(
         path,
@@ -52,7 +52,7 @@ def claim(config: RunConfig, path: Path) -> RunFolder:
 
 def build_logger(
     config: RunConfig,
-    shared: Shared,
+    shared: SharedContext,
     folder: RunFolder,
     clock: TrainingClock,
     *,
@@ -80,7 +80,7 @@ def build_logger(
         folder,
         standalone=standalone,
         written=lambda: journal.rows + (0 if recorder is None else recorder.rows),
-        message=report,
+        log=report,
     )
     return RunLogger(
         journal,
@@ -98,22 +98,24 @@ def build_logger(
 # --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
-def parts_of(
-    engine: Trained, progress: Progress, stream: BlockStream, logger: RunLogger, recorder: Recorder | None
-) -> Parts:
+def build_components(
+    engine: Trainable, progress: Progress, stream: BlockStream, logger: RunLogger, recorder: Recorder | None
+) -> Components:
     """Collect the components whose state is saved in every checkpoint."""
-    return Parts(
+    return Components(
         {"engine": engine, "progress": progress, "loader": _LoaderState(stream, progress), "logger": logger},
         observers={} if recorder is None else {"recorder": recorder},
     )
 
 
-def header_of(config: RunConfig, shared: Shared, environment: Mapping[str, Any]) -> StateHeader:
+def build_checkpoint_header(
+    config: RunConfig, shared: SharedContext, environment: Mapping[str, Any]
+) -> CheckpointHeader:
     """Build the run's checkpoint header. `environment` comes from `runtime.environment_record`."""
-    return StateHeader(
+    return CheckpointHeader(
         recipe_identity=recipe_identity(config),
-        recipe=settings_of_kind(config, "recipe"),
-        machine=settings_of_kind(config, "machine"),
+        recipe=select_settings(config, "recipe"),
+        machine=select_settings(config, "machine"),
         config=to_yaml(config),
         cache_identity=shared.cache.identity,
         loader=_describe_loader(config.data),
@@ -139,7 +141,7 @@ def _format_code_version(environment: Mapping[str, Any]) -> str:
     return f"{__version__} ({git['commit'][:12]}{', changed' if git.get('dirty') else ''})"
 
 
-def weights_digest(engine: Trained) -> str:
+def hash_weights(engine: Trainable) -> str:
     """Hash the weights of the model or the first packed worker in their own dtype: 64 bits of SHA-256, as hex."""
     hasher = hashlib.sha256()
     model = next((model for _, model in engine.worker_models()), None) or engine.evaluation_model()
@@ -148,46 +150,46 @@ def weights_digest(engine: Trained) -> str:
     return hasher.hexdigest()[:16]
 
 
-def build_states(
+def build_checkpointing(
     config: RunConfig,
-    shared: Shared,
-    engine: Trained,
+    shared: SharedContext,
+    engine: Trainable,
     folder: RunFolder,
     *,
-    header: StateHeader,
-    components: Parts,
+    header: CheckpointHeader,
+    components: Components,
     log: Callable[[str], None],
     saving: Callable[[], AbstractContextManager[object]],
-) -> tuple[SavedStates, CheckpointStore]:
+) -> tuple[CheckpointLoader, CheckpointStore]:
     """Build the checkpoint loader and store. Time spent in the `saving` context is not counted as training."""
     kind = KIND_PACKED if isinstance(engine, PackedEngine) else KIND_ORDINARY
-    loader = SavedStates(
+    loader = CheckpointLoader(
         folder.path,
         header=header,
-        parts=components,
-        message=log,
+        components=components,
+        log=log,
         kind=kind,
         cache_ancestors=shared.cache.ancestors,
         extend=config.training.extend,
-        refuse_extension=partial(_find_extension_error, config),
+        extension_rule=partial(_find_extension_error, config),
     )
     store = CheckpointStore(
         folder.path,
         training=config.training,
         num_epochs=shared.plan.num_epochs,
         header=header,
-        parts=components,
+        components=components,
         weights=lambda: engine.evaluation_model().state_dict(),
-        message=log,
+        log=log,
         kind=kind,
         worker_weights=lambda: _collect_worker_weights(engine),
         saving=saving,
-        agree=shared.runtime.ranks.from_first,
+        broadcast=shared.runtime.ranks.broadcast,
     )
     return loader, store
 
 
-def _find_extension_error(config: RunConfig, header: StateHeader, position: Position) -> str | None:
+def _find_extension_error(config: RunConfig, header: CheckpointHeader, position: Position) -> str | None:
     """Explain why a checkpoint cannot be extended if its past learning rates depended on the smaller budget."""
     last = last_extensible_target(
         config.lr_schedule, batch_tokens=config.training.batch_tokens, total_targets=header.total_targets
@@ -203,7 +205,7 @@ def _find_extension_error(config: RunConfig, header: StateHeader, position: Posi
     return None
 
 
-def _collect_worker_weights(engine: Trained) -> dict[int, dict[str, Tensor]]:
+def _collect_worker_weights(engine: Trainable) -> dict[int, dict[str, Tensor]]:
     if not isinstance(engine, PackedEngine):
         return {}
     return {worker: engine.worker_weights(worker) for worker in range(engine.num_workers)}

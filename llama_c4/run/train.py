@@ -8,30 +8,30 @@ from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 
-from llama_c4.checkpoint.run_folder import tell_finished
+from llama_c4.checkpoint.run_folder import log_already_finished
 from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.identity import run_folder
 from llama_c4.config.schema import CustomOptimConfig, RunConfig
-from llama_c4.config.workers import entries
+from llama_c4.config.workers import broadcast_to_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.log import get_logger
 from llama_c4.metrics.console import build_display
 from llama_c4.metrics.throughput import TrainingClock
-from llama_c4.run.build import check_tuning, engine_of, set_up_run, stream_of
-from llama_c4.run.data_checks import Prepared, cache_of, is_done
-from llama_c4.run.data_parallel.follower import follow
-from llama_c4.run.data_parallel.spawn import read_order, start_local_ranks
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_engine, build_training_stream, check_tuning, set_up_run
+from llama_c4.run.data_checks import RunInputs, is_done, open_run_cache
+from llama_c4.run.data_parallel.follower import run_follower
+from llama_c4.run.data_parallel.spawn import receive_run, start_local_ranks
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.hydra.job import find_active_job, run_hydra_job, scratch_job, start_job
 from llama_c4.run.lifecycle import Run
 from llama_c4.run.loggers import check_loggers
 from llama_c4.run.memory_fit import check_memory
-from llama_c4.run.probes import recorder_of, shared_of
-from llama_c4.run.storage import claim
-from llama_c4.runtime.distributed import AgreedStop, join_ranks
+from llama_c4.run.probes import build_dynamics_recorder, build_shared_context
+from llama_c4.run.storage import claim_run_folder
+from llama_c4.runtime.distributed import DistributedStop, init_distributed
 from llama_c4.runtime.seeding import seed_global_generators
 from llama_c4.runtime.stop_signals import Stop, StopRequest
-from llama_c4.runtime.torchrun_env import let_the_first_tell, own_place
+from llama_c4.runtime.torchrun_env import read_rank_info, wait_for_rank_zero_error
 
 logger = get_logger(__name__)
 
@@ -39,7 +39,7 @@ logger = get_logger(__name__)
 def run_training(
     config: RunConfig,
     *,
-    work: Prepared | None = None,
+    inputs: RunInputs | None = None,
     resume: Path | None = None,
     stop: Stop | None = None,
     standalone: bool = False,
@@ -47,7 +47,7 @@ def run_training(
     """Train a run to the end of its budget, resuming from its latest checkpoint if there is one.
 
     Args:
-        work: The run's plan and token cache, if already opened.
+        inputs: The run's plan and token cache, if already opened.
         resume: The run folder to resume in. None derives the folder from the config.
         stop: Stops the run. None uses signals and the configured deadline.
         standalone: True if this is the command's only run, and therefore the run that WANDB_RUN_ID names.
@@ -58,42 +58,45 @@ def run_training(
         TrainingError: Training failed. The run folder records the reason.
     """
     run_dir = run_folder(config) if resume is None else resume
-    if work is None and resume is None and is_done(config):  # its token cache may have been deleted
-        tell_finished(run_dir)
+    if inputs is None and resume is None and is_done(config):  # its token cache may have been deleted
+        log_already_finished(run_dir)
         return 0
     check_loggers(config.logging)
-    work = work or Prepared(plan_of(config), cache_of(config))
+    inputs = inputs or RunInputs(build_run_plan(config), open_run_cache(config))
     active = find_active_job(run_dir)
     if active is not None and active.settings.chdir:  # both are accessed after the working directory has changed
-        run_dir, work = active.folder, Prepared(work.plan, TokenCache(work.cache.path.absolute(), work.cache.manifest))
-    plan, cache = work.plan, work.cache
+        run_dir, inputs = (
+            active.folder,
+            RunInputs(inputs.plan, TokenCache(inputs.cache.path.absolute(), inputs.cache.manifest)),
+        )
+    plan, cache = inputs.plan, inputs.cache
     with ExitStack() as stack:
         if stop is None:
             minutes = config.training.stop_after_minutes
             stop = stack.enter_context(StopRequest(deadline_seconds=None if minutes is None else 60 * minutes))
         clock = TrainingClock()
         clock.pause()
-        if config.runtime.processes > 1 and own_place().size == 1:
+        if config.runtime.processes > 1 and read_rank_info().size == 1:
             stack.enter_context(start_local_ranks(config, run_dir))
-        ranks = join_ranks()
+        ranks = init_distributed()
         if ranks.size > 1:
             stack.callback(ranks.close)
-            stop = AgreedStop(stop, ranks)
+            stop = DistributedStop(stop, ranks)
         config, runtime = set_up_run(config, ranks=ranks, folder=run_dir)
         check_tuning(config, runtime)
         check_memory(config, runtime)
-        seed = entries(config.runtime.seed, 1)[0]
+        seed = broadcast_to_workers(config.runtime.seed, 1)[0]
         seed_global_generators(seed)
-        stream = stream_of(config, cache, plan, runtime)
+        stream = build_training_stream(config, cache, plan, runtime)
         stack.callback(stream.close)
         has_user_code = isinstance(config.optim, CustomOptimConfig)
         with scratch_job(active) if has_user_code else nullcontext():
-            engine = engine_of(config, runtime, plan)
-        shared = shared_of(config.evaluation, work, runtime, stop)
-        folder = stack.enter_context(claim(config, run_dir)) if ranks.is_first else None
-        if ranks.from_first(folder is not None and folder.is_finished):
-            if ranks.is_first:
-                tell_finished(run_dir)
+            engine = build_engine(config, runtime, plan)
+        shared = build_shared_context(config.evaluation, inputs, runtime, stop)
+        folder = stack.enter_context(claim_run_folder(config, run_dir)) if ranks.is_rank_zero else None
+        if ranks.broadcast(folder is not None and folder.is_finished):
+            if ranks.is_rank_zero:
+                log_already_finished(run_dir)
             return 0
         stack.enter_context(start_job(config, run_dir))
         if has_user_code:
@@ -102,16 +105,16 @@ def run_training(
             del engine
             gc.collect()
             seed_global_generators(seed)
-            engine = engine_of(config, runtime, plan)
+            engine = build_engine(config, runtime, plan)
         if folder is None:
-            return follow(config, shared, stream, engine)
+            return run_follower(config, shared, stream, engine)
         display = build_display(
             config.logging.progress, stream=sys.stdout, plan=plan, final_targets=shared.final_targets
         )
-        recorder = recorder_of(config, shared, stream, engine, run_dir, clock)
+        recorder = build_dynamics_recorder(config, shared, stream, engine, run_dir, clock)
         return Run(
-            config, shared, stream, engine, folder, clock, screen=display, recorder=recorder, standalone=standalone
-        ).complete()
+            config, shared, stream, engine, folder, clock, display=display, recorder=recorder, standalone=standalone
+        ).execute()
 
 
 def run_local_rank() -> int:
@@ -120,11 +123,11 @@ def run_local_rank() -> int:
     Returns:
         The exit code of `run_training`, or 1 or 2 after an error that only this rank raised.
     """
-    config, run_dir, job = read_order()
+    config, run_dir, job = receive_run()
     train = partial(run_training, config, resume=run_dir)
     try:
         return train() if job is None else run_hydra_job(job, train)
     except (UserError, TrainingError) as error:
-        let_the_first_tell()
+        wait_for_rank_zero_error()
         logger.error(str(error))
         return error.exit_code

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from llama_c4.checkpoint.paths import CONFIG_FILE
-from llama_c4.checkpoint.run_folder import read_status, tell_finished
+from llama_c4.checkpoint.run_folder import log_already_finished, read_status
 from llama_c4.config.compose import load_config
 from llama_c4.config.composition.dict_config import is_multirun_job
 from llama_c4.config.errors import DivergedError
@@ -22,9 +22,9 @@ from llama_c4.metrics.wandb.environment import read_variable
 from llama_c4.metrics.wandb.run_identity import read_run, resolve_mode, resolve_run
 from llama_c4.metrics.wandb.sink import upload_records
 from llama_c4.run.data_checks import is_done
-from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, is_locked
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, is_locked
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
-from llama_c4.runtime.torchrun_env import own_place
+from llama_c4.runtime.torchrun_env import read_rank_info
 
 logger = get_logger(__name__)
 
@@ -50,7 +50,7 @@ def run_agent_command(config: RunConfig, train: Callable[[RunConfig], int]) -> i
     try:
         code, _ = train_point(config, train)
     except DivergedError as error:
-        if own_place().rank == 0:
+        if read_rank_info().rank == 0:
             logger.error(str(error))
         return 0
     return 0 if code == EXIT_STOPPED else code
@@ -70,15 +70,15 @@ def train_point(config: RunConfig, train: Callable[[RunConfig], int]) -> tuple[i
         try:
             code = 0 if was_done else train(point)
             break
-        except FolderBusy:
-            if own_place().size > 1:  # torchrun's other ranks cannot start again
+        except FolderBusyError:
+            if read_rank_info().size > 1:  # torchrun's other ranks cannot start again
                 raise
             if _choose_folder(config) == point:
                 _wait_for_folder(folder)
-    if code or own_place().rank > 0:
+    if code or read_rank_info().rank > 0:
         return code, folder
     if was_done:
-        tell_finished(folder)
+        log_already_finished(folder)
     run = resolve_run(point.logging.wandb, folder, run_id=read_status(folder)["run_id"], standalone=True)
     # The stored run differs if another process finished the point while this process was starting.
     if run is not None and (was_done or run != read_run(folder)):

@@ -20,18 +20,18 @@ from typing import IO, Any, BinaryIO
 from llama_c4.config.errors import CheckpointError, TrainingError
 
 TEMP_SUFFIX = ".partial"
-FULL = (errno.ENOSPC, errno.EDQUOT)
-UNWRITABLE = (*FULL, errno.EROFS, errno.EACCES)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+UNWRITABLE_ERRNOS = (*DISK_FULL_ERRNOS, errno.EROFS, errno.EACCES)
 """Error numbers for a full disk, an exceeded quota, a read-only file system and a missing permission."""
 
 
-def side_path(path: Path) -> Path:
+def get_temp_path(path: Path) -> Path:
     """Return the hidden temporary path next to `path`. The name can be fixed because a folder has only one writer."""
     return path.with_name(f".{path.name}{TEMP_SUFFIX}")
 
 
 @contextmanager
-def replace_file(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
+def atomic_write(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
     """Open a temporary file that replaces `path` when the block exits without an exception.
 
     Args:
@@ -39,7 +39,7 @@ def replace_file(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
     Raises:
         OSError: The write failed. The temporary file is removed and `path` is unchanged.
     """
-    temp_path = side_path(path)
+    temp_path = get_temp_path(path)
     try:
         with temp_path.open("wb") as file:
             yield file
@@ -53,7 +53,7 @@ def replace_file(path: Path, *, durable: bool = True) -> Iterator[BinaryIO]:
         sync_folder(path.parent)
 
 
-def replace_files(contents: Mapping[Path, bytes]) -> None:
+def atomic_write_files(contents: Mapping[Path, bytes]) -> None:
     """Write a group of related files, replacing none of them if a write fails.
 
     All temporary files are written first, so errors such as a full disk occur before any file is replaced. If the
@@ -67,7 +67,7 @@ def replace_files(contents: Mapping[Path, bytes]) -> None:
         OSError: A write failed. The files are unchanged, and newly created folders are removed.
     """
     new_folders = [folder for folder in dict.fromkeys(path.parent for path in contents) if not folder.exists()]
-    temp_paths = {path: side_path(path) for path in contents}
+    temp_paths = {path: get_temp_path(path) for path in contents}
     try:
         for folder in new_folders:
             folder.mkdir()
@@ -92,7 +92,7 @@ def replace_files(contents: Mapping[Path, bytes]) -> None:
 
 
 @contextmanager
-def new_folder(path: Path) -> Iterator[Path]:
+def atomic_folder(path: Path) -> Iterator[Path]:
     """Create a temporary folder that is renamed to `path` when the block exits without an exception.
 
     Raises:
@@ -101,7 +101,7 @@ def new_folder(path: Path) -> Iterator[Path]:
     """
     if path.exists():
         raise FileExistsError(f"{path} already exists and will not be overwritten")
-    temp_path = side_path(path)
+    temp_path = get_temp_path(path)
     shutil.rmtree(temp_path, ignore_errors=True)
     try:
         temp_path.mkdir(parents=True)
@@ -147,7 +147,7 @@ def sync_folder(path: Path) -> None:
     sync_file(path)
 
 
-def remove_side_files(folder: Path) -> list[Path]:
+def remove_temp_files(folder: Path) -> list[Path]:
     """Remove the temporary files and folders that killed writers left in a folder (not recursively).
 
     Returns:
@@ -162,7 +162,7 @@ def remove_side_files(folder: Path) -> list[Path]:
     return leftovers
 
 
-def set_aside(path: Path, *, label: str) -> Path:
+def move_aside(path: Path, *, label: str) -> Path:
     """Rename a file or folder to the first unused name of `NAME.LABEL-1`, `NAME.LABEL-2`, … and return the new path."""
     number = 1
     while (target := path.with_name(f"{path.name}.{label}-{number}")).exists():
@@ -178,10 +178,10 @@ def write_json(path: Path, value: Any, *, durable: bool = True) -> None:
         ValueError: A number is not finite. Convert such values with `records.to_strict` first.
         TrainingError: The file cannot be written.
     """
-    write_text(path, json_text(value), durable=durable)
+    write_text(path, format_strict_json(value), durable=durable)
 
 
-def json_text(value: Any, *, sort_keys: bool = False) -> str:
+def format_strict_json(value: Any, *, sort_keys: bool = False) -> str:
     """Serialize a value as indented, strict JSON. Raises ValueError if a number is not finite."""
     return json.dumps(value, indent=2, allow_nan=False, ensure_ascii=False, sort_keys=sort_keys) + "\n"
 
@@ -194,11 +194,11 @@ def write_text(path: Path, text: str, *, durable: bool = True) -> None:
     """
     data = text.encode()
     try:
-        with replace_file(path, durable=durable) as file:
+        with atomic_write(path, durable=durable) as file:
             file.write(data)
     except OSError as error:
         raise TrainingError(
-            write_failure(path, error, needed_bytes=len(data)) + _format_disk_full_hint(error)
+            describe_write_error(path, error, needed_bytes=len(data)) + _format_disk_full_hint(error)
         ) from error
 
 
@@ -222,7 +222,7 @@ def append_json_line(path: Path, line: Mapping[str, Any]) -> None:
             flush_to_disk(file)
     except OSError as error:
         raise TrainingError(
-            write_failure(path, error, needed_bytes=len(data)) + _format_disk_full_hint(error)
+            describe_write_error(path, error, needed_bytes=len(data)) + _format_disk_full_hint(error)
         ) from error
 
 
@@ -242,7 +242,7 @@ def read_json(path: Path) -> Any:
         ) from error
 
 
-def write_failure(path: Path, error: OSError, *, needed_bytes: int) -> str:
+def describe_write_error(path: Path, error: OSError, *, needed_bytes: int) -> str:
     """Format a write error. For a full disk, include the free space and, if known, the required space."""
     reason = f"{path}: cannot be written ({error.strerror or error})"
     if error.errno != errno.ENOSPC:  # the free space is irrelevant to other errors
@@ -256,13 +256,13 @@ def write_failure(path: Path, error: OSError, *, needed_bytes: int) -> str:
 
 
 def _format_disk_full_hint(error: OSError) -> str:
-    return "; free some space and run the same command again" if error.errno in FULL else ""
+    return "; free some space and run the same command again" if error.errno in DISK_FULL_ERRNOS else ""
 
 
-def disk_fault(error: OSError) -> str:
-    """Format an error whose number is in `UNWRITABLE`, with a hint on how to fix it."""
+def describe_disk_error(error: OSError) -> str:
+    """Format an error whose number is in `UNWRITABLE_ERRNOS`, with a hint on how to fix it."""
     prefix = f"{error.filename}: " if error.filename else ""
-    if error.errno in FULL:
+    if error.errno in DISK_FULL_ERRNOS:
         return f"{prefix}cannot be written ({error.strerror}){_format_disk_full_hint(error)}"
     return f"{prefix}cannot be accessed ({error.strerror}); choose another path or change its permissions"
 

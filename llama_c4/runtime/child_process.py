@@ -17,19 +17,19 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-def in_own_process(function: Callable[..., T], *arguments: Any) -> T | None:
+def run_in_child_process(function: Callable[..., T], *arguments: Any) -> T | None:
     """Call a module-level function in a child process and return its result, or re-raise its exception.
 
     Returns None if the child was killed, for example by the out-of-memory killer.
     """
-    process = OwnProcess(partial(_send_result, function, arguments))
+    process = ChildProcess(partial(_send_result, function, arguments))
     try:
         result = process.receive()
         process.join()
     except EOFError:
         return None
     finally:
-        process.end()
+        process.kill()
     if isinstance(result, Exception):
         raise result
     return result
@@ -42,22 +42,24 @@ def _send_result(function: Callable[..., Any], arguments: tuple[Any, ...], pipe:
         pipe.send(error)
 
 
-class OwnProcess:
+class ChildProcess:
     """A child process with a pipe to it. The child ignores Ctrl-C."""
 
-    def __init__(self, target: Callable[[Connection], None], *, limit: float = 86_400, forks: bool = False) -> None:
+    def __init__(
+        self, target: Callable[[Connection], None], *, timeout_seconds: float = 86_400, use_forkserver: bool = False
+    ) -> None:
         """Start the child process.
 
         Args:
             target: A module-level function, or a partial of one, that receives the child's end of the pipe.
-            limit: Limit on the total time that `receive` waits, summed over all calls.
-            forks: Fork from a server that has already imported torch, which saves seconds per child.
+            timeout_seconds: Limit on the total time that `receive` waits, summed over all calls.
+            use_forkserver: Fork from a server that has already imported torch, which saves seconds per child.
         """
         context: ForkServerContext | SpawnContext = multiprocessing.get_context("spawn")
-        if forks:
+        if use_forkserver:
             context = multiprocessing.get_context("forkserver")
             context.set_forkserver_preload(["torch._dynamo"])
-        self._remaining_seconds = self._timeout_seconds = limit
+        self._remaining_seconds = self._timeout_seconds = timeout_seconds
         self._pipe, child_pipe = context.Pipe()
         self._process = context.Process(target=_child_main, args=(target, child_pipe))
         handler = signal.signal(signal.SIGINT, signal.SIG_IGN)  # inherited, so only the parent handles Ctrl-C
@@ -93,7 +95,7 @@ class OwnProcess:
         """Wait up to ten seconds for the child to exit cleanly."""
         self._process.join(10)
 
-    def end(self) -> None:
+    def kill(self) -> None:
         """Kill the child's whole process group."""
         assert self._process.pid is not None
         try:

@@ -16,7 +16,7 @@ from llama_c4.config.conf_files import conf_dir
 PACKAGE = Path(__file__).resolve().parents[1]
 
 
-def source_sha256() -> str:
+def compute_source_sha256() -> str:
     """Hash the paths and contents of the Python modules and of conf/. A checkout and its wheel have the same hash."""
     files = {f"conf/{path.relative_to(conf_dir()).as_posix()}": path for path in conf_dir().rglob("*.yaml")}
     for path in PACKAGE.rglob("*.py"):
@@ -30,7 +30,7 @@ def source_sha256() -> str:
     return digest.hexdigest()
 
 
-def git_state(folder: Path) -> dict[str, Any] | None:
+def read_git_state(folder: Path) -> dict[str, Any] | None:
     """Return the code's commit and whether files differ from it, or None if the commit is unknown.
 
     Args:

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.log import get_logger
-from llama_c4.runtime.compile_cache import VARIABLE, forget_compiled, keep_compiled
+from llama_c4.runtime.compile_cache import INDUCTOR_CACHE_VARIABLE, clear_shared_cache, share_compiled_code
 from llama_c4.runtime.stop_signals import Stopped
 
 logger = get_logger(__name__)
@@ -30,13 +30,13 @@ class CompilationError(ConfigError):
     """This machine cannot compile, or the compiler was killed."""
 
 
-def is_of_compiler(error: BaseException) -> bool:
+def is_compiler_error(error: BaseException) -> bool:
     """Check whether an error comes from torch.compile, either wrapped by `compile_for_shape` or raised in backward."""
     return isinstance(error, CompilationError | torch._dynamo.exc.TorchDynamoException)
 
 
 @contextmanager
-def stopped_compilers(stop_requested: Callable[[], bool]) -> Iterator[None]:
+def treat_compiler_error_as_stop(stop_requested: Callable[[], bool]) -> Iterator[None]:
     """Convert a compiler error to `Stopped` if a stop was requested.
 
     A signal to the whole process group, such as Ctrl-C in a terminal, also kills a running compiler.
@@ -49,7 +49,7 @@ def stopped_compilers(stop_requested: Callable[[], bool]) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if is_of_compiler(error) and stop_requested():
+        if is_compiler_error(error) and stop_requested():
             raise Stopped from error
         raise
 
@@ -81,7 +81,7 @@ def can_compile(device: torch.device) -> bool:
     try:
         compile_static(lambda x: x + 1)(torch.zeros(8, device=device))
     except RuntimeError as error:
-        forget_compiled()
+        clear_shared_cache()
         logger.warning(
             f"runtime.compile=auto: using eager mode, which is slower, because torch.compile failed "
             f"({_describe_failure(error)}). It needs {REQUIREMENTS}."
@@ -95,7 +95,7 @@ def compile_for_shape(
     *,
     shape: tuple[int, ...],
     mode: str | None,
-    otherwise: Callable[..., Tensor] | None = None,
+    fallback: Callable[..., Tensor] | None = None,
 ) -> Callable[..., Tensor]:
     """Compile a function for one shape of its first argument, the tokens.
 
@@ -105,7 +105,7 @@ def compile_for_shape(
         function: (tokens [..., B, T], ...) → tensor.
         shape: The token shape to compile for.
         mode: A torch.compile mode; None disables compilation.
-        otherwise: The function for other shapes. Defaults to `function` in eager mode.
+        fallback: The function for other shapes. Defaults to `function` in eager mode.
     Returns:
         A function that dispatches on the token shape.
     Raises:
@@ -114,7 +114,7 @@ def compile_for_shape(
     if mode is None:
         return function
     compiled = compile_static(function, mode=mode)
-    eager = otherwise or function
+    eager = fallback or function
     compiled_shape = torch.Size(shape)
     num_calls = 0
 
@@ -125,7 +125,7 @@ def compile_for_shape(
         if num_calls == 2:
             return compiled(tokens, *extra_inputs)
         if num_calls == 1:  # by now the backward pass has compiled and run too
-            keep_compiled()
+            share_compiled_code()
         result = _call_with_error_handling(compiled, tokens, *extra_inputs)
         num_calls += 1
         return result
@@ -141,8 +141,12 @@ def _call_with_error_handling(compiled: Callable[..., Tensor], *operands: Tensor
         inner = getattr(error, "inner_exception", None)
         if isinstance(inner, torch.OutOfMemoryError):  # autotuning ran out of memory; not a compiler error
             raise inner from None
-        user_cache = forget_compiled()
-        cache_hint = f" If a killed compiler left a corrupt file, remove {VARIABLE}={user_cache}" if user_cache else ""
+        user_cache = clear_shared_cache()
+        cache_hint = (
+            f" If a killed compiler left a corrupt file, remove {INDUCTOR_CACHE_VARIABLE}={user_cache}"
+            if user_cache
+            else ""
+        )
         raise CompilationError(
             f"runtime.compile: torch.compile failed ({_describe_failure(error)}). It needs {REQUIREMENTS}. "
             f"To use eager mode, set runtime.compile=false.{cache_hint}"

@@ -28,22 +28,22 @@ import torch
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock, is_locked
 
-VARIABLE, TRITON_CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
-COMMON = "llama_c4-compiled-"
-MOST_BYTES = 256 << 20
+INDUCTOR_CACHE_VARIABLE, TRITON_CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR"
+ROOT_PREFIX = "llama_c4-compiled-"
+MAX_SHARED_BYTES = 256 << 20
 """Size limit for all shared caches together. Above it, they are cleared before new files are added."""
 UNSHARED_FOLDERS = ("triton", "locks")
 """Never shared: Triton's files contain their absolute path, and torch's own cache entries include them anyway."""
 CPUINFO_FIELDS = ("vendor_id", "cpu family", "model", "flags", "CPU implementer", "CPU part", "Features")
 
 
-def use_own_cache() -> None:
+def use_private_cache() -> None:
     """Point torch to a private cache that is removed at exit, unless the user has set a cache folder."""
     # torch sets its default folder on import, and this process may have inherited its parent's private cache.
-    replaceable_prefixes = tuple(str(Path(tempfile.gettempdir(), name)) for name in ("torchinductor_", COMMON))
-    if not os.environ.get(VARIABLE, replaceable_prefixes[0]).startswith(replaceable_prefixes):
+    replaceable_prefixes = tuple(str(Path(tempfile.gettempdir(), name)) for name in ("torchinductor_", ROOT_PREFIX))
+    if not os.environ.get(INDUCTOR_CACHE_VARIABLE, replaceable_prefixes[0]).startswith(replaceable_prefixes):
         return
-    os.environ[VARIABLE] = str(_create_private_cache())
+    os.environ[INDUCTOR_CACHE_VARIABLE] = str(_create_private_cache())
     if os.environ.get(TRITON_CACHE_VARIABLE, "").startswith(replaceable_prefixes):
         del os.environ[TRITON_CACHE_VARIABLE]  # torch resets it to a subfolder of the Inductor cache
 
@@ -68,7 +68,7 @@ def _create_private_cache() -> Path:
     return private / "torch"
 
 
-def keep_compiled() -> None:
+def share_compiled_code() -> None:
     """Copy new files to the shared cache. Call this after the compiled code has run, while no compiler is running."""
     private = _get_private_cache()
     if private is None:
@@ -76,7 +76,7 @@ def keep_compiled() -> None:
     root = private.parent.parent
     shared = _get_shared_cache(root)
     with suppress(OSError):  # best effort: the disk may be full, or another process may be clearing the cache
-        if sum(file.stat().st_size for file in root.glob("kept-*/**/*")) > MOST_BYTES:
+        if sum(file.stat().st_size for file in root.glob("kept-*/**/*")) > MAX_SHARED_BYTES:
             _remove_shared_caches(root)
         memory_maps = Path("/proc/self/maps").read_text()
         for file in private.rglob("*"):
@@ -88,7 +88,7 @@ def keep_compiled() -> None:
                 temp_path.rename(shared / relative)
 
 
-def forget_compiled() -> str | None:
+def clear_shared_cache() -> str | None:
     """Clear the shared cache after a compiler error, which a cached file may have caused.
 
     Returns:
@@ -96,14 +96,14 @@ def forget_compiled() -> str | None:
     """
     private = _get_private_cache()
     if private is None:
-        return os.environ.get(VARIABLE)
+        return os.environ.get(INDUCTOR_CACHE_VARIABLE)
     _remove_shared_caches(private.parent.parent)
     return None
 
 
 def _get_private_cache() -> Path | None:
-    folder = Path(os.environ.get(VARIABLE, ""))
-    return folder if folder.parent.parent.name.startswith(COMMON) else None
+    folder = Path(os.environ.get(INDUCTOR_CACHE_VARIABLE, ""))
+    return folder if folder.parent.parent.name.startswith(ROOT_PREFIX) else None
 
 
 def _make_root() -> Path:
@@ -111,7 +111,7 @@ def _make_root() -> Path:
 
     Fall back to a temporary folder if the path belongs to another user or is accessible to others.
     """
-    folder = Path(tempfile.gettempdir()) / f"{COMMON}{os.getuid()}"
+    folder = Path(tempfile.gettempdir()) / f"{ROOT_PREFIX}{os.getuid()}"
     with suppress(FileExistsError):
         folder.mkdir(mode=0o700)
     info = folder.lstat()
@@ -121,7 +121,7 @@ def _make_root() -> Path:
 
 def _make_temporary_root() -> Path:
     """Create a root folder that is removed when this process exits."""
-    folder = Path(tempfile.mkdtemp(prefix=COMMON))
+    folder = Path(tempfile.mkdtemp(prefix=ROOT_PREFIX))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     return folder
 

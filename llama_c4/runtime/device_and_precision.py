@@ -14,15 +14,20 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
-from llama_c4.config.workers import batches_workers, compiles
+from llama_c4.config.workers import should_batch_workers, should_compile
 from llama_c4.runtime.compilation import can_compile
-from llama_c4.runtime.compile_cache import use_own_cache
-from llama_c4.runtime.distributed import ALONE, Ranks
+from llama_c4.runtime.compile_cache import use_private_cache
+from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 from llama_c4.runtime.hardware.allocator import configure_allocator
-from llama_c4.runtime.hardware.cpu_cores import usable_cores
-from llama_c4.runtime.hardware.memory import peak_memory_bytes, reset_peak_memory
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.memory import read_peak_memory, reset_peak_memory
 from llama_c4.runtime.hardware.mkl import Kernels, configure_mkl
-from llama_c4.runtime.hardware.nvidia_driver import driver_fault, has_kernels_for, may_open_a_gpu, named_gpus
+from llama_c4.runtime.hardware.nvidia_driver import (
+    can_open_gpu,
+    describe_driver_error,
+    has_kernels_for,
+    parse_visible_devices,
+)
 from llama_c4.runtime.process_state import is_library_call, undo_after_call
 
 Precision = Literal["float32", "bfloat16", "float64"]
@@ -61,7 +66,7 @@ class Runtime:
     mkl: Kernels
     batch_workers: bool
     """Run packed workers in one batched matmul instead of sequentially."""
-    ranks: Ranks = ALONE
+    ranks: Ranks = SINGLE_PROCESS
     """The data-parallel process group and this process's rank in it."""
     is_asynchronous: bool = False
     """True if kernels run asynchronously, so that reading a value synchronizes the host with the device."""
@@ -88,14 +93,14 @@ class Runtime:
 
     def peak_memory_bytes(self) -> int | None:
         """Return the peak memory since `reset_peak_memory`: allocated tensors on CUDA, resident memory on CPU."""
-        return peak_memory_bytes(self.device)
+        return read_peak_memory(self.device)
 
     def reset_peak_memory(self) -> bool:
         """Reset the peak memory counter. Return False if the system does not allow it."""
         return reset_peak_memory(self.device)
 
 
-def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
+def build_runtime(config: RuntimeConfig, *, ranks: Ranks = SINGLE_PROCESS) -> Runtime:
     """Resolve every `auto` setting and configure the heap, MKL kernels, threads, determinism and compile cache.
 
     Call this once per run, before allocating tensors. It changes process-wide state; a later call for another run sets
@@ -122,12 +127,12 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
         torch.autograd.set_multithreading_enabled(False)
     allocator = configure_allocator(config.allocator, on_cpu=device.type == "cpu")
     mkl = configure_mkl(config.mkl, on_cpu=device.type == "cpu")
-    threads = config.threads or max(1, usable_threads() // ranks.local_size)
+    threads = config.threads or max(1, count_usable_threads() // ranks.local_size)
     undo_after_call(torch.set_num_threads, torch.get_num_threads())
     torch.set_num_threads(threads)
-    is_compiled = compiles(config, device.type)
+    is_compiled = should_compile(config, device.type)
     if is_compiled:
-        use_own_cache()
+        use_private_cache()
         is_compiled = config.compile is True or can_compile(device)
     notes = []
     if device.type == "cuda" and (config.precision, precision) == ("auto", "float32"):
@@ -144,7 +149,7 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
         optimizer_kernel="plain" if kernel == "auto" and config.deterministic else kernel,
         allocator=allocator,
         mkl=mkl,
-        batch_workers=batches_workers(config, device.type),
+        batch_workers=should_batch_workers(config, device.type),
         ranks=ranks,
         is_asynchronous=device.type == "cuda",
         cuda_graph=config.cuda_graph is True,
@@ -152,21 +157,21 @@ def build_runtime(config: RuntimeConfig, *, ranks: Ranks = ALONE) -> Runtime:
     )
 
 
-def usable_threads() -> int:
+def count_usable_threads() -> int:
     """Return the number of usable cores, capped by OMP_NUM_THREADS."""
-    cores = usable_cores()
+    cores = count_usable_cores()
     # OMP_NUM_THREADS may be a list, one number for each nesting level.
     requested = os.environ.get("OMP_NUM_THREADS", "").split(",")[0].strip()
     return max(1, min(cores, int(requested)) if requested.isdigit() else cores)
 
 
-def scheduler_ids() -> dict[str, str]:
+def read_slurm_ids() -> dict[str, str]:
     """Return the SLURM variables that identify this job. No other environment variables are recorded."""
     return {name: os.environ[name] for name in SLURM_VARIABLES if name in os.environ}
 
 
 def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
-    device = kind_of_device(choice)
+    device = resolve_device_type(choice)
     if device.type != "cuda" or ranks.size == 1:
         return device
     num_needed, num_gpus = ranks.local_size, torch.cuda.device_count()
@@ -181,11 +186,11 @@ def _resolve_device(choice: str, ranks: Ranks) -> torch.device:
     return torch.device("cuda", ranks.local_rank)
 
 
-def kind_of_device(choice: str) -> torch.device:
+def resolve_device_type(choice: str) -> torch.device:
     """Resolve `runtime.device` to a device without an index. Raises ConfigError if the device is unavailable."""
     if choice == "cpu":
         return torch.device("cpu")
-    if (driver_error := driver_fault()) and (choice == "cuda" or _has_gpu_access()):
+    if (driver_error := describe_driver_error()) and (choice == "cuda" or _has_gpu_access()):
         raise ConfigError(f"runtime.device={choice}: {driver_error}, or set runtime.device=cpu")
     if torch.cuda.is_available():
         return torch.device("cuda")
@@ -203,7 +208,7 @@ def _has_gpu_access() -> bool:
     """Check that neither the user nor a scheduler has hidden all GPUs from this process."""
     # SLURM lists a job's GPUs in this variable, and leaves it unset if the job requested none.
     chosen = os.environ.get("CUDA_VISIBLE_DEVICES", "" if "SLURM_JOB_ID" in os.environ else "0")
-    return bool(named_gpus(chosen)) and may_open_a_gpu()
+    return bool(parse_visible_devices(chosen)) and can_open_gpu()
 
 
 def _check_architecture(choice: str, device: torch.device) -> None:
@@ -224,7 +229,7 @@ def _resolve_precision(choice: str, device: torch.device, ranks: Ranks) -> Preci
     has_bfloat16 = device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
     resolved = ("bfloat16" if has_bfloat16 else "float32") if choice == "auto" else choice
     if device.type == "cuda":
-        resolved = ranks.from_first(resolved)  # ranks may have different GPUs
+        resolved = ranks.broadcast(resolved)  # ranks may have different GPUs
     if resolved == "bfloat16" and device.type == "cuda" and not has_bfloat16:
         name = torch.cuda.get_device_name(device)
         raise ConfigError(

@@ -20,7 +20,7 @@ from torch import Tensor
 
 from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stop
-from llama_c4.runtime.torchrun_env import own_place
+from llama_c4.runtime.torchrun_env import read_rank_info
 
 TENSOR_TIMEOUT = timedelta(minutes=30)
 """Timeout for the rendezvous and for tensor collectives, which all ranks reach at about the same time."""
@@ -52,11 +52,11 @@ class Ranks:
                 self._control_group = dist.new_group(backend="gloo", timeout=CONTROL_TIMEOUT)
 
     @property
-    def is_first(self) -> bool:
+    def is_rank_zero(self) -> bool:
         """True on rank 0, which writes all files and console output."""
         return self.rank == 0
 
-    def add_up(self, tensors: Sequence[Tensor]) -> None:
+    def all_reduce(self, tensors: Sequence[Tensor]) -> None:
         """Sum each tensor across ranks, in place, with one all-reduce per dtype."""
         if self.size == 1:
             return
@@ -77,7 +77,7 @@ class Ranks:
             dist.all_reduce(flags, dist.ReduceOp.MAX, group=self._control_group)
         return bool(flags)
 
-    def agree(self, number: int) -> bool:
+    def all_equal(self, number: int) -> bool:
         """Check whether an integer is equal on all ranks."""
         if self.size == 1:
             return True
@@ -86,7 +86,7 @@ class Ranks:
             dist.all_reduce(extremes, dist.ReduceOp.MAX, group=self._control_group)
         return int(extremes[0]) == -int(extremes[1])
 
-    def from_first(self, value: Any) -> Any:
+    def broadcast(self, value: Any) -> Any:
         """Broadcast a picklable value from rank 0 and return it on every rank."""
         if self.size == 1:
             return value
@@ -101,18 +101,18 @@ class Ranks:
             dist.destroy_process_group()
 
 
-ALONE = Ranks()
+SINGLE_PROCESS = Ranks()
 
 
-def join_ranks() -> Ranks:
+def init_distributed() -> Ranks:
     """Join the process group that the environment describes, or return the single-process group."""
-    info = own_place()
+    info = read_rank_info()
     if info.size == 1:
-        return ALONE
+        return SINGLE_PROCESS
     return Ranks(info.rank, info.size, local_rank=info.local_rank, local_size=info.local_size)
 
 
-class AgreedStop:
+class DistributedStop:
     """A stop request that all ranks see at the same step, whichever rank received it.
 
     Reading `requested` is a collective, so all ranks must read it in the same order. Once true, it stays true.

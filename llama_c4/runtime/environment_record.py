@@ -12,14 +12,14 @@ from typing import Any
 
 import torch
 
-from llama_c4.runtime.code_version import PACKAGE, git_state, source_sha256
-from llama_c4.runtime.device_and_precision import Runtime, scheduler_ids, usable_threads
-from llama_c4.runtime.hardware.nvidia_driver import driver_version
+from llama_c4.runtime.code_version import PACKAGE, compute_source_sha256, read_git_state
+from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads, read_slurm_ids
+from llama_c4.runtime.hardware.nvidia_driver import read_driver_version
 
 LIBRARIES = ("llama-c4", "torch", "numpy", "hydra-core", "pydantic", "datasets", "tokenizers", "safetensors", "wandb")
 
 
-def environment(runtime: Runtime) -> dict[str, Any]:
+def describe_environment(runtime: Runtime) -> dict[str, Any]:
     """Describe software, hardware, source and scheduler.
 
     Returns:
@@ -27,7 +27,7 @@ def environment(runtime: Runtime) -> dict[str, Any]:
     """
     return {
         **_describe_software(),
-        "hardware": hardware(runtime.device),
+        "hardware": describe_hardware(runtime.device),
         "device": str(runtime.device),
         "precision": runtime.precision,
         "deterministic": runtime.deterministic,
@@ -38,7 +38,7 @@ def environment(runtime: Runtime) -> dict[str, Any]:
         "compile_mode": runtime.compile_mode,
         "cuda_graph": runtime.cuda_graph,
         "processes": runtime.ranks.size,
-        "slurm": scheduler_ids(),
+        "slurm": read_slurm_ids(),
         "host": socket.gethostname(),
         "pid": os.getpid(),
     }
@@ -47,7 +47,11 @@ def environment(runtime: Runtime) -> dict[str, Any]:
 @cache
 def _describe_software() -> dict[str, Any]:
     """Describe the software. Cached, because editing the files does not change the code that is already imported."""
-    return {"versions": _read_versions(), "git": git_state(PACKAGE.parent), "source_sha256": source_sha256()}
+    return {
+        "versions": _read_versions(),
+        "git": read_git_state(PACKAGE.parent),
+        "source_sha256": compute_source_sha256(),
+    }
 
 
 def _read_versions() -> dict[str, str | None]:
@@ -67,12 +71,12 @@ def _read_package_version(distribution: str) -> str | None:
         return None
 
 
-def hardware(device: torch.device) -> dict[str, Any]:
+def describe_hardware(device: torch.device) -> dict[str, Any]:
     """Describe the CPU, its cores, the host memory and, for a CUDA device, the GPU."""
     description: dict[str, Any] = {
         "cpu": _read_cpu_model(),
         "cores": os.cpu_count(),
-        "usable_cores": usable_threads(),
+        "usable_cores": count_usable_threads(),
         "memory_bytes": _read_memory_bytes(),
         "gpu": None,
     }
@@ -80,7 +84,8 @@ def hardware(device: torch.device) -> dict[str, Any]:
         gpu = torch.cuda.get_device_properties(device)
         capability = f"{gpu.major}.{gpu.minor}"
         description["gpu"] = {
-            "name": gpu.name, "memory_bytes": gpu.total_memory, "capability": capability, "driver": driver_version(),
+            "name": gpu.name, "memory_bytes": gpu.total_memory, "capability": capability,
+            "driver": read_driver_version(),
         }  # fmt: skip
     return description
 

@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.formatting import now
+from llama_c4.config.formatting import current_timestamp
 
 LOCK_FILE = ".lock"
 
 
-class FolderBusy(CheckpointError):
+class FolderBusyError(CheckpointError):
     """Another process holds the folder's lock.
 
     Attributes:
@@ -33,7 +33,7 @@ class FolderBusy(CheckpointError):
 
 # Time to wait for a holder that is about to exit. The timeout does not apply to `is_locked` probes, which hold a shared
 # lock only briefly.
-_PATIENCE_SECONDS = 0.5
+_TIMEOUT_SECONDS = 0.5
 _POLL_SECONDS = 0.02
 
 
@@ -71,7 +71,7 @@ class FolderLock:
 
 
 def _acquire(path: Path) -> int:
-    deadline = time.monotonic() + _PATIENCE_SECONDS
+    deadline = time.monotonic() + _TIMEOUT_SECONDS
     while True:
         try:
             path.parent.mkdir(parents=True, exist_ok=True)  # the previous holder may have renamed the folder
@@ -86,7 +86,7 @@ def _acquire(path: Path) -> int:
         except BlockingIOError:
             if time.monotonic() > deadline and is_locked(path):
                 os.close(descriptor)
-                raise FolderBusy(path.parent, _describe_holder(read_holder(path))) from None
+                raise FolderBusyError(path.parent, _describe_holder(read_holder(path))) from None
         except FileNotFoundError:
             pass
         except OSError as error:
@@ -98,7 +98,7 @@ def _acquire(path: Path) -> int:
 
 def _write_holder(descriptor: int) -> None:
     """Record the holder for error messages. The lock works without it, and the next write reports a full disk."""
-    holder = {"pid": os.getpid(), "host": socket.gethostname(), "time": now()}
+    holder = {"pid": os.getpid(), "host": socket.gethostname(), "time": current_timestamp()}
     os.ftruncate(descriptor, 0)
     with contextlib.suppress(OSError):
         os.pwrite(descriptor, json.dumps(holder).encode(), 0)

@@ -15,13 +15,13 @@ _BAR_CELLS = (8, 40)
 _GAP = "  "
 
 
-def live_line(
+def build_live_line(
     console: Console, draw: Callable[[int], Text], *, descriptor: Callable[[], int], transient: bool = False
 ) -> Live:
     """Build a line that is redrawn continuously below the console's output.
 
     Args:
-        draw: Renders the line for a given terminal width; see `progress_line`.
+        draw: Renders the line for a given terminal width; see `render_progress_line`.
         descriptor: Returns the terminal's file descriptor. May raise if the terminal is closed.
     """
 
@@ -34,15 +34,15 @@ def live_line(
     return Live(console=console, get_renderable=render, refresh_per_second=REFRESH_PER_SECOND, transient=transient)
 
 
-def progress_line(
-    fraction: float, fields: Sequence[tuple[int, str]], *, width: int, label: str = "", can_draw: bool = True
+def render_progress_line(
+    fraction: float, fields: Sequence[tuple[int, str]], *, width: int, label: str = "", supports_unicode: bool = True
 ) -> Text:
     """Render a progress bar followed by text fields, in at most `width` cells. The bar takes the remaining space.
 
     Args:
         fraction: Completed fraction, in [0, 1].
         fields: (priority, text) pairs from left to right. If space is short, the largest numbers are dropped first.
-        can_draw: Draw the bar with box-drawing characters instead of ASCII.
+        supports_unicode: Draw the bar with box-drawing characters instead of ASCII.
     """
     free_cells = width - 1 - _BAR_CELLS[0] - (len(label) + len(_GAP) if label else 0)
     visible: set[int] = set()
@@ -55,8 +55,8 @@ def progress_line(
     if label:
         line.append(label + _GAP, style="yellow")
     filled = int(fraction * cells)
-    line.append(("━" if can_draw else "#") * filled, style="green")
-    line.append(("━" if can_draw else "-") * (cells - filled), style="grey35")
+    line.append(("━" if supports_unicode else "#") * filled, style="green")
+    line.append(("━" if supports_unicode else "-") * (cells - filled), style="grey35")
     line.append("".join(_GAP + text for index, (_, text) in enumerate(fields) if index in visible))
     line.truncate(max(1, width - 1))
     return line

@@ -17,7 +17,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.process_state import is_library_call, undo_after_call
 
 
-def generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
+def make_generator(seed: int, purpose: str, *counters: int) -> torch.Generator:
     """Create a CPU generator that depends only on the arguments.
 
     Its seed is the first 63 bits of the SHA-256 of "seed/purpose/counter/…", so different purposes or counters give
@@ -34,13 +34,13 @@ def seed_global_generators(seed: int) -> None:
     This makes a run independent of earlier work in its process, and makes third-party code that uses them reproducible.
     """
     if is_library_call():
-        undo_after_call(restore_rng_state, rng_state())
+        undo_after_call(restore_rng_state, get_rng_state())
     random.seed(seed)
     np.random.seed(seed % 2**32)  # noqa: NPY002 (the global generator is intended)
     torch.manual_seed(seed)
 
 
-def rng_state() -> dict[str, Any]:
+def get_rng_state() -> dict[str, Any]:
     """Return the global RNG state of Python, NumPy and torch (CPU and every CUDA device).
 
     Returns:
@@ -67,7 +67,7 @@ def rng_state() -> dict[str, Any]:
 
 
 def restore_rng_state(state: dict[str, Any]) -> None:
-    """Restore the global generators from a state returned by `rng_state`.
+    """Restore the global generators from a state returned by `get_rng_state`.
 
     Tensors are moved to the CPU first, in case `map_location` placed them elsewhere. CUDA states are restored only for
     the

@@ -15,7 +15,7 @@ EXIT_STOPPED = 75
 """EX_TEMPFAIL: the run stopped at a checkpoint, and the same command resumes it."""
 EXIT_INTERRUPTED = 130
 """Exit code of a run stopped by SIGINT, following the shell convention."""
-EXITS_OF_STOPPED = (EXIT_STOPPED, EXIT_INTERRUPTED)
+STOP_EXIT_CODES = (EXIT_STOPPED, EXIT_INTERRUPTED)
 
 
 class Stopped(Exception):
@@ -105,7 +105,7 @@ class StopRequest:
 
 
 @contextmanager
-def ended_by_signals() -> Iterator[None]:
+def exit_on_stop_signal() -> Iterator[None]:
     """Raise SystemExit(75) on SIGTERM or SIGUSR2, so that the block unwinds and can save its progress, as on Ctrl-C.
 
     Use this for work that cannot poll a stop flag. A stop already requested on an enclosing `StopRequest` also counts.

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 
 from llama_c4.runtime.process_state import is_library_call
 
-SPINS = 3000
+OPENMP_SPIN_COUNT = 3000
 """Number of busy-wait iterations before an idle OpenMP thread sleeps."""
 
 
 @contextmanager
-def importing_torch() -> Iterator[None]:
+def fast_torch_import() -> Iterator[None]:
     """Disable garbage collection while torch is imported, which makes the import and process exit a quarter faster.
 
     The import creates a million long-lived objects, which the collector would scan repeatedly and once more at exit.
@@ -33,7 +33,7 @@ def importing_torch() -> Iterator[None]:
         yield
         return
     if "OMP_WAIT_POLICY" not in os.environ:
-        os.environ.setdefault("GOMP_SPINCOUNT", str(SPINS))
+        os.environ.setdefault("GOMP_SPINCOUNT", str(OPENMP_SPIN_COUNT))
     gc.disable()
     try:
         yield
@@ -43,7 +43,7 @@ def importing_torch() -> Iterator[None]:
 
 
 @contextmanager
-def uninterrupted() -> Iterator[None]:
+def defer_interrupts() -> Iterator[None]:
     """Defer Ctrl-C until the block exits, to protect imports in a long-lived process.
 
     After an interrupted import, torch cannot be imported again, and a notebook would have to restart its kernel.

@@ -8,14 +8,14 @@ from contextlib import contextmanager, nullcontext
 import torch
 from torch import nn
 
-from llama_c4.runtime.seeding import restore_rng_state, rng_state
+from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 
 
 @contextmanager
 def preserve_state(model: nn.Module) -> Iterator[None]:
     """Run the block in eval mode without gradients, then restore each module's mode and the global RNG state."""
     modes = [(module, module.training) for module in model.modules()]
-    state = rng_state()
+    state = get_rng_state()
     try:
         model.eval()
         # Not inference_mode: tensors that the model caches in that mode could not be used in training afterwards.

@@ -26,7 +26,7 @@ class RankInfo(NamedTuple):
     local_size: int = 1
 
 
-def own_place() -> RankInfo:
+def read_rank_info() -> RankInfo:
     """Read this process's rank from the environment. Raises ConfigError if the variables are invalid."""
     if not all(name in os.environ for name in VARIABLES):
         return RankInfo()
@@ -42,17 +42,17 @@ def own_place() -> RankInfo:
     )
 
 
-def let_the_first_tell() -> None:
+def wait_for_rank_zero_error() -> None:
     """Sleep on ranks other than 0 before reporting an error, so that an error common to all ranks is printed once.
 
     Rank 0 reports the error and exits, and the launcher then terminates the sleeping ranks. If this function returns on
     another rank, the error was specific to that rank.
     """
-    if own_place().rank > 0:
+    if read_rank_info().rank > 0:
         time.sleep(ERROR_DELAY_SECONDS)
 
 
-def variables_of_ranks(size: int) -> list[dict[str, str]]:
+def build_rank_environments(size: int) -> list[dict[str, str]]:
     """Build torchrun's variables for `size` processes on this machine, using a currently free port."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
@@ -62,17 +62,17 @@ def variables_of_ranks(size: int) -> list[dict[str, str]]:
 
 
 @contextmanager
-def told_once() -> Iterator[None]:
-    """Let rank 0 report an error that all ranks raise; see `let_the_first_tell`."""
+def report_errors_on_rank_zero() -> Iterator[None]:
+    """Let rank 0 report an error that all ranks raise; see `wait_for_rank_zero_error`."""
     try:
         yield
     except (UserError, TrainingError):
-        let_the_first_tell()
+        wait_for_rank_zero_error()
         raise
 
 
 @contextmanager
-def environment_with(variables: Mapping[str, str | None]) -> Iterator[None]:
+def override_environment(variables: Mapping[str, str | None]) -> Iterator[None]:
     """Temporarily set environment variables. A value of None unsets the variable."""
     previous = {name: os.environ.get(name) for name in variables}
     _apply_variables(variables)

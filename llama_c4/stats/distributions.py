@@ -36,7 +36,7 @@ def f_tail(f: float, numerator_df: float, denominator_df: float) -> float:
 
 
 @cache
-def detectable(df: float, *, power: float = 0.8, level: float = 0.95) -> float:
+def minimum_detectable_effect(df: float, *, power: float = 0.8, level: float = 0.95) -> float:
     """Compute the minimum detectable effect of a two-sided t-test, in standard errors."""
     from scipy.stats import ncf, ncx2
 
@@ -49,7 +49,7 @@ def detectable(df: float, *, power: float = 0.8, level: float = 0.95) -> float:
         return float(ncf.sf(critical**2, 1, df, effect**2)) - power
 
     with np.errstate(divide="ignore"):  # SciPy 1.13 warns at 1 degree of freedom, although its result is right
-        return root(excess_power, 1e-3, 2 * critical + 4)
+        return find_root(excess_power, 1e-3, 2 * critical + 4)
 
 
 def tukey_tail(t: float, groups: int, df: float) -> float:
@@ -61,7 +61,7 @@ def tukey_tail(t: float, groups: int, df: float) -> float:
     unadjusted = t_tail(t, df)
     if groups == 2:
         return unadjusted
-    scales, weights = errors_of_scale(df)
+    scales, weights = build_scale_quadrature(df)
     tail = float(weights @ np.exp(np.interp(abs(t) * math.sqrt(2) * scales, *_log_range_tail(groups))))
     # Bonferroni's bound takes over in the far tail, below the precision of the table.
     return min(max(tail, unadjusted), math.comb(groups, 2) * unadjusted, 1.0)
@@ -72,7 +72,7 @@ def tukey_critical(groups: int, df: float) -> float:
     """Compute the half-width of simultaneous 95% CIs for all pairs of `groups` means, in standard errors."""
     if groups == 2:
         return t_quantile(0.975, df)
-    return root(lambda t: 0.05 - tukey_tail(t, groups, df), 1.9, 8 * t_quantile(0.975, df))
+    return find_root(lambda t: 0.05 - tukey_tail(t, groups, df), 1.9, 8 * t_quantile(0.975, df))
 
 
 @cache
@@ -84,7 +84,7 @@ def _log_range_tail(groups: int) -> tuple[np.ndarray, np.ndarray]:
     return ranges, np.log(np.maximum(studentized_range.sf(ranges, groups, math.inf), 1e-12))
 
 
-def errors_of_scale(df: float, *, points: int = 801) -> tuple[np.ndarray, np.ndarray]:
+def build_scale_quadrature(df: float, *, points: int = 801) -> tuple[np.ndarray, np.ndarray]:
     """Build quadrature nodes and weights, [points] each, for the ratio s / sigma = sqrt(χ²_f / f)."""
     if math.isinf(df):
         return np.ones(1), np.ones(1)
@@ -95,7 +95,7 @@ def errors_of_scale(df: float, *, points: int = 801) -> tuple[np.ndarray, np.nda
     return scales, weights / weights.sum()
 
 
-def root(function: Callable[[float], float], low: float, high: float) -> float:
+def find_root(function: Callable[[float], float], low: float, high: float) -> float:
     """Find the zero of an increasing function, clipped to [low, high]."""
     from scipy.optimize import brentq
 

@@ -21,7 +21,7 @@ _MAX_AUTOCORRELATION = 0.1
 
 
 @dataclass(frozen=True)
-class TextError:
+class EvaluationNoise:
     """The sampling error from the validation text.
 
     Attributes:
@@ -30,10 +30,10 @@ class TextError:
     """
 
     error: float
-    stretches: int
+    num_segments: int
 
 
-def text_error(a: Sequence[np.ndarray], b: Sequence[np.ndarray]) -> TextError | None:
+def estimate_evaluation_noise(a: Sequence[np.ndarray], b: Sequence[np.ndarray]) -> EvaluationNoise | None:
     """Estimate the standard error of the difference between two recipes' mean losses that is due to the text.
 
     With m = Σ d_b / Σ n_b, the error of this ratio estimator is √(B / (B - 1) Σ (d_b - m n_b)²) / Σ n_b.
@@ -57,7 +57,7 @@ def text_error(a: Sequence[np.ndarray], b: Sequence[np.ndarray]) -> TextError | 
     ):
         residuals = np.add.reduceat(residuals, range(0, len(residuals), _MERGED_SEGMENTS))
     num_segments = len(residuals)
-    return TextError(
+    return EvaluationNoise(
         math.sqrt(num_segments / (num_segments - 1) * np.dot(residuals, residuals)) / n.sum(), num_segments
     )
 
@@ -67,12 +67,12 @@ def _cumulative_loss(ends: np.ndarray, run: np.ndarray) -> np.ndarray:
     return np.cumsum(run[0])[np.searchsorted(np.cumsum(run[1]), ends)]
 
 
-def on_other_text(diff: Difference, noise: TextError) -> tuple[float, float]:
+def add_evaluation_noise(diff: Difference, noise: EvaluationNoise) -> tuple[float, float]:
     """Compute the 95% CI of a difference, including both seed variance and the sampling error of the text.
 
     The two half-widths are added in quadrature. Summing the variances with Welch-Satterthwaite degrees of freedom could
     instead make a two-seed interval narrower than it is without the text error.
     """
     low, high = diff.interval()
-    half_width = math.hypot((high - low) / 2, t_quantile(0.975, noise.stretches - 1) * noise.error)
+    half_width = math.hypot((high - low) / 2, t_quantile(0.975, noise.num_segments - 1) * noise.error)
     return diff.mean - half_width, diff.mean + half_width

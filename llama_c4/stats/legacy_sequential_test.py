@@ -19,14 +19,14 @@ from typing import ClassVar, Literal
 
 import numpy as np
 
-from llama_c4.stats.distributions import errors_of_scale, root
+from llama_c4.stats.distributions import build_scale_quadrature, find_root
 from llama_c4.stats.seed_variance import Noise
 
-CHANGES = 100
+MAX_CHANGES = 100
 RISK = 0.05
-"""Family-wise error rate: the probability of keeping any of `CHANGES` ineffective changes."""
+"""Family-wise error rate: the probability of keeping any of `MAX_CHANGES` ineffective changes."""
 FIRST_THRESHOLD, SECOND_THRESHOLD = 0.86, 1.14
-MOST_RUNS = 4
+RUNS_PER_CHANGE = 4
 _GRID = np.linspace(-9, 9, 18_001)
 _NORMAL_TAIL = np.array([math.erfc(z / math.sqrt(2)) / 2 for z in _GRID])
 _INTEGRATION_LIMIT = 6 * math.sqrt(2)
@@ -56,7 +56,7 @@ class Judgement:
 
 
 @dataclass(frozen=True)
-class Rule:
+class LegacyRule:
     """The unpaired test of changes against one baseline. The field names are keys in trials.json.
 
     Attributes:
@@ -74,13 +74,13 @@ class Rule:
     noise: float
     freedom: float
     factor: float
-    most_runs: int = MOST_RUNS
+    most_runs: int = RUNS_PER_CHANGE
     confirm: ClassVar[int] = 0
 
     @classmethod
-    def plan(cls, mean: float, runs: int, noise: Noise, *, most_runs: int, changes: int, risk: float) -> Rule:
+    def plan(cls, mean: float, runs: int, noise: Noise, *, most_runs: int, changes: int, risk: float) -> LegacyRule:
         """Choose the factor that limits the probability of any false positive in `changes` to `risk`."""
-        factor = factor_for(runs / (most_runs // 4), noise.spread_freedom, changes, risk)
+        factor = find_final_threshold(runs / (most_runs // 4), noise.spread_freedom, changes, risk)
         return cls(mean, runs, noise.spread, noise.spread_freedom, factor, most_runs)
 
     def judge(self, losses: Sequence[float]) -> Judgement:
@@ -97,9 +97,9 @@ class Rule:
                 break
         return last
 
-    def spent(self, changes: int) -> float:
+    def risk_spent(self, changes: int) -> float:
         """Compute the probability of any false positive among this many ineffective changes."""
-        return false_keep(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
+        return family_wise_error_rate(self.factor, self.runs / (self.most_runs // 4), self.freedom, changes)
 
     @property
     def half_power_gain(self) -> float:
@@ -108,26 +108,26 @@ class Rule:
         return _find_half_power_gain(self.factor, self.runs / quarter, self.freedom) * self.noise / math.sqrt(quarter)
 
 
-def false_keep(factor: float, runs: float, df: float, changes: int = CHANGES) -> float:
+def family_wise_error_rate(factor: float, runs: float, df: float, changes: int = MAX_CHANGES) -> float:
     """Compute the probability of keeping any of `changes` ineffective changes, given `runs` baseline runs."""
-    scales, scale_weights = errors_of_scale(df, points=_NUM_SCALE_NODES)
+    scales, scale_weights = build_scale_quadrature(df, points=_NUM_SCALE_NODES)
     keep_probability = _compute_keep_probability(factor, _HERMITE_NODES / math.sqrt(runs), scales)
     return float(_HERMITE_WEIGHTS @ (1 - (1 - keep_probability) ** changes) @ scale_weights / _HERMITE_WEIGHTS.sum())
 
 
 @cache
-def factor_for(runs: float, df: float, changes: int = CHANGES, risk: float = RISK) -> float:
-    """Find the smallest `a` for which `false_keep` is at most `risk`."""
+def find_final_threshold(runs: float, df: float, changes: int = MAX_CHANGES, risk: float = RISK) -> float:
+    """Find the smallest `a` for which `family_wise_error_rate` is at most `risk`."""
 
     def risk_margin(log_factor: float) -> float:
-        return risk - false_keep(math.exp(log_factor), runs, df, changes)
+        return risk - family_wise_error_rate(math.exp(log_factor), runs, df, changes)
 
-    return math.exp(root(risk_margin, math.log(SECOND_THRESHOLD), math.log(1e6))) * (1 + 1e-9)
+    return math.exp(find_root(risk_margin, math.log(SECOND_THRESHOLD), math.log(1e6))) * (1 + 1e-9)
 
 
-def chance_to_keep(factor: float, runs: float, df: float, gain: float) -> float:
+def compute_power(factor: float, runs: float, df: float, gain: float) -> float:
     """Compute the probability of keeping a change with the given true gain, in standard deviations."""
-    scales, scale_weights = errors_of_scale(df, points=_NUM_SCALE_NODES)
+    scales, scale_weights = build_scale_quadrature(df, points=_NUM_SCALE_NODES)
     keep_probability = _compute_keep_probability(factor, _HERMITE_NODES / math.sqrt(runs) + gain, scales)
     return float(_HERMITE_WEIGHTS @ keep_probability @ scale_weights / _HERMITE_WEIGHTS.sum())
 
@@ -135,7 +135,7 @@ def chance_to_keep(factor: float, runs: float, df: float, gain: float) -> float:
 @cache
 def _find_half_power_gain(factor: float, runs: float, df: float) -> float:
     """Find the gain, in standard deviations, that is detected with 50% power."""
-    return root(lambda gain: chance_to_keep(factor, runs, df, gain) - 0.5, 0.0, 4 * factor + 4)
+    return find_root(lambda gain: compute_power(factor, runs, df, gain) - 0.5, 0.0, 4 * factor + 4)
 
 
 def _compute_keep_probability(factor: float, baseline_error: np.ndarray, scales: np.ndarray) -> np.ndarray:

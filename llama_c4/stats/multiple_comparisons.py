@@ -9,9 +9,9 @@ from statistics import fmean
 
 import numpy as np
 
-from llama_c4.stats.distributions import errors_of_scale, root, t_quantile, tukey_critical, tukey_tail
-from llama_c4.stats.seed_variance import Losses, Noise, finished
-from llama_c4.stats.t_tests import Difference, difference
+from llama_c4.stats.distributions import build_scale_quadrature, find_root, t_quantile, tukey_critical, tukey_tail
+from llama_c4.stats.seed_variance import Losses, Noise, select_finished_recipes
+from llama_c4.stats.t_tests import Difference, compare_means
 
 
 @dataclass(frozen=True)
@@ -38,13 +38,13 @@ class Contrast:
 
 def order_by_mean(losses: Losses) -> list[str]:
     """List the finished recipes, lowest mean first."""
-    return sorted(finished(losses), key=lambda name: fmean(losses[name].values()))
+    return sorted(select_finished_recipes(losses), key=lambda name: fmean(losses[name].values()))
 
 
 def contrast_with_best(losses: Losses, noise: Noise | None, *, paired: bool | None = None) -> dict[str, Contrast]:
     """Test each finished recipe against the lowest mean, omitting recipes that cannot be tested."""
     names = order_by_mean(losses)
-    diffs = {name: difference(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
+    diffs = {name: compare_means(losses[names[0]], losses[name], noise, are_pairs=paired) for name in names[1:]}
     return {name: Contrast(diff, len(names)) for name, diff in diffs.items() if diff is not None}
 
 
@@ -66,7 +66,7 @@ def gupta_critical(recipes: int, df: float) -> float:
     """Compute the 95% quantile of max_i (Z_0 - Z_i) / sqrt(2 χ²_f / f), Dunnett's one-sided critical value."""
     from scipy.special import ndtr
 
-    scales, weights = errors_of_scale(df, points=101)
+    scales, weights = build_scale_quadrature(df, points=101)
     z = np.linspace(-9, 9, 91)
     density = np.exp(-(z**2) / 2)
     density /= density.sum()
@@ -74,10 +74,10 @@ def gupta_critical(recipes: int, df: float) -> float:
     def excess_coverage(t: float) -> float:
         return float(weights @ ndtr(math.sqrt(2) * t * scales[:, None] - z) ** (recipes - 1) @ density) - 0.95
 
-    return root(excess_coverage, 1.0, 8 * t_quantile(0.975, df))
+    return find_root(excess_coverage, 1.0, 8 * t_quantile(0.975, df))
 
 
-def luck_of_winner(recipes: int, seeds: int, sd: float) -> float:
+def compute_selection_bias(recipes: int, seeds: int, sd: float) -> float:
     """Compute the selection bias: how far the lowest mean of equal recipes is below its true value, in nats."""
     from scipy.special import ndtr
 

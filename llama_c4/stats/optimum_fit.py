@@ -21,7 +21,7 @@ import numpy as np
 
 from llama_c4.stats.distributions import t_quantile
 from llama_c4.stats.multiple_comparisons import select_best_subset
-from llama_c4.stats.seed_variance import Noise, finished
+from llama_c4.stats.seed_variance import Noise, select_finished_recipes
 from llama_c4.stats.t_tests import TIE
 
 WINDOW = 0.03
@@ -39,9 +39,9 @@ _MIN_SKEW = 0.01
 _GRID_POINTS = 4001
 _ROUNDING = 1.001
 
-Cells = Mapping[float, Mapping[Any, float]]
+LossesByValue = Mapping[float, Mapping[Any, float]]
 """Hyperparameter value → seed → final loss, in nats per target; not finite if the run diverged."""
-Ends = tuple[float | None, float | None]
+Bounds = tuple[float | None, float | None]
 """A range of values. A bound is None if it is outside the tested range."""
 
 
@@ -73,8 +73,8 @@ class Scale:
         return cls(lambda v: 2 ** ((v - origin) / step), lambda x: origin + step * math.log2(x), -math.inf, step=step)
 
 
-PLAIN = Scale(float, float)
-MEMORY = Scale(lambda decay: -1 / math.log(decay), lambda updates: math.exp(-1 / updates), high=1.0)
+LOG_SCALE = Scale(float, float)
+TIME_CONSTANT_SCALE = Scale(lambda decay: -1 / math.log(decay), lambda updates: math.exp(-1 / updates), high=1.0)
 """The axis of a moving average's decay rate, such as beta2: its time constant in updates."""
 
 
@@ -90,28 +90,28 @@ class Curve:
     """
 
     best: float
-    terms: np.ndarray
+    coefficients: np.ndarray
     covariance: np.ndarray
     misfit: float | None
 
     @property
     def curvature(self) -> float:
         """The quadratic coefficient c, in standard errors."""
-        return float(self.terms[2] / math.sqrt(self.covariance[2, 2]))
+        return float(self.coefficients[2] / math.sqrt(self.covariance[2, 2]))
 
     def loss(self, x: np.ndarray) -> np.ndarray:
         """Evaluate the fitted loss, in nats per target."""
-        return np.vander(np.log(x / self.best), len(self.terms), increasing=True) @ self.terms
+        return np.vander(np.log(x / self.best), len(self.coefficients), increasing=True) @ self.coefficients
 
     def slope(self, x: np.ndarray) -> np.ndarray:
         """Compute the slope dy/du, in standard errors."""
-        powers = np.arange(1, len(self.terms))
+        powers = np.arange(1, len(self.coefficients))
         jacobian = powers * np.log(x / self.best)[:, None] ** (powers - 1)
         variance = np.einsum("ni,ij,nj->n", jacobian, self.covariance[1:, 1:], jacobian)
-        return jacobian @ self.terms[1:] / np.sqrt(variance)
+        return jacobian @ self.coefficients[1:] / np.sqrt(variance)
 
 
-def fitted(x: Sequence[float], losses: Sequence[float], errors: Sequence[float], *, skew: float = 0.0) -> Curve:
+def fit_polynomial(x: Sequence[float], losses: Sequence[float], errors: Sequence[float], *, skew: float = 0.0) -> Curve:
     """Fit a quadratic or cubic to at least three losses by weighted least squares.
 
     Args:
@@ -130,7 +130,7 @@ def fitted(x: Sequence[float], losses: Sequence[float], errors: Sequence[float],
 
 
 @dataclass(frozen=True)
-class Valley:
+class FittedMinimum:
     """A fitted curve and its minimum.
 
     Attributes:
@@ -140,12 +140,12 @@ class Valley:
 
     curve: Curve
     optimum: float
-    interval: Ends
-    plateau: Ends
+    interval: Bounds
+    plateau: Bounds
 
 
 @dataclass(frozen=True)
-class Response:
+class OptimumFit:
     """The estimated optimum of a hyperparameter.
 
     Attributes:
@@ -159,14 +159,16 @@ class Response:
     """
 
     best: float
-    interval: Ends
-    valley: Valley | None
-    walls: Mapping[float, tuple[int, int]]
-    beyond: tuple[float, ...]
-    between: tuple[float, ...]
+    interval: Bounds
+    minimum: FittedMinimum | None
+    diverged: Mapping[float, tuple[int, int]]
+    values_outside: tuple[float, ...]
+    values_between: tuple[float, ...]
 
 
-def response(losses_by_value: Cells, noise: Noise | None, *, tie: float = TIE, scale: Scale = PLAIN) -> Response | None:
+def fit_optimum(
+    losses_by_value: LossesByValue, noise: Noise | None, *, tie: float = TIE, scale: Scale = LOG_SCALE
+) -> OptimumFit | None:
     """Estimate the optimum of a hyperparameter.
 
     Args:
@@ -180,7 +182,8 @@ def response(losses_by_value: Cells, noise: Noise | None, *, tie: float = TIE, s
     values = sorted(losses_by_value)
     runs = {str(index): losses_by_value[value] for index, value in enumerate(values)}
     means = {
-        int(index): math.fsum(seed_losses.values()) / len(seed_losses) for index, seed_losses in finished(runs).items()
+        int(index): math.fsum(seed_losses.values()) / len(seed_losses)
+        for index, seed_losses in select_finished_recipes(runs).items()
     }
     if not means:
         return None
@@ -198,19 +201,19 @@ def response(losses_by_value: Cells, noise: Noise | None, *, tie: float = TIE, s
     }
     x = [scale.x(value) for value in values]
     between = () if minimum or None in interval else _refine_grid(x[max(0, best - 1) : best + 2])
-    return Response(
+    return OptimumFit(
         best=values[best],
         interval=interval,
-        valley=minimum,
-        walls={value: (count, len(losses_by_value[value])) for value, count in diverged.items() if count},
-        beyond=tuple(
+        minimum=minimum,
+        diverged={value: (count, len(losses_by_value[value])) for value, count in diverged.items() if count},
+        values_outside=tuple(
             map(scale.value, _extend_grid(x, _find_open_sides(interval, best, len(x), is_flat=minimum is None)))
         ),
-        between=tuple(map(scale.value, between)),
+        values_between=tuple(map(scale.value, between)),
     )
 
 
-def _intersect_intervals(minimum: Valley, bracket: Ends) -> Ends:
+def _intersect_intervals(minimum: FittedMinimum, bracket: Bounds) -> Bounds:
     """Intersect the CI of a fit with a bracket, on each side where that keeps the optimum inside."""
     lows = [end for end in (minimum.interval[0], bracket[0]) if end is not None and end < minimum.optimum]
     highs = [end for end in (minimum.interval[1], bracket[1]) if end is not None and end > minimum.optimum]
@@ -222,8 +225,8 @@ def _get_or_none(values: Sequence[float], index: int) -> float | None:
 
 
 def _fit_minimum(
-    losses_by_value: Cells, means: Mapping[int, float], best: int, noise: Noise, tie: float, scale: Scale
-) -> Valley | None:
+    losses_by_value: LossesByValue, means: Mapping[int, float], best: int, noise: Noise, tie: float, scale: Scale
+) -> FittedMinimum | None:
     """Fit a cubic to the values near the best value; return None if they do not determine a minimum."""
     first = last = best
     while means.get(first - 1, math.inf) <= means[best] + WINDOW:
@@ -249,11 +252,11 @@ def _fit_minimum(
     ]
     losses = [means[index] for index in range(first, last + 1)]
     df = noise.freedom if is_paired else noise.spread_freedom
-    critical_t, parabola = t_quantile(0.975, df), fitted(x, losses, errors)
+    critical_t, parabola = t_quantile(0.975, df), fit_polynomial(x, losses, errors)
     if parabola.curvature < critical_t:
         return None
     errors = [math.hypot(error, LACK_OF_FIT * (loss - means[best])) for error, loss in zip(errors, losses, strict=True)]
-    curve = fitted(x, losses, errors, skew=max(float(parabola.terms[2]), _MIN_SKEW))
+    curve = fit_polynomial(x, losses, errors, skew=max(float(parabola.coefficients[2]), _MIN_SKEW))
     previous_value, next_value = _get_or_none(values, first - 1), _get_or_none(values, last + 1)
     start, stop = (
         x[0] if previous_value is None else scale.x(previous_value),
@@ -265,7 +268,7 @@ def _fit_minimum(
     if lowest in (0, _GRID_POINTS - 1):  # no interior minimum
         return None
 
-    def find_range(is_inside: np.ndarray) -> Ends:
+    def find_range(is_inside: np.ndarray) -> Bounds:
         outside = np.flatnonzero(~is_inside)
         low, high = outside[outside < lowest], outside[outside > lowest]
         return (
@@ -273,7 +276,7 @@ def _fit_minimum(
             scale.value(float(grid[high[0]])) if len(high) else next_value,
         )
 
-    return Valley(
+    return FittedMinimum(
         curve=curve,
         optimum=scale.value(float(grid[lowest])),
         interval=find_range(abs(curve.slope(grid)) <= critical_t),
@@ -281,7 +284,7 @@ def _fit_minimum(
     )
 
 
-def _find_open_sides(interval: Ends, best: int, num_values: int, *, is_flat: bool) -> tuple[bool, bool]:
+def _find_open_sides(interval: Bounds, best: int, num_values: int, *, is_flat: bool) -> tuple[bool, bool]:
     if is_flat and interval == (None, None):
         return best == 0, best == num_values - 1
     return interval[0] is None, interval[1] is None

@@ -9,7 +9,7 @@ from statistics import NormalDist
 
 import numpy as np
 
-from llama_c4.stats.optimum_fit import Valley
+from llama_c4.stats.optimum_fit import FittedMinimum
 
 POWER_LAW_SD = 0.15
 """Assumed sd of the true ln x* around the line. Two or three sizes are too few to estimate this lack of fit."""
@@ -35,7 +35,7 @@ class Transfer:
     most: float
 
 
-def transfer(minima: Mapping[int, Valley]) -> Transfer | None:
+def fit_transfer(minima: Mapping[int, FittedMinimum]) -> Transfer | None:
     """Fit a random-effects regression line to the optima, with weights 1 / (error² + POWER_LAW_SD²).
 
     Args:
@@ -53,7 +53,7 @@ def transfer(minima: Mapping[int, Valley]) -> Transfer | None:
     x, weights = np.log(sizes), 1 / (errors**2 + POWER_LAW_SD**2)
     x = x - np.average(x, weights=weights)
     slope, error = float(weights * x @ optima / (weights * x @ x)), float((weights * x @ x) ** -0.5)
-    log_distance, curvature = abs(float(optima[-1] - optima[0])), float(minima[sizes[-1]].curve.terms[2])
+    log_distance, curvature = abs(float(optima[-1] - optima[0])), float(minima[sizes[-1]].curve.coefficients[2])
     max_log_distance = log_distance + _Z_95 * math.hypot(errors[0], errors[-1])
     half_width = _Z_95 * error
     return Transfer(

@@ -21,7 +21,7 @@ from typing import Any
 
 import numpy as np
 
-from llama_c4.stats.seed_variance import Losses, Noise, pooled
+from llama_c4.stats.seed_variance import Losses, Noise, estimate_pooled_noise
 
 RISK = 0.05
 """Default probability of eliminating a true best recipe."""
@@ -56,7 +56,7 @@ class Race:
     tie: float
     risk: float
     noise: Noise
-    first: Losses
+    initial_losses: Losses
 
     @classmethod
     def begin(cls, first: Losses, *, top: int, tie: float, risk: float, noise: Noise | None = None) -> Race:
@@ -66,21 +66,21 @@ class Race:
             noise: A variance estimate from another study. By default the variance is pooled over all recipes or, if
                 their variances differ, over the recipes near the best.
         """
-        estimate = noise or pooled(first, near=math.inf)
+        estimate = noise or estimate_pooled_noise(first, near=math.inf)
         if noise is None and _fails_levene(first):
-            estimate = pooled(first)
+            estimate = estimate_pooled_noise(first)
         assert estimate is not None
         return cls(top, tie, risk, estimate, first)
 
     @property
     def h2(self) -> float:
-        return spread_allowed(len(self.first), self.top, self.noise.freedom, self.risk)
+        return compute_h2(len(self.initial_losses), self.top, self.noise.freedom, self.risk)
 
-    def needed(self, seeds: int) -> float:
+    def pooled_margin(self, seeds: int) -> float:
         """Compute the elimination margin W(n) after `seeds` seeds, for two recipes with the pooled variance."""
         return float(elimination_margin(self.h2, 2 * self.noise.sigma**2, self.tie, seeds))
 
-    def look(self, losses: Losses) -> dict[str, Elimination]:
+    def eliminate(self, losses: Losses) -> dict[str, Elimination]:
         """Run an interim analysis and return the eliminated recipes.
 
         Args:
@@ -89,7 +89,9 @@ class Race:
         means = {name: math.fsum(runs.values()) / len(runs) for name, runs in losses.items()}
         names = sorted(losses, key=means.__getitem__)
         ordered = np.array([means[name] for name in names])
-        initial = np.array([[self.first[name][seed] for seed in self.first[names[0]]] for name in names])
+        initial = np.array(
+            [[self.initial_losses[name][seed] for seed in self.initial_losses[names[0]]] for name in names]
+        )
         pair_variance = np.var(initial[:, None] - initial, axis=2, ddof=1)
         gaps = ordered[:, None] - ordered
         variance = np.maximum(2 * self.noise.sigma**2, pair_variance)
@@ -120,9 +122,9 @@ def elimination_margin(h2: float, variance: Any, tie: float, seeds: int) -> Any:
     return np.maximum(0, h2 * variance / (2 * tie * seeds) - tie / 2)
 
 
-def spread_allowed(recipes: int, top: int, freedom: float, risk: float) -> float:
+def compute_h2(recipes: int, top: int, df: float, risk: float) -> float:
     """Compute the Kim-Nelson constant h² = 2 f eta; 0 if there are no more than `top` recipes."""
     if recipes <= top:
         return 0.0
     log_term = 2 * math.log(top * (recipes - top) / (2 * risk))
-    return log_term if math.isinf(freedom) else freedom * math.expm1(log_term / freedom)
+    return log_term if math.isinf(df) else df * math.expm1(log_term / df)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from llama_c4.stats.race import elimination_margin, spread_allowed
+from llama_c4.stats.race import compute_h2, elimination_margin
 from llama_c4.stats.seed_variance import Noise
 
 _RACES = 10_000
@@ -48,7 +48,7 @@ def estimate_risk(
         target: The `risk` setting of the race.
     """
     truth = np.where(np.arange(recipes) < top, 0.0, tie)
-    h2, df = spread_allowed(recipes, top, noise.freedom, target), noise.freedom
+    h2, df = compute_h2(recipes, top, noise.freedom, target), noise.freedom
 
     def required_carry(analyses: Sequence[int]) -> np.ndarray:
         """Return the final rank of the last true best recipe, [races]; infinite if one was eliminated."""

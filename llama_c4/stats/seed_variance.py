@@ -63,24 +63,24 @@ class Noise:
     is_moderated: bool = False
 
     @classmethod
-    def known(cls, sigma: float, df: float = math.inf) -> Noise:
+    def from_sd(cls, sigma: float, df: float = math.inf) -> Noise:
         """Wrap an sd that was measured elsewhere and applies to every recipe."""
         return cls(sigma, df, sigma, df)
 
     @property
-    def is_split(self) -> bool:
+    def has_reliable_sigma(self) -> bool:
         """Whether `sigma` has enough degrees of freedom to be useful."""
         return self.freedom >= 4
 
     @property
     def has_seed_effect(self) -> bool:
         """Whether runs with the same seed are clearly correlated (F-test at `PRETEST_LEVEL`)."""
-        if not self.is_split or math.isnan(self.seed_ratio):
+        if not self.has_reliable_sigma or math.isnan(self.seed_ratio):
             return False
         return f_tail(self.seed_ratio, self.spread_freedom - self.freedom, self.freedom) < PRETEST_LEVEL
 
     @property
-    def of_run(self) -> float:
+    def independent_sd(self) -> float:
         """The sd of the part of a loss that other runs with the same seed do not share."""
         return self.sigma if self.has_seed_effect else self.spread
 
@@ -89,12 +89,12 @@ class Noise:
         shared = Variance(self.spread**2, self.spread_freedom)
         return moderate(sample_variance(losses), shared) if self.is_moderated else shared
 
-    def reach(self, seeds: int) -> float:
+    def half_width(self, seeds: int) -> float:
         """Compute the 95% CI half-width of a mean over `seeds` runs with sd `spread`."""
         return t_quantile(0.975, self.spread_freedom) * self.spread / math.sqrt(seeds)
 
 
-def finished(losses: Losses) -> dict[str, dict[Any, float]]:
+def select_finished_recipes(losses: Losses) -> dict[str, dict[Any, float]]:
     """Select the recipes whose runs all have a finite loss."""
     return {name: dict(runs) for name, runs in losses.items() if runs and all(map(math.isfinite, runs.values()))}
 
@@ -115,7 +115,7 @@ def moderate(sample: Variance, prior: Variance) -> Variance:
     return Variance(max(sample.value, shrunk), max(sample.df, min(PRIOR_DF + sample.df, prior.df)))
 
 
-def moderated(losses: Losses) -> Noise | None:
+def estimate_moderated_noise(losses: Losses) -> Noise | None:
     """Estimate the prior of the per-recipe variances that `Noise.variance` returns. Call it once per model size.
 
     The reference recipes are the replicated recipes within `NEAR` of the best of them, then the next best until they
@@ -126,7 +126,7 @@ def moderated(losses: Losses) -> Noise | None:
     Returns:
         None if no finished recipe has two different losses.
     """
-    replicated = [runs for runs in finished(losses).values() if len(set(runs.values())) > 1]
+    replicated = [runs for runs in select_finished_recipes(losses).values() if len(set(runs.values())) > 1]
     if not replicated:
         return None
     from scipy.special import chdtri
@@ -152,15 +152,15 @@ def moderated(losses: Losses) -> Noise | None:
     return replace(noise, spread=math.sqrt(prior))
 
 
-def pooled(losses: Losses, *, near: float = NEAR) -> Noise | None:
+def estimate_pooled_noise(losses: Losses, *, near: float = NEAR) -> Noise | None:
     """Pool the variance of the finished recipes within `near` nats of the best; None if none has two seeds."""
-    means = {name: fmean(runs.values()) for name, runs in finished(losses).items()}
+    means = {name: fmean(runs.values()) for name, runs in select_finished_recipes(losses).items()}
     cutoff = min(means.values(), default=0.0) + near
     reference = [losses[name] for name, mean in means.items() if mean <= cutoff and len(losses[name]) > 1]
     return _fit_anova(reference) if reference else None
 
 
-def pooled_deviations(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR) -> Noise | None:
+def pool_reported_sds(recipes: Iterable[tuple[float, float, int]], *, near: float = NEAR) -> Noise | None:
     """Pool the variance like `pooled`, from the (mean, sd, number of seeds) of each recipe."""
     replicated = [(mean, sd, seeds - 1) for mean, sd, seeds in recipes if seeds > 1 and math.isfinite(mean + sd)]
     if not replicated:
@@ -168,7 +168,7 @@ def pooled_deviations(recipes: Iterable[tuple[float, float, int]], *, near: floa
     cutoff = min(replicated)[0] + near
     reference = [(sd, df) for mean, sd, df in replicated if mean <= cutoff]
     total_df = sum(df for _, df in reference)
-    noise = Noise.known(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
+    noise = Noise.from_sd(math.sqrt(sum(sd**2 * df for sd, df in reference) / total_df), total_df)
     return replace(noise, recipes=len(reference))
 
 
@@ -188,7 +188,7 @@ def _fit_anova(recipes: Sequence[Mapping[Any, float]]) -> Noise:
 
     y = np.array([loss - mean for runs in recipes for mean in [fmean(runs.values())] for loss in runs.values()])
     within, within_df = float(y @ y), len(y) - len(recipes)
-    noise = Noise.known(math.sqrt(within / within_df), within_df)
+    noise = Noise.from_sd(math.sqrt(within / within_df), within_df)
     noise = replace(noise, recipes=len(recipes), is_uneven=_variances_differ(recipes))
 
     # Each connected set of recipes and seeds has one seed effect that the recipe effects absorb.

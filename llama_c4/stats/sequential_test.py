@@ -22,8 +22,8 @@ from statistics import fmean
 
 import numpy as np
 
-from llama_c4.stats.distributions import errors_of_scale, t_quantile
-from llama_c4.stats.legacy_sequential_test import Rule, Verdict
+from llama_c4.stats.distributions import build_scale_quadrature, t_quantile
+from llama_c4.stats.legacy_sequential_test import LegacyRule, Verdict
 
 CONFIRMATION_ALPHA = 0.01
 EARLY_FUTILITY, LATE_FUTILITY = 0.2, 0.1
@@ -155,7 +155,7 @@ class SequentialRule:
         df = self._welch_df(change_mean_variance, self.total_runs) if self.confirm else self.freedom
         return t_quantile(1 - self.unpaired_alpha, df) * math.sqrt(baseline_mean_variance + change_mean_variance)
 
-    def spent(self, changes: int) -> float:
+    def risk_spent(self, changes: int) -> float:
         """Bound the probability of any false positive among this many ineffective changes."""
         if self.confirm:
             return changes * (self.paired_alpha + self.unpaired_alpha)
@@ -173,25 +173,26 @@ class SequentialRule:
             return Decision("again", missing=first_analysis - runs)
         if runs < self.total_runs:
             alpha = EARLY_FUTILITY if 2 * runs <= self.most_runs else LATE_FUTILITY
-            paired = self._paired(losses, alpha) or self._single_pair(losses)
-            test = _select_stronger_test(paired, self._pooled(losses, alpha, "two-sample t-test"))
+            paired = self._paired_test(losses, alpha) or self._single_pair_test(losses)
+            test = _select_stronger_test(paired, self._pooled_test(losses, alpha, "two-sample t-test"))
             return Decision("again", runs, 1, test) if test.passed else Decision("drop", runs, 0, test)
-        paired = self._paired(losses, self.paired_alpha)
+        paired = self._paired_test(losses, self.paired_alpha)
         if not self.confirm:
             # Runs beyond `most_runs` raise the correlation between changes, which only lowers the family-wise error.
-            test = _select_stronger_test(paired, self._pooled(losses, self.unpaired_alpha, "Dunnett's test"))
+            test = _select_stronger_test(paired, self._pooled_test(losses, self.unpaired_alpha, "Dunnett's test"))
             return Decision("keep" if test.passed else "drop", runs, 0, test)
-        test = _select_stronger_test(paired, self._welch(losses, self.unpaired_alpha))
+        test = _select_stronger_test(paired, self._welch_test(losses, self.unpaired_alpha))
         confirmation_losses = dict(list(losses.items())[self.most_runs :])
         confirmation = _select_stronger_test(
-            self._paired(confirmation_losses, CONFIRMATION_ALPHA), self._welch(confirmation_losses, CONFIRMATION_ALPHA)
+            self._paired_test(confirmation_losses, CONFIRMATION_ALPHA),
+            self._welch_test(confirmation_losses, CONFIRMATION_ALPHA),
         )
         return Decision("keep" if test.passed and confirmation.passed else "drop", runs, 0, test, confirmation)
 
     def _paired_gains(self, losses: Mapping[str, float]) -> list[float]:
         return [self.baseline[seed] - loss for seed, loss in losses.items() if seed in self.baseline]
 
-    def _paired(self, losses: Mapping[str, float], alpha: float) -> GainTest | None:
+    def _paired_test(self, losses: Mapping[str, float], alpha: float) -> GainTest | None:
         gains = self._paired_gains(losses)
         if len(gains) < 2:
             return None
@@ -201,7 +202,7 @@ class SequentialRule:
             "paired t-test", len(gains), fmean(gains), error, len(gains) - 1, alpha, NEGLIGIBLE * self.noise
         )
 
-    def _single_pair(self, losses: Mapping[str, float]) -> GainTest | None:
+    def _single_pair_test(self, losses: Mapping[str, float]) -> GainTest | None:
         """Let a change continue if its first run beats the paired baseline run. One pair gives no paired variance."""
         gains = self._paired_gains(losses)
         if not gains or len(losses) > 1:
@@ -209,11 +210,11 @@ class SequentialRule:
         error = math.sqrt(2) * self.noise
         return GainTest("t-test of one pair", 1, gains[0], error, self.freedom, 0.5, NEGLIGIBLE * self.noise)
 
-    def _pooled(self, losses: Mapping[str, float], alpha: float, name: str) -> GainTest:
+    def _pooled_test(self, losses: Mapping[str, float], alpha: float, name: str) -> GainTest:
         error = self.noise * math.sqrt(1 / len(losses) + 1 / self.runs)
         return GainTest(name, len(losses), self.mean - fmean(losses.values()), error, self.freedom, alpha)
 
-    def _welch(self, losses: Mapping[str, float], alpha: float) -> GainTest:
+    def _welch_test(self, losses: Mapping[str, float], alpha: float) -> GainTest:
         runs = len(losses)
         change_mean_variance = _variance(losses.values()) / runs
         error, df = (
@@ -229,7 +230,7 @@ class SequentialRule:
         return (baseline_mean_variance + change_mean_variance) ** 2 / denominator if denominator else math.inf
 
 
-def decide_unpaired(rule: Rule, losses: Sequence[float]) -> Decision:
+def decide_unpaired(rule: LegacyRule, losses: Sequence[float]) -> Decision:
     """Apply the unpaired rule of a stored history, and express its threshold as the equivalent t-test."""
     judgement, test = rule.judge(losses), None
     if judgement.runs:
@@ -247,7 +248,7 @@ def dunnett_risk(alpha: float, changes: int, correlation: float, df: float) -> f
     """
     from scipy.special import log_ndtr
 
-    scales, scale_weights = errors_of_scale(df, points=201)
+    scales, scale_weights = build_scale_quadrature(df, points=201)
     z = np.linspace(-8, 8, 161)
     weights = np.exp(-(z**2) / 2)
     margin = t_quantile(1 - alpha, df) * scales[:, None] - math.sqrt(correlation) * z  # [S, Z]

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from statistics import fmean, variance
 from typing import Any, Literal
 
-from llama_c4.stats.distributions import detectable, f_tail, t_quantile, t_tail
+from llama_c4.stats.distributions import f_tail, minimum_detectable_effect, t_quantile, t_tail
 from llama_c4.stats.seed_variance import PRETEST_LEVEL, PRIOR_DF, Noise, Variance, moderate, sample_variance
 
 TIE = 0.005
@@ -72,11 +72,11 @@ class Difference:
         return "equal" if abs(self.mean) + self.half_width(0.9) <= tie else "undecided"
 
     @property
-    def could_show(self) -> float:
+    def detectable_effect(self) -> float:
         """The minimum detectable effect at 80% power."""
-        return detectable(self.freedom) * self.error
+        return minimum_detectable_effect(self.freedom) * self.error
 
-    def seeds_for(self, effect: float) -> int:
+    def required_seeds(self, effect: float) -> int:
         """Compute the total number of seeds per recipe that detects a true difference with 80% power."""
         ratio = self.deviation / effect
 
@@ -85,13 +85,13 @@ class Difference:
             return max(self.freedom, sample_df) if self.is_borrowed else sample_df
 
         # The z-test's sample size is a close lower bound.
-        seeds = max(1 if self.is_borrowed else 2, math.ceil((detectable(math.inf) * ratio) ** 2))
-        while seeds < 1000 and detectable(degrees_of_freedom(seeds)) * ratio > math.sqrt(seeds):
+        seeds = max(1 if self.is_borrowed else 2, math.ceil((minimum_detectable_effect(math.inf) * ratio) ** 2))
+        while seeds < 1000 and minimum_detectable_effect(degrees_of_freedom(seeds)) * ratio > math.sqrt(seeds):
             seeds += 1
         return seeds
 
 
-def difference(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool | None = None) -> Difference | None:
+def compare_means(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool | None = None) -> Difference | None:
     """Test B minus A.
 
     Two recipes with the same seeds, outside a larger study, get the paired t-test. Otherwise the test is unpaired and
@@ -104,14 +104,14 @@ def difference(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool 
     Returns:
         None if the variance cannot be estimated.
     """
-    a, b = independent_runs(a, noise), independent_runs(b, noise)
+    a, b = drop_identical_runs(a, noise), drop_identical_runs(b, noise)
     if are_pairs is not None:
         return _paired_test(a, b, noise) if are_pairs else _unpaired_test(a, b, noise)
     paired, unpaired = _paired_test(a, b, noise), _unpaired_test(a, b, noise)
     if paired is None or unpaired is None:
         return unpaired
     same_seeds = a.keys() == b.keys()
-    if same_seeds and (noise is None or (not noise.is_moderated and noise.is_split)):
+    if same_seeds and (noise is None or (not noise.is_moderated and noise.has_reliable_sigma)):
         return paired
     if not same_seeds and paired.pairs < MIN_PARTIAL_PAIRS:
         return unpaired
@@ -123,7 +123,7 @@ def difference(a: Runs, b: Runs, noise: Noise | None = None, *, are_pairs: bool 
     return paired if is_correlated and paired.half_width() < unpaired.half_width() else unpaired
 
 
-def independent_runs(runs: Runs, noise: Noise | None) -> Runs:
+def drop_identical_runs(runs: Runs, noise: Noise | None) -> Runs:
     """Count a loss that is identical for all seeds once, unless the sd is given: copies are not replicates."""
     if len(set(runs.values())) > 1 or (noise is not None and not noise.is_moderated):
         return runs
@@ -190,7 +190,7 @@ def _name_common_sd_test(common: Variance) -> str:
     return "z-test with the given sd" if math.isinf(common.df) else "t-test with the pooled sd"
 
 
-def bearable_noise(gap: float, seeds: int, other_seeds: int) -> float:
+def max_sd_for_significance(gap: float, seeds: int, other_seeds: int) -> float:
     """Compute the largest known sd across seeds at which a gap between two means is significant (z-test)."""
     return abs(gap) / t_quantile(0.975, math.inf) / math.sqrt(1 / seeds + 1 / other_seeds)
 

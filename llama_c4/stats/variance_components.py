@@ -28,7 +28,7 @@ class VarianceComponent:
     interval: tuple[float, float]
 
 
-def shares(losses: np.ndarray) -> tuple[VarianceComponent, VarianceComponent, VarianceComponent]:
+def estimate_variance_components(losses: np.ndarray) -> tuple[VarianceComponent, VarianceComponent, VarianceComponent]:
     """Estimate the variance components of the rows, the columns and their interaction.
 
     The CIs use generalized pivotal quantities (Weerahandi 1993): each sum of squares is divided by chi-square samples

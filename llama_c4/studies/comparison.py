@@ -8,13 +8,13 @@ from dataclasses import asdict, dataclass
 from statistics import fmean, median
 from typing import Any
 
-from llama_c4.stats.evaluation_variance import on_other_text
+from llama_c4.stats.evaluation_variance import add_evaluation_noise
 from llama_c4.stats.multiple_comparisons import Contrast, order_by_mean
-from llama_c4.stats.seed_variance import Losses, Noise, moderated, sample_variance
-from llama_c4.stats.t_tests import TIE, Verdict, difference, pairing_gain
-from llama_c4.studies.diagnostics import check_losses, finite_runs
+from llama_c4.stats.seed_variance import Losses, Noise, estimate_moderated_noise, sample_variance
+from llama_c4.stats.t_tests import TIE, Verdict, compare_means, pairing_gain
+from llama_c4.studies.diagnostics import check_losses, drop_failed_runs
 from llama_c4.studies.method_descriptions import describe_methods
-from llama_c4.studies.ranking import Ranking, check_pairs, ranking_of
+from llama_c4.studies.ranking import Ranking, check_pairs, rank_recipes
 from llama_c4.studies.study import LossTable
 
 
@@ -43,7 +43,7 @@ class Comparison:
     @property
     def names(self) -> list[str]:
         """Recipe names: in the given order if there are two, otherwise by rank with failed recipes last."""
-        ranked = [entry.recipe for entry in self.ranking.places] if len(self.study.losses) > 2 else []
+        ranked = [entry.recipe for entry in self.ranking.entries] if len(self.study.losses) > 2 else []
         return list(dict.fromkeys([*ranked, *self.study.losses]))
 
     def is_complete(self, name: str) -> bool:
@@ -80,9 +80,9 @@ def compare(
     Raises:
         DataError: The table has means without an sd, or paired tests were requested without shared seeds.
     """
-    losses, known_noise = study.samples(noise)
-    ranking, finite = ranking_of(losses, known_noise=known_noise, paired=paired), finite_runs(losses)
-    estimate = ranking.noise or moderated(finite)
+    losses, known_noise = study.prepare_samples(noise)
+    ranking, finite = rank_recipes(losses, known_noise=known_noise, paired=paired), drop_failed_runs(losses)
+    estimate = ranking.noise or estimate_moderated_noise(finite)
     if len(losses) == 2:
         reference, shared_noise, contrasts, untested = next(iter(losses)), known_noise, {}, list(finite)
     else:
@@ -94,23 +94,23 @@ def compare(
             continue
         if paired:
             check_pairs(finite, reference, name)
-        if diff := difference(finite[reference], finite[name], shared_noise, are_pairs=paired):
+        if diff := compare_means(finite[reference], finite[name], shared_noise, are_pairs=paired):
             contrasts[name] = Contrast(diff, len(finite))
     warnings = [*study.warnings, *check_losses(study.losses, estimate, is_mean=study.is_mean)]
     return Comparison(study, ranking, finite, shared_noise, reference, contrasts, tie, warnings)
 
 
-def record(comparison: Comparison) -> dict[str, Any]:
+def comparison_to_json(comparison: Comparison) -> dict[str, Any]:
     """Convert a comparison to JSON values at full precision."""
     study, noise = comparison.study, comparison.noise
-    entries = {entry.recipe: entry for entry in comparison.ranking.places}
+    entries = {entry.recipe: entry for entry in comparison.ranking.entries}
     result: dict[str, Any] = {
         "measured": study.measured,
         "tie": comparison.tie,
         "reference": comparison.reference,
         "recipes": [],
         "warnings": comparison.warnings,
-        "noise": None if noise is None else _finite(asdict(noise)),
+        "noise": None if noise is None else _nonfinite_to_none(asdict(noise)),
         "methods": describe_methods(comparison.contrasts.values()),
     }
     for name in comparison.names:
@@ -119,7 +119,7 @@ def record(comparison: Comparison) -> dict[str, Any]:
         row["diverged"] = len(runs) - len(comparison.finite.get(name, ()))
         row["mean"], row["sd"], row["median"] = (None,) * 3 if row["diverged"] else comparison.summarize(name)
         if not study.is_mean:
-            row["losses"] = _finite({draw.seed: loss for draw, loss in runs.items()})
+            row["losses"] = _nonfinite_to_none({draw.seed: loss for draw, loss in runs.items()})
         if len(study.losses) > 2 and entry is not None and entry.may_be_best is not None:
             interval = None if entry.behind_low is None else [entry.behind_low, entry.behind_high]
             row |= {"behind_best": interval, "may_be_best": entry.may_be_best}
@@ -137,11 +137,13 @@ def _contrast_to_json(comparison: Comparison, name: str) -> dict[str, Any]:
     values = asdict(diff) | {"t": diff.t, "p": contrast.p, "interval": list(contrast.interval)}
     if len(study.losses) == 2:
         values["correlation"], values["pairing_gain"] = pairing_gain(*comparison.finite.values())
-        values |= {"could_show": diff.could_show, "seeds_for_tie": diff.seeds_for(comparison.tie)}
-        values["interval_on_other_text"] = None if study.text is None else list(on_other_text(diff, study.text))
-    return _finite(values | {"verdict": comparison.verdict(name)})
+        values |= {"could_show": diff.detectable_effect, "seeds_for_tie": diff.required_seeds(comparison.tie)}
+        values["interval_on_other_text"] = (
+            None if study.evaluation_noise is None else list(add_evaluation_noise(diff, study.evaluation_noise))
+        )
+    return _nonfinite_to_none(values | {"verdict": comparison.verdict(name)})
 
 
-def _finite(values: Mapping[str, Any]) -> dict[str, Any]:
+def _nonfinite_to_none(values: Mapping[str, Any]) -> dict[str, Any]:
     """Replace NaN and infinity, which JSON cannot hold, with None."""
     return {k: None if isinstance(v, float) and not math.isfinite(v) else v for k, v in values.items()}

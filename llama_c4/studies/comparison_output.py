@@ -7,21 +7,21 @@ import textwrap
 from collections.abc import Iterator
 from statistics import fmean
 
-from llama_c4.config.formatting import counted
-from llama_c4.metrics.formatting import aligned, printable
-from llama_c4.stats.evaluation_variance import on_other_text
+from llama_c4.config.formatting import format_count
+from llama_c4.metrics.formatting import align_columns, escape_control_characters
+from llama_c4.stats.evaluation_variance import add_evaluation_noise
 from llama_c4.stats.t_tests import Difference, pairing_gain
 from llama_c4.studies.comparison import Comparison
-from llama_c4.studies.diagnostics import find_outliers, seed_label
+from llama_c4.studies.diagnostics import find_outliers, format_seed
 from llama_c4.studies.method_descriptions import (
     TEST_COLUMNS,
     advise_seeds,
-    contrast_cells,
+    build_contrast_cells,
     describe_methods,
     describe_noise,
+    drop_redundant_columns,
     format_interval,
     format_test,
-    narrow_table,
 )
 from llama_c4.studies.table_formats import Cell, Number, Table, render_table
 
@@ -37,7 +37,7 @@ def build_table(comparison: Comparison) -> Table:
     """Build one row per recipe, with the methods and warnings as notes."""
     finite, reference = comparison.finite, comparison.reference
     reference_mean = comparison.summarize(reference)[0]
-    worse = {entry.recipe for entry in comparison.ranking.places if entry.may_be_best is False}
+    worse = {entry.recipe for entry in comparison.ranking.entries if entry.may_be_best is False}
     rows: list[list[Cell]] = []
     for name in comparison.names:
         mean, sd, _ = comparison.summarize(name)
@@ -49,7 +49,7 @@ def build_table(comparison: Comparison) -> Table:
             result = _RESULTS[comparison.verdict(name)] + _format_caveats(comparison, name)
         counts = [Number(count, "d"), Number(len(comparison.study.losses[name]) - count, "d")]
         numbers = [Number(mean, ".4f"), Number(sd, ".4f"), Number(diff, "+.4f")]
-        rows.append([name, *counts, *numbers, *contrast_cells(contrast), result])
+        rows.append([name, *counts, *numbers, *build_contrast_cells(contrast), result])
     caption = (
         f"Mean and sd of the final loss over n finished runs, in nats per token; differences from {reference}; "
         f"equivalence margin {comparison.tie:g}. {describe_methods(comparison.contrasts.values())}"
@@ -68,7 +68,7 @@ def format_text(comparison: Comparison) -> str:
         lines, facts = [f"{names[1]} vs. {names[0]}, {measured}"], list(_describe_two_recipes(comparison))
     else:
         lines = [
-            f"{counted(len(names), 'recipe')}, {measured}, lowest mean first",
+            f"{format_count(len(names), 'recipe')}, {measured}, lowest mean first",
             *_format_table_lines(comparison),
             "",
         ]
@@ -77,12 +77,12 @@ def format_text(comparison: Comparison) -> str:
         methods = textwrap.wrap(describe_methods(comparison.contrasts.values()), 96, break_on_hyphens=False)
         facts += [("" if index else "methods", line) for index, line in enumerate(methods)]
     facts += [("warning", warning) for warning in comparison.warnings]
-    lines += aligned([(f"  {label}", printable(text)) for label, text in facts]).splitlines()
-    return "\n".join(map(printable, lines))
+    lines += align_columns([(f"  {label}", escape_control_characters(text)) for label, text in facts]).splitlines()
+    return "\n".join(map(escape_control_characters, lines))
 
 
 def _format_table_lines(comparison: Comparison) -> list[str]:
-    table = narrow_table(build_table(comparison))
+    table = drop_redundant_columns(build_table(comparison))
     return [f"  {line}" for line in render_table(Table(table.header, table.rows), "text").splitlines()]
 
 
@@ -106,14 +106,14 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
     yield "pairs", _describe_pairing(comparison, diff)
     yield "difference", f"{diff.mean:+.4f}, 95% CI {format_interval(contrast.interval)}"
     yield "test", format_test(contrast)
-    if study.text is not None:
-        interval = format_interval(on_other_text(diff, study.text))
+    if study.evaluation_noise is not None:
+        interval = format_interval(add_evaluation_noise(diff, study.evaluation_noise))
         yield "with eval noise", f"95% CI {interval}, including the sampling error of the validation text"
-    elif study.shared and comparison.is_complete(b):
+    elif study.pairing and comparison.is_complete(b):
         yield "with eval noise", "unknown: no per-batch validation losses; run `llama-c4 evaluate` to add them"
     if math.isfinite(correlation := pairing_gain(finite[a], finite[b])[0]):
         yield "correlation", f"{correlation:.2f} across {len(finite[a].keys() & finite[b].keys())} shared seeds"
-    yield "detectable effect", f"{diff.could_show:.4f} at 80% power"
+    yield "detectable effect", f"{diff.detectable_effect:.4f} at 80% power"
     result = {
         "shown": f"{b} is significantly {'worse' if diff.mean > 0 else 'better'} than {a}",
         "equal": f"equivalent within {comparison.tie:g} (TOST)",
@@ -127,26 +127,33 @@ def _describe_two_recipes(comparison: Comparison) -> Facts:
 
 def _describe_many_recipes(comparison: Comparison) -> Facts:
     study, ranking = comparison.study, comparison.ranking
-    if len(ranking.places) < 2:
+    if len(ranking.entries) < 2:
         yield "result", "no ranking: fewer than two recipes finished all their runs"
         return
-    if ranking.nearest is None:
+    if ranking.runner_up_difference is None:
         yield "result", _NO_VARIANCE
         return
     yield from _describe_seed_variance(comparison)
-    if pairs := f"some runs with the same seed are not paired: {study.apart}" if study.apart else study.shared:
+    if (
+        pairs := f"some runs with the same seed are not paired: {study.unpaired_reason}"
+        if study.unpaired_reason
+        else study.pairing
+    ):
         yield "pairs", pairs
-    yield "detectable effect", f"{ranking.nearest.could_show:.4f} at 80% power, in an unadjusted test of the best two"
+    yield (
+        "detectable effect",
+        f"{ranking.runner_up_difference.detectable_effect:.4f} at 80% power, in an unadjusted test of the best two",
+    )
     yield (
         "selection bias",
-        f"{ranking.luck:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
+        f"{ranking.selection_bias:.4f} if all recipes were equal; rerun the best on new seeds before reporting it",
     )
     result = "all others are significantly worse"
-    if rivals := ranking.rivals:
-        result = f"not significantly worse: {counted(len(rivals), 'other recipe')}"
-    scope = "" if len(ranking.places) == len(study.losses) else " of the recipes without failed runs"
+    if rivals := ranking.contenders:
+        result = f"not significantly worse: {format_count(len(rivals), 'other recipe')}"
+    scope = "" if len(ranking.entries) == len(study.losses) else " of the recipes without failed runs"
     yield "result", f"{comparison.reference} has the lowest mean{scope}; {result}"
-    yield from _advise(comparison, ranking.places[1].recipe)
+    yield from _advise(comparison, ranking.entries[1].recipe)
 
 
 def _advise(comparison: Comparison, name: str) -> Facts:
@@ -161,21 +168,23 @@ def _advise(comparison: Comparison, name: str) -> Facts:
 
 def _describe_seed_variance(comparison: Comparison) -> Facts:
     if comparison.noise is not None:
-        yield "sd across seeds", describe_noise(comparison.noise, comparison.study.lender)
+        yield "sd across seeds", describe_noise(comparison.noise, comparison.study.noise_source)
 
 
 def _describe_pairing(comparison: Comparison, diff: Difference) -> str:
     study = comparison.study
     a, b = comparison.finite.values()
-    seeds = [seed_label(draw) for draw in a if draw in b]
+    seeds = [format_seed(draw) for draw in a if draw in b]
     if not seeds:
-        return f"none: {study.apart or ('only means are known' if study.is_mean else 'no seed in common')}"
+        return f"none: {study.unpaired_reason or ('only means are known' if study.is_mean else 'no seed in common')}"
     if not diff.pairs:
-        return f"not used ({counted(len(seeds), 'shared seed')}): all {len(a) + len(b):,} runs are compared unpaired"
+        return (
+            f"not used ({format_count(len(seeds), 'shared seed')}): all {len(a) + len(b):,} runs are compared unpaired"
+        )
     seed_list = " ".join(seeds[:10]) + (" …" if len(seeds) > 10 else "")
-    text = f"{diff.pairs} (seeds {seed_list}): {study.shared or 'matched by seed label'}"
+    text = f"{diff.pairs} (seeds {seed_list}): {study.pairing or 'matched by seed label'}"
     unmatched = len(a) + len(b) - 2 * diff.pairs
-    return f"{text}; --unpaired also uses the {counted(unmatched, 'unmatched run')}" if unmatched else text
+    return f"{text}; --unpaired also uses the {format_count(unmatched, 'unmatched run')}" if unmatched else text
 
 
 def _format_caveats(comparison: Comparison, name: str) -> str:

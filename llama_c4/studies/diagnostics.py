@@ -16,13 +16,13 @@ MAX_WARNINGS = 3
 """Maximum number of warnings of each kind. Further warnings are only counted."""
 
 
-def finite_runs(losses: Losses) -> dict[str, dict[Any, float]]:
+def drop_failed_runs(losses: Losses) -> dict[str, dict[Any, float]]:
     """Drop failed runs, and recipes that have no other runs."""
     kept = {name: {seed: x for seed, x in runs.items() if math.isfinite(x)} for name, runs in losses.items()}
     return {name: runs for name, runs in kept.items() if runs}
 
 
-def seed_label(seed: Any) -> str:
+def format_seed(seed: Any) -> str:
     """Format a seed or a `PairingKey`."""
     return str(getattr(seed, "seed", seed))
 
@@ -34,7 +34,7 @@ def find_outliers(losses: Losses, noise: Noise | None) -> dict[str, Any]:
     with a Bonferroni correction for all runs. The test uses the variance of the recipe's other runs or the study's
     variance, whichever is larger.
     """
-    losses = {name: runs for name, runs in finite_runs(losses).items() if len(set(runs.values())) > 1}
+    losses = {name: runs for name, runs in drop_failed_runs(losses).items() if len(set(runs.values())) > 1}
     samples = {name: sample_variance(runs.values()) for name, runs in losses.items()}
     total_squares, total_df = sum(value * df for value, df in samples.values()), sum(df for _, df in samples.values())
     cutoff = min((median(runs.values()) for runs in losses.values()), default=0.0) + NEAR
@@ -68,7 +68,7 @@ def check_losses(losses: Losses, noise: Noise | None, *, is_mean: bool = False) 
         is_mean: Whether each recipe's losses are copies of its mean, as in a table of means.
     """
     losses = {name or "the recipe": runs for name, runs in losses.items()}
-    finite = finite_runs(losses)
+    finite = drop_failed_runs(losses)
     checks = {"failed runs": _check_failed_runs(losses, finite)}
     if not is_mean:
         checks["identical losses"] = _check_identical_losses(finite)
@@ -111,7 +111,7 @@ def _check_outliers(losses: Losses, noise: Noise | None) -> Iterator[str]:
     for name, seed in find_outliers(losses, noise).items():
         runs = losses[name]
         yield (
-            f"{name}: seed {seed_label(seed)} is an outlier (loss {runs[seed]:.4f}, median "
+            f"{name}: seed {format_seed(seed)} is an outlier (loss {runs[seed]:.4f}, median "
             f"{median(runs.values()):.4f}). It was not removed; inspect that run before adding seeds"
         )
 

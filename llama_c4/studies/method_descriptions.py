@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.stats.multiple_comparisons import Contrast
 from llama_c4.stats.seed_variance import Noise
 from llama_c4.stats.t_tests import Difference
@@ -27,7 +27,7 @@ def format_test(contrast: Contrast) -> str:
     )
 
 
-def contrast_cells(contrast: Contrast | None) -> list[Cell]:
+def build_contrast_cells(contrast: Contrast | None) -> list[Cell]:
     """Build the cells of `TEST_COLUMNS`; they are empty if there is no test."""
     if contrast is None:
         return [""] * len(TEST_COLUMNS)
@@ -36,7 +36,7 @@ def contrast_cells(contrast: Contrast | None) -> list[Cell]:
     return [*bounds, Number(diff.t, ".2f"), Number(diff.freedom, ".1f"), Number(contrast.p, "p"), diff.test]
 
 
-def narrow_table(table: Table) -> Table:
+def drop_redundant_columns(table: Table) -> Table:
     """Drop t, empty columns, `failed` if no run failed, and `test` if all rows use the same test."""
     kept = []
     for column, name in enumerate(table.header):
@@ -76,7 +76,7 @@ def describe_noise(noise: Noise, source: str = "") -> str:
     if math.isinf(noise.spread_freedom):
         return f"{noise.spread:.4f} (as given)"
     estimator = "median-based" if noise.is_moderated and noise.recipes > 2 else "pooled"
-    origin = f"{counted(noise.recipes, 'recipe')} {source}".rstrip()
+    origin = f"{format_count(noise.recipes, 'recipe')} {source}".rstrip()
     text = f"{noise.spread:.4f} ({estimator}, from {origin}, df = {noise.spread_freedom:g})"
     return f"{text}; the seed explains {noise.share:.0%} of the variance" if noise.has_seed_effect else text
 
@@ -84,8 +84,8 @@ def describe_noise(noise: Noise, source: str = "") -> str:
 def advise_seeds(diff: Difference, seeds: int, tie: float) -> str:
     """Recommend a sample size for an inconclusive difference. `seeds` is the smaller of the two seed counts."""
     effect = max(tie, abs(diff.mean))
-    needed = diff.seeds_for(effect)
-    if needed <= seeds and diff.could_show <= effect:
+    needed = diff.required_seeds(effect)
+    if needed <= seeds and diff.detectable_effect <= effect:
         plan = f"compare only these two recipes, on {max(3, seeds)} new seeds"
     else:
         plan = f"detecting {effect:.2g} needs about {max(needed, seeds + 1):,} seeds per recipe in total"

@@ -14,16 +14,16 @@ from typing import Any, TypeGuard
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
-from llama_c4.config.formatting import counted
-from llama_c4.config.overrides.from_config import override, overrides_of
+from llama_c4.config.formatting import format_count
+from llama_c4.config.overrides.from_config import format_override, to_overrides
 from llama_c4.metrics import formatting
-from llama_c4.results.final_losses import RecipeRuns, recipes_of
-from llama_c4.results.labels import differing, labels
+from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
+from llama_c4.results.labels import build_run_labels, find_differing_keys
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary
-from llama_c4.stats.optimum_fit import MEMORY, PLAIN, Cells, Response, Scale, response
-from llama_c4.stats.optimum_transfer import Transfer, transfer
-from llama_c4.stats.seed_variance import Noise, finished, moderated, pooled_deviations
-from llama_c4.stats.t_tests import TIE, Difference, difference
+from llama_c4.stats.optimum_fit import LOG_SCALE, TIME_CONSTANT_SCALE, LossesByValue, OptimumFit, Scale, fit_optimum
+from llama_c4.stats.optimum_transfer import Transfer, fit_transfer
+from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise, pool_reported_sds, select_finished_recipes
+from llama_c4.stats.t_tests import TIE, Difference, compare_means
 from llama_c4.studies.diagnostics import check_losses
 from llama_c4.studies.study import LossTable
 
@@ -53,11 +53,11 @@ class Optimum:
     """
 
     key: str
-    others: str
-    losses: Cells
+    label: str
+    losses: LossesByValue
     scale: Scale
     noise: Noise | None
-    found: Response | None
+    fit: OptimumFit | None
     off_axis: Mapping[float, Difference | None]
     runs: Sequence[RunSummary]
 
@@ -71,28 +71,28 @@ class Optimum:
         return [value for value in self.losses if value in self.scale]
 
     @property
-    def beyond(self) -> list[float]:
+    def values_outside(self) -> list[float]:
         """Values to test next outside the tested range, if the optimum may be outside it."""
-        return [] if self.found is None else self._typed(self.found.beyond)
+        return [] if self.fit is None else self._round_new_values(self.fit.values_outside)
 
     @property
-    def between(self) -> list[float]:
+    def values_between(self) -> list[float]:
         """Values to test next between the tested values, if the grid is too coarse for a fit."""
-        return [] if self.found is None else self._typed(self.found.between)
+        return [] if self.fit is None else self._round_new_values(self.fit.values_between)
 
-    def decimals(self, value: float) -> int:
+    def count_decimals(self, value: float) -> int:
         """Count the decimals for three significant digits of a value, of 1 - beta, or of a linear axis's step."""
-        magnitude = self.scale.step or (1 - value if self.scale is MEMORY else value)
+        magnitude = self.scale.step or (1 - value if self.scale is TIME_CONSTANT_SCALE else value)
         return _SIGNIFICANT_DIGITS - 1 - math.floor(math.log10(magnitude))
 
-    def typed(self, value: float) -> float:
+    def round_value(self, value: float) -> float:
         """Round a computed value for display and for overrides."""
         if all(isinstance(tested, int) for tested in self.losses):
             return round(value)
-        return round(value, self.decimals(value))
+        return round(value, self.count_decimals(value))
 
-    def _typed(self, values: Sequence[float]) -> list[float]:
-        rounded = dict.fromkeys(self.typed(value) for value in values if value in self.scale)
+    def _round_new_values(self, values: Sequence[float]) -> list[float]:
+        rounded = dict.fromkeys(self.round_value(value) for value in values if value in self.scale)
         return [value for value in rounded if value in self.scale and value not in self.losses]
 
 
@@ -123,7 +123,7 @@ class _Series:
     summaries: list[tuple[float, float, int]] = dataclasses.field(default_factory=list)  # (mean, sd, seeds)
 
 
-def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
+def estimate_optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
     """Estimate the optima of a hyperparameter from the runs that have a final loss.
 
     Args:
@@ -131,7 +131,7 @@ def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: flo
     Raises:
         CheckpointError: No two runs differ only in the hyperparameter, or it is not a number.
     """
-    recipes = [recipe for recipe in recipes_of(runs) if recipe.losses]
+    recipes = [recipe for recipe in group_by_recipe(runs) if recipe.losses]
     groups: dict[str, dict[float, RecipeRuns]] = {}
     for recipe in recipes:
         run = recipe.runs[0]
@@ -141,7 +141,7 @@ def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: flo
     if not swept:
         raise CheckpointError(_format_no_sweep_error(runs, recipes, key))
     settings = [_drop_setting(group[0].runs[0], key).settings for group in swept.values()]
-    names, series = dict(zip(swept, labels(settings), strict=True)), []
+    names, series = dict(zip(swept, build_run_labels(settings), strict=True)), []
     for identity, group in groups.items():
         # A set, because the hyperparameter itself may change the size.
         size = frozenset(run.num_parameters for recipe in group.values() for run in recipe.runs) - {None}
@@ -162,8 +162,10 @@ def optima(runs: Sequence[RunSummary], key: str, *, tie: float = TIE, noise: flo
 def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None:
     """Fit the scaling of the optimum with model size; None unless the responses differ only in model size."""
     runs = [optimum.runs[0] for optimum in responses if optimum.runs]
-    varying_keys = [name for name in differing([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)]
-    if any(optimum.scale is not PLAIN for optimum in responses) or not all(
+    varying_keys = [
+        name for name in find_differing_keys([run.settings for run in runs]) if name not in (key, SEED, DATA_SEED)
+    ]
+    if any(optimum.scale is not LOG_SCALE for optimum in responses) or not all(
         name.startswith("model.") for name in varying_keys
     ):
         return None
@@ -171,14 +173,14 @@ def _fit_size_scaling(key: str, responses: Sequence[Optimum]) -> Transfer | None
         size: minimum
         for optimum in responses
         if optimum.runs
-        and optimum.found
-        and (minimum := optimum.found.valley)
+        and optimum.fit
+        and (minimum := optimum.fit.minimum)
         and (size := optimum.runs[0].num_parameters)
     }
-    return transfer(minima) if len(minima) == len(responses) else None
+    return fit_transfer(minima) if len(minima) == len(responses) else None
 
 
-def optima_of_table(study: LossTable, key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
+def estimate_optima_from_table(study: LossTable, key: str, *, tie: float = TIE, noise: float | None = None) -> Optima:
     """Estimate the optima from a table whose recipe names contain their settings, such as `lr=0.004 beta2=0.99`.
 
     Raises:
@@ -199,7 +201,8 @@ def optima_of_table(study: LossTable, key: str, *, tie: float = TIE, noise: floa
         losses_by_seed = series_by_recipe[recipe].losses.setdefault(value, {})
         if repeated := losses_by_seed.keys() & losses.keys():
             raise DataError(
-                f"{study.measured}: seed {min(repeated).seed} of {formatting.printable(recipe)} also appears under "
+                f"{study.measured}: seed {min(repeated).seed} of {formatting.escape_control_characters(recipe)} "
+                f"also appears under "
                 "another spelling of this recipe. Remove one of the rows."
             )
         losses_by_seed |= losses
@@ -228,8 +231,8 @@ def _parse_number(text: str) -> float | None:
 def _describe_unused_recipes(key: str, recipes: Sequence[str]) -> list[str]:
     if not recipes:
         return []
-    names = "; ".join(map(formatting.printable, recipes[:5])) + ("; …" if recipes[5:] else "")
-    return [f"skipped {counted(len(recipes), 'recipe')} outside any sweep over numeric values of {key}: {names}"]
+    names = "; ".join(map(formatting.escape_control_characters, recipes[:5])) + ("; …" if recipes[5:] else "")
+    return [f"skipped {format_count(len(recipes), 'recipe')} outside any sweep over numeric values of {key}: {names}"]
 
 
 def _is_number(value: object) -> TypeGuard[float]:
@@ -244,7 +247,11 @@ def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeR
     if not recipes:
         return f"--over {key}: no run has a final loss yet. Check their progress with `llama-c4 runs`."
     settings = [run.settings for run in runs]
-    varying = [name for name in differing(settings) if name != SEED and all(_is_number(s.get(name)) for s in settings)]
+    varying = [
+        name
+        for name in find_differing_keys(settings)
+        if name != SEED and all(_is_number(s.get(name)) for s in settings)
+    ]
     hint = f"Choose a numeric setting that varies: {', '.join(varying[:5])}" if varying else "Run more values first"
     return f"--over {key}: no two finished runs differ only in this numeric setting. {hint}."
 
@@ -252,7 +259,7 @@ def _format_no_sweep_error(runs: Sequence[RunSummary], recipes: Sequence[RecipeR
 def _choose_scale(key: str, values: Iterable[float]) -> Scale:
     """Choose a logarithmic axis, the time constant for a decay rate, or a linear axis for signed values and logs."""
     finite = sorted(filter(math.isfinite, values)) or [0.0]
-    scale = MEMORY if _DECAY_KEY.search(key) and finite[-1] <= 1 else PLAIN
+    scale = TIME_CONSTANT_SCALE if _DECAY_KEY.search(key) and finite[-1] <= 1 else LOG_SCALE
     if finite[0] < 0 or _LOGARITHM_KEY.search(key) or not any(value in scale for value in finite):
         return Scale.linear(finite)
     return scale
@@ -262,30 +269,30 @@ def _estimate_all(key: str, all_series: Sequence[_Series], sd: float | None, tie
     by_size: dict[Hashable, list[_Series]] = {}
     for series in all_series:
         by_size.setdefault(series.size, []).append(series)
-    noises = {size: Noise.known(sd) if sd else _estimate_noise(group) for size, group in by_size.items()}
+    noises = {size: Noise.from_sd(sd) if sd else _estimate_noise(group) for size, group in by_size.items()}
     return [_estimate(key, series, noises[series.size], tie) for series in all_series if len(series.losses) > 1]
 
 
 def _estimate_noise(group: Sequence[_Series]) -> Noise | None:
     """Estimate the variance from the runs or, for a table of means, from their reported sds."""
     cells = [runs for series in group for runs in series.losses.values()]
-    reported = pooled_deviations(summary for series in group for summary in series.summaries if summary[1] > 0)
-    return reported or moderated({str(index): runs for index, runs in enumerate(cells)})
+    reported = pool_reported_sds(summary for series in group for summary in series.summaries if summary[1] > 0)
+    return reported or estimate_moderated_noise({str(index): runs for index, runs in enumerate(cells)})
 
 
 def _check_runs(responses: Sequence[Optimum], *, is_mean: bool = False) -> list[str]:
     warnings = []
     for optimum in responses:
-        losses = {f"{optimum.others} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
-        warnings += check_losses(finished(losses), optimum.noise, is_mean=is_mean)
+        losses = {f"{optimum.label} {optimum.key}={value}".strip(): runs for value, runs in optimum.losses.items()}
+        warnings += check_losses(select_finished_recipes(losses), optimum.noise, is_mean=is_mean)
     return list(dict.fromkeys(warnings))
 
 
 def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Optimum:
     losses, scale = dict(sorted(series.losses.items())), _choose_scale(key, series.losses)
-    fit = response({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
+    fit = fit_optimum({value: runs for value, runs in losses.items() if value in scale}, noise, tie=tie, scale=scale)
     off_axis = {
-        value: difference(losses[fit.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
+        value: compare_means(losses[fit.best], runs, noise) if all(map(math.isfinite, runs.values())) else None
         for value, runs in losses.items()
         if fit and value not in scale
     }
@@ -293,27 +300,29 @@ def _estimate(key: str, series: _Series, noise: Noise | None, tie: float) -> Opt
     return Optimum(key, series.name, losses, scale, noise, fit, off_axis, best_runs)
 
 
-def next_sweep(optimum: Optimum) -> str:
+def suggest_next_sweep(optimum: Optimum) -> str:
     """Build the sweep command that refines an optimum; empty if none helps or this version cannot load the config."""
     seeds = sorted({run.seed for run in optimum.runs if isinstance(run.seed, int)})
-    if optimum.found is None or not seeds:
+    if optimum.fit is None or not seeds:
         return ""
-    values = optimum.beyond or optimum.between
-    is_flat = optimum.found.interval == (None, None) and optimum.found.valley is None
-    if not optimum.beyond and (optimum.noise is None or is_flat):
+    values = optimum.values_outside or optimum.values_between
+    is_flat = optimum.fit.interval == (None, None) and optimum.fit.minimum is None
+    if not optimum.values_outside and (optimum.noise is None or is_flat):
         values, seeds = list(optimum.losses), [seeds[-1] + step for step in range(1, 1 + _EXTRA_SEEDS)]
     if not values:
         return ""
     run = optimum.runs[0]
     try:
         config = load_config(run.path)
-        overrides = overrides_of(config)
+        overrides = to_overrides(config)
     except ConfigError:
         return ""
     fixed = [item for item in overrides if item.partition("=")[0] not in (optimum.key, SEED)]
     swept = [f"{key}={','.join(map(str, choices))}" for key, choices in ((optimum.key, values), (SEED, seeds))]
     is_in_output_dir = Path(config.run.output_dir).resolve() == run.path.parent
-    output_override = override("run.output_dir", config.run.output_dir if is_in_output_dir else str(run.path.parent))
+    output_override = format_override(
+        "run.output_dir", config.run.output_dir if is_in_output_dir else str(run.path.parent)
+    )
     return shlex.join(
         [
             "llama-c4",

@@ -7,35 +7,37 @@ import math
 from statistics import fmean
 from typing import Any
 
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
-from llama_c4.metrics.formatting import aligned
-from llama_c4.stats.optimum_fit import LACK_OF_FIT, Ends
+from llama_c4.metrics.formatting import align_columns
+from llama_c4.stats.optimum_fit import LACK_OF_FIT, Bounds
 from llama_c4.stats.optimum_transfer import POWER_LAW_SD, Transfer
 from llama_c4.stats.seed_variance import Noise
 from llama_c4.stats.t_tests import Difference
-from llama_c4.studies.optima import Optima, Optimum, next_sweep
+from llama_c4.studies.optima import Optima, Optimum, suggest_next_sweep
 from llama_c4.studies.table_formats import Cell, Number, Table, format_p
 
 
 def format_optima(optima: Optima) -> str:
     """Format one block per response, followed by the methods."""
-    blocks = [f"{optima.key}: {counted(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
+    blocks = [f"{optima.key}: {format_count(sum(optimum.num_runs for optimum in optima.responses), 'run')}"]
     for optimum in optima.responses:
         rows = [(f"  {label}", text) for label, text in _describe_optimum(optimum, optima.tie)]
-        blocks.append("\n".join(filter(None, [formatting.printable(optimum.others), aligned(rows)])))
+        blocks.append(
+            "\n".join(filter(None, [formatting.escape_control_characters(optimum.label), align_columns(rows)]))
+        )
     if optima.over_sizes:
-        blocks.append(aligned(_describe_transfer(optima.over_sizes, optima.tie)))
+        blocks.append(align_columns(_describe_transfer(optima.over_sizes, optima.tie)))
     return "\n\n".join(filter(None, [*blocks, "\n".join(_describe_fit_methods(optima))]))
 
 
 def format_optimum(optimum: Optimum) -> str:
     """Format the location of an optimum, such as `0.0039, 95% CI [0.0033, 0.0047]`."""
-    response = optimum.found
+    response = optimum.fit
     if response is None:
         return "none: every value has diverged runs"
-    if response.valley:
-        return f"{optimum.typed(response.valley.optimum)}, 95% CI {_format_range(optimum, response.interval)}"
+    if response.minimum:
+        return f"{optimum.round_value(response.minimum.optimum)}, 95% CI {_format_range(optimum, response.interval)}"
     (low, high), tested = response.interval, optimum.tested
     best = f"{response.best} is the best tested value"
     if low is None and high is None:
@@ -58,15 +60,17 @@ def tabulate_optima(optima: Optima) -> Table:
         [*_describe_fit_methods(optima), "An empty CI limit is unknown or beyond the tested values."],
     )
     for optimum in optima.responses:
-        response, noise = optimum.found, optimum.noise
-        minimum = response.valley if response else None
+        response, noise = optimum.fit, optimum.noise
+        minimum = response.minimum if response else None
         interval = response.interval if response and noise else (None, None)
         values = [response.best if response else None, minimum.optimum if minimum else None, *interval]
-        numbers = [Number(value, "g" if value is None else f".{max(0, optimum.decimals(value))}f") for value in values]
+        numbers = [
+            Number(value, "g" if value is None else f".{max(0, optimum.count_decimals(value))}f") for value in values
+        ]
         method = "cubic fit" if minimum else "bracket" if response and noise else ""
         variance = [Number(noise.spread if noise else None, ".4f"), Number(noise.spread_freedom if noise else None)]
-        rows.append([optimum.others, Number(optimum.num_runs, "d"), *numbers, method, *variance])
-        notes += [f"{optimum.others} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
+        rows.append([optimum.label, Number(optimum.num_runs, "d"), *numbers, method, *variance])
+        notes += [f"{optimum.label} {label}: {text}".strip() for label, text in _describe_unfitted_values(optimum)]
     if optima.over_sizes:
         notes += [f"{label}: {text}" for label, text in _describe_transfer(optima.over_sizes, optima.tie)]
     return Table([*header, "seed sd", "df"], rows, notes)
@@ -74,7 +78,7 @@ def tabulate_optima(optima: Optima) -> Table:
 
 def _describe_fit_methods(optima: Optima) -> list[str]:
     """Name the methods behind the intervals, and their assumptions."""
-    minima = [optimum.found.valley for optimum in optima.responses if optimum.found and optimum.noise]
+    minima = [optimum.fit.minimum for optimum in optima.responses if optimum.fit and optimum.noise]
     sentences = []
     if any(minima):
         sentences.append(
@@ -93,12 +97,12 @@ def _describe_fit_methods(optima: Optima) -> list[str]:
 
 def _describe_optimum(optimum: Optimum, tie: float) -> list[tuple[str, str]]:
     rows = [("optimum", format_optimum(optimum))]
-    if optimum.found and (minimum := optimum.found.valley):
+    if optimum.fit and (minimum := optimum.fit.minimum):
         rows.append(("plateau", f"{_format_range(optimum, minimum.plateau)}: within {tie:g} of the minimum loss"))
         if (misfit := minimum.curve.misfit or 0.0) > 1.05:
             rows.append(("lack of fit", f"residuals are {misfit:.1f} standard errors, which widens the CI"))
     rows += [("seed sd", _format_noise(optimum.noise)), *_describe_unfitted_values(optimum)]
-    command = next_sweep(optimum)
+    command = suggest_next_sweep(optimum)
     return [*rows, ("next", command)] if command else rows
 
 
@@ -107,9 +111,9 @@ def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
     rows = []
     for value, losses in optimum.losses.items():
         if diverged := sum(not math.isfinite(loss) for loss in losses.values()):
-            rows.append(("diverged", f"{diverged} of {counted(len(losses), 'run')} at {value:g}"))
-        elif optimum.found and value in optimum.off_axis:
-            best, difference = optimum.found.best, optimum.off_axis[value]
+            rows.append(("diverged", f"{diverged} of {format_count(len(losses), 'run')} at {value:g}"))
+        elif optimum.fit and value in optimum.off_axis:
+            best, difference = optimum.fit.best, optimum.off_axis[value]
             delta = fmean(losses.values()) - fmean(optimum.losses[best].values())
             text = f"Δ loss {difference.mean if difference else delta:+.4f} vs. {best:g}"
             if difference:
@@ -121,7 +125,7 @@ def _describe_unfitted_values(optimum: Optimum) -> list[tuple[str, str]]:
 
 
 def _describe_transfer(transfer: Transfer, tie: float) -> list[tuple[str, str]]:
-    small, large = formatting.count(transfer.sizes[0]), formatting.count(transfer.sizes[-1])
+    small, large = formatting.format_compact(transfer.sizes[0]), formatting.format_compact(transfer.sizes[-1])
     low, high = transfer.interval
     caveat = "; a line through two points" if len(transfer.sizes) == 2 else ""
     result = "the optimum transfers" if transfer.most < tie else f"not significantly below {tie:g}"
@@ -138,13 +142,13 @@ def _format_noise(noise: Noise | None) -> str:
     return f"{noise.spread:.4f} ({'given' if math.isinf(noise.freedom) else f'df = {noise.spread_freedom:g}'})"
 
 
-def _format_range(optimum: Optimum, bounds: Ends) -> str:
+def _format_range(optimum: Optimum, bounds: Bounds) -> str:
     low, high = bounds
-    first = f"below {optimum.tested[0]}" if low is None else optimum.typed(low)
-    return f"[{first}, {f'above {optimum.tested[-1]}' if high is None else optimum.typed(high)}]"
+    first = f"below {optimum.tested[0]}" if low is None else optimum.round_value(low)
+    return f"[{first}, {f'above {optimum.tested[-1]}' if high is None else optimum.round_value(high)}]"
 
 
-def record(optima: Optima) -> dict[str, Any]:
+def optima_to_json(optima: Optima) -> dict[str, Any]:
     """Convert to JSON values. The top-level `noise` is the estimate with the most degrees of freedom."""
     noises = [optimum.noise for optimum in optima.responses if optimum.noise]
     return {
@@ -159,24 +163,24 @@ def record(optima: Optima) -> dict[str, Any]:
 
 
 def _optimum_to_json(optimum: Optimum) -> dict[str, Any]:
-    response = optimum.found
+    response = optimum.fit
     losses = {str(value): [_finite_or_none(loss) for loss in runs.values()] for value, runs in optimum.losses.items()}
-    fields: dict[str, Any] = {"others": optimum.others, "losses": losses, "noise": _noise_to_json(optimum.noise)}
+    fields: dict[str, Any] = {"others": optimum.label, "losses": losses, "noise": _noise_to_json(optimum.noise)}
     if response is None:
         return fields | {"best": None}
-    minimum = response.valley
+    minimum = response.minimum
     return fields | {
         "best": response.best,
         "interval": optimum.noise and response.interval,
         "optimum": minimum and minimum.optimum,
         "plateau": minimum and minimum.plateau,
         "misfit": minimum and minimum.curve.misfit,
-        "walls": {str(value): {"diverged": count, "runs": runs} for value, (count, runs) in response.walls.items()},
-        "beyond": optimum.beyond,
-        "between": optimum.between,
+        "walls": {str(value): {"diverged": count, "runs": runs} for value, (count, runs) in response.diverged.items()},
+        "beyond": optimum.values_outside,
+        "between": optimum.values_between,
         "at_zero": _difference_to_json(optimum.off_axis.get(0)),
         "off_axis": {str(value): _difference_to_json(difference) for value, difference in optimum.off_axis.items()},
-        "next": next_sweep(optimum) or None,
+        "next": suggest_next_sweep(optimum) or None,
     }
 
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.formatting import now, path_word
+from llama_c4.config.formatting import current_timestamp, quote_path
 from llama_c4.results.run_summary import scan
 from llama_c4.runtime.atomic_io import read_json, write_json
 
-FILE = "question.json"
+QUESTION_FILE = "question.json"
 
 
-def ask(study: Path, question: str) -> None:
+def write_question(study: Path, question: str) -> None:
     """Write the question to the study's folder, creating the folder if needed.
 
     Raises:
@@ -25,10 +25,10 @@ def ask(study: Path, question: str) -> None:
     if study.is_dir() and (finished := [run for run in scan(study) if run.final_loss is not None]):
         raise ConfigError(
             f"{study}: {finished[0].name} already has a final loss, so it is too late to preregister a question. "
-            f"Use a new folder for the study, such as run.output_dir={path_word(study)}-2"
+            f"Use a new folder for the study, such as run.output_dir={quote_path(study)}-2"
         )
     study.mkdir(parents=True, exist_ok=True)
-    write_json(study / FILE, {"question": question.strip(), "time": now()})
+    write_json(study / QUESTION_FILE, {"question": question.strip(), "time": current_timestamp()})
 
 
 def read_question(study: Path) -> dict[str, str] | None:
@@ -37,9 +37,11 @@ def read_question(study: Path) -> dict[str, str] | None:
     Raises:
         CheckpointError: The file is corrupt.
     """
-    if not (study / FILE).is_file():
+    if not (study / QUESTION_FILE).is_file():
         return None
-    record = read_json(study / FILE)
+    record = read_json(study / QUESTION_FILE)
     if not isinstance(record, dict) or not {"question", "time"} <= set(record):
-        raise CheckpointError(f"{study / FILE}: expected the keys `question` and `time`. Restore or delete the file.")
+        raise CheckpointError(
+            f"{study / QUESTION_FILE}: expected the keys `question` and `time`. Restore or delete the file."
+        )
     return record

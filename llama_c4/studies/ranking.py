@@ -9,13 +9,13 @@ from statistics import fmean
 from typing import Any
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
 from llama_c4.results.run_summary import SEED
 from llama_c4.stats.distributions import t_quantile
-from llama_c4.stats.multiple_comparisons import Contrast, contrast_with_best, luck_of_winner, order_by_mean
-from llama_c4.stats.seed_variance import NEAR, Losses, Noise, finished, moderated
-from llama_c4.stats.t_tests import TIE, Difference, bearable_noise, difference, independent_runs
+from llama_c4.stats.multiple_comparisons import Contrast, compute_selection_bias, contrast_with_best, order_by_mean
+from llama_c4.stats.seed_variance import NEAR, Losses, Noise, estimate_moderated_noise, select_finished_recipes
+from llama_c4.stats.t_tests import TIE, Difference, compare_means, drop_identical_runs, max_sd_for_significance
 from llama_c4.studies.diagnostics import find_outliers
 from llama_c4.studies.method_descriptions import advise_seeds, describe_noise, format_interval
 from llama_c4.studies.table_formats import format_p
@@ -31,7 +31,7 @@ CAPTION = (
 
 
 @dataclass(frozen=True)
-class Place:
+class RankingEntry:
     """A ranked recipe. The field names are JSON keys; losses are in nats per token, and None means unknown.
 
     Attributes:
@@ -72,41 +72,47 @@ class Ranking:
         contrasts: Recipe → its test against the best recipe.
     """
 
-    places: Sequence[Place]
+    entries: Sequence[RankingEntry]
     losses: Losses
     noise: Noise | None
-    lender: str = ""
+    noise_source: str = ""
     is_pair: bool = False
     paired: bool | None = None
     contrasts: Mapping[str, Contrast] = field(default_factory=dict)
 
     @property
-    def rivals(self) -> list[str]:
+    def contenders(self) -> list[str]:
         """Recipes that are not significantly worse than the best recipe."""
-        return [entry.recipe for entry in self.places[1:] if entry.may_be_best]
+        return [entry.recipe for entry in self.entries[1:] if entry.may_be_best]
 
     def rows(self) -> list[dict[str, Any]]:
         """Convert the entries to dicts."""
-        return [asdict(entry) for entry in self.places]
+        return [asdict(entry) for entry in self.entries]
 
     @property
-    def luck(self) -> float:
+    def selection_bias(self) -> float:
         """The selection bias of the lowest mean if all recipes are equal."""
-        return luck_of_winner(len(self.places), self.places[0].seeds, self.noise.of_run) if self.noise else 0.0
+        return (
+            compute_selection_bias(len(self.entries), self.entries[0].seeds, self.noise.independent_sd)
+            if self.noise
+            else 0.0
+        )
 
     @property
-    def nearest(self) -> Difference | None:
+    def runner_up_difference(self) -> Difference | None:
         """The second-best recipe's loss minus the best recipe's loss; None if there is no test."""
-        contrast = self.contrast(self.places[0].recipe, self.places[1].recipe) if len(self.places) > 1 else None
+        contrast = self.contrast(self.entries[0].recipe, self.entries[1].recipe) if len(self.entries) > 1 else None
         return contrast.difference if contrast else None
 
     def contrast(self, a: str, b: str) -> Contrast | None:
         """Test any recipe B minus A with the ranking's method and adjustment."""
-        diff = difference(self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired)
-        return Contrast(diff, len(self.places)) if diff else None
+        diff = compare_means(
+            self.losses[a], self.losses[b], None if self.is_pair else self.noise, are_pairs=self.paired
+        )
+        return Contrast(diff, len(self.entries)) if diff else None
 
 
-def ranking_of(
+def rank_recipes(
     losses: Losses,
     fallback_noise: tuple[Noise, str] | None = None,
     *,
@@ -123,21 +129,23 @@ def ranking_of(
     Raises:
         DataError: Paired tests were requested without shared seeds.
     """
-    complete, names = finished(losses), order_by_mean(losses)
+    complete, names = select_finished_recipes(losses), order_by_mean(losses)
     if paired:
         for name in names[1:]:
             check_pairs(complete, names[0], name)
-    noise, noise_source = known_noise or moderated(complete), ""
+    noise, noise_source = known_noise or estimate_moderated_noise(complete), ""
     if noise is None and fallback_noise is not None:
         noise, noise_source = fallback_noise
     means = {name: fmean(complete[name].values()) for name in names}
-    entries = [Place(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names]
+    entries = [
+        RankingEntry(name, len(complete[name]), means[name], behind=means[name] - means[names[0]]) for name in names
+    ]
     if noise is None:
         return Ranking(entries, complete, None)
     is_pair = len(names) == 2 and not known_noise and not noise_source
     contrasts = contrast_with_best(complete, None if is_pair else noise, paired=paired)
     for index, entry in enumerate(entries):
-        runs, contrast = independent_runs(complete[entry.recipe], noise), contrasts.get(entry.recipe)
+        runs, contrast = drop_identical_runs(complete[entry.recipe], noise), contrasts.get(entry.recipe)
         variance, df = noise.variance(runs.values())
         tested = replace(entry, reach=t_quantile(0.975, df) * math.sqrt(variance / len(runs)), may_be_best=True)
         if contrast is None:
@@ -166,7 +174,8 @@ def check_pairs(losses: Losses, a: str, b: str) -> None:
     """Raise a DataError unless two recipes share enough seeds for a paired test."""
     if (pairs := len(losses[a].keys() & losses[b].keys())) < 2:
         raise DataError(
-            f"--paired: {a!r} and {b!r} have {counted(pairs, 'pair')} of finished runs with the same seed and data "
+            f"--paired: {a!r} and {b!r} have {format_count(pairs, 'pair')} of finished runs with the same seed "
+            f"and data "
             "order; expected at least 2. Run both on the same seeds, or remove --paired."
         )
 
@@ -174,14 +183,14 @@ def check_pairs(losses: Losses, a: str, b: str) -> None:
 # --- formatting -------------------------------------------------------------------------------------------------------
 
 
-def with_reach(entry: Place | None, *, digits: int = 4) -> str:
+def format_loss_with_ci(entry: RankingEntry | None, *, digits: int = 4) -> str:
     """Format the mean loss and its CI half-width: `3.5644 ± 0.0041`."""
     if entry is None:
         return formatting.MISSING
     return f"{entry.loss:.{digits}f}" + ("" if entry.reach is None else f" ± {entry.reach:.4f}")
 
 
-def behind_words(entry: Place | None) -> str:
+def format_gap_to_best(entry: RankingEntry | None) -> str:
     """Format the difference from the lowest mean: `+0.0037 [-0.0043, +0.0118], p = 0.41`."""
     if entry is None or not entry.behind:
         return formatting.MISSING
@@ -190,20 +199,20 @@ def behind_words(entry: Place | None) -> str:
     return f"{entry.behind:+.4f} {format_interval((entry.behind_low, entry.behind_high))}, {format_p(entry.p)}"
 
 
-def listed(names: Sequence[str]) -> str:
+def format_names(names: Sequence[str]) -> str:
     """Join names for a sentence, truncating a long list with `and N more`."""
     remainder = [f"{len(names) - MAX_LISTED_RECIPES + 1} more"] if len(names) > MAX_LISTED_RECIPES else []
     parts = [*names[: MAX_LISTED_RECIPES - len(remainder)], *remainder]
     return " and ".join(filter(None, [", ".join(parts[:-1]), *parts[-1:]]))
 
 
-def verdicts(ranking: Ranking) -> list[str]:
+def summarize_ranking(ranking: Ranking) -> list[str]:
     """Summarize a ranking in sentences; a single recipe gives none."""
-    if len(ranking.places) < 2:
+    if len(ranking.entries) < 2:
         return []
-    (best, second), noise = ranking.places[:2], ranking.noise
+    (best, second), noise = ranking.entries[:2], ranking.noise
     if noise is None:
-        largest_sd = bearable_noise(second.behind, best.seeds, second.seeds)
+        largest_sd = max_sd_for_significance(second.behind, best.seeds, second.seeds)
         return [
             "No significance test: no recipe has two finished seeds with different losses. Rerun the best recipes "
             f"with {SEED}={_suggest_new_seeds(ranking.losses)}.",
@@ -211,19 +220,20 @@ def verdicts(ranking: Ranking) -> list[str]:
             f"seeds were known to be less than {largest_sd:.4f}.",
         ]
     sentences = [f"{best.recipe} is significantly better than all other ranked recipes."]
-    if rivals := ranking.rivals:
-        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {listed(rivals)}."]
+    if rivals := ranking.contenders:
+        sentences = [f"{best.recipe} has the lowest mean; not significantly worse: {format_names(rivals)}."]
         sentences.append(f"For {best.recipe} and {rivals[0]}, {advise_on_rival(ranking)}.")
     sentences.append(
-        f"The lowest of {len(ranking.places)} means has a selection bias of about {ranking.luck:.4f} if all recipes "
+        f"The lowest of {len(ranking.entries)} means has a selection bias of about {ranking.selection_bias:.4f} "
+        f"if all recipes "
         "are equal: rerun it on new seeds before reporting it."
     )
-    return [*sentences, noise_words(noise, ranking.lender)]
+    return [*sentences, format_seed_variance(noise, ranking.noise_source)]
 
 
 def advise_on_rival(ranking: Ranking) -> str:
     """Recommend how to decide between the best recipe and its closest contender."""
-    best, rival = ranking.places[0].recipe, ranking.rivals[0]
+    best, rival = ranking.entries[0].recipe, ranking.contenders[0]
     contrast = ranking.contrasts.get(rival)
     if contrast is None or find_outliers(ranking.losses, ranking.noise).keys() & {best, rival}:
         return "inspect the runs with outlying or identical losses before adding seeds"
@@ -232,7 +242,7 @@ def advise_on_rival(ranking: Ranking) -> str:
     return advise_seeds(contrast.difference, min(len(ranking.losses[best]), len(ranking.losses[rival])), TIE)
 
 
-def noise_words(noise: Noise, source: str = "") -> str:
+def format_seed_variance(noise: Noise, source: str = "") -> str:
     """State the sd across seeds and its origin."""
     return f"The sd across seeds is {describe_noise(noise, source and f'of {source}')}."
 

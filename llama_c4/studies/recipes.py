@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.metrics.records import Record
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.final_losses import RecipeRuns, recipes_of
-from llama_c4.results.labels import differing
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.final_losses import RecipeRuns, group_by_recipe
+from llama_c4.results.labels import find_differing_keys
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
-from llama_c4.studies.ranking import Place, ranking_of
+from llama_c4.studies.ranking import RankingEntry, rank_recipes
 
 
 def recipes(folder: str | Path) -> list[dict[str, Any]]:
@@ -37,36 +37,40 @@ def recipes(folder: str | Path) -> list[dict[str, Any]]:
     Raises:
         UserError: The folder does not exist.
     """
-    return recipe_rows(scan(Path(folder)))
+    return build_recipe_rows(scan(Path(folder)))
 
 
-def study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
+def build_study_records(runs: Sequence[RunSummary]) -> dict[Path, Record]:
     """Map each run folder to its recipe's statistics, for W&B. A single run gives no records."""
-    rows = [row for row in recipe_rows(runs) if row["loss"] is not None] if len(runs) > 1 else []
+    rows = [row for row in build_recipe_rows(runs) if row["loss"] is not None] if len(runs) > 1 else []
     fields = ("loss", "reach", "behind", "may_be_best", "seeds")
     return {
         Path(run): {"kind": "study"} | {field: row[field] for field in fields} for row in rows for run in row["runs"]
     }
 
 
-def recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
+def build_recipe_rows(runs: Sequence[RunSummary]) -> list[dict[str, Any]]:
     """Build the rows that `recipes` returns from run summaries."""
-    corpora = by_corpus(runs)
-    keys = [key for key in differing([run.settings for run in runs]) if key not in (SEED, DATA_SEED)]
-    return [row for corpus, corpus_runs in corpora.items() for row in _rows(corpus_runs, corpus, keys)]
+    corpora = group_by_corpus(runs)
+    keys = [key for key in find_differing_keys([run.settings for run in runs]) if key not in (SEED, DATA_SEED)]
+    return [row for corpus, corpus_runs in corpora.items() for row in _build_corpus_rows(corpus_runs, corpus, keys)]
 
 
-def _rows(runs: Sequence[RunSummary], corpus: str, keys: Sequence[str]) -> list[dict[str, Any]]:
-    grouped = recipes_of(runs)
-    entries = {entry.recipe: entry for entry in ranking_of({recipe.label: recipe.losses for recipe in grouped}).places}
-    rows = [_row(recipe, entries.get(recipe.label), corpus, keys) for recipe in grouped]
+def _build_corpus_rows(runs: Sequence[RunSummary], corpus: str, keys: Sequence[str]) -> list[dict[str, Any]]:
+    grouped = group_by_recipe(runs)
+    entries = {
+        entry.recipe: entry for entry in rank_recipes({recipe.label: recipe.losses for recipe in grouped}).entries
+    }
+    rows = [_build_row(recipe, entries.get(recipe.label), corpus, keys) for recipe in grouped]
     return sorted(rows, key=lambda row: math.inf if row["loss"] is None else row["loss"])
 
 
-def _row(recipe: RecipeRuns, entry: Place | None, corpus: str, keys: Sequence[str]) -> dict[str, Any]:
+def _build_row(recipe: RecipeRuns, entry: RankingEntry | None, corpus: str, keys: Sequence[str]) -> dict[str, Any]:
     losses = recipe.losses
     ranked = (
-        dict.fromkeys(field.name for field in dataclasses.fields(Place)) if entry is None else dataclasses.asdict(entry)
+        dict.fromkeys(field.name for field in dataclasses.fields(RankingEntry))
+        if entry is None
+        else dataclasses.asdict(entry)
     )
     return {
         "recipe": recipe.label,

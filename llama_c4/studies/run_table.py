@@ -17,11 +17,11 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.metrics import formatting
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.final_losses import recipes_of
-from llama_c4.results.labels import labels, without_digits
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.final_losses import group_by_recipe
+from llama_c4.results.labels import build_run_labels, strip_recipe_hash
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, scan
 
 COLUMN_GAP = 2
@@ -40,42 +40,51 @@ class Column:
     """
 
     heading: str
-    shown: Callable[[RunSummary], str] | None
+    display: Callable[[RunSummary], str] | None
     value: Callable[[RunSummary], object]
-    drop: int = 0
-    is_left: bool = False
+    drop_priority: int = 0
+    is_left_aligned: bool = False
 
 
 def _format_setting(value: object) -> str:
     """Format a setting, abbreviating a per-worker list to its first and last entries."""
     if isinstance(value, list) and len(value) > 2:
-        return f"[{formatting.setting(value[0])}, …, {formatting.setting(value[-1])}]"
-    return formatting.setting(value)
+        return f"[{formatting.format_setting(value[0])}, …, {formatting.format_setting(value[-1])}]"
+    return formatting.format_setting(value)
 
 
 def _format_final_loss(run: RunSummary) -> str:
     """Format the final loss or, if there is none, the loss from `llama-c4 evaluate` marked with `*`."""
-    return formatting.loss(run.final_loss) if run.evaluated is None else f"{formatting.loss(run.evaluated['loss'])}*"
+    return (
+        formatting.format_loss(run.final_loss)
+        if run.evaluated is None
+        else f"{formatting.format_loss(run.evaluated['loss'])}*"
+    )
 
 
 COLUMNS = (
-    Column("run", lambda r: formatting.printable(r.name), lambda r: r.name, is_left=True),
-    Column("state", lambda r: formatting.printable(r.state), lambda r: r.state, is_left=True),
+    Column("run", lambda r: formatting.escape_control_characters(r.name), lambda r: r.name, is_left_aligned=True),
+    Column("state", lambda r: formatting.escape_control_characters(r.state), lambda r: r.state, is_left_aligned=True),
     Column(
         "done",
-        lambda r: formatting.percent(r.targets, r.total_targets),
-        lambda r: share(r.targets, r.total_targets),
-        drop=1,
+        lambda r: formatting.format_percent(r.targets, r.total_targets),
+        lambda r: compute_fraction(r.targets, r.total_targets),
+        drop_priority=1,
     ),
-    Column("update", lambda r: formatting.whole(r.update), lambda r: r.update, drop=5),
-    Column("targets", lambda r: formatting.count(r.targets), lambda r: r.targets, drop=7),
-    Column("budget", lambda r: formatting.count(r.total_targets), lambda r: r.total_targets, drop=8),
-    Column("subset loss", lambda r: formatting.loss(r.subset_loss), lambda r: r.subset_loss, drop=3),
+    Column("update", lambda r: formatting.format_integer(r.update), lambda r: r.update, drop_priority=5),
+    Column("targets", lambda r: formatting.format_compact(r.targets), lambda r: r.targets, drop_priority=7),
+    Column("budget", lambda r: formatting.format_compact(r.total_targets), lambda r: r.total_targets, drop_priority=8),
+    Column("subset loss", lambda r: formatting.format_loss(r.subset_loss), lambda r: r.subset_loss, drop_priority=3),
     Column("final loss", _format_final_loss, lambda r: r.final_loss),
-    Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop=4),
-    Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop=9),
-    Column("targets/s", lambda r: formatting.count(r.rate), lambda r: r.rate, drop=6),
-    Column("age", lambda r: formatting.age(time.time() - r.seen_at), lambda r: round(time.time() - r.seen_at), drop=2),
+    Column("lr", lambda r: _format_setting(r.lr), lambda r: r.lr, drop_priority=4),
+    Column("seed", lambda r: _format_setting(r.seed), lambda r: r.seed, drop_priority=9),
+    Column("targets/s", lambda r: formatting.format_compact(r.rate), lambda r: r.rate, drop_priority=6),
+    Column(
+        "age",
+        lambda r: formatting.format_age(time.time() - r.seen_at),
+        lambda r: round(time.time() - r.seen_at),
+        drop_priority=2,
+    ),
     Column("evaluated loss", None, lambda r: r.evaluated and r.evaluated["loss"]),
     Column("evaluated update", None, lambda r: r.evaluated and r.evaluated.get("update")),
 )
@@ -89,11 +98,11 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
     """Build the columns. The last lists the settings that differ between runs whose names differ only in suffix."""
     groups: dict[str, list[RunSummary]] = {}
     for run in runs:
-        groups.setdefault(without_digits(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
+        groups.setdefault(strip_recipe_hash(GENERATED_SUFFIX.sub("", run.name)), []).append(run)
     differences: dict[Path, str] = {}
     for group in groups.values():
         keys_in_name = (SEED, DATA_SEED) if all(GENERATED_SUFFIX.search(run.name) for run in group) else ()
-        run_labels = labels(
+        run_labels = build_run_labels(
             [{key: value for key, value in run.settings.items() if key not in keys_in_name} for run in group]
         )
         differences |= {run.path: label for run, label in zip(group, run_labels, strict=True)}
@@ -101,9 +110,11 @@ def build_columns(runs: Sequence[RunSummary]) -> list[Column]:
     display = (lambda run: differences[run.path]) if is_needed else None
     names = _qualify_names(runs)
     name = replace(
-        COLUMNS[0], shown=lambda run: formatting.printable(names[run.path]), value=lambda run: names[run.path]
+        COLUMNS[0],
+        display=lambda run: formatting.escape_control_characters(names[run.path]),
+        value=lambda run: names[run.path],
     )
-    return [name, *COLUMNS[1:], Column("differs in", display, lambda run: differences[run.path], is_left=True)]
+    return [name, *COLUMNS[1:], Column("differs in", display, lambda run: differences[run.path], is_left_aligned=True)]
 
 
 def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
@@ -116,26 +127,26 @@ def _qualify_names(runs: Sequence[RunSummary]) -> dict[Path, str]:
 def print_runs(folder: Path) -> None:
     """Print the runs at or below a folder, best first: a table on a terminal, tab-separated values elsewhere."""
     is_first_use = folder == Path("outputs") and not folder.exists()
-    runs = [] if is_first_use else ranked(scan(folder))
+    runs = [] if is_first_use else sort_by_rank(scan(folder))
     if not sys.stdout.isatty():
-        sys.stdout.write(tab_separated(runs))
+        sys.stdout.write(format_tsv(runs))
         return
     console = Console()
     if runs:
-        for line in table_lines(runs, width=console.width):
+        for line in format_table_lines(runs, width=console.width):
             console.print(line, soft_wrap=True)
     else:
         console.print(f"no runs in {folder} yet; start one with `llama-c4 train`", markup=False, highlight=False)
-    for note in notes(runs, width=console.width):
+    for note in list_footnotes(runs, width=console.width):
         console.print(Text(note, style="dim"))
 
 
-def ranked(runs: Sequence[RunSummary]) -> list[RunSummary]:
+def sort_by_rank(runs: Sequence[RunSummary]) -> list[RunSummary]:
     """Sort runs best first, breaking ties by path."""
     return sorted(runs, key=lambda run: (run.rank, str(run.path)))
 
 
-def table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
+def format_table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
     """Format the table with the columns that fit a terminal width.
 
     Users copy run names, so names are never truncated or wrapped here. If they leave no room for the required columns,
@@ -144,9 +155,11 @@ def table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
     columns, has_name_lines = fit_columns(runs, width=width)
     row_columns = columns[1:] if has_name_lines else columns
     widths = [_measure_width(column, runs) for column in row_columns]
-    head = _row([(column, column.heading, "bold") for column in row_columns], widths)
+    head = _format_row([(column, column.heading, "bold") for column in row_columns], widths)
     rows = [
-        _row([(column, _format_display_cell(column, run), _style(column, run)) for column in row_columns], widths)
+        _format_row(
+            [(column, _format_display_cell(column, run), _choose_style(column, run)) for column in row_columns], widths
+        )
         for run in runs
     ]
     if not has_name_lines:
@@ -160,12 +173,12 @@ def table_lines(runs: Sequence[RunSummary], *, width: int) -> list[Text]:
 
 def fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column], bool]:
     """Select the columns that fit, hiding empty columns first. Also return whether names need separate lines."""
-    columns = [column for column in build_columns(runs) if column.shown is not None]
+    columns = [column for column in build_columns(runs) if column.display is not None]
     widths = {column.heading: _measure_width(column, runs) for column in columns}
     drop_priorities = {
         column.heading: math.inf
         if {_format_display_cell(column, run) for run in runs} == {formatting.MISSING}
-        else column.drop
+        else column.drop_priority
         for column in columns
     }
 
@@ -182,59 +195,61 @@ def fit_columns(runs: Sequence[RunSummary], *, width: int) -> tuple[list[Column]
 
 
 def _format_display_cell(column: Column, run: RunSummary) -> str:
-    return column.shown(run) if column.shown else ""
+    return column.display(run) if column.display else ""
 
 
 def _measure_width(column: Column, runs: Sequence[RunSummary]) -> int:
     return max(cell_len(text) for text in (column.heading, *(_format_display_cell(column, run) for run in runs)))
 
 
-def _row(cells: Sequence[tuple[Column, str, str]], widths: Sequence[int]) -> Text:
+def _format_row(cells: Sequence[tuple[Column, str, str]], widths: Sequence[int]) -> Text:
     line = Text()
     for (column, text, style), width in zip(cells, widths, strict=True):
         padding = " " * (width - cell_len(text))
-        line.append("" if column.is_left else padding).append(text, style=style).append(
-            padding if column.is_left else ""
+        line.append("" if column.is_left_aligned else padding).append(text, style=style).append(
+            padding if column.is_left_aligned else ""
         )
         line.append(" " * COLUMN_GAP)
     line.rstrip()
     return line
 
 
-def _style(column: Column, run: RunSummary) -> str:
+def _choose_style(column: Column, run: RunSummary) -> str:
     return STATE_STYLES.get(run.state.split()[0], "cyan") if column.heading == "state" else ""
 
 
-def notes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
+def list_footnotes(runs: Sequence[RunSummary], *, width: int) -> list[str]:
     """List the footnotes: hidden columns, uncertain states, insignificant differences and corrupt files."""
     visible = [column.heading for column in fit_columns(runs, width=width)[0]] if runs else []
-    hidden = [c.heading for c in COLUMNS if runs and c.shown and c.heading not in visible]
+    hidden = [c.heading for c in COLUMNS if runs and c.display and c.heading not in visible]
     footnotes = [f"columns hidden at this width: {', '.join(hidden)}"] if hidden else []
     if any(run.state.endswith("?") for run in runs):
         footnotes.append("?: started on another machine; cannot check whether it is still running")
     if any(run.evaluated for run in runs):
         footnotes.append("*: not a final loss; measured by `llama-c4 evaluate` on the latest checkpoint")
     if num_contenders := _count_contenders(runs):
-        others = counted(num_contenders, "other recipe")
+        others = format_count(num_contenders, "other recipe")
         footnotes.append(f"ranking: {others} not significantly worse than the best; see `llama-c4 card`")
-    return footnotes + [f"corrupt: {formatting.printable(error)}" for run in runs for error in run.faults]
+    return footnotes + [
+        f"corrupt: {formatting.escape_control_characters(error)}" for run in runs for error in run.faults
+    ]
 
 
 def _count_contenders(runs: Sequence[RunSummary]) -> int:
     """Count the recipes that are not significantly worse than the best; 0 if the seed variance is unknown."""
-    corpora = list(by_corpus(runs).values())
-    recipes = recipes_of(corpora[0]) if len(corpora) == 1 else []
+    corpora = list(group_by_corpus(runs).values())
+    recipes = group_by_recipe(corpora[0]) if len(corpora) == 1 else []
     if len(recipes) < 2 or all(len(recipe.losses) < 2 for recipe in recipes):
         return 0
-    from llama_c4.studies.ranking import ranking_of  # imports numpy, which is slow
+    from llama_c4.studies.ranking import rank_recipes  # imports numpy, which is slow
 
-    return len(ranking_of({recipe.label: recipe.losses for recipe in recipes}).rivals)
+    return len(rank_recipes({recipe.label: recipe.losses for recipe in recipes}).contenders)
 
 
-def tab_separated(runs: Sequence[RunSummary]) -> str:
+def format_tsv(runs: Sequence[RunSummary]) -> str:
     """Format a header and one line per run. Numbers keep full precision, and missing values are empty cells."""
-    recipes = {run.path: recipe.label or recipe.runs[0].name for recipe in recipes_of(runs) for run in recipe.runs}
-    corpora = {run.path: name for name, group in by_corpus(runs).items() for run in group}
+    recipes = {run.path: recipe.label or recipe.runs[0].name for recipe in group_by_recipe(runs) for run in recipe.runs}
+    corpora = {run.path: name for name, group in group_by_corpus(runs).items() for run in group}
     columns = [
         *build_columns(runs),
         Column("recipe", None, lambda run: recipes[run.path]),
@@ -250,10 +265,10 @@ def tab_separated(runs: Sequence[RunSummary]) -> str:
 
 def _format_tsv_cell(value: object) -> str:
     """Format a value, prefixing an apostrophe to text that a spreadsheet would evaluate as a formula."""
-    text = "" if value is None else formatting.printable(str(value))
+    text = "" if value is None else formatting.escape_control_characters(str(value))
     return f"'{text}" if isinstance(value, str) and text.startswith(("=", "+", "-", "@")) else text
 
 
-def share(part: float | None, total: float | None) -> float | None:
+def compute_fraction(part: float | None, total: float | None) -> float | None:
     """Divide `part` by `total`; return None if either is unknown or `total` is 0."""
     return None if part is None or not total else part / total

@@ -13,13 +13,19 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
-from llama_c4.results.final_losses import RecipeRuns, final_loss, recipes_of
-from llama_c4.results.labels import differing, is_recipe, place_of, said, with_model_name
+from llama_c4.results.final_losses import RecipeRuns, get_final_loss, group_by_recipe
+from llama_c4.results.labels import (
+    find_differing_keys,
+    format_setting_value,
+    is_recipe_key,
+    label_sort_key,
+    with_model_name,
+)
 from llama_c4.results.run_summary import RunSummary
 from llama_c4.stats.seed_variance import Losses, Noise
 from llama_c4.stats.t_tests import TIE
 from llama_c4.studies.diagnostics import check_losses
-from llama_c4.studies.ranking import Place, Ranking, ranking_of
+from llama_c4.studies.ranking import Ranking, RankingEntry, rank_recipes
 from llama_c4.studies.study import LossTable
 
 Verdict = Literal["worse", "equal", "undecided", "observed"]
@@ -27,7 +33,7 @@ _ASSIGNMENT = re.compile(r"(?<![^\s,])([^\s,=]+)=(\[[^]]*]|\([^)]*\)|[^\s,]+),?"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Claim:
+class SettingEffect:
     """The loss increase from using another value of a setting. The field names are JSON keys.
 
     Attributes:
@@ -76,7 +82,7 @@ class Study:
 
     name: str
     runs: tuple[RunSummary, ...]
-    lent: tuple[Noise, str] | None = None
+    fallback_noise: tuple[Noise, str] | None = None
     table: LossTable | None = None
     sd: float | None = None
     paired: bool | None = None
@@ -84,7 +90,7 @@ class Study:
     @cached_property
     def recipes(self) -> dict[str, RecipeRuns]:
         """Recipe label → its runs."""
-        return {recipe.label: recipe for recipe in recipes_of(self.runs)}
+        return {recipe.label: recipe for recipe in group_by_recipe(self.runs)}
 
     @cached_property
     def losses(self) -> Losses:
@@ -92,8 +98,8 @@ class Study:
 
     @cached_property
     def ranking(self) -> Ranking:
-        losses, known_noise = (self.table or LossTable(self.losses, self.name)).samples(self.sd)
-        return ranking_of(losses, self.lent, known_noise=known_noise, paired=self.paired)
+        losses, known_noise = (self.table or LossTable(self.losses, self.name)).prepare_samples(self.sd)
+        return rank_recipes(losses, self.fallback_noise, known_noise=known_noise, paired=self.paired)
 
     @property
     def is_mean(self) -> bool:
@@ -113,26 +119,30 @@ class Study:
         return {label: with_model_name(recipe.runs[0].settings) for label, recipe in self.recipes.items()}
 
     @cached_property
-    def varied(self) -> list[str]:
+    def varied_keys(self) -> list[str]:
         """Recipe settings that differ between the ranked recipes."""
-        return _find_varied_keys([self._settings[entry.recipe] for entry in self.ranking.places])
+        return _find_varied_keys([self._settings[entry.recipe] for entry in self.ranking.entries])
 
     @property
-    def constant(self) -> dict[str, str]:
+    def fixed_settings(self) -> dict[str, str]:
         """Recipe settings that all runs share, with formatted values."""
         settings = list(self._settings.values())
-        varied_keys = set(differing(settings))
-        return {key: said(settings[0], key) for key in settings[0] if key not in varied_keys and is_recipe(key)}
+        varied_keys = set(find_differing_keys(settings))
+        return {
+            key: format_setting_value(settings[0], key)
+            for key in settings[0]
+            if key not in varied_keys and is_recipe_key(key)
+        }
 
     @cached_property
-    def claims(self) -> list[Claim]:
+    def effects(self) -> list[SettingEffect]:
         """The effects of all non-best values of all varied settings."""
-        return [effect for key in self.varied for effect in self._claims_about(key)]
+        return [effect for key in self.varied_keys for effect in self._compute_effects(key)]
 
-    def _claims_about(self, key: str) -> list[Claim]:
-        best_by_value: dict[str, Place] = {}
-        for entry in self.ranking.places:  # sorted best first
-            best_by_value.setdefault(said(self._settings[entry.recipe], key), entry)
+    def _compute_effects(self, key: str) -> list[SettingEffect]:
+        best_by_value: dict[str, RankingEntry] = {}
+        for entry in self.ranking.entries:  # sorted best first
+            best_by_value.setdefault(format_setting_value(self._settings[entry.recipe], key), entry)
         best, *others = best_by_value
         return [
             _build_effect(key, value, best, best_by_value[value])
@@ -140,14 +150,14 @@ class Study:
         ]
 
     @property
-    def edges(self) -> dict[str, str]:
+    def boundary_optima(self) -> dict[str, str]:
         """Numeric setting → `highest` or `lowest`, if the significantly best value is at that end of the grid."""
         edges = {}
-        for key in self.varied:
-            best = self._settings[self.ranking.places[0].recipe].get(key)
+        for key in self.varied_keys:
+            best = self._settings[self.ranking.entries[0].recipe].get(key)
             values = [settings.get(key) for settings in self._settings.values()]
             numbers = [value for value in values if isinstance(value, (int, float))]
-            smallest_effect = next(effect for effect in self.claims if effect.setting == key)
+            smallest_effect = next(effect for effect in self.effects if effect.setting == key)
             if smallest_effect.verdict != "worse" or len(numbers) < len(values):
                 continue
             if best in (min(numbers), max(numbers)) and best:  # a grid cannot be extended below 0
@@ -155,26 +165,26 @@ class Study:
         return edges
 
     @property
-    def walls(self) -> list[str]:
+    def diverging_values(self) -> list[str]:
         """Values that occur in diverged recipes but in no finished recipe, such as `optim.lr=0.016`."""
-        finished_settings = [self._settings[entry.recipe] for entry in self.ranking.places]
+        finished_settings = [self._settings[entry.recipe] for entry in self.ranking.entries]
         diverged = [label for label, runs in self.losses.items() if not all(map(math.isfinite, runs.values()))]
         diverged_settings = [self._settings[label] for label in diverged]
         finished_values = {
-            key: {said(settings, key) for settings in finished_settings}
+            key: {format_setting_value(settings, key) for settings in finished_settings}
             for key in _find_varied_keys([*finished_settings, *diverged_settings])
         }
         return [
             f"{key}={value}"
             for key, values in finished_values.items()
-            for value in dict.fromkeys(said(settings, key) for settings in diverged_settings)
+            for value in dict.fromkeys(format_setting_value(settings, key) for settings in diverged_settings)
             if value not in values
         ]
 
     @property
-    def missing(self) -> dict[str, str]:
+    def missing_runs(self) -> dict[str, str]:
         """Run name → state, for the runs without a finite final loss."""
-        losses = [(run, final_loss(run)) for run in self.runs]
+        losses = [(run, get_final_loss(run)) for run in self.runs]
         return {run.name: run.state for run, loss in losses if loss is None or not math.isfinite(loss)}
 
 
@@ -185,11 +195,13 @@ def _parse_names(names: Sequence[str]) -> dict[str, dict[str, Any]]:
     """
     parsed: dict[str, dict[str, Any]] = {}
     for name in names:
-        settings = {key: _parse_value(value) for key, value in _ASSIGNMENT.findall(name) if is_recipe(key)}
+        settings = {key: _parse_value(value) for key, value in _ASSIGNMENT.findall(name) if is_recipe_key(key)}
         rest = " ".join(_ASSIGNMENT.sub("", name).split())
         parsed[name] = ({"recipe": rest} if rest else {}) | settings
-    keys = differing(list(parsed.values())) if len(set(map(frozenset, parsed.values()))) == 1 else []
-    is_distinct = len({tuple(said(settings, key) for key in keys) for settings in parsed.values()}) == len(names)
+    keys = find_differing_keys(list(parsed.values())) if len(set(map(frozenset, parsed.values()))) == 1 else []
+    is_distinct = len(
+        {tuple(format_setting_value(settings, key) for key in keys) for settings in parsed.values()}
+    ) == len(names)
     return parsed if is_distinct else {name: {"recipe": name} for name in names}
 
 
@@ -203,16 +215,18 @@ def _parse_value(text: str) -> int | float | str:
 def _find_varied_keys(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
     """List the settings in which recipes differ, keeping only the first of settings that always change together."""
     kept: dict[tuple[int, ...], str] = {}
-    for key in sorted(filter(is_recipe, differing(recipes)), key=place_of):
+    for key in sorted(filter(is_recipe_key, find_differing_keys(recipes)), key=label_sort_key):
         codes: dict[str, int] = {}
-        kept.setdefault(tuple(codes.setdefault(said(settings, key), len(codes)) for settings in recipes), key)
+        kept.setdefault(
+            tuple(codes.setdefault(format_setting_value(settings, key), len(codes)) for settings in recipes), key
+        )
     return list(kept.values())
 
 
-def _build_effect(key: str, value: str, best: str, entry: Place) -> Claim:
+def _build_effect(key: str, value: str, best: str, entry: RankingEntry) -> SettingEffect:
     low, high = entry.behind_low, entry.behind_high
     interval = None if low is None or high is None else (low, high)
-    return Claim(
+    return SettingEffect(
         setting=key,
         value=value,
         best=best,
@@ -225,7 +239,9 @@ def _build_effect(key: str, value: str, best: str, entry: Place) -> Claim:
     )
 
 
-def studies_of(runs: Sequence[RunSummary], *, group: Callable[[RunSummary], str], share_noise: bool) -> list[Study]:
+def group_into_studies(
+    runs: Sequence[RunSummary], *, group: Callable[[RunSummary], str], share_noise: bool
+) -> list[Study]:
     """Group runs into studies, in order of first appearance.
 
     Args:
@@ -238,4 +254,4 @@ def studies_of(runs: Sequence[RunSummary], *, group: Callable[[RunSummary], str]
     studies = [Study(name, tuple(members)) for name, members in groups.items()]
     known_noise = [(study.ranking.noise, study.name) for study in studies if share_noise and study.ranking.noise]
     fallback = max(known_noise, key=lambda estimate: estimate[0].spread_freedom, default=None)
-    return [study if study.ranking.noise else replace(study, lent=fallback) for study in studies]
+    return [study if study.ranking.noise else replace(study, fallback_noise=fallback) for study in studies]

@@ -13,14 +13,14 @@ from llama_c4.checkpoint.paths import is_hydra_output
 from llama_c4.checkpoint.validation_sums import read_validation_sums
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.fields import added_settings
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.metrics import formatting
 from llama_c4.metrics.records import Record
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.final_losses import RecipeRuns, final_loss, recipes_near, recipes_of
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.final_losses import RecipeRuns, find_recipes_near, get_final_loss, group_by_recipe
 from llama_c4.results.run_summary import RunSummary, read_run, scan
-from llama_c4.stats.evaluation_variance import TextError, text_error
-from llama_c4.stats.seed_variance import Losses, Noise, moderated
+from llama_c4.stats.evaluation_variance import EvaluationNoise, estimate_evaluation_noise
+from llama_c4.stats.seed_variance import Losses, Noise, estimate_moderated_noise
 
 _DATA_ORDER_KEYS = (
     *("data.loader", "data.shuffle_group_size", "data.buffer_size_mib", "data.passes", "data.fixed_tokens"),
@@ -30,7 +30,7 @@ _DATA_ORDER_KEYS = (
 """Settings that determine a run's data order, in addition to its seed, token cache and budget."""
 
 
-class Draw(NamedTuple):
+class PairingKey(NamedTuple):
     """The random state of a run. Runs of different recipes are paired if their keys are equal.
 
     Attributes:
@@ -39,7 +39,7 @@ class Draw(NamedTuple):
     """
 
     seed: str
-    read: str = ""
+    data_order: str = ""
 
 
 @dataclass(frozen=True)
@@ -59,18 +59,18 @@ class LossTable:
         deviations: Recipe → sd across seeds, for a table of means.
     """
 
-    losses: Mapping[str, Mapping[Draw, float]]
+    losses: Mapping[str, Mapping[PairingKey, float]]
     measured: str
-    shared: str = ""
-    text: TextError | None = None
-    apart: str = ""
+    pairing: str = ""
+    evaluation_noise: EvaluationNoise | None = None
+    unpaired_reason: str = ""
     noise: Noise | None = None
-    lender: str = ""
+    noise_source: str = ""
     is_mean: bool = False
     warnings: list[str] = field(default_factory=list)
     deviations: Mapping[str, float] = field(default_factory=dict)
 
-    def samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
+    def prepare_samples(self, sd: float | None) -> tuple[Losses, Noise | None]:
         """Return the losses to test, and the variance estimate unless it should come from those losses.
 
         Unpaired t-tests depend only on each recipe's mean, sd and count. If a table of means has them all, evenly
@@ -83,7 +83,7 @@ class LossTable:
             DataError: The table has means and no positive sd.
         """
         if sd is not None:
-            return self.losses, Noise.known(sd)
+            return self.losses, Noise.from_sd(sd)
         if not self.is_mean:
             return self.losses, self.noise
         replicated = {name: runs for name, runs in self.losses.items() if len(runs) > 1}
@@ -99,7 +99,7 @@ class LossTable:
         return self.losses, self.noise
 
 
-def study_of(paths: Sequence[Path]) -> LossTable:
+def read_final_losses(paths: Sequence[Path]) -> LossTable:
     """Read the final losses of the finished runs in some folders.
 
     Runs that differ only in their seeds form a recipe. If there is only one recipe and a seed occurs in several
@@ -115,7 +115,7 @@ def study_of(paths: Sequence[Path]) -> LossTable:
     runs = list({run.path: run for group in runs_by_path for run in group}.values())
     _check_same_validation_split(runs)
     scope = _choose_scope(runs)
-    warnings = _left_out(runs, scope)
+    warnings = _describe_unfinished_runs(runs, scope)
     runs = [run for run in runs if _get_final_loss(run, scope) is not None]
     if not runs:
         raise CheckpointError(f"no run has finished: {'; '.join(warnings)}")
@@ -124,7 +124,7 @@ def study_of(paths: Sequence[Path]) -> LossTable:
     if len(precisions) > 1:
         examples = " and ".join(f"{precision} ({name})" for precision, name in precisions.items())
         warnings.append(f"runtime.precision=auto resolved to {examples}; set it explicitly for comparable runs")
-    recipes = recipes_of(runs)
+    recipes = group_by_recipe(runs)
     finished_by_path = [[run for run in group if _get_final_loss(run, scope) is not None] for group in runs_by_path]
     if len(recipes) == 1 and len(paths) > 1 and _have_common_seed(finished_by_path):
         names = [str(path) for path in paths]
@@ -137,10 +137,10 @@ def study_of(paths: Sequence[Path]) -> LossTable:
         if repeated := [seed for seed, losses in losses_by_seed.items() if len(losses) > 1]:
             name = recipe.label or "the recipe"
             warnings.append(f"{name} has runs with different losses for seed {', '.join(repeated)}; using the first")
-    study = _study(recipes, scope, warnings)
+    study = _build_loss_table(recipes, scope, warnings)
     if scope == "subset" or any(len(group) > 1 for group in study.losses.values()):
         return study
-    return replace(study, noise=_estimate_noise_from_siblings(paths, runs), lender="in the same folder")
+    return replace(study, noise=_estimate_noise_from_siblings(paths, runs), noise_source="in the same folder")
 
 
 def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSummary]) -> Noise | None:
@@ -148,14 +148,16 @@ def _estimate_noise_from_siblings(paths: Sequence[Path], runs: Sequence[RunSumma
     folders = {path.resolve().parent for path in paths if (path / "config.yaml").is_file()}
     siblings = (file.parent for folder in folders for file in sorted(folder.glob("*/config.yaml")))
     sibling_runs = [read_run(sibling) for sibling in siblings if not is_hydra_output(sibling)]
-    best = min((loss for run in runs if (loss := final_loss(run)) is not None and math.isfinite(loss)), default=None)
-    nearby_recipes = [] if best is None else recipes_near(best, [runs[0], *sibling_runs])
-    return moderated({recipe.label: recipe.losses for recipe in nearby_recipes})
+    best = min(
+        (loss for run in runs if (loss := get_final_loss(run)) is not None and math.isfinite(loss)), default=None
+    )
+    nearby_recipes = [] if best is None else find_recipes_near(best, [runs[0], *sibling_runs])
+    return estimate_moderated_noise({recipe.label: recipe.losses for recipe in nearby_recipes})
 
 
 def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
     """Raise CheckpointError unless all runs were evaluated on the same validation split."""
-    run_by_split = {name: group[0] for name, group in by_corpus(runs).items()}
+    run_by_split = {name: group[0] for name, group in group_by_corpus(runs).items()}
     if len(run_by_split) == 1:
         run_by_split = {f"{number:,} targets": run for run in runs if (number := run.result.get("num_targets"))}
     if len(run_by_split) > 1:
@@ -165,19 +167,22 @@ def _check_same_validation_split(runs: Sequence[RunSummary]) -> None:
         )
 
 
-def _study(recipes: Sequence[RecipeRuns], scope: Scope, warnings: list[str]) -> LossTable:
+def _build_loss_table(recipes: Sequence[RecipeRuns], scope: Scope, warnings: list[str]) -> LossTable:
     """Build the loss table, pairing runs that have the same seed and data order."""
     runs = [run for recipe in recipes for run in recipe.runs]
     has_digests = all(_read_digests(run) for run in runs)
     fingerprints = {run.path: _read_digests(run) if has_digests else _fingerprint_settings(run) for run in runs}
-    losses: dict[str, dict[Draw, float]] = {}
-    weights: dict[Draw, set[str]] = {}
+    losses: dict[str, dict[PairingKey, float]] = {}
+    weights: dict[PairingKey, set[str]] = {}
     for recipe in recipes:
         first = recipe.runs[0]
         name = recipe.label or first.name
         recipe_losses = losses[str(first.path) if name in losses else name] = {}
         for run in recipe.runs:
-            loss, draw = _get_final_loss(run, scope), Draw(_format_seeds(run.draw), fingerprints[run.path]["blocks"])
+            loss, draw = (
+                _get_final_loss(run, scope),
+                PairingKey(_format_seeds(run.draw), fingerprints[run.path]["blocks"]),
+            )
             assert loss is not None
             recipe_losses.setdefault(draw, loss)
             weights.setdefault(draw, set()).add(fingerprints[run.path]["initial_weights"])
@@ -189,17 +194,19 @@ def _study(recipes: Sequence[RecipeRuns], scope: Scope, warnings: list[str]) -> 
     return LossTable(
         losses,
         measured="full validation split" if scope == "full" else "validation subset",
-        shared=shared,
-        text=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
-        apart=_explain_unpaired(runs, fingerprints),
+        pairing=shared,
+        evaluation_noise=_read_evaluation_noise(*recipes) if scope == "full" and len(recipes) == 2 else None,
+        unpaired_reason=_explain_unpaired(runs, fingerprints),
         warnings=warnings,
     )
 
 
-def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns) -> TextError | None:
+def _read_evaluation_noise(a: RecipeRuns, b: RecipeRuns) -> EvaluationNoise | None:
     sums = [[read_validation_sums(run.path, run.update or 0) for run in recipe.runs] for recipe in (a, b)]
     sums_a, sums_b = ([run_sums for run_sums in recipe_sums if run_sums is not None] for recipe_sums in sums)
-    return text_error(sums_a, sums_b) if [len(sums_a), len(sums_b)] == [len(a.runs), len(b.runs)] else None
+    return (
+        estimate_evaluation_noise(sums_a, sums_b) if [len(sums_a), len(sums_b)] == [len(a.runs), len(b.runs)] else None
+    )
 
 
 def _read_digests(run: RunSummary) -> Record:
@@ -223,7 +230,7 @@ def _explain_unpaired(runs: Sequence[RunSummary], fingerprints: Mapping[Path, Re
         if fingerprints[run.path]["blocks"] != fingerprints[other.path]["blocks"]:
             expected, actual = _get_data_order_settings(other), _get_data_order_settings(run)
             differences = [
-                f"{key} {show(expected[key])} vs. {show(actual[key])}"
+                f"{key} {format_value(expected[key])} vs. {format_value(actual[key])}"
                 for key in expected
                 if expected[key] != actual[key]
             ]
@@ -256,15 +263,15 @@ Scope = Literal["full", "subset"]
 def _get_final_loss(run: RunSummary, scope: Scope) -> float | None:
     """Return the run's final loss on a validation scope; NaN if the run diverged, None if it has none."""
     if scope == "full" or run.is_diverged:
-        return final_loss(run)
+        return get_final_loss(run)
     is_finished = run.result.get("status") == "finished"  # otherwise a full validation may follow
     return (run.of_kind("validation") or [{}])[-1].get("loss") if is_finished else None
 
 
 def _choose_scope(runs: Sequence[RunSummary]) -> Scope:
     """Choose the full validation split, or the subset if no run was evaluated on the full split."""
-    subset_only = [run for run in runs if final_loss(run) is None and _get_final_loss(run, "subset") is not None]
-    with_full_loss = [run for run in runs if not run.is_diverged and final_loss(run) is not None]
+    subset_only = [run for run in runs if get_final_loss(run) is None and _get_final_loss(run, "subset") is not None]
+    with_full_loss = [run for run in runs if not run.is_diverged and get_final_loss(run) is not None]
     if not subset_only:
         return "full"
     if with_full_loss:
@@ -290,13 +297,14 @@ def _choose_scope(runs: Sequence[RunSummary]) -> Scope:
     return "subset"
 
 
-def _left_out(runs: Sequence[RunSummary], scope: Scope) -> list[str]:
+def _describe_unfinished_runs(runs: Sequence[RunSummary], scope: Scope) -> list[str]:
     """Return a warning that lists the runs without a final loss, if there are any."""
     unfinished = [run for run in runs if _get_final_loss(run, scope) is None]
     if not unfinished:
         return []
     examples = [
-        f"{run.name} ({run.state}, {formatting.percent(run.targets, run.total_targets)})" for run in unfinished[:3]
+        f"{run.name} ({run.state}, {formatting.format_percent(run.targets, run.total_targets)})"
+        for run in unfinished[:3]
     ]
     remainder = [f"{len(unfinished) - 3} more"] if len(unfinished) > 3 else []
     return [f"skipped runs without a final loss: {', '.join([*examples, *remainder])}"]

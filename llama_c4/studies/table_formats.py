@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.formatting import escape_markdown
-from llama_c4.metrics.formatting import aligned, printable
+from llama_c4.metrics.formatting import align_columns, escape_control_characters
 
 _LATEX = str.maketrans(
     {character: f"\\{character}" for character in "&%$#_{}"}
@@ -86,17 +86,17 @@ def print_table(table: Table, table_format: str) -> None:
     print(render_table(table, table_format))
     if table_format == "csv":
         for note in table.notes:
-            print(printable(note), file=sys.stderr)
+            print(escape_control_characters(note), file=sys.stderr)
 
 
 def _render_text(table: Table) -> str:
-    rows = [[printable(str(cell)) for cell in row] for row in (table.header, *table.rows)]
-    return "\n".join([aligned(rows), *map(printable, table.notes)])
+    rows = [[escape_control_characters(str(cell)) for cell in row] for row in (table.header, *table.rows)]
+    return "\n".join([align_columns(rows), *map(escape_control_characters, table.notes)])
 
 
 def _render_markdown(table: Table) -> str:
     def escape(cell: Cell) -> str:
-        return str(cell) if isinstance(cell, Number) else escape_markdown(printable(cell))
+        return str(cell) if isinstance(cell, Number) else escape_markdown(escape_control_characters(cell))
 
     header, *rows = ([escape(cell) for cell in row] for row in (table.header, *table.rows))
     rule = ["---:" if is_numeric else "---" for is_numeric in table.numeric_columns]
@@ -109,7 +109,7 @@ def _render_csv(table: Table) -> str:
         if isinstance(cell, Number):
             return "" if cell.is_missing else str(cell.value)
         # The apostrophe stops a spreadsheet from evaluating a name as a formula, as in `llama-c4 runs`.
-        return ("'" if cell.startswith(("=", "+", "-", "@")) else "") + printable(cell)
+        return ("'" if cell.startswith(("=", "+", "-", "@")) else "") + escape_control_characters(cell)
 
     output = io.StringIO()
     csv.writer(output, lineterminator="\n").writerows(map(format_cell, row) for row in (table.header, *table.rows))
@@ -119,7 +119,7 @@ def _render_csv(table: Table) -> str:
 def _render_latex(table: Table) -> str:
     def escape(cell: Cell) -> str:
         if not isinstance(cell, Number):
-            return printable(cell).translate(_LATEX).replace("--", "-{}-")
+            return escape_control_characters(cell).translate(_LATEX).replace("--", "-{}-")
         text = str(cell).replace("inf", r"\infty").replace("%", r"\%").replace(",", "{,}")
         mantissa, _, exponent = text.partition("e")
         return rf"${mantissa} \times 10^{{{int(exponent)}}}$" if exponent else text and f"${text}$"

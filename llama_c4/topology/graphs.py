@@ -41,7 +41,7 @@ class Topology(Protocol):
 
 
 @dataclass(frozen=True)
-class Cyclic:
+class CyclicTopology:
     """`Topology` that repeats a fixed sequence of rounds."""
 
     num_workers: int
@@ -87,10 +87,10 @@ class RandomMatching:
 
 def build_topology(config: PackedConfig) -> Topology:
     """Build the topology of a packed run from a validated config."""
-    return Cyclic(1, (NoMixing(),)) if config.num_workers == 1 else TOPOLOGIES[config.name](config)
+    return CyclicTopology(1, (NoMixing(),)) if config.num_workers == 1 else TOPOLOGIES[config.name](config)
 
 
-def matrices_digest(topology: Topology) -> str | None:
+def compute_matrices_digest(topology: Topology) -> str | None:
     """Compute the SHA-256 hex digest of one cycle's mixing matrices, or None if there is no cycle.
 
     Checkpoints store it to detect that a matrix file has changed since the run started.
@@ -105,18 +105,18 @@ def matrices_digest(topology: Topology) -> str | None:
 
 def build_identity(config: PackedConfig) -> Topology:
     """Build W = I, which gives independent runs."""
-    return Cyclic(config.num_workers, (NoMixing(),))
+    return CyclicTopology(config.num_workers, (NoMixing(),))
 
 
 def build_complete(config: PackedConfig) -> Topology:
     """Build the complete graph, W_ij = 1/N: every worker takes the global mean."""
-    return Cyclic(config.num_workers, (Mean(),))
+    return CyclicTopology(config.num_workers, (Mean(),))
 
 
 def build_one_peer_ring(config: PackedConfig) -> Topology:
     """Average worker i with worker i-1 on even t and i+1 on odd t. With two workers, the cycle is 1."""
     n = config.num_workers
-    return Cyclic(n, tuple(dict.fromkeys(_uniform_round(_shifted_peers(n, offset)) for offset in (1, -1))))
+    return CyclicTopology(n, tuple(dict.fromkeys(_uniform_round(_shifted_peers(n, offset)) for offset in (1, -1))))
 
 
 def build_one_peer_exponential(config: PackedConfig) -> Topology:
@@ -127,7 +127,7 @@ def build_one_peer_exponential(config: PackedConfig) -> Topology:
     training, NeurIPS).
     """
     n = config.num_workers
-    return Cyclic(n, tuple(_uniform_round(_shifted_peers(n, offset)) for offset in _exponential_offsets(n)))
+    return CyclicTopology(n, tuple(_uniform_round(_shifted_peers(n, offset)) for offset in _exponential_offsets(n)))
 
 
 def build_reciprocal_ring(config: PackedConfig) -> Topology:
@@ -138,25 +138,27 @@ def build_reciprocal_ring(config: PackedConfig) -> Topology:
     n = config.num_workers
     even = tuple(i ^ 1 for i in range(n))
     odd = tuple((i - 1) % n if i % 2 == 0 else (i + 1) % n for i in range(n))
-    return Cyclic(n, tuple(dict.fromkeys(_uniform_round(peers) for peers in (even, odd))))
+    return CyclicTopology(n, tuple(dict.fromkeys(_uniform_round(peers) for peers in (even, odd))))
 
 
 def build_reciprocal_exponential(config: PackedConfig) -> Topology:
     """Average worker i with worker i XOR 2^phase(t). N must be a power of two; one cycle gives the exact mean."""
     n = config.num_workers
-    return Cyclic(n, tuple(_uniform_round(tuple(i ^ offset for i in range(n))) for offset in _exponential_offsets(n)))
+    return CyclicTopology(
+        n, tuple(_uniform_round(tuple(i ^ offset for i in range(n))) for offset in _exponential_offsets(n))
+    )
 
 
 def build_static_ring(config: PackedConfig) -> Topology:
     """Average each worker with both neighbours, with weights 1/3. With two workers, the weights are 1/2."""
     n = config.num_workers
-    return Cyclic(n, (_uniform_round(*dict.fromkeys(_shifted_peers(n, offset) for offset in (1, -1))),))
+    return CyclicTopology(n, (_uniform_round(*dict.fromkeys(_shifted_peers(n, offset) for offset in (1, -1))),))
 
 
 def build_static_exponential(config: PackedConfig) -> Topology:
     """Average worker i uniformly with the workers i - 1, i - 2, i - 4, … (Ying et al. 2021)."""
     n = config.num_workers
-    return Cyclic(n, (_uniform_round(*(_shifted_peers(n, offset) for offset in _exponential_offsets(n))),))
+    return CyclicTopology(n, (_uniform_round(*(_shifted_peers(n, offset) for offset in _exponential_offsets(n))),))
 
 
 def build_random_matching(config: PackedConfig) -> Topology:
@@ -169,7 +171,7 @@ def build_matrix_topology(config: PackedConfig) -> Topology:
     """Cycle through the matrices in `matrix_file`, one per update."""
     assert config.matrix_file is not None
     matrices = read_matrices(config.matrix_file, config.num_workers)
-    return Cyclic(config.num_workers, tuple(Dense(matrix) for matrix in matrices))
+    return CyclicTopology(config.num_workers, tuple(Dense(matrix) for matrix in matrices))
 
 
 TOPOLOGIES: dict[str, Callable[[PackedConfig], Topology]] = {

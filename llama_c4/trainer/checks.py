@@ -12,7 +12,7 @@ from llama_c4.runtime.distributed import Ranks
 from llama_c4.training_plan import Update
 
 
-def not_finite(update: Update, loss: float, norm: float, lr: float, *, worker: int) -> str:
+def format_divergence_error(update: Update, loss: float, norm: float, lr: float, *, worker: int) -> str:
     """Format the error message for an update whose loss or gradient norm is not finite."""
     quantity = "loss" if not math.isfinite(loss) else "gradient norm"
     return (
@@ -22,19 +22,19 @@ def not_finite(update: Update, loss: float, norm: float, lr: float, *, worker: i
     )
 
 
-class OutOfStep(TrainingError):
+class RanksOutOfSync(TrainingError):
     """Ranks are at different micro-steps, e.g. because a stop signal interrupted compilation on some of them."""
 
 
-def check_in_step(ranks: Ranks, micro_step: int) -> None:
+def check_ranks_in_sync(ranks: Ranks, micro_step: int) -> None:
     """Check that all ranks are at the same micro-step, so that their gradients can be all-reduced.
 
     Raises:
         RanksOutOfSync: The micro-steps differ.
         TrainingError: Another rank has exited.
     """
-    if not ranks.agree(micro_step):
-        raise OutOfStep("cannot save a checkpoint: the ranks are not at the same micro-step")
+    if not ranks.all_equal(micro_step):
+        raise RanksOutOfSync("cannot save a checkpoint: the ranks are not at the same micro-step")
 
 
 def check_tensors(label: str, saved: Mapping[str, Tensor], current: Mapping[str, Tensor]) -> None:

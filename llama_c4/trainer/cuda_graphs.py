@@ -22,20 +22,20 @@ from torch import Tensor
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.engine import StepOutcome, SummingEngine
+from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
-from llama_c4.trainer.optimizer_step import wanting
+from llama_c4.trainer.optimizer_step import get_active_observer
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Update
 
-WARMUP = 3
+WARMUP_RUNS = 3
 """Eager runs before capture. They select and compile kernels and allocate optimizer state and cached tensors."""
 Capture = Callable[[Callable[[], None], Any], Callable[[], None]]
 """Maps (function, memory pool shared between graphs) to a replay function. Capturing does not run the kernels."""
 
 
-def record_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None]:
+def capture_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None]:
     """Capture `work` in a `torch.cuda.CUDAGraph` and return the replay function."""
     gc.collect()  # uncollected garbage keeps autograd nodes alive; see `GraphRunner.side_stream`
     graph = torch.cuda.CUDAGraph()
@@ -49,7 +49,7 @@ def record_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None]
     return graph.replay
 
 
-class Recorder:
+class GraphRunner:
     """Captures a function on batches of one shape and replays it. The caller runs all other batches eagerly.
 
     Attributes:
@@ -60,11 +60,11 @@ class Recorder:
 
     def __init__(self, device: torch.device, record: Capture) -> None:
         self._capture, self.has_failed = record, False
-        self.tell: Callable[[str], None] | None = None
+        self.log: Callable[[str], None] | None = None
         self._side_stream = torch.cuda.Stream(device) if device.type == "cuda" else None
-        self.forget()
+        self.reset()
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Drop all graphs and release their memory."""
         # The graphs can share one pool, because no result is needed after the next replay.
         self._pool = None if self._side_stream is None else torch.cuda.graph_pool_handle()
@@ -94,7 +94,7 @@ class Recorder:
         if key not in self._replays:
             calls = self._warmup_calls[shapes]
             calls.append(key)
-            if len(calls) <= WARMUP or key not in calls[:-1]:
+            if len(calls) <= WARMUP_RUNS or key not in calls[:-1]:
                 return None
             self._static_inputs = self._static_inputs or [
                 Batch(b.tokens.clone(), b.targets.clone(), b.num_targets) for b in batches
@@ -119,14 +119,14 @@ class Recorder:
 
     def _handle_capture_failure(self, error: RuntimeError) -> None:
         message = f"runtime.cuda_graph: cannot capture the update in a CUDA graph ({_format_root_cause(error)})"
-        if self.tell is None:
+        if self.log is None:
             raise ConfigError(f"{message}. Set runtime.cuda_graph=false.") from error
-        self.tell(f"{message}; continuing without a graph")
+        self.log(f"{message}; continuing without a graph")
         self.has_failed = True
-        self.forget()
+        self.reset()
 
     @contextmanager
-    def beside(self) -> Iterator[None]:
+    def side_stream(self) -> Iterator[None]:
         """Run the enclosed code on a side stream that is synchronized with the current stream on entry and exit.
 
         torch requires this of code that runs before a capture: surviving autograd nodes would pull their stream into
@@ -137,21 +137,21 @@ class Recorder:
             return
         # An eager run needs as much memory again as the graphs hold. If memory is short, drop and recapture them.
         if self._replays and torch.cuda.mem_get_info()[0] + self._cached_bytes() < 2 * self._pool_bytes:
-            self.forget()
+            self.reset()
         self._side_stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(self._side_stream):
             yield
         torch.cuda.current_stream().wait_stream(self._side_stream)
 
 
-class GraphedEngine(SummingEngine):
+class GraphedEngine(AccumulatingEngine):
     """Mixin that replays an engine's updates from CUDA graphs. List it before the engine in the base classes.
 
     Attributes:
         graph_runner: Captures and replays the updates.
     """
 
-    def __init__(self, *args: Any, record: Capture = record_cuda_graph, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, record: Capture = capture_cuda_graph, **kwargs: Any) -> None:
         """Wrap `record` to capture the optimizer step, and pass all other arguments to the engine."""
         super().__init__(*args, **kwargs)
 
@@ -166,21 +166,21 @@ class GraphedEngine(SummingEngine):
                     group["capturable"] = False
                 self.clear()  # the accumulated tensors are in the graph's memory pool
 
-        self.recorder = Recorder(self._runtime.device, capture_with_optimizer)
+        self.graph_runner = GraphRunner(self._runtime.device, capture_with_optimizer)
         self._pending: list[tuple[Batch, Update]] = []
         self._scalars = torch.empty(0)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Queue the micro-batch until the update is complete."""
         self._pending.append((batch, update))
-        if self.recorder.has_failed:
-            self.take_waiting()
+        if self.graph_runner.has_failed:
+            self.flush_pending()
 
-    def take_waiting(self) -> None:
+    def flush_pending(self) -> None:
         """Run the queued micro-steps eagerly."""
         if not self._pending:
             return
-        with self.recorder.beside():
+        with self.graph_runner.side_stream():
             while self._pending:
                 super().accumulate(*self._pending[0])
                 del self._pending[0]  # dequeue last, because a stop signal may interrupt the micro-step
@@ -192,19 +192,19 @@ class GraphedEngine(SummingEngine):
             ConfigError: Capture failed and the graph runner has no `log`.
             TrainingError: See `Engine.apply`.
         """
-        key, scalars = self.form(update), self.numbers(lr, update)
-        is_observed = key is not None and wanting(self.observer, update) is not None
-        results = None if self.is_inside_update or is_observed else self._try_replay(key, scalars, update)
+        key, scalars = self.graph_key(update), self.step_scalars(lr, update)
+        is_observed = key is not None and get_active_observer(self.observer, update) is not None
+        results = None if self.is_mid_update or is_observed else self._try_replay(key, scalars, update)
         if results is None:
-            self.take_waiting()
+            self.flush_pending()
             return super().step(scalars, update)
         self._pending = []
         if key is None:
             self.sums = results
             return super().step(scalars, update)
         loss, norm, clipped = (result.clone() for result in results)
-        self.finite.note(update, loss, norm, scalars[: loss.numel()])
-        return self.outcome(update, loss, norm, clipped)
+        self.divergence_check.defer(update, loss, norm, scalars[: loss.numel()])
+        return self.build_outcome(update, loss, norm, clipped)
 
     def _try_replay(self, key: int | None, scalars: Sequence[float], update: Update) -> Any:
         """Replay the queued micro-steps and, unless `key` is None, the optimizer step.
@@ -225,15 +225,15 @@ class GraphedEngine(SummingEngine):
                 super(GraphedEngine, self).accumulate(batch, update)
             if key is None:
                 return self.sums
-            with self.finite.unnoted():
+            with self.divergence_check.discard_deferred():
                 outcome = super(GraphedEngine, self).step(self._scalars.unbind(), update)
             return outcome.loss, outcome.grad_norm, outcome.clipped
 
-        return self.recorder.replay([batch for batch, _ in self._pending], work, key)
+        return self.graph_runner.replay([batch for batch, _ in self._pending], work, key)
 
     def state_dict(self) -> dict[str, Any]:
         """Run the queued micro-steps, then return the engine's state."""
-        self.take_waiting()
+        self.flush_pending()
         return super().state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -244,7 +244,7 @@ class GraphedEngine(SummingEngine):
         """
         super().load_state_dict(state)
         self._pending = []
-        self.recorder.forget()  # loading may have reallocated the optimizer state
+        self.graph_runner.reset()  # loading may have reallocated the optimizer state
 
 
 class GraphedSyncEngine(GraphedEngine, SyncEngine):
@@ -262,19 +262,19 @@ class GraphedFullBatchEngine(FullBatchEngine):
         graph_runner: Captures and replays the gradient computation.
     """
 
-    def __init__(self, *args: Any, record: Capture = record_cuda_graph, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, record: Capture = capture_cuda_graph, **kwargs: Any) -> None:
         """Capture graphs with `record`, and pass all other arguments to the engine."""
         super().__init__(*args, **kwargs)
-        self.recorder = Recorder(self._runtime.device, record)
+        self.graph_runner = GraphRunner(self._runtime.device, record)
 
-    def gradient_of(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
+    def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
         """Compute the loss sum and the gradients, by graph replay if possible."""
-        compute_eagerly = super().gradient_of
-        results: tuple[Tensor, Sequence[Tensor]] | None = self.recorder.replay(
+        compute_eagerly = super().compute_gradients
+        results: tuple[Tensor, Sequence[Tensor]] | None = self.graph_runner.replay(
             [batch], lambda batches: compute_eagerly(*batches)
         )
         if results is None:
-            with self.recorder.beside():
+            with self.graph_runner.side_stream():
                 return compute_eagerly(batch)
         return results
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from llama_c4.config.errors import DivergedError
 from llama_c4.optim.clipping import is_fused_adamw
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.trainer.checks import not_finite
+from llama_c4.trainer.checks import format_divergence_error
 from llama_c4.training_plan import Update
 
 MAX_PENDING_UPDATES = 1000
@@ -22,7 +22,7 @@ PendingUpdate = tuple[Update, Sequence[float | Tensor], Tensor]
 """(update, learning rate of each worker, losses and gradient norms [2, N])."""
 
 
-class FiniteCheck:
+class DivergenceCheck:
     """Stops a run at the first update whose loss or gradient norm is not finite.
 
     If reading the values would force a host synchronization, the check is deferred until something is logged, evaluated
@@ -45,7 +45,7 @@ class FiniteCheck:
         self.skip = torch.zeros((), dtype=torch.float32, device=runtime.device) if is_deferred else None
         self._pending: list[PendingUpdate] = []
 
-    def watch(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
+    def check(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
         """Check an update before its optimizer step, or defer the check.
 
         Args:
@@ -58,16 +58,16 @@ class FiniteCheck:
             _raise_if_diverged([(update, lrs, loss_and_norm)])
             return
         self.skip.copy_(torch.maximum(self.skip, (~loss_and_norm.isfinite()).any()))  # in place, for CUDA graphs
-        self.note(update, loss, norm, lrs)
+        self.defer(update, loss, norm, lrs)
 
-    def note(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
+    def defer(self, update: Update, loss: Tensor, norm: Tensor, lrs: Sequence[float | Tensor]) -> None:
         """Queue an update for `raise_if_diverged`. The device must already have updated `skip` for it."""
         self._pending.append((update, lrs, torch.stack((loss, norm)).view(2, -1)))
         if len(self._pending) == MAX_PENDING_UPDATES:
-            self.read()
+            self.raise_if_diverged()
 
     @contextmanager
-    def unnoted(self) -> Iterator[None]:
+    def discard_deferred(self) -> Iterator[None]:
         """Discard the checks deferred inside the context. Used during graph capture, which runs no real update."""
         pending, self._pending = self._pending, []
         try:
@@ -75,7 +75,7 @@ class FiniteCheck:
         finally:
             self._pending = pending
 
-    def read(self) -> None:
+    def raise_if_diverged(self) -> None:
         """Resolve all deferred checks.
 
         Raises:
@@ -86,7 +86,7 @@ class FiniteCheck:
             _raise_if_diverged(self._pending)
             self._pending = []
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Drop the deferred checks and clear `skip`, after loading a checkpoint."""
         self._pending = []
         if self.skip is not None:
@@ -98,4 +98,4 @@ def _raise_if_diverged(pending: Iterable[PendingUpdate]) -> None:
     for update, worker_lrs, (losses, norms) in zip(updates, lrs, torch.stack(losses_and_norms).tolist(), strict=True):
         for worker, (loss, norm, lr) in enumerate(zip(losses, norms, worker_lrs, strict=True)):
             if not (math.isfinite(loss) and math.isfinite(norm)):
-                raise DivergedError(not_finite(update, loss, norm, float(lr), worker=worker))
+                raise DivergedError(format_divergence_error(update, loss, norm, float(lr), worker=worker))

@@ -1,6 +1,6 @@
 """Interfaces between the training loop, engines, probes and observers.
 
-All built-in engines derive from `SummingEngine`. Engines that train a single model also share
+All built-in engines derive from `AccumulatingEngine`. Engines that train a single model also share
 `optimizer_step.SingleModelEngine`.
 """
 
@@ -15,10 +15,10 @@ from llama_c4.data.batch import Batch
 from llama_c4.metrics.records import Record
 from llama_c4.metrics.window import StepOutcome
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.trainer.divergence import FiniteCheck
+from llama_c4.trainer.divergence import DivergenceCheck
 from llama_c4.training_plan import Progress, Update
 
-__all__ = ["Engine", "Probe", "Progress", "Record", "Recorder", "StepOutcome", "SummingEngine", "UpdateObserver"]
+__all__ = ["AccumulatingEngine", "Engine", "Probe", "Progress", "Record", "Recorder", "StepOutcome", "UpdateObserver"]
 
 
 class Engine(Protocol):
@@ -136,7 +136,7 @@ class Recorder(UpdateObserver, Probe, Protocol):
         """Load a saved state."""
 
 
-class SummingEngine:
+class AccumulatingEngine:
     """Base class that splits an `Engine` update into accumulation and a step, so that CUDA graphs can capture both.
 
     Attributes:
@@ -147,12 +147,12 @@ class SummingEngine:
     """
 
     _runtime: Runtime
-    finite: FiniteCheck
+    divergence_check: DivergenceCheck
     observer: UpdateObserver | None = None
     sums: Any
 
     @property
-    def is_inside_update(self) -> bool:
+    def is_mid_update(self) -> bool:
         """True if the current update has accumulated at least one micro-batch."""
         raise NotImplementedError
 
@@ -160,14 +160,14 @@ class SummingEngine:
         """See `Engine.accumulate`."""
         raise NotImplementedError
 
-    def take_waiting(self) -> None:
+    def flush_pending(self) -> None:
         """Run any queued micro-steps before the sums are read. Only CUDA graph engines queue micro-steps."""
 
     def apply(self, lr: float, update: Update) -> StepOutcome:
         """See `Engine.apply`."""
-        return self.step(self.numbers(lr, update), update)
+        return self.step(self.step_scalars(lr, update), update)
 
-    def numbers(self, lr: float, update: Update) -> Sequence[float]:
+    def step_scalars(self, lr: float, update: Update) -> Sequence[float]:
         """Return the scalar inputs of `step`, learning rates first."""
         return (lr,)
 
@@ -180,13 +180,13 @@ class SummingEngine:
         """
         raise NotImplementedError
 
-    def form(self, update: Update) -> int | None:
+    def graph_key(self, update: Update) -> int | None:
         """Return the key of the CUDA graph for this update's step, or None if the step needs a host synchronization."""
-        return None if self.finite.skip is None else 0
+        return None if self.divergence_check.skip is None else 0
 
-    def outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
+    def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
         """Package the metrics of an update for logging."""
-        return StepOutcome(loss=loss, grad_norm=norm, clipped=clipped, check=self.finite.read)
+        return StepOutcome(loss=loss, grad_norm=norm, clipped=clipped, check=self.divergence_check.raise_if_diverged)
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the parameter groups of all optimizers."""

@@ -20,18 +20,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from llama_c4.checkpoint.format import DamagedState
+from llama_c4.checkpoint.format import CorruptCheckpointError
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.trainer.checks import check_in_step, check_tensors
+from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.trainer.gradient_accumulators import Accumulator
-from llama_c4.trainer.micro_batch_records import MicroBatches
-from llama_c4.trainer.optimizer_step import OneModelEngine, wanting
+from llama_c4.trainer.micro_batch_records import MicroBatchRecords
+from llama_c4.trainer.optimizer_step import SingleModelEngine, get_active_observer
 from llama_c4.training_plan import Update
 
 
-class FullBatchEngine(OneModelEngine):
+class FullBatchEngine(SingleModelEngine):
     """`Engine` that trains a single model on a fixed set.
 
     Attributes:
@@ -63,11 +63,11 @@ class FullBatchEngine(OneModelEngine):
         super().__init__(model, optimizer, runtime, grad_clip=grad_clip, micro_batch_shape=micro_batch_shape)
         self._parameters = list(model.parameters())
         self._names = [name for name, _ in model.named_parameters()]
-        self.micro_batches = MicroBatches(num_micro_batches, device=runtime.device)
+        self.micro_batches = MicroBatchRecords(num_micro_batches, device=runtime.device)
 
-    def gradient_of(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
+    def compute_gradients(self, batch: Batch) -> tuple[Tensor, Sequence[Tensor]]:
         """Return a micro-batch's loss sum and its gradients in parameter order, valid until the next call."""
-        loss_sum = self.loss_of(batch)
+        loss_sum = self.compute_loss(batch)
         return loss_sum.detach(), torch.autograd.grad(loss_sum, self._parameters)
 
     def calibrate(self, gradients: Sequence[Tensor]) -> None:
@@ -94,7 +94,7 @@ class FullBatchEngine(OneModelEngine):
     def _begin_update(self) -> None:
         """Start a new update unless one is in progress."""
         if self._num_dispatched is None:
-            self.micro_batches = MicroBatches(len(self.micro_batches.num_targets), device=self._runtime.device)
+            self.micro_batches = MicroBatchRecords(len(self.micro_batches.num_targets), device=self._runtime.device)
             self._num_dispatched = 0
 
     def add(self, index: int, batch: Batch, update: Update) -> None:
@@ -104,9 +104,9 @@ class FullBatchEngine(OneModelEngine):
             ValueError: The micro-batch was already added in this update.
         """
         self._begin_update()
-        loss_sum, gradients = self.gradient_of(batch)
+        loss_sum, gradients = self.compute_gradients(batch)
         self.micro_batches.put(index, loss_sum, batch.num_targets)
-        if (observer := wanting(self.observer, update)) is not None:
+        if (observer := get_active_observer(self.observer, update)) is not None:
             contiguous = [g.contiguous() for g in gradients]
             observer.micro_batch(update, index, contiguous, loss_sum, batch.num_targets)
         self._accumulator.add(gradients)
@@ -128,9 +128,9 @@ class FullBatchEngine(OneModelEngine):
         ranks = self._runtime.ranks
         if ranks.size == 1:
             return
-        check_in_step(ranks, self._num_dispatched or 0)
-        self._accumulator.add_up(ranks)
-        self.micro_batches.add_up(ranks)
+        check_ranks_in_sync(ranks, self._num_dispatched or 0)
+        self._accumulator.all_reduce(ranks)
+        self.micro_batches.all_reduce(ranks)
 
     def clear(self) -> None:
         """Reset the accumulated sums for the next update."""
@@ -139,7 +139,7 @@ class FullBatchEngine(OneModelEngine):
         self._num_dispatched, self._weights_digest = None, None
 
     @property
-    def is_inside_update(self) -> bool:
+    def is_mid_update(self) -> bool:
         """True if the current update has accumulated at least one micro-batch."""
         return self._num_dispatched is not None
 
@@ -153,14 +153,14 @@ class FullBatchEngine(OneModelEngine):
 
         Mid-update, this is a collective call: the sums move to rank 0, and the other ranks continue from zero.
         """
-        self.finite.read()
+        self.divergence_check.raise_if_diverged()
         accumulated = None
         if self._num_dispatched is not None:
             self._all_reduce()
-            if not self._runtime.ranks.is_first:
+            if not self._runtime.ranks.is_rank_zero:
                 self._reset_sums()
             if self._weights_digest is None:  # the weights are constant within an update
-                self._weights_digest = weights_digest(self._model.state_dict())
+                self._weights_digest = compute_weights_digest(self._model.state_dict())
             accumulated = {"gradients": self._accumulator.state_dict(), "weights_sha256": self._weights_digest}
         full_batch_state = {
             "calibration": self._accumulator.calibration,
@@ -175,24 +175,26 @@ class FullBatchEngine(OneModelEngine):
         if accumulated is not None:
             current, saved = self._accumulator.state_dict()["sums"], accumulated["gradients"]["sums"]
             check_tensors("accumulated gradient", _by_name(self._names, saved), _by_name(self._names, current))
-            if accumulated["weights_sha256"] != weights_digest(state["model"]):
-                raise DamagedState("checkpoint is corrupt: its accumulated gradients do not belong to its weights")
+            if accumulated["weights_sha256"] != compute_weights_digest(state["model"]):
+                raise CorruptCheckpointError(
+                    "checkpoint is corrupt: its accumulated gradients do not belong to its weights"
+                )
         self._load_model_and_optimizer(state)
         self._accumulator.calibration = state["calibration"]
-        self.micro_batches = MicroBatches.from_state(state["micro_batches"], device=self._runtime.device)
+        self.micro_batches = MicroBatchRecords.from_state(state["micro_batches"], device=self._runtime.device)
         if accumulated is not None:
             self._accumulator.load_state_dict(accumulated["gradients"])
             self._num_dispatched, self._weights_digest = len(self.micro_batches.done), accumulated["weights_sha256"]
-            if not self._runtime.ranks.is_first:
+            if not self._runtime.ranks.is_rank_zero:
                 self._reset_sums()
 
     def _reset_sums(self) -> None:
         """Drop this rank's sums, which rank 0 now holds."""
         self._accumulator.clear()
-        self.micro_batches = MicroBatches(len(self.micro_batches.num_targets), device=self._runtime.device)
+        self.micro_batches = MicroBatchRecords(len(self.micro_batches.num_targets), device=self._runtime.device)
 
 
-def weights_digest(weights: dict[str, Tensor]) -> str:
+def compute_weights_digest(weights: dict[str, Tensor]) -> str:
     """Compute the SHA-256 hex digest of the tensors' names and bytes, sorted by name."""
     digest = hashlib.sha256()
     for name, tensor in sorted(weights.items()):

@@ -41,7 +41,7 @@ class Accumulator(Protocol):
     def add(self, gradients: Sequence[Tensor]) -> None:
         """Add the gradients of one micro-batch."""
 
-    def add_up(self, ranks: Ranks) -> None:
+    def all_reduce(self, ranks: Ranks) -> None:
         """Sum across ranks, in place."""
 
     def total(self) -> list[Tensor]:
@@ -78,8 +78,8 @@ class PlainSum:
     def add(self, gradients: Sequence[Tensor]) -> None:
         torch._foreach_add_(self._sums, list(gradients))
 
-    def add_up(self, ranks: Ranks) -> None:
-        ranks.add_up(self._sums)
+    def all_reduce(self, ranks: Ranks) -> None:
+        ranks.all_reduce(self._sums)
 
     def total(self) -> list[Tensor]:
         return [s.to(dtype) for s, dtype in zip(self._sums, self._dtypes, strict=True)]
@@ -116,8 +116,8 @@ class CompensatedSum:
             torch.sub(t, s, out=lost).sub_(y)
             s.copy_(t)
 
-    def add_up(self, ranks: Ranks) -> None:
-        ranks.add_up([*self._sums, *self._lost])
+    def all_reduce(self, ranks: Ranks) -> None:
+        ranks.all_reduce([*self._sums, *self._lost])
 
     def total(self) -> list[Tensor]:
         return self._sums
@@ -175,10 +175,10 @@ class FixedPointSum:
             s.add_((g.double() * scale).round_().to(torch.int64))
         torch.maximum(self._peaks, _max_abs(gradients), out=self._peaks)  # propagates NaN
 
-    def add_up(self, ranks: Ranks) -> None:
+    def all_reduce(self, ranks: Ranks) -> None:
         peaks = torch.zeros((ranks.size, len(self._peaks)), dtype=torch.float64, device=self._peaks.device)
         peaks[ranks.rank] = self._peaks
-        ranks.add_up([*self._sums, peaks])
+        ranks.all_reduce([*self._sums, peaks])
         self._peaks.copy_(peaks.amax(0))
 
     def total(self) -> list[Tensor]:

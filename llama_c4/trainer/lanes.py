@@ -25,13 +25,13 @@ class Lane:
 
     def evaluation_model(self) -> nn.Module:
         """Return a model with this lane's weights, valid until another lane requests its model."""
-        return self._engine.show_worker(self.worker)
+        return self._engine.load_worker_model(self.worker)
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
         """Yield nothing: a lane is a single model."""
         return iter(())
 
-    def outcome_of(self, outcome: StepOutcome) -> StepOutcome:
+    def select_outcome(self, outcome: StepOutcome) -> StepOutcome:
         """Select this lane's entries from the packed engine's outcome."""
         k = self.worker
         return StepOutcome(loss=outcome.loss[k], grad_norm=outcome.grad_norm[k], clipped=outcome.clipped[k])
@@ -39,9 +39,9 @@ class Lane:
     def state_dict(self) -> dict[str, Any]:
         """Return the state in the format of `SyncEngine.state_dict`. Tensors are not copied."""
         engine, k = self._engine, self.worker
-        engine.take_waiting()
+        engine.flush_pending()
         accumulated = None
-        if engine.is_inside_update:
+        if engine.is_mid_update:
             accumulated = {
                 "gradients": self._row(engine.arena.gradients),
                 "loss_sum": engine.loss_sums[k],
@@ -70,7 +70,7 @@ class Lane:
                 gradients[name].copy_(accumulated["gradients"][name])
         engine.loss_sums[k] = 0.0 if accumulated is None else accumulated["loss_sum"]
         engine.counts[k] = 0 if accumulated is None else accumulated["num_targets"]
-        engine.is_inside_update = accumulated is not None
+        engine.is_mid_update = accumulated is not None
 
     def _row(self, storage: Tensor) -> dict[str, Tensor]:
         return self._engine.arena.layout.worker(storage, self.worker)

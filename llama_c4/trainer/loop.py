@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager, suppress
 from typing import Protocol
 
 from llama_c4.data.batch import Batch
-from llama_c4.runtime.compilation import stopped_compilers
+from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.stop_signals import Stop, Stopped
-from llama_c4.trainer.checks import OutOfStep
+from llama_c4.trainer.checks import RanksOutOfSync
 from llama_c4.trainer.engine import Engine, Probe, Record, StepOutcome
 from llama_c4.training_plan import Progress, TrainingPlan, Update
 
@@ -31,10 +31,10 @@ class Checkpoints(Protocol):
     def save_if_due(self, progress: Progress, update: Update) -> None:
         """Save the checkpoints that are scheduled after this update, if any."""
 
-    def rescue(self, progress: Progress) -> object:
+    def save_recovery(self, progress: Progress) -> object:
         """Save a recovery checkpoint now."""
 
-    def rescue_if_due(self, progress: Progress) -> None:
+    def save_recovery_if_due(self, progress: Progress) -> None:
         """Save a recovery checkpoint if the save interval has elapsed. The write may finish in the background."""
 
     def save_final(self, progress: Progress) -> None:
@@ -57,7 +57,7 @@ def train(
     progress: Progress,
     *,
     micro_batch_size: int,
-    lr_of: Callable[[Update], float],
+    get_lr: Callable[[Update], float],
     checkpoints: Checkpoints,
     logger: Logger,
     probes: Sequence[Probe],
@@ -74,7 +74,7 @@ def train(
     Args:
         progress: Position to start from. Updated in place.
         micro_batch_size: Sequences per micro-step. The last micro-step of an update may have fewer.
-        lr_of: Returns the learning rate of an update.
+        get_lr: Returns the learning rate of an update.
 
     Returns:
         True if training is complete. False if it was stopped, in which case a recovery checkpoint has been saved unless
@@ -95,7 +95,7 @@ def train(
         checkpoints.save_if_due(progress, update)
 
     try:
-        with stopped_compilers(lambda: stop.requested):
+        with treat_compiler_error_as_stop(lambda: stop.requested):
             if progress.observed < progress.update:  # the previous attempt stopped before its probes finished
                 run_probes_and_save(plan.update(progress.update - 1))
             for update in plan.remaining(progress):
@@ -106,10 +106,10 @@ def train(
                     progress.advance(num_sequences)
                     if stop.requested:
                         raise Stopped
-                    checkpoints.rescue_if_due(progress)
+                    checkpoints.save_recovery_if_due(progress)
 
                 # Optimizer step.
-                lr = lr_of(update)
+                lr = get_lr(update)
                 outcome = engine.apply(lr, update)
                 progress.finish(update)
                 logger.log_update(progress, update, outcome, lr)
@@ -119,8 +119,8 @@ def train(
     except Stopped:
         # Ranks fall out of sync only if the stop interrupts compilation, which happens in an attempt's first
         # micro-step. The previous checkpoint is then still up to date.
-        with suppress(OutOfStep):
-            checkpoints.rescue(progress)
+        with suppress(RanksOutOfSync):
+            checkpoints.save_recovery(progress)
         return False
 
     checkpoints.save_final(progress)

@@ -18,11 +18,11 @@ import torch
 from torch import Tensor
 
 from llama_c4.checkpoint.paths import MICRO_BATCHES_FOLDER
-from llama_c4.runtime.atomic_io import make_folder, replace_file
+from llama_c4.runtime.atomic_io import atomic_write, make_folder
 from llama_c4.runtime.distributed import Ranks
 
 
-class MicroBatches:
+class MicroBatchRecords:
     """The loss sum and the number of non-ignored targets for each of an update's n micro-batches.
 
     Attributes:
@@ -59,13 +59,13 @@ class MicroBatches:
         total = math.fsum(losses) if all(map(math.isfinite, losses)) else math.nan
         return torch.tensor(total, dtype=torch.float64, device=self.loss_sums.device)
 
-    def add_up(self, ranks: Ranks) -> None:
+    def all_reduce(self, ranks: Ranks) -> None:
         """Merge the records of all ranks. Each micro-batch must have been recorded by at most one rank."""
         is_done = self.num_targets >= 0
         losses = torch.where(is_done.to(self.loss_sums.device), self.loss_sums, 0.0)
         filled = self.num_targets + 1
-        ranks.add_up([losses])
-        ranks.add_up([filled])
+        ranks.all_reduce([losses])
+        ranks.all_reduce([filled])
         self.num_targets = filled - 1
         is_done = self.num_targets >= 0
         self.loss_sums = torch.where(is_done.to(self.loss_sums.device), losses, math.nan)
@@ -74,7 +74,7 @@ class MicroBatches:
         return {"loss_sums": self.loss_sums, "num_targets": self.num_targets}
 
     @classmethod
-    def from_state(cls, state: dict[str, Tensor], *, device: torch.device) -> MicroBatches:
+    def from_state(cls, state: dict[str, Tensor], *, device: torch.device) -> MicroBatchRecords:
         """Restore the records from a `state_dict`."""
         records = cls(len(state["num_targets"]), device=device)
         records.loss_sums.copy_(state["loss_sums"])
@@ -82,12 +82,12 @@ class MicroBatches:
         return records
 
 
-def path_of(run_dir: Path, update: int) -> Path:
+def micro_batches_path(run_dir: Path, update: int) -> Path:
     """Return the path of the file for a one-based update number."""
     return run_dir / MICRO_BATCHES_FOLDER / f"update_{update:08d}.npz"
 
 
-def write_micro_batches(run_dir: Path, update: int, records: MicroBatches) -> None:
+def write_micro_batches(run_dir: Path, update: int, records: MicroBatchRecords) -> None:
     """Write the records of an update.
 
     Raises:
@@ -97,20 +97,20 @@ def write_micro_batches(run_dir: Path, update: int, records: MicroBatches) -> No
     if len(records.done) != len(records.num_targets):
         raise ValueError(f"update {update} has {len(records.done)} of {len(records.num_targets)} micro-batches")
     make_folder(run_dir / MICRO_BATCHES_FOLDER)
-    with replace_file(path_of(run_dir, update)) as file:
+    with atomic_write(micro_batches_path(run_dir, update)) as file:
         np.savez(file, loss_sum=records.loss_sums.cpu().numpy(), num_targets=records.num_targets.numpy())
 
 
 def read_micro_batches(run_dir: Path, update: int) -> dict[str, Any] | None:
     """Read the arrays of an update by name. Return None if the file is missing or corrupt."""
     try:
-        with np.load(path_of(run_dir, update), allow_pickle=False) as arrays:
+        with np.load(micro_batches_path(run_dir, update), allow_pickle=False) as arrays:
             return {"loss_sum": arrays["loss_sum"], "num_targets": arrays["num_targets"]}
     except (FileNotFoundError, ValueError, KeyError, EOFError, zipfile.BadZipFile):
         return None
 
 
-def cut_micro_batches(run_dir: Path, update: int) -> None:
+def delete_micro_batches_after(run_dir: Path, update: int) -> None:
     """Delete the files of all updates after `update`."""
     for path in (run_dir / MICRO_BATCHES_FOLDER).glob("update_*.npz"):
         if int(path.stem.removeprefix("update_")) > update:

@@ -13,20 +13,20 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.data.batch import Batch
 from llama_c4.model.compiled import compile_loss
 from llama_c4.optim.build import set_lr
-from llama_c4.optim.clipping import clip_scale, gradient_norm, step_scaled, was_clipped
-from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
+from llama_c4.optim.clipping import clip_scale, gradient_norm, step_with_scaled_gradients, was_clipped
+from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
 from llama_c4.runtime.device_and_precision import Runtime
-from llama_c4.trainer.divergence import FiniteCheck
-from llama_c4.trainer.engine import StepOutcome, SummingEngine, UpdateObserver
+from llama_c4.trainer.divergence import DivergenceCheck
+from llama_c4.trainer.engine import AccumulatingEngine, StepOutcome, UpdateObserver
 from llama_c4.training_plan import Update
 
 
-def wanting(observer: UpdateObserver | None, update: Update) -> UpdateObserver | None:
+def get_active_observer(observer: UpdateObserver | None, update: Update) -> UpdateObserver | None:
     """Return the observer if it wants to observe this update, else None."""
     return observer if observer is not None and observer.wants(update) else None
 
 
-class OneModelEngine(SummingEngine):
+class SingleModelEngine(AccumulatingEngine):
     """Base class for engines that train a single model. Subclasses implement gradient accumulation."""
 
     def __init__(
@@ -47,11 +47,11 @@ class OneModelEngine(SummingEngine):
         """
         self._model, self._optimizer, self._runtime = model, optimizer, runtime
         self._max_norm = math.inf if grad_clip is None else grad_clip
-        self.finite = FiniteCheck(runtime, optimizer)
+        self.divergence_check = DivergenceCheck(runtime, optimizer)
         self._loss_fn = compile_loss(model, shape=micro_batch_shape, mode=runtime.compile_mode)
         self.clear()
 
-    def loss_of(self, batch: Batch) -> Tensor:
+    def compute_loss(self, batch: Batch) -> Tensor:
         """Run the training forward pass (autocast, compiled if enabled) and return the loss summed over targets."""
         with self._runtime.autocast():
             loss_sum: Tensor = self._loss_fn(batch.tokens, batch.targets)
@@ -75,22 +75,22 @@ class OneModelEngine(SummingEngine):
         (lr,) = scalars
         if num_targets == 0:
             raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
-        observer, gradients = wanting(self.observer, update), self._gradients()
+        observer, gradients = get_active_observer(self.observer, update), self._gradients()
         loss = loss_sum / num_targets
         norm = gradient_norm(gradients) / num_targets
-        self.finite.watch(update, loss, norm, scalars)
+        self.divergence_check.check(update, loss, norm, scalars)
         if observer is not None:
-            self.finite.read()
+            self.divergence_check.raise_if_diverged()
             observer.before_step(update, torch._foreach_div(gradients, num_targets), float(lr), float(loss))
         set_lr(self._optimizer, lr)
         scale = clip_scale(norm, self._max_norm) / num_targets
-        step_scaled(self._optimizer, gradients, scale, skip=self.finite.skip)
+        step_with_scaled_gradients(self._optimizer, gradients, scale, skip=self.divergence_check.skip)
         clipped = was_clipped(norm, self._max_norm)
         del gradients
         self.clear()
         if observer is not None:
             observer.after_step(update)
-        return self.outcome(update, loss, norm, clipped)
+        return self.build_outcome(update, loss, norm, clipped)
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the optimizer's parameter groups."""
@@ -103,7 +103,7 @@ class OneModelEngine(SummingEngine):
 
     def evaluation_model(self) -> nn.Module:
         """Return the model being trained."""
-        self.finite.read()
+        self.divergence_check.raise_if_diverged()
         return self._model
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
@@ -113,7 +113,7 @@ class OneModelEngine(SummingEngine):
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:
         return {
             "model": self._model.state_dict(),
-            "optimizer": optimizer_state(self._optimizer, self._model),
+            "optimizer": named_optimizer_state(self._optimizer, self._model),
             "accumulated": accumulated,
         }
 
@@ -121,5 +121,5 @@ class OneModelEngine(SummingEngine):
         """Load model and optimizer from a validated state, and clear the accumulated sums."""
         load_optimizer_state(self._optimizer, self._model, state["optimizer"])
         self._model.load_state_dict(state["model"], strict=True)
-        self.finite.forget()
+        self.divergence_check.reset()
         self.clear()

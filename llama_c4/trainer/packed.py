@@ -38,17 +38,17 @@ from llama_c4.optim.packed_optimizer import LocalOptimizers
 from llama_c4.runtime.compilation import LossFunction
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.topology.gossip_mixing import consensus_distance, mix_
-from llama_c4.topology.graphs import Topology, matrices_digest
-from llama_c4.trainer.checks import check_tensors, not_finite
-from llama_c4.trainer.divergence import FiniteCheck
-from llama_c4.trainer.engine import Record, StepOutcome, SummingEngine
+from llama_c4.topology.graphs import Topology, compute_matrices_digest
+from llama_c4.trainer.checks import check_tensors, format_divergence_error
+from llama_c4.trainer.divergence import DivergenceCheck
+from llama_c4.trainer.engine import AccumulatingEngine, Record, StepOutcome
 from llama_c4.training_plan import Update
 
 MAX_GRAPHED_ROUNDS = 8
 """Longest topology cycle that is captured, one CUDA graph per round. Covers exponential graphs of 256 workers."""
 
 
-class PackedEngine(SummingEngine):
+class PackedEngine(AccumulatingEngine):
     """`Engine` that trains N packed workers on batches of shape [N, B, T].
 
     Attributes:
@@ -59,7 +59,7 @@ class PackedEngine(SummingEngine):
         counts: Each worker's number of targets in the current update, float64 [N].
     """
 
-    is_inside_update = False
+    is_mid_update = False
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class PackedEngine(SummingEngine):
         self.arena, self.optimizers, self.diverged = arena, optimizers, set[int]()
         self._runtime, self._topology, self._gamma, self._scheme = runtime, topology, gamma, scheme
         self._is_mixing = is_mixing
-        self._lrs, self.finite = lrs, FiniteCheck(runtime, optimizers.one)
+        self._lrs, self.divergence_check = lrs, DivergenceCheck(runtime, optimizers.first)
         max_norms = [math.inf if clip is None else clip for clip in grad_clips]
         self._max_norms = torch.tensor(max_norms, dtype=torch.float64, device=runtime.device)
         self._snapshot = cache(snapshot)
@@ -126,17 +126,20 @@ class PackedEngine(SummingEngine):
             self._all_have_targets = True
         else:
             self.counts += (batch.targets != IGNORED).flatten(1).sum(dim=1)
-        self.is_inside_update = True
+        self.is_mid_update = True
 
-    def numbers(self, lr: float, update: Update) -> Sequence[float]:
+    def step_scalars(self, lr: float, update: Update) -> Sequence[float]:
         """Return the workers' learning rates, followed by the mixing strength."""
         return *self._lrs(lr, update), self._gamma(update.index)
 
-    def form(self, update: Update) -> int | None:
+    def graph_key(self, update: Update) -> int | None:
         """Return the topology phase if the cycle is short. Independent runs need a host sync in every update."""
         cycle = self._topology.cycle
         is_capturable = (
-            self._is_mixing and cycle is not None and cycle <= MAX_GRAPHED_ROUNDS and super().form(update) is not None
+            self._is_mixing
+            and cycle is not None
+            and cycle <= MAX_GRAPHED_ROUNDS
+            and super().graph_key(update) is not None
         )
         return self._topology.phase(update.index) if is_capturable else None
 
@@ -153,7 +156,7 @@ class PackedEngine(SummingEngine):
         *lrs, gamma = scalars
         newly_diverged = dict[int, str]()
         if self._is_mixing:
-            self.finite.watch(update, loss, norm, lrs)
+            self.divergence_check.check(update, loss, norm, lrs)
         else:
             newly_diverged = self._find_diverged(loss, norm, lrs, update)
         scales = clip_scale(norm, self._max_norms) / self.counts
@@ -161,7 +164,7 @@ class PackedEngine(SummingEngine):
         mixing = self._topology.round(update.index)
         if self._scheme == "awc":
             mix_(self.arena.parameters, mixing, gamma)
-        self.optimizers.step(lrs, scales, without=self.diverged, skip=self.finite.skip)
+        self.optimizers.step(lrs, scales, frozen=self.diverged, skip=self.divergence_check.skip)
         if self._scheme == "atc":
             mix_(self.arena.parameters, mixing, gamma)
         self.clear()
@@ -170,7 +173,7 @@ class PackedEngine(SummingEngine):
             frozen = torch.tensor(sorted(self.diverged), device=loss.device)
             loss, norm = loss.index_fill(0, frozen, math.nan), norm.index_fill(0, frozen, math.nan)
             clipped = clipped.index_fill(0, frozen, False)
-        return replace(self.outcome(update, loss, norm, clipped), diverged=newly_diverged)
+        return replace(self.build_outcome(update, loss, norm, clipped), diverged=newly_diverged)
 
     def _check_counts(self, update: Update) -> None:
         """Check that every worker has a target. Needs a host sync only if every micro-batch ignored targets."""
@@ -188,7 +191,7 @@ class PackedEngine(SummingEngine):
         losses, norms = torch.stack((loss, norm)).tolist()
         non_finite = [i for i, pair in enumerate(zip(losses, norms, strict=True)) if not all(map(math.isfinite, pair))]
         newly_diverged = {
-            i: not_finite(update, losses[i], norms[i], float(lrs[i]), worker=i)
+            i: format_divergence_error(update, losses[i], norms[i], float(lrs[i]), worker=i)
             for i in non_finite
             if i not in self.diverged
         }
@@ -197,7 +200,7 @@ class PackedEngine(SummingEngine):
         self.diverged.update(newly_diverged)
         return newly_diverged
 
-    def outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
+    def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
         """Add the mixing strength, topology phase and consensus distance to the outcome."""
 
         def details() -> Record:
@@ -210,7 +213,7 @@ class PackedEngine(SummingEngine):
                 "consensus_distance": float(consensus_distance(self._training_rows())),
             }
 
-        return replace(super().outcome(update, loss, norm, clipped), details=details)
+        return replace(super().build_outcome(update, loss, norm, clipped), details=details)
 
     def param_groups(self) -> Iterator[dict[str, Any]]:
         """Iterate over the parameter groups of all workers."""
@@ -225,16 +228,16 @@ class PackedEngine(SummingEngine):
         """Yield (index, model) for each non-diverged worker, reusing one model instance."""
         for worker in range(self.num_workers):
             if worker not in self.diverged:
-                yield worker, self.show_worker(worker)
+                yield worker, self.load_worker_model(worker)
 
-    def show_worker(self, worker: int) -> nn.Module:
+    def load_worker_model(self, worker: int) -> nn.Module:
         """Copy a worker's weights into the shared evaluation model, which is valid until the next such request."""
         return self._load_snapshot(self.worker_weights(worker))
 
     def consensus_distances(self) -> dict[str, float]:
         """Compute sqrt(mean_i |x_i - mean(x)|²) over the non-diverged workers, for each named parameter."""
         layout, parameters = self.arena.layout, self._training_rows()
-        column_ranges = {name: slice(p.offset, p.offset + p.size) for name, p in layout.places.items()}
+        column_ranges = {name: slice(p.offset, p.offset + p.size) for name, p in layout.slices.items()}
         distances = torch.stack(
             [consensus_distance(parameters, columns) for columns in column_ranges.values()]
         ).tolist()
@@ -242,13 +245,13 @@ class PackedEngine(SummingEngine):
 
     def _training_rows(self) -> Tensor:
         """Return the arena rows of the non-diverged workers. Copies only if some worker has diverged."""
-        self.finite.read()
+        self.divergence_check.raise_if_diverged()
         rows = [i for i in range(self.num_workers) if i not in self.diverged]
         return self.arena.parameters[rows] if self.diverged else self.arena.parameters
 
     def worker_weights(self, worker: int) -> dict[str, Tensor]:
         """Return views of one worker's parameters, by name."""
-        self.finite.read()
+        self.divergence_check.raise_if_diverged()
         return self.arena.layout.worker(self.arena.parameters, worker)
 
     @torch.no_grad()
@@ -263,9 +266,9 @@ class PackedEngine(SummingEngine):
 
         Mid-update, the state also holds the accumulated gradients, loss sums and target counts.
         """
-        self.finite.read()
+        self.divergence_check.raise_if_diverged()
         accumulated = None
-        if self.is_inside_update:
+        if self.is_mid_update:
             accumulated = {
                 "gradients": self.arena.gradients,
                 "loss_sums": self.loss_sums,
@@ -273,7 +276,7 @@ class PackedEngine(SummingEngine):
             }
         return {
             "layout": self.arena.layout.to_json(),
-            "matrices": matrices_digest(self._topology),
+            "matrices": compute_matrices_digest(self._topology),
             "parameters": self.arena.parameters,
             "optimizer": self.optimizers.state_dict(),
             "diverged": sorted(self.diverged),
@@ -291,7 +294,7 @@ class PackedEngine(SummingEngine):
             raise CheckpointError("the checkpoint's arena layout does not match this model")
         current = {"parameters": self.arena.parameters}
         check_tensors("arena", {"parameters": state["parameters"]}, current)
-        if state["matrices"] != matrices_digest(self._topology):
+        if state["matrices"] != compute_matrices_digest(self._topology):
             raise CheckpointError(
                 "the checkpoint was trained with different mixing matrices. Restore the contents that "
                 "topology.matrix_file had when the run started."
@@ -302,21 +305,21 @@ class PackedEngine(SummingEngine):
         self.optimizers.load_state_dict(state["optimizer"])
         self.arena.parameters.copy_(state["parameters"])
         self.diverged = set(state["diverged"])
-        self.finite.forget()
+        self.divergence_check.reset()
         self.clear()
         if accumulated is not None:
             for name, tensor in self._accumulators().items():
                 tensor.copy_(accumulated[name])
-            self.is_inside_update = True
+            self.is_mid_update = True
 
     @property
     def sums(self) -> Any:
         """Loss sums, target counts and flags of the current update. The gradients stay in the arena."""
-        return self.loss_sums, self.counts, self.is_inside_update, self._all_have_targets
+        return self.loss_sums, self.counts, self.is_mid_update, self._all_have_targets
 
     @sums.setter
     def sums(self, sums: Any) -> None:
-        self.loss_sums, self.counts, self.is_inside_update, self._all_have_targets = sums
+        self.loss_sums, self.counts, self.is_mid_update, self._all_have_targets = sums
 
     def _accumulators(self) -> dict[str, Tensor]:
         return {"gradients": self.arena.gradients, "loss_sums": self.loss_sums, "counts": self.counts}
@@ -326,4 +329,4 @@ class PackedEngine(SummingEngine):
         self.arena.clear_gradients()
         # Use float64 so that summing thousands of float32 losses does not lose precision.
         self.loss_sums, self.counts = torch.zeros(2, self.num_workers, dtype=torch.float64, device=self._runtime.device)
-        self.is_inside_update, self._all_have_targets = False, False
+        self.is_mid_update, self._all_have_targets = False, False

@@ -18,19 +18,19 @@ import torch
 
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import Batch
-from llama_c4.runtime.compilation import stopped_compilers
+from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.trainer.engine import Engine, Progress
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Stream
-from llama_c4.trainer.micro_batch_records import cut_micro_batches, read_micro_batches, write_micro_batches
+from llama_c4.trainer.micro_batch_records import delete_micro_batches_after, read_micro_batches, write_micro_batches
 from llama_c4.training_plan import TrainingPlan, Update
 
 MAX_DRIFT = 1e-3
 """Largest relative loss difference that is attributed to a different machine, precision or kernel."""
 
 
-class MicroBatchFiles:
+class MicroBatchWriter:
     """Probe that writes every update's micro-batch losses to the run folder. It logs no record."""
 
     def __init__(self, run_dir: Path, engine: FullBatchEngine) -> None:
@@ -53,7 +53,7 @@ class MicroBatchFiles:
             ) from error
 
 
-def make_sure(
+def check_reproducibility(
     engine: FullBatchEngine,
     stream: Stream,
     plan: TrainingPlan,
@@ -61,15 +61,15 @@ def make_sure(
     *,
     micro_batch_size: int,
     run_dir: Path,
-    rechecked: int | None,
+    max_rechecked: int | None,
     is_deterministic: bool,
     stop_requested: Callable[[], bool],
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> None:
     """Check determinism and recorded losses, then delete the loss files of updates that will be repeated.
 
     Args:
-        rechecked: Maximum number of micro-batch losses to recompute; None recomputes all recorded losses.
+        max_rechecked: Maximum number of micro-batch losses to recompute; None recomputes all recorded losses.
         is_deterministic: True if the run requests deterministic algorithms.
         stop_requested: Polled before each recomputed loss, and when compilation fails.
 
@@ -86,8 +86,8 @@ def make_sure(
         first = update.first_block + index * micro_batch_size
         return stream.batch(first, min(micro_batch_size, update.end_block - first))
 
-    with stopped_compilers(stop_requested):
-        differing = unrepeatable(engine, load_micro_batch(0))
+    with treat_compiler_error_as_stop(stop_requested):
+        differing = find_nondeterministic_gradients(engine, load_micro_batch(0))
     if differing:
         problem = (
             f"computing the same gradient twice gives different results in {len(differing)} of "
@@ -98,26 +98,26 @@ def make_sure(
             raise TrainingError(
                 f"runtime.deterministic=true, but {problem}. This device has no deterministic implementation."
             )
-        tell(f"{problem}. A resumed run will differ in the last digits; use runtime=deterministic to avoid this.")
-    if (recorded_losses := recorded(engine, progress, run_dir)) is not None:
-        chosen = evenly_spaced(np.flatnonzero(np.isfinite(recorded_losses)).tolist(), rechecked)
-        compare(
-            engine, load_micro_batch, recorded_losses, chosen, update=update, stop_requested=stop_requested, log=tell
+        log(f"{problem}. A resumed run will differ in the last digits; use runtime=deterministic to avoid this.")
+    if (recorded_losses := read_recorded_losses(engine, progress, run_dir)) is not None:
+        chosen = select_evenly_spaced(np.flatnonzero(np.isfinite(recorded_losses)).tolist(), max_rechecked)
+        compare_recorded_losses(
+            engine, load_micro_batch, recorded_losses, chosen, update=update, stop_requested=stop_requested, log=log
         )
     elif progress.update:
-        tell(f"no losses were recorded at the weights after update {progress.update}; skipping the comparison")
-    cut_micro_batches(run_dir, progress.update)
+        log(f"no losses were recorded at the weights after update {progress.update}; skipping the comparison")
+    delete_micro_batches_after(run_dir, progress.update)
 
 
-def unrepeatable(engine: FullBatchEngine, batch: Batch) -> list[str]:
+def find_nondeterministic_gradients(engine: FullBatchEngine, batch: Batch) -> list[str]:
     """Compute the gradient twice and return the names of the parameters whose gradients are not bitwise equal."""
-    first = [g.cpu() for g in engine.gradient_of(batch)[1]]  # offload, to stay within training's device memory
+    first = [g.cpu() for g in engine.compute_gradients(batch)[1]]  # offload, to stay within training's device memory
     engine.calibrate(first)
-    pairs = zip(engine.parameter_names, first, engine.gradient_of(batch)[1], strict=True)
+    pairs = zip(engine.parameter_names, first, engine.compute_gradients(batch)[1], strict=True)
     return [name for name, a, b in pairs if not torch.equal(a.nan_to_num(), b.cpu().nan_to_num())]
 
 
-def recorded(engine: FullBatchEngine, progress: Progress, run_dir: Path) -> np.ndarray | None:
+def read_recorded_losses(engine: FullBatchEngine, progress: Progress, run_dir: Path) -> np.ndarray | None:
     """Return the recorded micro-batch losses at the current weights, [n] with NaN for missing entries, or None.
 
     If a previous attempt finished the next update after the checkpoint was saved, that update's file has all losses.
@@ -125,16 +125,16 @@ def recorded(engine: FullBatchEngine, progress: Progress, run_dir: Path) -> np.n
     if (arrays := read_micro_batches(run_dir, progress.update + 1)) is not None:
         losses: np.ndarray = arrays["loss_sum"]
         return losses
-    return engine.micro_batches.loss_sums.cpu().numpy() if engine.is_inside_update else None
+    return engine.micro_batches.loss_sums.cpu().numpy() if engine.is_mid_update else None
 
 
-def evenly_spaced(indices: Sequence[int], count: int | None) -> list[int]:
+def select_evenly_spaced(indices: Sequence[int], count: int | None) -> list[int]:
     """Select up to `count` evenly spaced indices, starting with the first. None selects all."""
     count = len(indices) if count is None else min(count, len(indices))
     return [indices[k * len(indices) // count] for k in range(count)]
 
 
-def compare(
+def compare_recorded_losses(
     engine: FullBatchEngine,
     load_micro_batch: Callable[[int], Batch],
     recorded_losses: np.ndarray,
@@ -156,7 +156,7 @@ def compare(
     for index in indices:
         if stop_requested():
             raise Stopped
-        losses.append(float(engine.loss_of(load_micro_batch(index)).detach()))
+        losses.append(float(engine.compute_loss(load_micro_batch(index)).detach()))
     differing = [index for index, loss in zip(indices, losses, strict=True) if loss != recorded_losses[index]]
     if not differing:
         log(f"the recomputed losses of {len(indices)} micro-batches match the recorded losses bitwise")

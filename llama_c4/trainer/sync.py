@@ -17,16 +17,16 @@ import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.checks import check_in_step, check_tensors
+from llama_c4.trainer.checks import check_ranks_in_sync, check_tensors
 from llama_c4.trainer.engine import StepOutcome
-from llama_c4.trainer.optimizer_step import OneModelEngine
+from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
 """torch.compile modes whose outputs are overwritten by the next replay, so gradients need separate buffers."""
 
 
-class SyncEngine(OneModelEngine):
+class SyncEngine(SingleModelEngine):
     """`Engine` that trains a single model with gradient accumulation."""
 
     _micro_steps: int | None  # micro-steps completed in this update; None between updates
@@ -35,7 +35,7 @@ class SyncEngine(OneModelEngine):
         """Accumulate the gradient of the micro-batch's summed loss. A rank without data gets an empty batch."""
         completed = self._micro_steps = self._micro_steps or 0
         if len(batch.tokens):
-            loss_sum = self.loss_of(batch)
+            loss_sum = self.compute_loss(batch)
             loss_sum.backward()
             self._loss_sum += loss_sum.detach()
             self._num_targets += batch.num_targets
@@ -47,7 +47,7 @@ class SyncEngine(OneModelEngine):
         return self._optimizer_step(self._loss_sum, self._num_targets, scalars, update)
 
     @property
-    def is_inside_update(self) -> bool:
+    def is_mid_update(self) -> bool:
         """True if the current update has accumulated at least one micro-batch."""
         return self._micro_steps is not None
 
@@ -67,11 +67,11 @@ class SyncEngine(OneModelEngine):
 
         Mid-update, this is a collective call: the sums move to rank 0, and the other ranks continue from zero.
         """
-        self.finite.read()
+        self.divergence_check.raise_if_diverged()
         accumulated = None
         if self._micro_steps is not None:
             self._all_reduce()
-            if not self._runtime.ranks.is_first:
+            if not self._runtime.ranks.is_rank_zero:
                 self._reset_sums()
         if self._num_targets:
             gradients = {name: p.grad for name, p in self._model.named_parameters() if p.grad is not None}
@@ -85,7 +85,7 @@ class SyncEngine(OneModelEngine):
         if accumulated is not None:
             check_tensors("accumulated gradient", accumulated["gradients"], dict(self._model.named_parameters()))
         self._load_model_and_optimizer(state)
-        if accumulated is not None and self._runtime.ranks.is_first:
+        if accumulated is not None and self._runtime.ranks.is_rank_zero:
             for name, p in self._model.named_parameters():
                 p.grad = torch.empty_like(p).copy_(accumulated["gradients"][name])
             self._loss_sum.copy_(accumulated["loss_sum"])
@@ -96,12 +96,12 @@ class SyncEngine(OneModelEngine):
         ranks = self._runtime.ranks
         if ranks.size == 1:
             return
-        check_in_step(ranks, self._micro_steps or 0)
+        check_ranks_in_sync(ranks, self._micro_steps or 0)
         for p in self._model.parameters():
             if p.grad is None:
                 p.grad = torch.zeros_like(p)
         num_targets = torch.tensor(self._num_targets, device=self._runtime.device)
-        ranks.add_up([*self._gradients(), self._loss_sum, num_targets])
+        ranks.all_reduce([*self._gradients(), self._loss_sum, num_targets])
         self._num_targets = int(num_targets)
 
     def clear(self) -> None:

@@ -13,7 +13,7 @@ from llama_c4.tuning.interleave import Result, median_ratio
 
 Columns = Mapping[str, Callable[[Result], str]]
 """Column heading → function that formats a candidate's cell."""
-OVERRIDES = {
+OPTION_KEYS = {
     "model": "model",
     "context_length": "model.context_length",
     "micro_batch_size": "training.micro_batch_size",
@@ -24,7 +24,7 @@ OVERRIDES = {
 """Option name → config key that it overrides."""
 
 
-def parser_of(description: str | None, **defaults: int | str) -> argparse.ArgumentParser:
+def build_benchmark_parser(description: str | None, **defaults: int | str) -> argparse.ArgumentParser:
     """Build a parser with one option per default: `warmup=3` adds the integer option `--warmup N` with default 3.
 
     Args:
@@ -35,24 +35,24 @@ def parser_of(description: str | None, **defaults: int | str) -> argparse.Argume
     for name, value in defaults.items():
         argument_options: Mapping[str, Any] = {"choices": group_choices()["model"]} if name == "model" else {}
         if isinstance(value, int):
-            argument_options = {"type": partial(_parse_int, least=int(name != "warmup")), "metavar": "N"}
+            argument_options = {"type": partial(_parse_int, minimum=int(name != "warmup")), "metavar": "N"}
         parser.add_argument(f"--{name.replace('_', '-')}", default=value, help=f"default: {value}", **argument_options)
     return parser
 
 
-def _parse_int(text: str, *, least: int) -> int:
-    if not text.isdecimal() or int(text) < least:
-        raise argparse.ArgumentTypeError(f"{text}: expected an integer >= {least}")
+def _parse_int(text: str, *, minimum: int) -> int:
+    if not text.isdecimal() or int(text) < minimum:
+        raise argparse.ArgumentTypeError(f"{text}: expected an integer >= {minimum}")
     return int(text)
 
 
-def overrides_of(options: argparse.Namespace) -> list[str]:
+def build_overrides(options: argparse.Namespace) -> list[str]:
     """Convert the parsed options to config overrides."""
-    values = {key: getattr(options, name, None) for name, key in OVERRIDES.items()}
+    values = {key: getattr(options, name, None) for name, key in OPTION_KEYS.items()}
     return [f"{key}={value}" for key, value in values.items() if value is not None]
 
 
-def table(columns: Columns, results: Mapping[str, Result]) -> str:
+def format_table(columns: Columns, results: Mapping[str, Result]) -> str:
     """Format one row per candidate. A failed candidate's row shows its status and the reason."""
     rows = {name: [cell(r) for cell in columns.values()] for name, r in results.items() if r["status"] == "measured"}
     name_width = max(map(len, ["candidate", *results]))
@@ -75,18 +75,18 @@ def table(columns: Columns, results: Mapping[str, Result]) -> str:
     )
 
 
-def times(numerator: Result, denominator: Result, key: str = "seconds") -> str:
+def format_ratio(numerator: Result, denominator: Result, key: str = "seconds") -> str:
     """Format the median per-round ratio of two results, such as `1.25x`."""
     return f"{median_ratio(numerator[key], denominator[key]):.2f}x" if key in numerator and key in denominator else "–"
 
 
-def report(name: str, options: argparse.Namespace, columns: Columns, results: Mapping[str, Result]) -> None:
+def print_report(name: str, options: argparse.Namespace, columns: Columns, results: Mapping[str, Result]) -> None:
     """Print the results as a table, followed by one line of JSON.
 
     Raises:
         SystemExit: A candidate failed. A missing library does not count as a failure.
     """
-    print(table(columns, results))
+    print(format_table(columns, results))
     print(json.dumps({"benchmark": name, **vars(options), "results": results}, default=str))
     if any(result["status"] not in ("measured", "missing") for result in results.values()):
         raise SystemExit(1)

@@ -17,7 +17,7 @@ FLOP_BUDGET_PER_CORE = 5e11
 
 @final
 @dataclass(frozen=True)
-class Pace:
+class BenchmarkSize:
     """Amount of work in a benchmark run. The field names are keys in benchmark records.
 
     Attributes:
@@ -31,7 +31,7 @@ class Pace:
     updates: int
 
 
-def on_cpu(config: RunConfig, *, warmup: int, updates: int, cores: int) -> Pace:
+def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: int) -> BenchmarkSize:
     """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
 
     The reduced batch is a power-of-two number of sequences, the same for every micro-batch size that fits in it. Packed
@@ -43,4 +43,4 @@ def on_cpu(config: RunConfig, *, warmup: int, updates: int, cores: int) -> Pace:
         sequences = 2 ** max(0, (target_budget // length).bit_length() - 1)
         batch = min(batch, length * max(sequences, config.training.micro_batch_size))
     max_updates = max(1, target_budget // batch)
-    return Pace(batch, min(warmup, max_updates), min(updates, max_updates))
+    return BenchmarkSize(batch, min(warmup, max_updates), min(updates, max_updates))

@@ -8,40 +8,40 @@ from pathlib import Path
 from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
-from llama_c4.report.plotting.palette import LIGHT, MARKERS, stroke
-from llama_c4.report.plotting.render import Axes, png_of
-from llama_c4.runtime.atomic_io import replace_file, write_failure
+from llama_c4.report.plotting.palette import LIGHT, MARKERS, get_line_style
+from llama_c4.report.plotting.render import Axes, render_custom_png
+from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
 from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.records import Tried
+from llama_c4.tuning.records import CandidateResult
 
 logger = get_logger(__name__)
 
 COMPILE_LABELS = {False: "eager", True: "compiled"}
 
 
-def write_picture(path: Path, image: bytes) -> None:
+def write_figure(path: Path, image: bytes) -> None:
     """Write a PNG file atomically and log its path.
 
     Raises:
         TrainingError: The file cannot be written.
     """
     try:
-        with replace_file(path) as file:
+        with atomic_write(path) as file:
             file.write(image)
     except OSError as error:
-        raise TrainingError(write_failure(path, error, needed_bytes=len(image))) from error
+        raise TrainingError(describe_write_error(path, error, needed_bytes=len(image))) from error
     logger.info(f"figure: {path}")
 
 
-def tuning_picture(candidates: Sequence[Tried]) -> bytes:
+def render_tuning_figure(candidates: Sequence[CandidateResult]) -> bytes:
     """Plot throughput and memory against micro-batch size, for eager and compiled runs.
 
     Rejected candidates are marked on the x axis, and variations of other settings are drawn as dots.
     """
-    return png_of("Training throughput by micro-batch size", lambda axes: _draw_tuning(axes, candidates))
+    return render_custom_png("Training throughput by micro-batch size", lambda axes: _draw_tuning(axes, candidates))
 
 
-def _draw_tuning(axes: Axes, candidates: Sequence[Tried]) -> None:
+def _draw_tuning(axes: Axes, candidates: Sequence[CandidateResult]) -> None:
     for index, (is_compiled, name) in enumerate(COMPILE_LABELS.items()):
         measured = [
             candidate
@@ -73,10 +73,10 @@ def _draw_tuning(axes: Axes, candidates: Sequence[Tried]) -> None:
     axes.set_xticks(sizes, [str(size) for size in sizes])
     axes.set(xlabel="micro-batch size (sequences)", ylabel="targets per second")
     axes.set_ylim(0, 1.3 * max(candidate.rate for candidate in candidates))
-    axes.yaxis.set_major_formatter(lambda value, _: formatting.tick(value))
+    axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
 
 
-def _draw_rejected(axes: Axes, rejected: Sequence[Tried]) -> None:
+def _draw_rejected(axes: Axes, rejected: Sequence[CandidateResult]) -> None:
     """Mark each rejected micro-batch size on the x axis, with the reason."""
     reasons: dict[int, list[str]] = {}
     for candidate in rejected:
@@ -94,7 +94,7 @@ def _draw_rejected(axes: Axes, rejected: Sequence[Tried]) -> None:
         axes.annotate(text, (size, 0.05), xycoords=transform, ha="center", fontsize="x-small", rotation=90)
 
 
-def _draw_memory(axes: Axes, measured: Sequence[Tried]) -> None:
+def _draw_memory(axes: Axes, measured: Sequence[CandidateResult]) -> None:
     """Draw peak memory as dotted lines on a second y axis, if it was measured."""
     if not measured:
         return
@@ -110,23 +110,23 @@ def _draw_memory(axes: Axes, measured: Sequence[Tried]) -> None:
     axes.plot([], [], ":.", color=LIGHT["muted"], label="memory")
 
 
-def _micro_batch_size(candidate: Tried) -> int:
+def _micro_batch_size(candidate: CandidateResult) -> int:
     return candidate.settings["training.micro_batch_size"]
 
 
-def throughput_picture(candidates: Mapping[str, Sequence[Tried]]) -> bytes:
+def render_throughput_figure(candidates: Mapping[str, Sequence[CandidateResult]]) -> bytes:
     """Plot throughput against batch size.
 
     Args:
         candidates: The successfully measured batch sizes of each recipe.
     """
-    return png_of("Training throughput by batch size", lambda axes: _draw_throughput(axes, candidates))
+    return render_custom_png("Training throughput by batch size", lambda axes: _draw_throughput(axes, candidates))
 
 
-def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[Tried]]) -> None:
+def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[CandidateResult]]) -> None:
     for index, (label, series) in enumerate(candidates.items()):
         style, sizes, rates = (
-            stroke(index),
+            get_line_style(index),
             list(map(_micro_batch_size, series)),
             [candidate.rate for candidate in series],
         )
@@ -139,16 +139,16 @@ def _draw_throughput(axes: Axes, candidates: Mapping[str, Sequence[Tried]]) -> N
     axes.legend(frameon=False, fontsize="x-small", ncols=2)
     headroom = 1.15 + 0.1 * ((len(candidates) + 1) // 2)  # for the legend
     axes.set_ylim(0, headroom * max(candidate.rate for series in candidates.values() for candidate in series))
-    axes.yaxis.set_major_formatter(lambda value, _: formatting.tick(value))
+    axes.yaxis.set_major_formatter(lambda value, _: formatting.format_tick(value))
 
 
-def packed_picture(results: Mapping[int, Mapping[str, Result]]) -> bytes:
+def render_packed_figure(results: Mapping[int, Mapping[str, Result]]) -> bytes:
     """Plot the time per update as one stacked bar per candidate, labeled with its throughput.
 
     Args:
         results: Number of workers → candidate → result.
     """
-    return png_of("Time per update", lambda axes: _draw_parts(axes, results))
+    return render_custom_png("Time per update", lambda axes: _draw_parts(axes, results))
 
 
 def _draw_parts(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> None:
@@ -165,7 +165,7 @@ def _draw_parts(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> None
         axes.bar(range(len(bars)), milliseconds, bottom=heights, width=0.7, color=LIGHT[f"s{index}"], label=name)
         heights = [height + increment for height, increment in zip(heights, milliseconds, strict=True)]
     for position, (height, result) in enumerate(zip(heights, bars.values(), strict=True)):
-        rate = f"{formatting.count(result['targets_per_second'])}/s"
+        rate = f"{formatting.format_compact(result['targets_per_second'])}/s"
         axes.annotate(rate, (position, height), (0, 3), textcoords="offset points", ha="center", fontsize="small")
     axes.set_xticks(range(len(bars)), list(bars), fontsize="x-small")
     axes.grid(visible=False, axis="x")

@@ -18,11 +18,11 @@ from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any, TypeVar, final
 
-from llama_c4.runtime.child_process import OwnProcess
+from llama_c4.runtime.child_process import ChildProcess
 
 T = TypeVar("T")
 Result = dict[str, Any]
-"""Result of a candidate. `status` is `measured`, `time_out`, `killed` or a value from `failure_class`. Any status
+"""Result of a candidate. `status` is `measured`, `time_out`, `killed` or a value from `classify_failure`. Any status
 other than `measured` comes with a `reason`.
 """
 
@@ -61,16 +61,18 @@ def run_interleaved(
         Results by name, in the same order. All child processes have exited, even after an error.
     """
     results: dict[str, Result] = {}
-    running: dict[str, OwnProcess] = {}
+    running: dict[str, ChildProcess] = {}
 
     def finish_if_done(name: str, message: Result | str) -> None:
         if isinstance(message, dict):
             results[name] = message
-            running.pop(name).end()  # free its cores and memory immediately
+            running.pop(name).kill()  # free its cores and memory immediately
 
     try:
         for name, candidate in candidates.items():
-            process = running[name] = OwnProcess(partial(_measure, candidate), limit=limit_seconds, forks=forks)
+            process = running[name] = ChildProcess(
+                partial(_run_candidate, candidate), timeout_seconds=limit_seconds, use_forkserver=forks
+            )
             message = _receive(process)
             while isinstance(message, str) and message != "cpu":
                 message = _run_turn(process)
@@ -80,7 +82,7 @@ def run_interleaved(
                 finish_if_done(name, _run_turn(process))
     finally:
         for process in running.values():
-            process.end()
+            process.kill()
     return {name: results[name] for name in candidates}
 
 
@@ -125,7 +127,7 @@ def run_interleaved_in_process(
     return {name: values[warmup:] for name, values in samples.items()}
 
 
-def timed_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, rounds: int, warmup: int) -> Result:
+def time_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, rounds: int, warmup: int) -> Result:
     """Run and time one update per turn.
 
     Args:
@@ -138,18 +140,18 @@ def timed_updates(turns: Turns, update: Callable[[], tuple[float, float]], *, ro
     for _ in range(warmup + rounds):
         turns.wait()
         samples.append(update())
-    return result_of_updates(samples, warmup=warmup)
+    return summarize_updates(samples, warmup=warmup)
 
 
-def result_of_updates(updates: Sequence[tuple[float, float]], *, warmup: int) -> Result:
+def summarize_updates(updates: Sequence[tuple[float, float]], *, warmup: int) -> Result:
     """Return the `seconds` after the warm-up, the check `values` of all updates, and the process's `peak_bytes`."""
     import torch
 
-    from llama_c4.runtime.hardware.memory import peak_memory_bytes
+    from llama_c4.runtime.hardware.memory import read_peak_memory
 
     # ru_maxrss would include the peak of the process that this one was forked from.
     seconds, values = ([pair[k] for pair in updates] for k in range(2))
-    return {"seconds": seconds[warmup:], "values": values, "peak_bytes": peak_memory_bytes(torch.device("cpu")) or 0}
+    return {"seconds": seconds[warmup:], "values": values, "peak_bytes": read_peak_memory(torch.device("cpu")) or 0}
 
 
 def median_ratio(numerators: Sequence[float], denominators: Sequence[float]) -> float:
@@ -165,13 +167,13 @@ def cpu_seconds() -> float:
     return sum(usage.ru_utime + usage.ru_stime for usage in usages)
 
 
-def _run_turn(process: OwnProcess) -> Result | str:
+def _run_turn(process: ChildProcess) -> Result | str:
     """Start the candidate's next turn and wait for its reply."""
     process.send(None)
     return _receive(process)
 
 
-def _receive(process: OwnProcess) -> Result | str:
+def _receive(process: ChildProcess) -> Result | str:
     """Receive the candidate's device type if it is waiting for a turn, or else its result or failure."""
     try:
         message = process.receive()
@@ -182,25 +184,25 @@ def _receive(process: OwnProcess) -> Result | str:
     return message
 
 
-def _measure(candidate: Candidate, pipe: Connection) -> None:
+def _run_candidate(candidate: Candidate, pipe: Connection) -> None:
     multiprocessing.set_start_method(None, force=True)  # reset to the default of a fresh process
     os.dup2(2, 1)  # keep library output out of the results on stdout
     try:
         result = {"status": "measured", **candidate(Turns(pipe))}
     except Exception as error:  # report every failure as a result
         lines = str(error).strip().splitlines() or [type(error).__name__]
-        result = {"status": failure_class(error), "reason": lines[0]}
+        result = {"status": classify_failure(error), "reason": lines[0]}
         if result["status"] == "error":
             traceback.print_exc()
     pipe.send(result)
 
 
-def failure_class(error: BaseException) -> str:
+def classify_failure(error: BaseException) -> str:
     """Classify an error as settings, device_memory, host_memory, compiler, not_finite, missing (a library) or error."""
     import torch
 
     from llama_c4.config.errors import DivergedError, UserError
-    from llama_c4.runtime.compilation import is_of_compiler
+    from llama_c4.runtime.compilation import is_compiler_error
 
     message = str(error)
     # Drivers and libraries raise their own out-of-memory errors.
@@ -211,7 +213,7 @@ def failure_class(error: BaseException) -> str:
         return "host_memory"
     if isinstance(error, DivergedError):
         return "not_finite"
-    if is_of_compiler(error):
+    if is_compiler_error(error):
         return "compiler"
     if isinstance(error, ModuleNotFoundError):
         return "missing"

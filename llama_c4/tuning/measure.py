@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from functools import partial
 
 from llama_c4.tuning.interleave import Result, Turns, run_interleaved
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 
 
-def measure_runs(runs: Mapping[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
+def measure_runs(runs: Mapping[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
     """Measure runs in interleaved turns, and return each run's `timed_run.measure` result or failure."""
     candidates = {name: partial(_measure, run, protocol) for name, run in runs.items()}
     return run_interleaved(candidates, limit_seconds=protocol.limit_seconds, forks=False)
 
 
-def _measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
+def _measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
     from llama_c4.tuning.timed_run import measure
 
     return measure(run, protocol, turns)

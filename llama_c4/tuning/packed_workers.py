@@ -20,10 +20,10 @@ from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.log import get_logger
 from llama_c4.runtime.atomic_io import append_json_line
-from llama_c4.tuning.cli import Columns, table, times
+from llama_c4.tuning.cli import Columns, format_ratio, format_table
 from llama_c4.tuning.interleave import Result
 from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, Protocol, one_model
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol, build_single_model_config
 from llama_c4.tuning.records import check_records
 
 logger = get_logger(__name__)
@@ -34,7 +34,7 @@ PARTS = ("forward_backward", "clip", "mix", "optimizer", "rest")
 
 def run_packed_benchmark(
     overrides: Sequence[str],
-    protocol: Protocol,
+    protocol: TimingProtocol,
     *,
     num_workers: Sequence[int],
     records: Path,
@@ -66,9 +66,9 @@ def run_packed_benchmark(
     results: dict[int, dict[str, Result]] = {}
     for count, worker_config in configs.items():
         folder = None if profile is None else profile / f"{count}-workers"
-        results[count] = measure_runs(runs_of(worker_config, profile=folder), protocol)
+        results[count] = measure_runs(build_candidates(worker_config, profile=folder), protocol)
         print(f"{count} workers, {worker_config.training.batch_tokens:,} targets per update")
-        print(table(columns_of(results[count]), results[count]), flush=True)
+        print(format_table(build_columns(results[count]), results[count]), flush=True)
         for name, result in results[count].items():
             metadata = {"benchmark": "packed", "overrides": list(overrides), "num_workers": count, "candidate": name}
             append_json_line(records, metadata | result)
@@ -77,9 +77,9 @@ def run_packed_benchmark(
         return 1
     if profile is not None:
         logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
-    from llama_c4.tuning.figures import packed_picture, write_picture  # keep matplotlib out of the candidates
+    from llama_c4.tuning.figures import render_packed_figure, write_figure  # keep matplotlib out of the candidates
 
-    write_picture(records.with_name("benchmark-packed.png"), packed_picture(results))
+    write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
     return int(not all(measured))
 
 
@@ -119,7 +119,7 @@ def with_workers(config: RunConfig, num_workers: int) -> RunConfig:
     return new_config
 
 
-def runs_of(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun]:
+def build_candidates(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun]:
     """Build the packed, sequential and synchronous candidates for a packed run."""
     rows = config.training.batch_tokens // config.model.context_length
     training = dataclasses.replace(cast("Any", config.training), micro_batch_size=rows)
@@ -129,12 +129,14 @@ def runs_of(config: RunConfig, *, profile: Path | None) -> dict[str, MeasuredRun
     runs = {
         "packed": MeasuredRun(dataclasses.replace(cast("Any", config), runtime=runtime)),
         "sequential": MeasuredRun(config, is_sequential=True),
-        "synchronous": MeasuredRun(dataclasses.replace(cast("Any", one_model(config, 0)), training=training)),
+        "synchronous": MeasuredRun(
+            dataclasses.replace(cast("Any", build_single_model_config(config, 0)), training=training)
+        ),
     }
     return {name: dataclasses.replace(run, profile=profile and profile / name) for name, run in runs.items()}
 
 
-def columns_of(results: Mapping[str, Result]) -> Columns:
+def build_columns(results: Mapping[str, Result]) -> Columns:
     """Build the table columns: throughput, speedup of packing, time per phase, peak memory and loss."""
 
     def milliseconds(part: str) -> Callable[[Result], str]:
@@ -142,7 +144,7 @@ def columns_of(results: Mapping[str, Result]) -> Columns:
 
     return {
         "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
-        "packed speedup": lambda row: times(results["packed"], row, "windows"),
+        "packed speedup": lambda row: format_ratio(results["packed"], row, "windows"),
         **{f"{part.replace('_', '-')} ms": milliseconds(part) for part in PARTS},
         "peak MiB": lambda row: "" if row["peak_memory_bytes"] is None else f"{row['peak_memory_bytes'] / 2**20:.0f}",
         "last loss": lambda row: f"{row['losses'][-1]:.5f}",

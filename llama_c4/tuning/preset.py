@@ -10,17 +10,17 @@ from typing import Any
 import yaml
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.conf_files import tuned_files
+from llama_c4.config.conf_files import list_tuned_paths
 from llama_c4.config.errors import TrainingError
-from llama_c4.config.identity import settings_of_kind
-from llama_c4.config.overrides.from_config import override
+from llama_c4.config.identity import select_settings
+from llama_c4.config.overrides.from_config import format_override
 from llama_c4.runtime.atomic_io import write_text
 from llama_c4.tuning.records import Settings, machine_settings
 
 
-def as_words(settings: Settings) -> list[str]:
+def format_overrides(settings: Settings) -> list[str]:
     """Format settings as command-line overrides."""
-    return [override(key, value) for key, value in settings.items()]
+    return [format_override(key, value) for key, value in settings.items()]
 
 
 def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
@@ -34,7 +34,7 @@ def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
     Raises:
         TrainingError: The file cannot be written.
     """
-    path = tuned_files()[0]
+    path = list_tuned_paths()[0]
     tree: dict[str, dict[str, Any]] = {}
     for key, value in settings.items():
         group, name = key.split(".")
@@ -46,11 +46,11 @@ def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
     try:
         write_text(path, header + defaults + yaml.safe_dump(tree, sort_keys=False, width=1000))
     except TrainingError as error:
-        raise TrainingError(f"{error}\nthe fastest settings are {' '.join(as_words(settings))}") from error
+        raise TrainingError(f"{error}\nthe fastest settings are {' '.join(format_overrides(settings))}") from error
     return path
 
 
-def words_with_preset(overrides: Sequence[str]) -> list[str]:
+def build_tuned_overrides(overrides: Sequence[str]) -> list[str]:
     """Build the overrides that train the same recipe with `runtime=tuned`.
 
     Recipe settings that came from the replaced runtime preset, such as the precision of `runtime=cpu`, become explicit.
@@ -58,9 +58,9 @@ def words_with_preset(overrides: Sequence[str]) -> list[str]:
     config = compose_config(overrides)
     preset_keys = {"runtime", *machine_settings(config)}
     kept = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
-    recipe, default_recipe = (settings_of_kind(c, "recipe") for c in (config, compose_config([*kept, "runtime=auto"])))
+    recipe, default_recipe = (select_settings(c, "recipe") for c in (config, compose_config([*kept, "runtime=auto"])))
     return [
         *kept,
-        *(override(key, value) for key, value in recipe.items() if default_recipe.get(key) != value),
+        *(format_override(key, value) for key, value in recipe.items() if default_recipe.get(key) != value),
         "runtime=tuned",
     ]

@@ -9,12 +9,12 @@ from typing import Any, cast, final
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig, SyncConfig
-from llama_c4.config.workers import for_worker
+from llama_c4.config.workers import select_worker
 
 
 @final
 @dataclass(frozen=True)
-class Protocol:
+class TimingProtocol:
     """Timing settings for a run.
 
     Attributes:
@@ -28,7 +28,7 @@ class Protocol:
     warmup: int
     windows: int
     updates: int
-    is_real: bool
+    use_real_data: bool
     limit_seconds: float
 
 
@@ -48,8 +48,8 @@ class MeasuredRun:
     config: RunConfig
     is_sequential: bool = False
     profile: Path | None = None
-    is_paced: bool = False
-    memory_share: float = 1.0
+    use_cpu_budget: bool = False
+    max_memory_fraction: float = 1.0
 
     def __post_init__(self) -> None:
         """Reject data-parallel runs, whose throughput cannot be measured in a single process."""
@@ -59,7 +59,7 @@ class MeasuredRun:
             )
 
 
-def one_model(config: RunConfig, worker: int) -> RunConfig:
+def build_single_model_config(config: RunConfig, worker: int) -> RunConfig:
     """Build the config of an ordinary single model with one worker's hyperparameters and micro-batch size."""
-    branches: dict[str, Any] = {name: for_worker(getattr(config, name), worker) for name in ("optim", "runtime")}
+    branches: dict[str, Any] = {name: select_worker(getattr(config, name), worker) for name in ("optim", "runtime")}
     return dataclasses.replace(cast("Any", config), topology=cast("Any", SyncConfig)(name="sync"), **branches)

@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any, final
 
 from llama_c4.config.errors import CheckpointError, TrainingError
-from llama_c4.config.identity import settings_of_kind
+from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
-from llama_c4.runtime.atomic_io import append_json_line, write_failure
+from llama_c4.runtime.atomic_io import append_json_line, describe_write_error
 
 RECORDS = Path("outputs/benchmarks.jsonl")
 IGNORED_SETTINGS = ("runtime.device", "evaluation.batch_size")
@@ -29,7 +29,7 @@ Settings = Mapping[str, Any]
 
 @final
 @dataclass(frozen=True)
-class Tried:
+class CandidateResult:
     """A candidate's settings and its benchmark result (see `interleave.Result`)."""
 
     settings: Settings
@@ -46,7 +46,7 @@ class Tried:
 
 def machine_settings(config: RunConfig) -> dict[str, Any]:
     """Return the settings that `runtime=tuned` controls, by dotted key. They affect speed but are not in the recipe."""
-    settings = settings_of_kind(config, "machine")
+    settings = select_settings(config, "machine")
     return {
         **{key: value for key, value in settings.items() if key.startswith("runtime.") and key != "runtime.tuned_for"},
         "training.micro_batch_size": config.training.micro_batch_size,
@@ -72,7 +72,7 @@ def check_records(records: Path, profile: Path | None = None) -> None:
             path = profile
             profile.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise TrainingError(write_failure(path, error, needed_bytes=0)) from error
+        raise TrainingError(describe_write_error(path, error, needed_bytes=0)) from error
 
 
 def add_record(records: Path, overrides: Sequence[str], settings: Mapping[str, Any], result: Mapping[str, Any]) -> None:
@@ -82,7 +82,7 @@ def add_record(records: Path, overrides: Sequence[str], settings: Mapping[str, A
     append_json_line(records, line)
 
 
-def recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_compiled: bool) -> float | None:
+def find_recorded_rate(records: Path, config: RunConfig, *, tuned_for: str, is_compiled: bool) -> float | None:
     """Look up the latest throughput measured for this run's machine, model shape, batch and settings.
 
     Args:

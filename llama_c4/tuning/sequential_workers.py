@@ -15,22 +15,22 @@ from torch import Tensor
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.data.batch import Batch
 from llama_c4.model.arena import ArenaLayout
-from llama_c4.optim.lr_schedule import worker_lrs
-from llama_c4.run.build import engine_of
+from llama_c4.optim.lr_schedule import build_worker_lrs
+from llama_c4.run.build import build_engine
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.topology.gossip_mixing import mix_
 from llama_c4.topology.graphs import build_topology
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.training_plan import TrainingPlan, Update
-from llama_c4.tuning.protocol import one_model
-from llama_c4.tuning.time_breakdown import PartTimes, TimedEngine
+from llama_c4.tuning.protocol import build_single_model_config
+from llama_c4.tuning.time_breakdown import PhaseTimer, TimedEngine
 
 
 @final
 class SequentialWorkers:
     """N synchronous engines behind the `accumulate` and `apply` methods of `Engine`. Batches are [N, B, T]."""
 
-    def __init__(self, config: RunConfig, runtime: Runtime, plan: TrainingPlan, parts: PartTimes) -> None:
+    def __init__(self, config: RunConfig, runtime: Runtime, plan: TrainingPlan, parts: PhaseTimer) -> None:
         """Build one engine per worker.
 
         Args:
@@ -41,12 +41,12 @@ class SequentialWorkers:
         """
         packed = cast("PackedConfig", config.topology)
         workers = range(packed.num_workers)
-        engines = [engine_of(one_model(config, worker), runtime, plan) for worker in workers]
+        engines = [build_engine(build_single_model_config(config, worker), runtime, plan) for worker in workers]
         self._parameters = _move_into_arena([engine.evaluation_model() for engine in engines])
         self._engines = [TimedEngine(engine, parts) for engine in engines]
-        self._lrs = worker_lrs(config.optim, packed.num_workers)
+        self._lrs = build_worker_lrs(config.optim, packed.num_workers)
         self._topology, self._mixes_first = build_topology(packed), packed.scheme == "awc"
-        self._mix: Callable[..., None] = parts.around_mixing(mix_)
+        self._mix: Callable[..., None] = parts.wrap_mixing(mix_)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Run the forward and backward pass of each worker in turn."""
@@ -79,7 +79,7 @@ class SequentialWorkers:
 
 def _move_into_arena(models: list[Any]) -> Tensor:
     """Move the parameters of each model into a row of one matrix, [N, D]."""
-    layout = ArenaLayout.of({name: tuple(p.shape) for name, p in models[0].named_parameters()})
+    layout = ArenaLayout.from_shapes({name: tuple(p.shape) for name, p in models[0].named_parameters()})
     template = next(models[0].parameters())
     rows = torch.zeros(len(models), layout.width, dtype=template.dtype, device=template.device)
     for worker, model in enumerate(models):

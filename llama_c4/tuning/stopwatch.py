@@ -19,10 +19,10 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.training_plan import Progress, Update
-from llama_c4.tuning.cpu_budget import Pace
+from llama_c4.tuning.cpu_budget import BenchmarkSize
 from llama_c4.tuning.interleave import Turns
-from llama_c4.tuning.protocol import Protocol
-from llama_c4.tuning.time_breakdown import PartTimes
+from llama_c4.tuning.protocol import TimingProtocol
+from llama_c4.tuning.time_breakdown import PhaseTimer
 
 PROFILED_UPDATES = 3
 
@@ -43,9 +43,9 @@ class Stopwatch:
     def __init__(
         self,
         runtime: Runtime,
-        parts: PartTimes,
-        size: Pace,
-        protocol: Protocol,
+        parts: PhaseTimer,
+        size: BenchmarkSize,
+        protocol: TimingProtocol,
         *,
         profile: Path | None,
         turns: Turns,
@@ -61,11 +61,11 @@ class Stopwatch:
             turns: Turn handle; each window takes one turn.
         """
         self._runtime, self._parts, self._turns = runtime, parts, turns
-        self._warmup, self._updates, self._limit = size.warmup, size.updates, protocol.limit_seconds
-        self._last = size.warmup + protocol.windows * size.updates
+        self._warmup, self._updates, self._limit_seconds = size.warmup, size.updates, protocol.limit_seconds
+        self._last_timed_update = size.warmup + protocol.windows * size.updates
         self._profile = None if profile is None else _Profile(profile)
         self._syncs = _HostSyncs() if runtime.device.type == "cuda" and size.warmup > 1 else None
-        self._start, self._graphs = time.perf_counter(), 0
+        self._start, self._graphs_after_warmup = time.perf_counter(), 0
         self.first_update, self.recompilations = 0.0, 0
         self.windows: list[float] = []
         self.parts: list[dict[str, float]] = []
@@ -77,8 +77,8 @@ class Stopwatch:
         completed = progress.update
         if completed == self._warmup and self._syncs is not None:
             self.host_syncs = self._syncs.end() / (self._warmup - 1)
-        if completed > self._last:
-            if self._profile is not None and completed == self._last + PROFILED_UPDATES:
+        if completed > self._last_timed_update:
+            if self._profile is not None and completed == self._last_timed_update + PROFILED_UPDATES:
                 self._runtime.synchronize()
                 self._profile.end()
             return
@@ -95,9 +95,9 @@ class Stopwatch:
                 self._syncs.begin()
         if completed > self._warmup:
             self.windows.append(now - self._start)
-            self.parts.append(self._parts.take())
-        if completed == self._last:
-            self.recompilations = counters["stats"]["unique_graphs"] - self._graphs
+            self.parts.append(self._parts.pop_seconds())
+        if completed == self._last_timed_update:
+            self.recompilations = counters["stats"]["unique_graphs"] - self._graphs_after_warmup
             if self._profile is not None:
                 self._parts.is_traced = True
                 self._profile.begin()
@@ -112,17 +112,18 @@ class Stopwatch:
         Raises:
             ConfigError: At this speed, all updates would take more than twice the time limit.
         """
-        if self._runtime.compile_mode is None and seconds * self._last > 2 * self._limit:
+        if self._runtime.compile_mode is None and seconds * self._last_timed_update > 2 * self._limit_seconds:
             raise ConfigError(
-                f"an update takes {seconds:.2g} s, so {self._last} updates exceed the limit of {self._limit / 60:.3g} "
+                f"an update takes {seconds:.2g} s, so {self._last_timed_update} updates exceed the limit of "
+                f"{self._limit_seconds / 60:.3g} "
                 "minutes per candidate. Reduce --warmup, --windows, --updates or training.batch_tokens."
             )
 
     def _begin_window(self) -> None:
         self._turns.wait(self._runtime.device.type)
         if not self.windows:
-            self._graphs = counters["stats"]["unique_graphs"]
-        self._parts.take()
+            self._graphs_after_warmup = counters["stats"]["unique_graphs"]
+        self._parts.pop_seconds()
         self._start = time.perf_counter()
 
     def log_record(self, record: Record) -> None: ...

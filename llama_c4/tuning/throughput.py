@@ -15,19 +15,19 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.config.sweep import Job, plan_sweep
-from llama_c4.config.workers import dealt_workers
+from llama_c4.config.workers import num_data_shards
 from llama_c4.log import get_logger
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
-from llama_c4.tuning.cli import Columns, table
+from llama_c4.tuning.cli import Columns, format_table
 from llama_c4.tuning.interleave import Result
 from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
-from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, Tried, add_record, check_records, machine_settings
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
+from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, CandidateResult, add_record, check_records, machine_settings
 from llama_c4.tuning.tuner import format_result
 
 logger = get_logger(__name__)
 
-SMALLEST = 4
+INITIAL_SIZE = 4
 """First micro-batch size, in sequences."""
 SIZE_KEY = "training.micro_batch_size"
 SWEPT_KEYS = ("training.batch_tokens", SIZE_KEY)
@@ -41,7 +41,7 @@ COLUMNS: Columns = {
 }
 
 
-def run_throughput_benchmark(overrides: Sequence[str], protocol: Protocol, *, records: Path) -> int:
+def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol, *, records: Path) -> int:
     """Run `llama-c4 benchmark-throughput`: measure, print, record and plot the throughput at every batch size.
 
     Args:
@@ -60,7 +60,7 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: Protocol, *, re
     jobs = plan_sweep(overrides)
     _check_jobs(jobs)
     check_records(records)
-    by_recipe: dict[str, list[Tried]] = {}
+    by_recipe: dict[str, list[CandidateResult]] = {}
     is_interrupted = False
     try:
         for job in jobs:
@@ -69,16 +69,20 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: Protocol, *, re
     except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
         is_interrupted = True
         logger.info("\ninterrupted; results so far:")
-    print(table(COLUMNS, {label: _row(candidates) for label, candidates in by_recipe.items() if candidates}))
+    print(
+        format_table(
+            COLUMNS, {label: _summarize_recipe(candidates) for label, candidates in by_recipe.items() if candidates}
+        )
+    )
     measured = {
         label: successful
         for label, candidates in by_recipe.items()
         if (successful := [candidate for candidate in candidates if candidate.rate])
     }
     if measured:
-        from llama_c4.tuning.figures import throughput_picture, write_picture  # matplotlib
+        from llama_c4.tuning.figures import render_throughput_figure, write_figure  # matplotlib
 
-        write_picture(records.with_name("benchmark-throughput.png"), throughput_picture(measured))
+        write_figure(records.with_name("benchmark-throughput.png"), render_throughput_figure(measured))
     if is_interrupted:
         return EXIT_INTERRUPTED
     ended_normally = [
@@ -100,15 +104,17 @@ def _check_jobs(jobs: Sequence[Job]) -> None:
             )
 
 
-def _sweep_batch_sizes(job: Job, name: str, protocol: Protocol, records: Path, candidates: list[Tried]) -> None:
+def _sweep_batch_sizes(
+    job: Job, name: str, protocol: TimingProtocol, records: Path, candidates: list[CandidateResult]
+) -> None:
     """Measure one recipe, doubling the batch size until a measurement fails."""
-    size = SMALLEST
+    size = INITIAL_SIZE
     while not candidates or candidates[-1].rate:
         print(f"{name}, {size} sequences: ", end="", flush=True)
         config = with_micro_batch(job.config, size)
-        run = MeasuredRun(config, is_paced=True, memory_share=LARGEST_MEMORY_SHARE)
+        run = MeasuredRun(config, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
         result = measure_runs({"run": run}, protocol)["run"]
-        candidate = Tried({SIZE_KEY: size}, result | {"machine_settings": machine_settings(config)})
+        candidate = CandidateResult({SIZE_KEY: size}, result | {"machine_settings": machine_settings(config)})
         candidates.append(candidate)
         print(format_result(candidate), flush=True)
         add_record(records, job.overrides, candidate.settings, candidate.result)
@@ -117,17 +123,17 @@ def _sweep_batch_sizes(job: Job, name: str, protocol: Protocol, records: Path, c
 
 def with_micro_batch(config: RunConfig, size: int) -> RunConfig:
     """Return the config with updates of one micro-batch of `size` sequences per model."""
-    batch = size * config.model.context_length * dealt_workers(config.topology)
+    batch = size * config.model.context_length * num_data_shards(config.topology)
     training = dataclasses.replace(cast("Any", config.training), micro_batch_size=size, batch_tokens=batch)
     return cast("RunConfig", dataclasses.replace(cast("Any", config), training=training))
 
 
-def _row(candidates: Sequence[Tried]) -> Result:
+def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:
     """Summarize a recipe's fastest and largest batch sizes, or its failure."""
     measured = [candidate for candidate in candidates if candidate.rate]
     if not measured:
         reason = candidates[0].result.get(
-            "reason", f"{SMALLEST} sequences need more than {LARGEST_MEMORY_SHARE:.0%} of the memory"
+            "reason", f"{INITIAL_SIZE} sequences need more than {LARGEST_MEMORY_SHARE:.0%} of the memory"
         )
         return {"status": candidates[0].result["status"].replace("measured", "memory"), "reason": reason}
     best, largest = max(measured, key=lambda candidate: candidate.rate), measured[-1]
@@ -140,7 +146,7 @@ def _row(candidates: Sequence[Tried]) -> Result:
     }
 
 
-def _is_out_of_memory(candidate: Tried) -> bool:
+def _is_out_of_memory(candidate: CandidateResult) -> bool:
     """Check whether a batch ran out of memory. A killed process counts: the OOM killer is the likely cause."""
     return not candidate.rate and candidate.result["status"] in ("measured", "device_memory", "host_memory", "killed")
 

@@ -27,7 +27,7 @@ FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PARTS = ("forward_backward", "cli
 
 
 @final
-class PartTimes:
+class PhaseTimer:
     """Timeline of phase boundaries.
 
     Attributes:
@@ -50,7 +50,7 @@ class PartTimes:
         if self.is_traced:
             self._range.enter_context(torch.profiler.record_function(phase))
 
-    def take(self) -> dict[str, float]:
+    def pop_seconds(self) -> dict[str, float]:
         """Return the seconds per phase since the last call. The device must be synchronized."""
         self.begin(REST)
         if isinstance(self._marks[-1][1], torch.cuda.Event):
@@ -61,13 +61,13 @@ class PartTimes:
         del self._marks[:-1]
         return {phase: seconds[phase] for phase in PARTS}
 
-    def watch_process(self) -> None:
+    def install_hooks(self) -> None:
         """Instrument every optimizer in this process and the packed workers' mixing function."""
         register_optimizer_step_pre_hook(lambda *_: self.begin(OPTIMIZER))
         register_optimizer_step_post_hook(lambda *_: self.begin(REST))
-        packed.mix_ = self.around_mixing(packed.mix_)
+        packed.mix_ = self.wrap_mixing(packed.mix_)
 
-    def around_mixing(self, mix: Callable[..., None]) -> Callable[..., None]:
+    def wrap_mixing(self, mix: Callable[..., None]) -> Callable[..., None]:
         """Wrap a mixing function so that its time is attributed to the `mix` phase."""
 
         def timed(*arguments: Any) -> None:
@@ -82,7 +82,7 @@ class PartTimes:
 class TimedEngine:
     """Engine wrapper that times `accumulate` and `apply`, all that the loop needs without probes or checkpoints."""
 
-    def __init__(self, engine: Any, parts: PartTimes) -> None:
+    def __init__(self, engine: Any, parts: PhaseTimer) -> None:
         self._engine, self._parts = engine, parts
 
     def accumulate(self, batch: Batch, update: Update) -> None:

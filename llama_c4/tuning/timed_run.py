@@ -13,30 +13,36 @@ from typing import Any, cast, final
 import torch
 
 from llama_c4.config.schema import ModelConfig, PackedConfig, RunConfig
-from llama_c4.config.workers import dealt_workers, num_workers
+from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.data.batch import Batch
 from llama_c4.data.loading.worker_streams import SharedStream, SplitStream
 from llama_c4.model.accounting import flops_per_target
-from llama_c4.model.ops.linear import emulates_bfloat16, product_dtype
-from llama_c4.optim.lr_schedule import lr_of
-from llama_c4.run.build import engine_of, micro_step_blocks, runtime_of, stream_of, tuned_for
-from llama_c4.run.data_checks import cache_of
-from llama_c4.run.estimate import memory_bytes, updates_of
+from llama_c4.model.ops.linear import emulates_bfloat16, get_matmul_dtype
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.build import (
+    build_engine,
+    build_exact_runtime,
+    build_training_stream,
+    count_micro_step_blocks,
+    describe_tuning_setup,
+)
+from llama_c4.run.data_checks import open_run_cache
+from llama_c4.run.estimate import build_benchmark_plan, estimate_run_memory
 from llama_c4.run.memory_fit import resolve_auto
-from llama_c4.runtime.device_and_precision import Runtime, usable_threads
-from llama_c4.runtime.environment_record import environment
-from llama_c4.runtime.hardware.memory import allocation_retries, total_memory_bytes
+from llama_c4.runtime.device_and_precision import Runtime, count_usable_threads
+from llama_c4.runtime.environment_record import describe_environment
+from llama_c4.runtime.hardware.memory import count_allocation_retries, read_total_memory
 from llama_c4.runtime.stop_signals import StopRequest
 from llama_c4.trainer.engine import Engine, Record, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Logger, Stream, train
 from llama_c4.training_plan import Progress, TrainingPlan, Update
-from llama_c4.tuning.cpu_budget import Pace, on_cpu
+from llama_c4.tuning.cpu_budget import BenchmarkSize, fit_to_cpu_budget
 from llama_c4.tuning.interleave import Result, Turns
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tuning.sequential_workers import SequentialWorkers
 from llama_c4.tuning.stopwatch import PROFILED_UPDATES, Stopwatch
-from llama_c4.tuning.time_breakdown import PartTimes, TimedEngine
+from llama_c4.tuning.time_breakdown import PhaseTimer, TimedEngine
 from llama_c4.tuning.workload import random_batch
 
 
@@ -70,8 +76,8 @@ class _NoCheckpoints:
     """No-op implementation of the loop's `Checkpoints` protocol."""
 
     def save_if_due(self, progress: Progress, update: Update) -> None: ...
-    def rescue(self, progress: Progress) -> None: ...
-    def rescue_if_due(self, progress: Progress) -> None: ...
+    def save_recovery(self, progress: Progress) -> None: ...
+    def save_recovery_if_due(self, progress: Progress) -> None: ...
     def save_final(self, progress: Progress) -> None: ...
 
 
@@ -80,17 +86,17 @@ class _CallbackLogger:
     """Implementation of the loop's `Logger` protocol that calls a function after each update."""
 
     def __init__(self, on_update: Callable[[Update], None]) -> None:
-        self._after = on_update
+        self._on_update = on_update
 
     def log_update(self, progress: Progress, update: Update, outcome: StepOutcome, lr: float) -> None:
-        self._after(update)
+        self._on_update(update)
 
     def log_record(self, record: Record) -> None: ...
     def phase(self, name: str) -> AbstractContextManager[object]:
         return nullcontext()
 
 
-def measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
+def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
     """Train through the warm-up and the timing windows.
 
     Args:
@@ -102,27 +108,27 @@ def measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
         Throughput in targets per second (counted as in training), timings, memory use and hardware utilization.
     """
     start, config = time.perf_counter(), run.config
-    runtime = runtime_of(config)
-    tuning_key = tuned_for(config, runtime)
-    size = Pace(config.training.batch_tokens, protocol.warmup, protocol.updates)
-    if run.is_paced and runtime.device.type == "cpu":
-        size = on_cpu(config, warmup=size.warmup, updates=size.updates, cores=usable_threads())
+    runtime = build_exact_runtime(config)
+    tuning_key = describe_tuning_setup(config, runtime)
+    size = BenchmarkSize(config.training.batch_tokens, protocol.warmup, protocol.updates)
+    if run.use_cpu_budget and runtime.device.type == "cpu":
+        size = fit_to_cpu_budget(config, warmup=size.warmup, updates=size.updates, cores=count_usable_threads())
     updates = size.warmup + protocol.windows * size.updates + (0 if run.profile is None else PROFILED_UPDATES)
     config = _shorten_run(config, updates, batch_tokens=size.batch_tokens)
-    plan = updates_of(config)
-    _check_memory(config, runtime, run.memory_share)
+    plan = build_benchmark_plan(config)
+    _check_memory(config, runtime, run.max_memory_fraction)
     stream: Stream = (
-        stream_of(config, cache_of(config), plan, runtime)
-        if protocol.is_real
+        build_training_stream(config, open_run_cache(config), plan, runtime)
+        if protocol.use_real_data
         else synthetic_stream(config, runtime.device)
     )
-    parts = PartTimes(runtime.device)
+    parts = PhaseTimer(runtime.device)
     engine: Any = (
         SequentialWorkers(config, runtime, plan, parts)
         if run.is_sequential
         else TimedEngine(_build_calibrated_engine(config, runtime, plan, stream), parts)
     )
-    parts.watch_process()
+    parts.install_hooks()
     stopwatch = Stopwatch(runtime, parts, size, protocol, profile=run.profile, turns=turns)
     runtime.synchronize()
     built_time = time.perf_counter()
@@ -134,17 +140,17 @@ def measure(run: MeasuredRun, protocol: Protocol, turns: Turns) -> Result:
 def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: Callable[[Update], None]) -> None:
     """Run the training loop for a few updates on random tokens, calling `on_update` after each."""
     config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
-    plan = updates_of(config)
+    plan = build_benchmark_plan(config)
     stream = synthetic_stream(config, runtime.device)
     _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, _CallbackLogger(on_update))
 
 
 def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
     """Build the run's engine. A full-batch engine is calibrated on one gradient, as fixed-point accumulation needs."""
-    engine = engine_of(config, runtime, plan)
+    engine = build_engine(config, runtime, plan)
     if isinstance(engine, FullBatchEngine):
-        first = stream.batch(0, min(micro_step_blocks(config), plan.batch_blocks))
-        engine.calibrate(engine.gradient_of(first)[1])
+        first = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
+        engine.calibrate(engine.compute_gradients(first)[1])
     return engine
 
 
@@ -155,8 +161,8 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
         stream,
         plan,
         Progress(),
-        micro_batch_size=micro_step_blocks(config),
-        lr_of=lr_of(config.optim, config.lr_schedule, plan),
+        micro_batch_size=count_micro_step_blocks(config),
+        get_lr=build_lr_function(config.optim, config.lr_schedule, plan),
         checkpoints=_NoCheckpoints(),
         logger=logger,
         probes=[],
@@ -167,8 +173,8 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
 def _check_memory(config: RunConfig, runtime: Runtime, max_fraction: float) -> None:
     """Raise MemoryError (OutOfMemoryError on CUDA) if the estimated memory exceeds this fraction of the device's."""
     available, needed = (
-        total_memory_bytes(runtime.device),
-        memory_bytes(resolve_auto(config, runtime), runtime.device.type),
+        read_total_memory(runtime.device),
+        estimate_run_memory(resolve_auto(config, runtime), runtime.device.type),
     )
     if available is not None and needed > max_fraction * available:
         error = MemoryError if runtime.device.type == "cpu" else torch.OutOfMemoryError
@@ -184,11 +190,11 @@ def _build_result(
     """Convert the stopwatch's measurements, over windows of `updates` updates, to a result record."""
     update_seconds = statistics.median(stopwatch.windows) / updates
     targets = config.training.batch_tokens
-    peak, available = runtime.peak_memory_bytes(), total_memory_bytes(runtime.device)
+    peak, available = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
     parts = {
         part: statistics.median(window[part] for window in stopwatch.parts) / updates for part in stopwatch.parts[0]
     }
-    copies = (num_workers(config.topology) or 1) // dealt_workers(
+    copies = (num_workers(config.topology) or 1) // num_data_shards(
         config.topology
     )  # independent workers each get a full batch
     achieved_flops = copies * targets / update_seconds * flops_per_target(config.model)
@@ -204,11 +210,11 @@ def _build_result(
         "losses": stopwatch.losses,
         "peak_memory_bytes": peak,
         "memory_share": None if peak is None or available is None else peak / available,
-        "allocation_retries": allocation_retries(runtime.device),
+        "allocation_retries": count_allocation_retries(runtime.device),
         "flops_per_target": flops_per_target(config.model),
         "flops_per_second": achieved_flops,
-        "utilization": achieved_flops / product_rate(runtime),
-        "environment": environment(runtime),
+        "utilization": achieved_flops / measure_matmul_flops(runtime),
+        "environment": describe_environment(runtime),
     }
 
 
@@ -220,7 +226,7 @@ def _shorten_run(config: RunConfig, updates: int, *, batch_tokens: int) -> RunCo
     return dataclasses.replace(cast("Any", config), training=training)
 
 
-def product_rate(runtime: Runtime, *, seconds: float = 0.3) -> float:
+def measure_matmul_flops(runtime: Runtime, *, seconds: float = 0.3) -> float:
     """Measure the FLOP/s of a large square matmul in the run's precision, as the reference for utilization.
 
     The operands are cast in advance. They are random, because a GPU multiplies all-ones matrices faster than realistic
@@ -229,7 +235,7 @@ def product_rate(runtime: Runtime, *, seconds: float = 0.3) -> float:
     size, device = (8192 if runtime.device.type == "cuda" else 1024), runtime.device
     with runtime.autocast():
         # Emulated bfloat16 uses float32 matmuls.
-        dtype = torch.float32 if emulates_bfloat16(device) else product_dtype(device, runtime.param_dtype)
+        dtype = torch.float32 if emulates_bfloat16(device) else get_matmul_dtype(device, runtime.param_dtype)
     a = torch.randn(size, size, device=device).to(dtype)
     a @ a
     runtime.synchronize()

@@ -20,22 +20,22 @@ import yaml
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.config.fields import leaves
-from llama_c4.config.formatting import counted, duration
+from llama_c4.config.formatting import format_count, format_duration
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
-from llama_c4.config.workers import dealt_workers, num_workers
+from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.log import get_logger
-from llama_c4.runtime.device_and_precision import kind_of_device
-from llama_c4.runtime.hardware.cpu_cores import usable_cores
+from llama_c4.runtime.device_and_precision import resolve_device_type
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 from llama_c4.tuning.interleave import median_ratio
 from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.preset import as_words, save_preset, words_with_preset
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.preset import build_tuned_overrides, format_overrides, save_preset
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tuning.records import (
     LARGEST_MEMORY_SHARE,
+    CandidateResult,
     Settings,
-    Tried,
     add_record,
     check_records,
     machine_settings,
@@ -59,13 +59,13 @@ THREADS = (1, 2, 4, 8, 16)
 
 def tune(
     overrides: Sequence[str],
-    protocol: Protocol,
+    protocol: TimingProtocol,
     *,
     further: bool,
     budget_minutes: float,
-    tell: Callable[[Tried], None],
-    begin: Callable[[Settings], None] = lambda settings: None,
-) -> Tried:
+    on_result: Callable[[CandidateResult], None],
+    on_start: Callable[[Settings], None] = lambda settings: None,
+) -> CandidateResult:
     """Try candidates until all are measured or the time budget is used up.
 
     Args:
@@ -74,8 +74,8 @@ def tune(
         further: Also vary `EXTRA_SETTINGS`, not only the micro-batch size and compilation.
         budget_minutes: Total time, including the final comparison and profiling. A candidate starts only if enough time
             remains (see `RESERVED_RUNS`).
-        tell: Called with each measured candidate.
-        begin: Called with each candidate's settings before it is measured.
+        on_result: Called with each measured candidate.
+        on_start: Called with each candidate's settings before it is measured.
 
     Returns:
         The fastest candidate.
@@ -87,18 +87,18 @@ def tune(
     compose_config(overrides)
     deadline, longest, num_skipped = time.monotonic() + 60 * budget_minutes, 0.0, 0
 
-    def try_candidate(settings: Settings) -> Tried | None:
+    def try_candidate(settings: Settings) -> CandidateResult | None:
         nonlocal longest, num_skipped
         start = time.monotonic()
         remaining = deadline - start - RESERVED_RUNS * longest
         if remaining <= longest:
             num_skipped += 1
             return None
-        begin(settings)
+        on_start(settings)
         candidate = run_candidate(_apply_settings(overrides, settings), settings, _limit_time(protocol, remaining))
         if candidate.rate:
             longest = max(longest, time.monotonic() - start)
-        tell(candidate)
+        on_result(candidate)
         return candidate
 
     results = [candidate for settings in _iter_grid(overrides) if (candidate := try_candidate(settings)) is not None]
@@ -114,12 +114,13 @@ def tune(
             best = candidate
     if num_skipped:
         logger.info(
-            f"{counted(num_skipped, 'other candidate')} not tried: --budget-minutes={budget_minutes:g} is too short"
+            f"{format_count(num_skipped, 'other candidate')} not tried: "
+            f"--budget-minutes={budget_minutes:g} is too short"
         )
     return best
 
 
-def _limit_time(protocol: Protocol, seconds: float) -> Protocol:
+def _limit_time(protocol: TimingProtocol, seconds: float) -> TimingProtocol:
     """Return the protocol with its per-candidate time limit capped at `seconds`."""
     return replace(protocol, limit_seconds=min(protocol.limit_seconds, max(0.0, seconds)))
 
@@ -138,7 +139,7 @@ def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
     first = min(configured, rows)
     sizes = [first, *(size for size in MICRO_BATCHES if size <= rows and size != first)]
     is_full_batch = isinstance(config.trainer, FullBatchConfig)
-    if "training.micro_batch_size" in user_keys or dealt_workers(config.topology) > 1 or is_full_batch:
+    if "training.micro_batch_size" in user_keys or num_data_shards(config.topology) > 1 or is_full_batch:
         sizes = [configured]
     compiles, is_fixed = config.runtime.compile, config.runtime.deterministic or "runtime.compile" in user_keys
     if compiles == "auto":  # resolving runtime.device=auto would need torch
@@ -149,7 +150,7 @@ def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
             yield {"training.micro_batch_size": size, "runtime.compile": compiled}
 
 
-def _iter_variations(best: Tried, overrides: Sequence[str]) -> Iterator[Settings]:
+def _iter_variations(best: CandidateResult, overrides: Sequence[str]) -> Iterator[Settings]:
     """Yield single-setting changes that are valid on this device and differ from the best candidate."""
     user_keys, has_workers = _get_user_keys(overrides), num_workers(compose_config(overrides).topology) is not None
     environment = best.result["environment"]
@@ -157,7 +158,7 @@ def _iter_variations(best: Tried, overrides: Sequence[str]) -> Iterator[Settings
     for name in EXTRA_SETTINGS:
         key, values = f"runtime.{name}", [yaml.safe_load(choice) for choice in leaves()[f"runtime.{name}"][0].choices]
         if name == "threads":
-            values = [number for number in THREADS if number <= usable_cores() and device == "cpu"]
+            values = [number for number in THREADS if number <= count_usable_cores() and device == "cpu"]
         if key in user_keys or (name == "batch_workers" and not has_workers) or environment.get(name, "") is None:
             continue
         for value in values:
@@ -169,16 +170,16 @@ def _iter_variations(best: Tried, overrides: Sequence[str]) -> Iterator[Settings
 
 
 def run_candidate(
-    overrides: Sequence[str], settings: Settings, protocol: Protocol, profile: Path | None = None
-) -> Tried:
+    overrides: Sequence[str], settings: Settings, protocol: TimingProtocol, profile: Path | None = None
+) -> CandidateResult:
     """Measure one candidate in its own process."""
     try:
         config = compose_config(overrides)
     except ConfigError as error:
-        return Tried(settings, {"status": "settings", "reason": error.faults[0]})
-    run = MeasuredRun(config, profile=profile, is_paced=True, memory_share=LARGEST_MEMORY_SHARE)
+        return CandidateResult(settings, {"status": "settings", "reason": error.messages[0]})
+    run = MeasuredRun(config, profile=profile, use_cpu_budget=True, max_memory_fraction=LARGEST_MEMORY_SHARE)
     result = measure_runs({"run": run}, protocol)["run"]
-    return Tried(settings, result | {"machine_settings": machine_settings(config)})
+    return CandidateResult(settings, result | {"machine_settings": machine_settings(config)})
 
 
 def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
@@ -189,10 +190,10 @@ def _get_user_keys(overrides: Sequence[str]) -> Collection[str]:
 def _apply_settings(overrides: Sequence[str], settings: Settings) -> list[str]:
     """Append a candidate's settings to the recipe's overrides."""
     user_keys = _get_user_keys(overrides)
-    return [*overrides, *as_words({key: value for key, value in settings.items() if key not in user_keys})]
+    return [*overrides, *format_overrides({key: value for key, value in settings.items() if key not in user_keys})]
 
 
-def usual_of(results: Sequence[Tried], config: RunConfig) -> Tried | None:
+def find_baseline(results: Sequence[CandidateResult], config: RunConfig) -> CandidateResult | None:
     """Find the candidate with the run's configured settings. Returns None if it was not measured successfully."""
     size = min(config.training.micro_batch_size, config.training.batch_tokens // config.model.context_length)
     for candidate in results:
@@ -204,9 +205,14 @@ def usual_of(results: Sequence[Tried], config: RunConfig) -> Tried | None:
     return None
 
 
-def second_round(
-    best: Tried, baseline: Tried, overrides: Sequence[str], protocol: Protocol, *, write: Callable[[Tried], None]
-) -> Tried:
+def confirm_best(
+    best: CandidateResult,
+    baseline: CandidateResult,
+    overrides: Sequence[str],
+    protocol: TimingProtocol,
+    *,
+    write: Callable[[CandidateResult], None],
+) -> CandidateResult:
     """Measure the fastest and the baseline settings again, interleaved, to guard against selection bias.
 
     Returns:
@@ -214,20 +220,23 @@ def second_round(
     """
     pair = {"best": best, "usual": baseline}
     configs = {name: compose_config(_apply_settings(overrides, candidate.settings)) for name, candidate in pair.items()}
-    rerun = measure_runs({name: MeasuredRun(config, is_paced=True) for name, config in configs.items()}, protocol)
+    rerun = measure_runs({name: MeasuredRun(config, use_cpu_budget=True) for name, config in configs.items()}, protocol)
     for name, candidate in pair.items():
-        write(Tried(candidate.settings, rerun[name] | {"machine_settings": machine_settings(configs[name])}))
+        write(CandidateResult(candidate.settings, rerun[name] | {"machine_settings": machine_settings(configs[name])}))
     if failed := [f"{name}: {result['status']}" for name, result in rerun.items() if result["status"] != "measured"]:
         logger.info(f"could not compare with the configured settings: {', '.join(failed)}")
         return best
     speedup = median_ratio(rerun["best"]["windows"], rerun["usual"]["windows"])
-    print(f"rerun against the configured settings ({' '.join(as_words(baseline.settings))}): {speedup:.2f}x as fast")
+    print(
+        f"rerun against the configured settings ({' '.join(format_overrides(baseline.settings))}): "
+        f"{speedup:.2f}x as fast"
+    )
     return best if speedup > 1 else baseline
 
 
 def run_benchmark(
     overrides: list[str],
-    protocol: Protocol,
+    protocol: TimingProtocol,
     *,
     further: bool,
     budget_minutes: float,
@@ -243,34 +252,37 @@ def run_benchmark(
         ConfigError: The recipe is invalid, or the device is unavailable.
         TrainingError: No candidate could be measured, or the results cannot be written.
     """
-    results: list[Tried] = []
+    results: list[CandidateResult] = []
 
-    def write(candidate: Tried) -> None:
+    def write(candidate: CandidateResult) -> None:
         add_record(records, overrides, candidate.settings, candidate.result)
 
     def on_start(settings: Settings) -> None:
         print(f"{_format_settings(settings):50s} ", end="", flush=True)
 
-    def on_result(candidate: Tried) -> None:
+    def on_result(candidate: CandidateResult) -> None:
         results.append(candidate)
         print(format_result(candidate), flush=True)
         write(candidate)
 
-    kind_of_device(compose_config(overrides).runtime.device)
+    resolve_device_type(compose_config(overrides).runtime.device)
     check_records(records, profile)
     deadline = time.monotonic() + 60 * budget_minutes
     overrides = [override for override in overrides if override != "runtime.compile=auto"]  # auto lets the tuner choose
     num_candidates = len(list(_iter_grid(overrides)))
     summary = (
-        f"{counted(num_candidates, 'candidate')}{' and variations of the best' if further else ''}, a few updates each"
+        f"{format_count(num_candidates, 'candidate')}{' and variations of the best' if further else ''}, a few "
+        f"updates each"
     )
-    logger.info(f"{summary}; time limit {duration(60 * budget_minutes)} in total (--budget-minutes)")
+    logger.info(f"{summary}; time limit {format_duration(60 * budget_minutes)} in total (--budget-minutes)")
     try:
-        best = tune(overrides, protocol, further=further, budget_minutes=budget_minutes, tell=on_result, begin=on_start)
-        baseline = usual_of(results, compose_config(overrides))
+        best = tune(
+            overrides, protocol, further=further, budget_minutes=budget_minutes, on_result=on_result, on_start=on_start
+        )
+        baseline = find_baseline(results, compose_config(overrides))
         if baseline is not None and baseline is not best:
             rerun_protocol = _limit_time(protocol, (deadline - time.monotonic()) / 2)
-            best = second_round(best, baseline, overrides, rerun_protocol, write=write)
+            best = confirm_best(best, baseline, overrides, rerun_protocol, write=write)
     except KeyboardInterrupt:  # keep the partial results, which may have taken an hour
         if not any(candidate.rate for candidate in results):
             raise
@@ -284,7 +296,9 @@ def run_benchmark(
     return 0
 
 
-def _save_best(best: Tried, results: Sequence[Tried], overrides: Sequence[str], records: Path) -> None:
+def _save_best(
+    best: CandidateResult, results: Sequence[CandidateResult], overrides: Sequence[str], records: Path
+) -> None:
     """Save the best candidate as a preset, print the training command and plot all candidates."""
     measured, targets = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
     if measured < targets:
@@ -292,14 +306,14 @@ def _save_best(best: Tried, results: Sequence[Tried], overrides: Sequence[str], 
     print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
     path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
-    print(f"best: {' '.join(as_words(best.settings))}; saved as {path}; to train with it:")
-    print(f"  llama-c4 train {shlex.join(words_with_preset(overrides))}")
-    from llama_c4.tuning.figures import tuning_picture, write_picture  # keep matplotlib out of the candidates
+    print(f"best: {' '.join(format_overrides(best.settings))}; saved as {path}; to train with it:")
+    print(f"  llama-c4 train {shlex.join(build_tuned_overrides(overrides))}")
+    from llama_c4.tuning.figures import render_tuning_figure, write_figure  # keep matplotlib out of the candidates
 
-    write_picture(records.with_name("benchmark.png"), tuning_picture(results))
+    write_figure(records.with_name("benchmark.png"), render_tuning_figure(results))
 
 
-def _profile(best: Tried, overrides: Sequence[str], protocol: Protocol, folder: Path) -> None:
+def _profile(best: CandidateResult, overrides: Sequence[str], protocol: TimingProtocol, folder: Path) -> None:
     """Profile the best candidate. Raises `TrainingError` on failure."""
     profiled = run_candidate(_apply_settings(overrides, best.settings), best.settings, protocol, folder).result
     if profiled["status"] != "measured":
@@ -310,10 +324,10 @@ def _profile(best: Tried, overrides: Sequence[str], protocol: Protocol, folder: 
 
 
 def _format_settings(settings: Settings) -> str:
-    return " ".join(override.split(".", 1)[1] for override in as_words(settings))
+    return " ".join(override.split(".", 1)[1] for override in format_overrides(settings))
 
 
-def format_result(candidate: Tried) -> str:
+def format_result(candidate: CandidateResult) -> str:
     """Format a candidate's result, to be printed after its settings."""
     result = candidate.result
     if result["status"] != "measured":

@@ -10,17 +10,17 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.data.batch import Batch
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
-from llama_c4.tuning.cli import overrides_of
+from llama_c4.tuning.cli import build_overrides
 
 
-def config_of(options: argparse.Namespace, *overrides: str) -> RunConfig:
+def compose_cpu_config(options: argparse.Namespace, *overrides: str) -> RunConfig:
     """Compose a CPU run from a command's options and additional overrides."""
-    return compose_config(["data=markov", "runtime=cpu", *overrides_of(options), *overrides])
+    return compose_config(["data=markov", "runtime=cpu", *build_overrides(options), *overrides])
 
 
-def cpu_run(options: argparse.Namespace, *overrides: str) -> tuple[RunConfig, Runtime]:
+def set_up_cpu_run(options: argparse.Namespace, *overrides: str) -> tuple[RunConfig, Runtime]:
     """Compose a CPU run and configure this process for it, as training does."""
-    config = config_of(options, *overrides)
+    config = compose_cpu_config(options, *overrides)
     return config, build_runtime(config.runtime)
 
 

@@ -17,7 +17,7 @@ from llama_c4.analysis import partial_results
 from llama_c4.analysis.alignment import AlignmentStudy
 from llama_c4.analysis.epoch_data import Epoch
 from llama_c4.analysis.measurement import run_study
-from llama_c4.analysis.settings import analysis_of_words
+from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.estimators.quadratic_forms import summarize
 from llama_c4.dynamics.hvp import DoubleBackward
@@ -53,9 +53,9 @@ def study(stream: Any = None, workers: list[Mapping[str, Tensor]] | None = None,
         tiny_llama(),
         epoch,
         workers or [],
-        analysis_of_words(OVERRIDES),
+        parse_analysis_config(OVERRIDES),
         batch_size=size,
-        waiting=MeasurementProgress(print),
+        progress=MeasurementProgress(print),
     )
 
 
@@ -96,7 +96,7 @@ def test_study_resumes_after_kill_at_any_save(tmp_path: Path, monkeypatch: pytes
 def test_part_locked_by_another_process_is_skipped(tmp_path: Path) -> None:
     alignment_study = study()
     (folder,) = {p.parent for p in [_first_part(alignment_study, tmp_path)]}
-    with partial_results.Part(folder).taken() as acquired:
+    with partial_results.Part(folder).try_lock() as acquired:
         assert acquired
         (folder / "progress.json").unlink()
         assert run_study(study(), tmp_path, METADATA) is None, "one part is missing, and the others are done"

@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.analysis.curvature import CurvatureStudy
 from llama_c4.analysis.partial_results import Part
-from llama_c4.analysis.settings import analysis_of_words
+from llama_c4.analysis.settings import parse_analysis_config
 from llama_c4.analysis.stability_threshold import Threshold
 from llama_c4.data.batch import Batch
 from llama_c4.dynamics.estimators.norm_sharpness import Cube
@@ -23,14 +23,14 @@ def study(log: Callable[[str], None]) -> CurvatureStudy:
     """Build a study whose clock advances 100 s per product, so that every product is logged."""
     progress, threshold = MeasurementProgress(log, clock=count(0, 100).__next__), Threshold(lr=0.1, ball=Cube())
     overrides = ["analysis.max_products=7", "analysis.tolerance=1e-9"]
-    return CurvatureStudy(trained_llama(), ragged_set(), threshold, analysis_of_words(overrides), progress)
+    return CurvatureStudy(trained_llama(), ragged_set(), threshold, parse_analysis_config(overrides), progress)
 
 
 @pytest.mark.parametrize("search", ["extremes_whole", "norm_even"])
 def test_interrupted_search_resumes(tmp_path: Path, search: str) -> None:
     messages: list[str] = []
     whole, interrupted = Part(tmp_path / "whole"), Part(tmp_path / "interrupted")
-    with whole.taken(), interrupted.taken():
+    with whole.try_lock(), interrupted.try_lock():
         study(messages.append).run(search, whole)
         products = len(messages)
         assert search in messages[3] and "3 steps" in messages[3] and products >= 5
@@ -57,7 +57,7 @@ def test_batching_is_part_of_the_study_identity() -> None:
         ]
         probe_set = ProbeSet("rows", tuple(batches))
         curvature_study = CurvatureStudy(
-            model, probe_set, Threshold(lr=1.0), analysis_of_words([]), MeasurementProgress(print)
+            model, probe_set, Threshold(lr=1.0), parse_analysis_config([]), MeasurementProgress(print)
         )
         results.append((probe_set, curvature_study.settings))
     (fine, fine_settings), (coarse, coarse_settings) = results

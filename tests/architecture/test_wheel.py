@@ -12,7 +12,7 @@ from pathlib import Path
 import hydra
 import pytest
 
-from llama_c4.runtime.code_version import git_state, source_sha256
+from llama_c4.runtime.code_version import compute_source_sha256, read_git_state
 
 ROOT = Path(__file__).resolve().parents[2]
 # hatchling leaves out the files that .gitignore matches.
@@ -83,11 +83,11 @@ def main(config):
 main()
 
 from importlib.resources import files
-from llama_c4.config.conf_files import conf_dir, sweeps_dir, tuned_files
-from llama_c4.runtime.code_version import source_sha256
+from llama_c4.config.conf_files import conf_dir, sweeps_dir, list_tuned_paths
+from llama_c4.runtime.code_version import compute_source_sha256
 
 assert (files("llama_c4.conf"), files("llama_c4.sweeps")) == (conf_dir(), sweeps_dir())
-print(conf_dir(), tuned_files()[0], source_sha256(), sep="\\n")
+print(conf_dir(), list_tuned_paths()[0], compute_source_sha256(), sep="\\n")
 """
 
 
@@ -106,7 +106,7 @@ def test_plain_hydra_finds_the_config_packages(installed: bool, wheel: Path, tmp
     command = [sys.executable, "app.py", "hydra.searchpath=[pkg://llama_c4.sweeps]", "sweep=demo_lr"]
     environment = {**os.environ, "PYTHONPATH": str(root), "HOME": str(tmp_path)}
     process = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
-    expected = ["3", "demo_lr", str(conf), str(tuned / "runtime/tuned.yaml"), source_sha256()]
+    expected = ["3", "demo_lr", str(conf), str(tuned / "runtime/tuned.yaml"), compute_source_sha256()]
     assert process.stdout.splitlines() == expected, process.stderr
 
 
@@ -119,12 +119,12 @@ def test_a_git_install_knows_its_commit_and_detects_edits(wheel: Path, tmp_path:
     commit = subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
     options = ["--no-deps", "--no-build-isolation", "--no-index", "--no-compile", "--quiet", "--target", str(tmp_path)]
     subprocess.run([sys.executable, "-m", "pip", "install", *options, f"git+{source.as_uri()}"], check=True)
-    assert git_state(tmp_path) == {"commit": commit, "dirty": False}
+    assert read_git_state(tmp_path) == {"commit": commit, "dirty": False}
 
     (tmp_path / "llama_c4/training_plan.py").write_text("# edited")
-    assert git_state(tmp_path) == {"commit": commit, "dirty": True}
+    assert read_git_state(tmp_path) == {"commit": commit, "dirty": True}
 
     (direct_url,) = tmp_path.glob("*.dist-info/direct_url.json")
     for content in ('{"url": "file:///a.whl", "archive_info": {}}', "{", "[]", ""):
         direct_url.write_text(content)
-        assert git_state(tmp_path) is None
+        assert read_git_state(tmp_path) is None

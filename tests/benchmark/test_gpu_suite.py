@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from llama_c4.benchmark import gpu_suite
-from llama_c4.benchmark.gpu_suite import RUNS, overrides_of, page, run_suite
+from llama_c4.benchmark.gpu_suite import RUNS, build_run_overrides, format_page, run_suite
 from llama_c4.config.compose import compose_config
 from llama_c4.tuning.interleave import Result
 from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 
 
 def cells(row: str) -> list[str]:
@@ -40,8 +40,8 @@ def test_a_trial_measures_and_records_on_a_cpu(tmp_path: Path, monkeypatch: pyte
 @pytest.mark.cuda
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_phase_times_add_up_and_host_syncs_are_counted() -> None:
-    config = compose_config([*overrides_of("packed-4", is_trial=False), "runtime.compile=false"])
-    protocol = Protocol(warmup=3, windows=1, updates=5, is_real=False, limit_seconds=120)
+    config = compose_config([*build_run_overrides("packed-4", is_trial=False), "runtime.compile=false"])
+    protocol = TimingProtocol(warmup=3, windows=1, updates=5, use_real_data=False, limit_seconds=120)
     result = measure_runs({"run": MeasuredRun(config)}, protocol)["run"]
     seconds = config.training.batch_tokens / result["targets_per_second"]
     assert sum(result["part_seconds"].values()) == pytest.approx(seconds, rel=0.05)
@@ -60,7 +60,7 @@ def test_missing_gpu_gives_one_line_error(monkeypatch: pytest.MonkeyPatch, capsy
 def test_page_keeps_results_from_before_an_interrupt(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def measured(runs: dict[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
+    def measured(runs: dict[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
         if "20m" not in runs:
             raise KeyboardInterrupt
         return {"20m": {"status": "measured", "targets_per_second": 1234567, "peak_memory_bytes": 2**30}}
@@ -91,12 +91,12 @@ def test_broken_cuda_graph_misses_the_loss_goal() -> None:
     result = {"status": "measured", "targets_per_second": 1e6}
     for losses, verdict in (([10.4, 9.81], "reached"), ([10.4, 10.4], "missed")):
         results = {"accumulation": result | {"losses": [10.4, 9.8]}, "accumulation-graph": result | {"losses": losses}}
-        (row,) = (line for line in page(results, is_trial=False).splitlines() if "loss difference" in line)
+        (row,) = (line for line in format_page(results, is_trial=False).splitlines() if "loss difference" in line)
         assert cells(row)[3] == verdict
 
 
 def test_runs_have_the_batch_sizes_of_their_goals() -> None:
-    configs = {name: compose_config(overrides_of(name, is_trial=False)) for name in RUNS}
+    configs = {name: compose_config(build_run_overrides(name, is_trial=False)) for name in RUNS}
     batches = {name: config.training.batch_tokens for name, config in configs.items()}
     assert batches == {
         "20m": 131072, "90m": 32768, "packed-4": 131072, "packed-8": 131072, "accumulation": 11 * 4 * 512,
@@ -112,9 +112,9 @@ def test_page_marks_goals_as_reached_missed_or_not_measured() -> None:
         return {"status": "measured", "environment": environment, "host_syncs_per_update": syncs, **numbers}
 
     results = {"20m": measured(2.4e6, 0), "packed-4": measured(2.4e6, 1), "90m": {"status": "time_out", "reason": "…"}}
-    text = page(results, is_trial=False)
+    text = format_page(results, is_trial=False)
     assert "torch 2" in text and "were not all compared" in text
-    assert "do not all agree" in page({"parity": {"status": "error", "reason": "exit code 1"}}, is_trial=False)
+    assert "do not all agree" in format_page({"parity": {"status": "error", "reason": "exit code 1"}}, is_trial=False)
     assert [cells(row)[3] for row in text.splitlines() if row.startswith("| ")][1:] == [
         "reached",
         "reached",

@@ -24,9 +24,9 @@ def test_candidates_deliver_the_same_tokens_and_are_measured(compare: Compare) -
 
 def test_loader_that_drops_a_block_is_rejected() -> None:
     checked = {"whole": {"status": "measured", "sums": [960, 5, 7]}, "missing": {"status": "missing", "reason": ""}}
-    loading.refuse_losses(checked, [960, 5, 7])
+    loading.check_checksums(checked, [960, 5, 7])
     with pytest.raises(SystemExit, match=r"lossy .*944.*960"):
-        loading.refuse_losses(checked | {"lossy": {"status": "measured", "sums": [944, 5, 7]}}, [960, 5, 7])
+        loading.check_checksums(checked | {"lossy": {"status": "measured", "sums": [944, 5, 7]}}, [960, 5, 7])
 
 
 def test_missing_interpreter_is_reported(capsys: pytest.CaptureFixture[str]) -> None:

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from llama_c4.benchmark import output_head
-from llama_c4.benchmark.gpu_suite import TRIAL_WORDS
+from llama_c4.benchmark.gpu_suite import TRIAL_ARGS
 from llama_c4.benchmark.output_head import CANDIDATES, Head
 from llama_c4.model.accounting import CHUNK_ROWS
 from tests.benchmark.conftest import Compare
@@ -22,7 +22,7 @@ def test_losses_match_float64_and_missing_ones_are_reported(monkeypatch: pytest.
         names.append("torch, chunked")
     available = {name: CANDIDATES[name] for name in names}
     monkeypatch.setattr(output_head, "CANDIDATES", available | {"theirs": missing})
-    _, record = compare(output_head, TRIAL_WORDS["output-head"])
+    _, record = compare(output_head, TRIAL_ARGS["output-head"])
     results = record["results"]
     assert results.pop("theirs") == {"status": "missing", "reason": "no kernels of others here"}
     assert list(results) == names

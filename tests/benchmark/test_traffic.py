@@ -27,7 +27,9 @@ CASES: dict[str, tuple[Callable[[], object], float]] = {
 }
 
 
-def count_calls(work: Callable[[], object], *, memory: float = 1, products: float = 1) -> dict[str, traffic.Calls]:
+def count_calls(
+    work: Callable[[], object], *, memory: float = 1, products: float = 1
+) -> dict[str, traffic.KernelStats]:
     with Traffic(Speeds(memory, products, products, products)) as counter:
         work()
     return counter.calls
@@ -36,7 +38,7 @@ def count_calls(work: Callable[[], object], *, memory: float = 1, products: floa
 @pytest.mark.parametrize("name", CASES)
 def test_traffic_counts_accessed_bytes(name: str) -> None:
     work, expected = CASES[name]
-    assert sum(stats.moved for stats in count_calls(work).values()) == expected
+    assert sum(stats.bytes_moved for stats in count_calls(work).values()) == expected
 
 
 def test_kernel_time_is_max_of_memory_and_compute_time() -> None:
@@ -46,7 +48,7 @@ def test_kernel_time_is_max_of_memory_and_compute_time() -> None:
     operations, moved = 2 * 64 * 64 * 32, 2 * A.nbytes + 64 * 64 * 4
     (slow_memory,) = count_calls(work, products=1e9).values()
     (slow_products,) = count_calls(work, memory=1e9).values()
-    assert (slow_memory.operations, slow_memory.moved) == (operations, moved)
+    assert (slow_memory.flops, slow_memory.bytes_moved) == (operations, moved)
     assert (slow_memory.seconds, slow_products.seconds) == (moved, operations)
 
 
@@ -55,14 +57,14 @@ def test_causal_attention_has_half_the_flops() -> None:
 
     def operations(*, is_causal: bool) -> float:
         attention = torch.nn.functional.scaled_dot_product_attention
-        return sum(stats.operations for stats in count_calls(lambda: attention(q, q, q, is_causal=is_causal)).values())
+        return sum(stats.flops for stats in count_calls(lambda: attention(q, q, q, is_causal=is_causal)).values())
 
     assert operations(is_causal=True) * 2 == operations(is_causal=False)
 
 
 def test_table_ends_with_totals_and_throughput_bound() -> None:
-    calls = {"small": traffic.Calls(1, 1e9, 0, 0.25), "large": traffic.Calls(2, 3e9, 1e12, 0.75)}
-    *_, large, small, total, bound = traffic.table(calls, targets=1000).splitlines()
+    calls = {"small": traffic.KernelStats(1, 1e9, 0, 0.25), "large": traffic.KernelStats(2, 3e9, 1e12, 0.75)}
+    *_, large, small, total, bound = traffic.format_traffic_table(calls, targets=1000).splitlines()
     assert large.endswith("large") and small.endswith("small")
     assert total.split() == ["4.00", "1.00", "1000.00", "3", "all"] and bound == "at most 1,000 targets/s"
 

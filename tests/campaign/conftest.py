@@ -10,13 +10,13 @@ import pytest
 
 from llama_c4.api.preparation import run_preparation
 from llama_c4.campaign import driver
-from llama_c4.campaign.candidates import all_candidates
+from llama_c4.campaign.candidates import compose_candidates
 from llama_c4.campaign.definition import find_definition, load_definition, parse_definition
-from llama_c4.campaign.driver import Campaign, stages_of, submit
+from llama_c4.campaign.driver import Campaign, build_stages, submit_campaign
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
-from llama_c4.data.sources.sample_corpus import _speech_files, pack_paragraphs
-from llama_c4.launch.clusters import cluster_named
+from llama_c4.data.sources.sample_corpus import _find_speech_files, pack_paragraphs
+from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.debug import DebugCluster
 from tests.data.small_corpus import configuration, write_rows
 from tests.end_to_end.conftest import BUDGET, SHAPE
@@ -50,7 +50,7 @@ def definition() -> CampaignDefinition:
 @pytest.fixture
 def real_text(tmp_path: Path) -> list[str]:
     """Overrides of a one-second run on the first State of the Union addresses, with its token cache prepared."""
-    texts = [text for path in _speech_files()[:6] for text in pack_paragraphs(path.read_text(), 2000)]
+    texts = [text for path in _find_speech_files()[:6] for text in pack_paragraphs(path.read_text(), 2000)]
     write_rows(tmp_path / "text" / "en" / "c4-train.00000-of-00001.json.gz", texts[5:])
     write_rows(tmp_path / "text" / "en" / "c4-validation.00000-of-00001.json.gz", texts[:5])
     data = configuration(tmp_path / "text")
@@ -69,20 +69,22 @@ def published() -> CampaignDefinition:
 
 def set_up(definition: CampaignDefinition, folder: Path, *, on: str) -> Campaign:
     """Compose all candidates, and create or verify the campaign's folder."""
-    return driver.set_up(definition, all_candidates(definition, folder), folder, on=on)
+    return driver.set_up_campaign(definition, compose_candidates(definition, folder), folder, on=on)
 
 
 def run_through(definition: CampaignDefinition, folder: Path) -> Campaign:
     """Set up, submit and run a campaign in this process, as one command would."""
     campaign, cluster = set_up(definition, folder, on="debug"), DebugCluster()
-    submit(campaign, cluster)
-    cluster.wait(folder, stages_of(definition, on="debug"))
+    submit_campaign(campaign, cluster)
+    cluster.wait(folder, build_stages(definition, on="debug"))
     return campaign
 
 
 def states(campaign: Campaign) -> dict[str, list[str]]:
     """Return stage name → states of its jobs."""
     by_stage: dict[str, list[str]] = {}
-    for status in cluster_named(campaign.on).statuses(campaign.folder, stages_of(campaign.definition, on=campaign.on)):
+    for status in load_cluster(campaign.on).read_statuses(
+        campaign.folder, build_stages(campaign.definition, on=campaign.on)
+    ):
         by_stage.setdefault(status.stage, []).append(status.state)
     return by_stage

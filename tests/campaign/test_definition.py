@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from llama_c4.campaign.candidates import all_candidates
-from llama_c4.campaign.definition import changes, find_definition, load_definition, parse_definition
+from llama_c4.campaign.candidates import compose_candidates
+from llama_c4.campaign.definition import diff_definitions, find_definition, load_definition, parse_definition
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.conf_files import sweeps_dir
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import CosineConfig
 from llama_c4.model.accounting import num_parameters
-from llama_c4.run.estimate import tuned_recipe
+from llama_c4.run.estimate import describe_tuned_recipe
 
 FILES = sorted(path.stem for path in sweeps_dir().glob("campaign_*.yaml"))
 
@@ -27,7 +27,7 @@ def parse(tree: dict[str, Any]) -> CampaignDefinition:
 def collect_errors(tree: dict[str, Any]) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         parse(tree)
-    return [error.removeprefix("my.yaml: ") for error in caught.value.faults]
+    return [error.removeprefix("my.yaml: ") for error in caught.value.messages]
 
 
 @pytest.mark.parametrize("name", FILES)
@@ -35,11 +35,11 @@ def test_built_in_campaigns_have_the_documented_runs(name: str, tmp_path: Path) 
     definition = load_definition(find_definition(Path(name)))
     max_runs, possible = ([32, 6], [32, 12]) if name == "campaign_race" else ([6, 4, 2], [6, 12, 12])
     assert [definition.num_slots(stage) for stage in definition.stages] == max_runs
-    assert [len(runs) for runs in all_candidates(definition, tmp_path).values()] == possible
+    assert [len(runs) for runs in compose_candidates(definition, tmp_path).values()] == possible
 
 
 def test_the_published_campaign_has_the_published_settings(published: CampaignDefinition, tmp_path: Path) -> None:
-    runs = all_candidates(published, tmp_path)
+    runs = compose_candidates(published, tmp_path)
     for stage, parameters in {"20m": 20_403_520, "50m": 48_507_392, "90m": 91_605_120}.items():
         for config in (candidate.config for candidate in runs[stage]):
             assert num_parameters(config.model) == parameters
@@ -54,7 +54,7 @@ def test_the_published_campaign_has_the_published_settings(published: CampaignDe
 
 
 def test_a_definition_survives_a_round_trip(definition: CampaignDefinition) -> None:
-    assert parse(definition.to_dict()) == definition and changes(definition, definition) == []
+    assert parse(definition.to_dict()) == definition and diff_definitions(definition, definition) == []
 
 
 def test_an_unknown_name_lists_the_built_in_campaigns() -> None:
@@ -140,8 +140,8 @@ def test_all_candidates_are_composed_and_a_shared_error_is_reported_once(tree: d
     tree["overrides"].append("optim.typo=1")
     tree["stages"]["first"]["axes"]["optim.weight_decay"] = [0, -1]
     with pytest.raises(ConfigError) as caught:
-        all_candidates(parse(tree), tmp_path)
-    errors = caught.value.faults
+        compose_candidates(parse(tree), tmp_path)
+    errors = caught.value.messages
     assert sum("optim.typo" in error for error in errors) == 3
     assert errors[0].startswith("stages.first: every run: optim.typo=1")
     assert any(f.startswith("stages.second: optim.lr=0.001 optim.weight_decay=-1 optim.beta2=0.95, ") for f in errors)
@@ -151,23 +151,23 @@ def test_an_epoch_or_update_beyond_the_end_of_a_run_is_rejected(tree: dict[str, 
     tree["stages"]["first"]["overrides"] = ["training.checkpoint_policy=explicit", "training.checkpoint_epochs=[500]"]
     tree["stages"]["second"]["overrides"] = ["optim=anvil", "optim.engage_step=1000000"]
     with pytest.raises(ConfigError) as caught:
-        all_candidates(parse(tree), tmp_path)
-    epochs, update = caught.value.faults
+        compose_candidates(parse(tree), tmp_path)
+    epochs, update = caught.value.messages
     assert epochs.startswith("stages.first: every run: training.checkpoint_epochs=[500]")
     assert update.startswith("stages.second: every run: optim.engage_step=1000000")
 
 
 def test_settings_tuned_for_one_stage_are_rejected_for_another(tree: dict[str, Any], tmp_path: Path) -> None:
-    first = all_candidates(parse(tree), tmp_path)["first"][0].config
-    tree["overrides"].append(f"runtime.tuned_for='2 cores, torch 2.11, {tuned_recipe(first)}, float32'")
+    first = compose_candidates(parse(tree), tmp_path)["first"][0].config
+    tree["overrides"].append(f"runtime.tuned_for='2 cores, torch 2.11, {describe_tuned_recipe(first)}, float32'")
     with pytest.raises(ConfigError) as caught:
-        all_candidates(parse(tree), tmp_path)
-    (error,) = caught.value.faults
+        compose_candidates(parse(tree), tmp_path)
+    (error,) = caught.value.messages
     assert error.startswith("stages.third: every run: runtime=tuned") and "2 cores" in error and "6 layers" in error
 
 
 def test_a_candidate_has_no_redundant_overrides(published: CampaignDefinition, tmp_path: Path) -> None:
-    run = all_candidates(published, tmp_path)["50m"][1]
+    run = compose_candidates(published, tmp_path)["50m"][1]
     assert sorted(run.overrides) == sorted(
         [
             "lr_schedule=cosine_5pct",
@@ -189,13 +189,13 @@ def test_two_recipes_that_are_the_same_run_are_rejected(tree: dict[str, Any], tm
     tree["overrides"] = ["model=tiny", "data=markov"]
     tree["stages"] = {"first": {"axes": {"optim": ["adamw", "adamw_b2_098"]}}}
     with pytest.raises(ConfigError, match="optim=adamw and optim=adamw_b2_098 are the same run"):
-        all_candidates(parse(tree), tmp_path)
+        compose_candidates(parse(tree), tmp_path)
 
 
 def test_runs_without_a_final_loss_are_rejected(tree: dict[str, Any], tmp_path: Path) -> None:
     tree["overrides"].append("evaluation.full_at_end=false")
     with pytest.raises(ConfigError, match=r"stages\.first: evaluation\.full_at_end=false leaves no loss"):
-        all_candidates(parse(tree), tmp_path)
+        compose_candidates(parse(tree), tmp_path)
 
 
 def test_groups_lists_and_stage_seeds_count_towards_the_runs(tree: dict[str, Any], tmp_path: Path) -> None:
@@ -215,7 +215,7 @@ def test_groups_lists_and_stage_seeds_count_towards_the_runs(tree: dict[str, Any
 def test_differences_between_definitions_are_listed(tree: dict[str, Any], definition: CampaignDefinition) -> None:
     tree["stages"]["first"]["axes"]["optim.lr"] = [0.001, 0.002]
     tree["stages"]["second"]["promote"]["top"] = 1
-    assert changes(definition, parse(tree)) == [
+    assert diff_definitions(definition, parse(tree)) == [
         "stages.first.axes.optim.lr: [0.001,0.002,0.004] → [0.001,0.002]",
         "stages.second.promote.top: 2 → 1",
     ]
@@ -224,4 +224,4 @@ def test_differences_between_definitions_are_listed(tree: dict[str, Any], defini
 def test_different_stages_make_a_different_campaign(tree: dict[str, Any], definition: CampaignDefinition) -> None:
     tree["stages"] = {"first": tree["stages"]["first"], "other": tree["stages"]["second"]}
     del tree["stages"]["other"]["promote"]
-    assert changes(definition, parse(tree))
+    assert diff_definitions(definition, parse(tree))

@@ -13,7 +13,7 @@ import pytest
 
 from llama_c4.campaign import candidates, commands
 from llama_c4.campaign.definition import parse_definition
-from llama_c4.campaign.driver import open_campaign, stages_of, submit
+from llama_c4.campaign.driver import build_stages, open_campaign, submit_campaign
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.campaign.select import read_selection, select_slot
@@ -33,7 +33,7 @@ def by_lr(config: RunConfig, stage: str, starts: int) -> float:
 
 
 def test_the_graph_alternates_runs_and_selections(published: CampaignDefinition) -> None:
-    graph = [(s.name, s.num_slots, s.after, s.condition) for s in stages_of(published, on="slurm")]
+    graph = [(s.name, s.num_slots, s.after, s.condition) for s in build_stages(published, on="slurm")]
     assert graph == [
         ("20m", 6, (), "succeeded"),
         ("select-20m", 1, ("20m",), "ended"),
@@ -247,8 +247,8 @@ def test_a_campaign_does_not_depend_on_the_working_directory(
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
     campaign, cluster = open_campaign(tmp_path / "c"), DebugCluster()
-    submit(campaign, cluster)
-    cluster.wait(campaign.folder, stages_of(campaign.definition, on="debug"))
+    submit_campaign(campaign, cluster)
+    cluster.wait(campaign.folder, build_stages(campaign.definition, on="debug"))
     assert len(list((tmp_path / "c" / "runs").glob("*/*/result.json"))) == 12
     assert not list((tmp_path / "elsewhere").iterdir())
 

@@ -116,7 +116,7 @@ def test_a_signal_stops_the_campaign_and_the_same_command_resumes_it(
     file, folder = tmp_path / "micro.yaml", tmp_path / "c"
     file.write_text(json.dumps(micro_tree))
     process = start_campaign(warm, file, folder, pauses_at=folder / "runs" / "first" / "*" / "best.json")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert "stopped" in states(open_campaign(folder))["first"]

@@ -14,10 +14,10 @@ from llama_c4.campaign import select
 from llama_c4.campaign.commands import collect, show_status
 from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.driver import Campaign
-from llama_c4.campaign.html_report import front
+from llama_c4.campaign.html_report import render_overview
 from llama_c4.campaign.plans import read_plan
-from llama_c4.campaign.promotion import Outcome, rank
-from llama_c4.campaign.race import take_look
+from llama_c4.campaign.promotion import Outcome, rank_by_loss
+from llama_c4.campaign.race import eliminate_recipes
 from llama_c4.campaign.results import read_results
 from llama_c4.campaign.schema import Promotion
 from llama_c4.campaign.select import select_slot
@@ -77,13 +77,13 @@ def test_only_undecided_recipes_get_more_seeds(
     assert job_states["second"] == ["succeeded"] * 4 + ["skipped"] * 2
     first, second = read_results(campaign)
     assert [entry["optim.lr"] for entry in first.promoted] == [0.001, 0.001]
-    assert [(look["seeds"], len(look["recipes"]), look["next"]) for look in first.looks] == [
+    assert [(look["seeds"], len(look["recipes"]), look["next"]) for look in first.analyses] == [
         (3, 6, [45, 46]),
         (5, 4, [47, 48, 49]),
         (8, 3, []),
     ]
     assert len(first.runs) == 35 and len(second.runs) == 4
-    assert sorted(first.get_verdict(entry.recipe) for entry in first.places) == [
+    assert sorted(first.get_verdict(entry.recipe) for entry in first.ranking) == [
         "eliminated after 3 seeds: worse than 4 others by 0.0833 or more (threshold: 0.0109)",
         "eliminated after 3 seeds: worse than 4 others by 0.0851 or more (threshold: 0.0109)",
         "eliminated after 5 seeds: worse than 2 others by 0.0106 or more (threshold: 0.0055)",
@@ -174,8 +174,8 @@ def test_indistinguishable_recipes_are_promoted_by_mean_up_to_carry(
     shrink(racing, [0.001, 0.002], top=2, seeds=[2, 3], carry=3)
     pretend(monkeypatch, lambda c, stage, starts: fate(c, stage, starts) - {0.001: 0, 0.002: 0.01}[c.optim.lr])  # type: ignore[index]
     first = read_results(run(racing, tmp_path / "c"))[0]
-    assert len(first.promoted) == 3 and len(first.looks) == 2
-    *promoted, last = (first.get_verdict(entry.recipe) for entry in first.places)
+    assert len(first.promoted) == 3 and len(first.analyses) == 2
+    *promoted, last = (first.get_verdict(entry.recipe) for entry in first.ranking)
     assert [verdict.endswith("among the best 2") for verdict in promoted] == [True] * 3
     assert last.startswith("eliminated after 3 seeds") and "carry" in last
 
@@ -192,7 +192,7 @@ def test_every_report_includes_the_interim_analyses(
     assert collect(campaign.folder) == 0 and line in capsys.readouterr().out
     first = json.loads((campaign.folder / "comparison.json").read_text())["stages"][0]
     assert line in first["looks"][0]["recipes"][-1]["said"]
-    assert line in front(campaign, read_results(campaign))
+    assert line in render_overview(campaign, read_results(campaign))
 
 
 def test_the_decision_does_not_depend_on_the_order_of_runs() -> None:
@@ -207,7 +207,7 @@ def test_the_decision_does_not_depend_on_the_order_of_runs() -> None:
     decisions = []
     for number in range(20):
         order = np.random.default_rng(number).permutation(len(outcomes))
-        look = take_look(rule, rank([outcomes[i] for i in order], ties=()), first=None, next_seeds=())
+        look = eliminate_recipes(rule, rank_by_loss([outcomes[i] for i in order], ties=()), first=None, next_seeds=())
         decisions.append([(entry["recipe"]["study"], entry["said"]) for entry in look["recipes"]])
     assert decisions == decisions[:1] * 20
     assert [name for name, verdict in decisions[0] if verdict.startswith("promoted")] == [
@@ -237,7 +237,7 @@ def test_an_invalid_race_is_rejected(promote: dict[str, Any], pattern: str, tree
     tree["stages"]["first"]["promote"] = {"top": 2} | promote
     with pytest.raises(ConfigError) as caught:
         parse_definition(tree, source=Path("my.yaml"))
-    assert any(re.match(f"my.yaml: stages.first.promote.{pattern}", error) for error in caught.value.faults)
+    assert any(re.match(f"my.yaml: stages.first.promote.{pattern}", error) for error in caught.value.messages)
 
 
 def test_extra_seeds_count_up_from_the_largest_listed_seed(racing: dict[str, Any]) -> None:
@@ -271,11 +271,11 @@ def test_the_risk_including_carry_is_reported_with_its_fixes(
     pretend(monkeypatch, fate)
     racing["stages"]["first"]["promote"] |= {"noise": 0.0096, "carry": 4}  # with infinite degrees of freedom
     campaign = run(racing, tmp_path / "c")
-    risk = read_results(campaign)[0].looks[0]["risk"]
+    risk = read_results(campaign)[0].analyses[0]["risk"]
     assert risk["total"] == pytest.approx(0.12, abs=0.015) and risk["carry"] == 5
     summary = risk["summary"]
     assert "carry: 5" in summary and f"[3, 5, 8, {risk['seeds']}]" in summary and "assuming normal" in summary
-    assert summary in capsys.readouterr().out and summary in front(campaign, read_results(campaign))
+    assert summary in capsys.readouterr().out and summary in render_overview(campaign, read_results(campaign))
     for command in (show_status, collect):
         assert command(campaign.folder) == 0 and summary in capsys.readouterr().out
     (tmp_path / "my.yaml").write_text(json.dumps(racing))
@@ -288,6 +288,8 @@ def test_a_stored_race_continues_with_its_stored_variance() -> None:
     entries = [{"recipe": {"x": x}, "losses": dict.fromkeys("012", mean), "mean": mean} for x, mean in means.items()]
     first = {"seeds": 3, "noise": {"sigma": 0.00354, "freedom": 10}, "recipes": entries}
     runs = [Outcome(recipe={"x": x}, seed=seed, label="", loss=means[x], ties={}) for x in means for seed in range(5)]
-    look = take_look(Promotion(top=2, seeds=(3, 5, 8)), rank(runs, ties=()), first=first, next_seeds=(5, 6, 7))
+    look = eliminate_recipes(
+        Promotion(top=2, seeds=(3, 5, 8)), rank_by_loss(runs, ties=()), first=first, next_seeds=(5, 6, 7)
+    )
     assert look["needed"] == pytest.approx(0.00453, abs=1e-5)
     assert [entry["goes_on"] for entry in look["recipes"]] == [True] * 3 + [False] * 3

@@ -10,10 +10,10 @@ import pytest
 
 from llama_c4.campaign import driver
 from llama_c4.campaign.definition import load_definition, parse_definition
-from llama_c4.campaign.driver import Campaign, open_campaign, stages_of
+from llama_c4.campaign.driver import Campaign, build_stages, open_campaign
 from llama_c4.campaign.results import read_results
 from llama_c4.commands.main import main
-from llama_c4.launch.clusters import cluster_named
+from llama_c4.launch.clusters import load_cluster
 from tests.campaign.conftest import run_through, states
 from tests.launch.slurm.cluster import TestCluster
 
@@ -49,7 +49,7 @@ def run_with_killed_selections(
     """Run the campaign through the command line, killing the first attempt of each selection job."""
     monkeypatch.setattr(driver, "SELECT_CALL", "tests.campaign.slots:killed_selection")
     (file := folder.with_suffix(".json")).write_text(json.dumps(tree))
-    stages, cluster, kills = stages_of(load_definition(file), on=on), cluster_named(on), 0
+    stages, cluster, kills = build_stages(load_definition(file), on=on), load_cluster(on), 0
     main(["campaign", str(file), "--on", on, "--folder", str(folder)])
     while True:
         cluster.wait(folder, stages)

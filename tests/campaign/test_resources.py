@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from llama_c4.campaign.driver import set_up
+from llama_c4.campaign.driver import set_up_campaign
 from llama_c4.campaign.resources import configure_campaign
 from llama_c4.commands.main import main
 from llama_c4.config.errors import ConfigError
@@ -39,7 +39,7 @@ def configure(*overrides):
 def test_resume_submits_the_latest_resources_without_the_launcher_file(fake):
     for qos in ("first", "typed"):
         definition, folder, on, candidates, _ = configure("hydra/launcher=ours", f"hydra.launcher.qos={qos}")
-        set_up(definition, candidates, folder, on=on)
+        set_up_campaign(definition, candidates, folder, on=on)
     shutil.rmtree("lab")
     assert main(["resume", str(folder)]) == 0
     options = ("partition", "qos", "nice", "time", "gres", "gpus-per-node", "mem-per-cpu")
@@ -103,7 +103,7 @@ def test_job_settings_of_the_launcher_file_reach_the_runs(capsys):
     for value in ("old", "new"):
         write_config(f"hydra/launcher/{value}", f"{HEADER}hydra: {hydra.replace('VALUE', value)}")
         definition, folder, on, candidates, _ = configure(f"hydra/launcher={value}", "+hydra.job.env_set.TYPED=too")
-        set_up(definition, candidates, folder, on=on)
+        set_up_campaign(definition, candidates, folder, on=on)
     job = load_job(folder / "stages/b/configs/000.yaml")
     assert "TYPED: too" in job.settings
     assert "LAB: new" in job.settings and job.folder.is_relative_to(folder.absolute())

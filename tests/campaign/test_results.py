@@ -12,10 +12,10 @@ import pytest
 
 from llama_c4.campaign.commands import cancel, collect, resume, show_status
 from llama_c4.campaign.definition import parse_definition
-from llama_c4.campaign.driver import Campaign, submit
-from llama_c4.campaign.html_report import front, write_campaign_report
+from llama_c4.campaign.driver import Campaign, submit_campaign
+from llama_c4.campaign.html_report import render_overview, write_campaign_report
 from llama_c4.campaign.plans import read_plan
-from llama_c4.campaign.results import cost_of, presets_of, read_results
+from llama_c4.campaign.results import build_presets, compute_cost, read_results
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError, TrainingError
@@ -23,7 +23,7 @@ from llama_c4.config.schema import RunConfig
 from llama_c4.launch.debug import DebugCluster
 from tests.campaign.conftest import run_through, set_up, states
 from tests.campaign.slots import pretend
-from tests.config.validation.test_errors import copy_of_the_config_part
+from tests.config.validation.test_errors import copy_config_package
 from tests.mounts import read_only_view
 
 
@@ -55,7 +55,7 @@ def test_the_comparison_has_every_run_the_ranking_and_the_cost(campaign: Campaig
 
 
 def test_the_cost_counts_runs_that_failed(campaign: Campaign) -> None:
-    cost = cost_of(read_results(campaign)[:1])
+    cost = compute_cost(read_results(campaign)[:1])
     assert (cost.runs, cost.targets, round(3600 * cost.training_hours)) == (6, 5400, 8)
 
 
@@ -91,7 +91,7 @@ def test_a_cancelled_campaign_can_be_resumed(
 ) -> None:
     pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
     campaign = set_up(definition, tmp_path / "c", on="debug")
-    submit(campaign, DebugCluster())
+    submit_campaign(campaign, DebugCluster())
     cancel(campaign.folder)
     assert {state for job_states in states(campaign).values() for state in job_states} == {"cancelled"}
     assert resume(campaign.folder) == 0
@@ -112,7 +112,7 @@ def test_the_page_shows_rankings_responses_heat_maps_and_presets(campaign: Campa
 def test_the_page_escapes_run_messages(campaign: Campaign) -> None:
     status = next(campaign.folder.glob("runs/first/*lr0.004*wd0-*/status.json"))
     status.write_text(json.dumps(json.loads(status.read_text()) | {"message": "<img src=x> \x1b[2J"}))
-    text = front(campaign, read_results(campaign))
+    text = render_overview(campaign, read_results(campaign))
     assert "<img" not in text and "\x1b" not in text and "&lt;img src=x&gt; \\x1b[2J" in text
 
 
@@ -156,9 +156,9 @@ def test_a_preset_reproduces_the_winning_recipe(
     definition = parse_definition(tree, source=Path("test.yaml"))
     pretend(monkeypatch, lambda config, stage, starts: 3.0 + config.optim.lr)  # type: ignore[operator]
     campaign = run_through(definition, tmp_path / "c")
-    presets = presets_of(campaign, read_results(campaign))
+    presets = build_presets(campaign, read_results(campaign))
     assert list(presets) == ["test-first-1", "test-first-2", "test-second-1", "test-second-2", "test-third-1"]
-    copy_of_the_config_part(tmp_path / "copy", conf=tmp_path / "copy" / "conf")
+    copy_config_package(tmp_path / "copy", conf=tmp_path / "copy" / "conf")
     (tmp_path / "copy" / "conf" / "experiment" / "won.yaml").write_text(presets["test-third-1"])
     code = (
         "from llama_c4.config.compose import compose_config; from llama_c4.config.identity import recipe_identity;"

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from llama_c4.campaign.commands import collect
-from llama_c4.campaign.html_report import front
+from llama_c4.campaign.html_report import render_overview
 from llama_c4.campaign.promotion import RankedRecipe
 from llama_c4.campaign.results import read_results
 from llama_c4.campaign.schema import CampaignDefinition
-from llama_c4.campaign.significance import shown
+from llama_c4.campaign.significance import assess_significance
 from llama_c4.config.schema import RunConfig
 from tests.campaign.conftest import run_through
 from tests.campaign.published import LOSSES
@@ -41,7 +41,7 @@ def test_the_published_campaign_reports_that_significance_is_untested(
     assert "+0.0076" in findings[0][2] and "less than 0.0027" in findings[0][2]
     assert "+0.0019" in findings[1][2] and "less than 0.0007" in findings[1][2]
     assert "0.0736 lower than the next" in findings[2][1] and "less than 0.0265" in findings[2][1]
-    page = front(campaign, read_results(campaign))
+    page = render_overview(campaign, read_results(campaign))
     assert page.count("would be significant if") == 2 and "±" not in page
 
 
@@ -66,14 +66,14 @@ SECOND = make_ranking({0.1: [2.5], 0.2: [2.503], 0.5: [2.6]})
 
 
 def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
-    results = shown({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
+    results = assess_significance({"first": (FIRST, [{"optim.lr": 0.1}, {"optim.lr": 0.2}]), "second": (SECOND, [])})
     assert "+0.0010" in results["first"].decision and "not significant" in results["first"].decision
-    assert results["second"].ranking.rivals == ["lr=0.2"]
+    assert results["second"].ranking.contenders == ["lr=0.2"]
     assert results["second"].ranking.noise == results["first"].ranking.noise
     assert "4 recipes of stage first" in results["second"].remarks[0]
-    assert results["first"].remarks == results["first"].said[-1:]
+    assert results["first"].remarks == results["first"].sentences[-1:]
     prior = (4e-6 + 7e-6) / 2 / math.log(2)  # the median of the four variances, corrected for 2 degrees of freedom
-    entry = results["second"].of({"optim.lr": 0.2})
+    entry = results["second"].find_estimate({"optim.lr": 0.2})
     assert (
         entry is not None
         and entry.behind == pytest.approx(0.003)
@@ -82,5 +82,5 @@ def test_a_single_seed_stage_borrows_the_variance_of_another() -> None:
 
 
 def test_a_promotion_by_a_wide_gap_is_significant() -> None:
-    results = shown({"first": (FIRST, [{"optim.lr": lr} for lr in (0.1, 0.2, 0.3)])})
+    results = assess_significance({"first": (FIRST, [{"optim.lr": lr} for lr in (0.1, 0.2, 0.3)])})
     assert all(part in results["first"].decision for part in ("+0.0270", "], significant", "t(8)", "p < 0.0001"))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from llama_c4.campaign.definition import load_definition
-from llama_c4.campaign.driver import stages_of
+from llama_c4.campaign.driver import build_stages
 from llama_c4.campaign.plans import read_plan
 from llama_c4.campaign.select import read_selection
 from llama_c4.commands.main import main
@@ -65,7 +65,7 @@ def test_a_campaign_runs_to_its_report_despite_failed_runs(
     assert main(command) == 2 and "holds another campaign" in capsys.readouterr().err
 
     cluster = SlurmCluster()
-    stages = stages_of(campaign.definition, on="slurm")
+    stages = build_stages(campaign.definition, on="slurm")
     cluster.wait(folder, stages)
     expected = {"select-first": ["succeeded"], "second": ["succeeded"] * 2, "select-second": ["succeeded"]}
     expected["third"] = ["succeeded"]

@@ -18,15 +18,15 @@ from pathlib import Path
 
 import torch
 
-from llama_c4.checkpoint.components import Parts
-from llama_c4.checkpoint.header import StateHeader
-from llama_c4.checkpoint.resume import SavedStates
+from llama_c4.checkpoint.components import Components
+from llama_c4.checkpoint.header import CheckpointHeader
+from llama_c4.checkpoint.resume import CheckpointLoader
 from llama_c4.checkpoint.run_folder import RunFolder
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.schema import RescueConfig, TrainingConfig
 from llama_c4.training_plan import Progress, Update
 
-NUMBERS = 2_600_000
+NUM_ELEMENTS = 2_600_000
 """Number of float32 elements in the state: 10.4 MB."""
 
 
@@ -34,7 +34,7 @@ class Weights:
     """A component whose elements all equal the update at which it was saved."""
 
     def __init__(self) -> None:
-        self.values = torch.zeros(NUMBERS)
+        self.values = torch.zeros(NUM_ELEMENTS)
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         return {"w": self.values}
@@ -43,7 +43,7 @@ class Weights:
         self.values = state["w"]
 
 
-def build(run_dir: Path, policy: str) -> tuple[CheckpointStore, SavedStates, Weights, Progress]:
+def build(run_dir: Path, policy: str) -> tuple[CheckpointStore, CheckpointLoader, Weights, Progress]:
     weights, progress = Weights(), Progress()
     training = TrainingConfig(
         tokens_per_parameter=None,
@@ -62,7 +62,7 @@ def build(run_dir: Path, policy: str) -> tuple[CheckpointStore, SavedStates, Wei
         extend=False,
         stop_after_minutes=None,
     )
-    header = StateHeader(
+    header = CheckpointHeader(
         recipe_identity="",
         recipe={},
         machine={},
@@ -73,17 +73,22 @@ def build(run_dir: Path, policy: str) -> tuple[CheckpointStore, SavedStates, Wei
         total_targets=10**9,
         code_version="",
     )
-    components = Parts({"engine": weights, "progress": progress})
+    components = Components({"engine": weights, "progress": progress})
     store = CheckpointStore(
         run_dir,
         training=training,
         num_epochs=10_000,
         header=header,
-        parts=components,
+        components=components,
         weights=lambda: {"w": weights.values},
-        message=lambda text: None,
+        log=lambda text: None,
     )
-    return store, SavedStates(run_dir, header=header, parts=components, message=lambda text: None), weights, progress
+    return (
+        store,
+        CheckpointLoader(run_dir, header=header, components=components, log=lambda text: None),
+        weights,
+        progress,
+    )
 
 
 def save_forever(run_dir: Path, policy: str, write_fd: int) -> None:
@@ -91,7 +96,7 @@ def save_forever(run_dir: Path, policy: str, write_fd: int) -> None:
     folder = RunFolder.claim(run_dir, config_yaml="a: 1\n", differences=lambda path: [], on_finished="refuse")
     os.write(write_fd, f"{len(list_temp_files(folder.path))}\n".encode())
     store, loader, weights, progress = build(run_dir, policy)
-    loader.load_newest()
+    loader.load_latest()
     os.write(write_fd, f"{progress.update}\n".encode())
     while True:
         update = Update(progress.update, progress.sequences, 1, progress.update + 1, ends_epoch=True, context_length=1)
@@ -100,7 +105,7 @@ def save_forever(run_dir: Path, policy: str, write_fd: int) -> None:
         if policy == "export":
             store.save_if_due(progress, update)
         else:
-            store.rescue_if_due(progress)  # waits for the previous write
+            store.save_recovery_if_due(progress)  # waits for the previous write
         os.write(write_fd, f"{progress.update - (policy == 'rescue')}\n".encode())
 
 
@@ -133,7 +138,7 @@ def run_round(
         confirmed = max([confirmed, *(int(line) for line in lines if line.endswith("\n"))])
     torn = list_temp_files(run_dir)
     _, loader, weights, progress = build(run_dir, policy)
-    loaded = loader.load_newest()
+    loaded = loader.load_latest()
     is_whole = bool((weights.values == float(progress.update)).all())
     outcome = {"confirmed": confirmed, "torn": torn, "side_files_after_claim": side_files_after_claim}
     return {**outcome, "loaded": loaded, "update": progress.update, "is_whole": is_whole}, seconds

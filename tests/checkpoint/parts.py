@@ -9,14 +9,14 @@ from typing import Any
 
 import torch
 
-from llama_c4.checkpoint.components import Parts
-from llama_c4.checkpoint.header import StateHeader
-from llama_c4.checkpoint.resume import SavedStates
+from llama_c4.checkpoint.components import Components
+from llama_c4.checkpoint.header import CheckpointHeader
+from llama_c4.checkpoint.resume import CheckpointLoader
 from llama_c4.checkpoint.store import CheckpointStore
 from llama_c4.config.schema import RescueConfig, TrainingConfig
 from llama_c4.training_plan import Progress, Update
 
-HEADER = StateHeader(
+HEADER = CheckpointHeader(
     recipe_identity="ab" * 32,
     recipe={"optim.lr": 0.001, "training.total_tokens": 1000, "data.loader": "v2", "model.vocab_size": 64},
     machine={"runtime.threads": 2},
@@ -51,7 +51,7 @@ def training(**changes: Any) -> TrainingConfig:
     return TrainingConfig(**(fields | changes))
 
 
-def header(**changes: Any) -> StateHeader:
+def header(**changes: Any) -> CheckpointHeader:
     """Build the header of the miniature run, with changes; `recipe` and `machine` are merged."""
     for name in ("recipe", "machine"):
         if name in changes:
@@ -82,7 +82,9 @@ class MiniRun:
         self.weights = Weights()
         self.messages: list[str] = []
         extra = changes.pop("parts", {})
-        components = Parts({"engine": self.weights, "progress": self.progress} | extra, changes.pop("observers", {}))
+        components = Components(
+            {"engine": self.weights, "progress": self.progress} | extra, changes.pop("observers", {})
+        )
         settings, run_header = changes.pop("training", training()), changes.pop("header", HEADER)
         extension_rule = changes.pop("extension_rule", None)
         self.store = CheckpointStore(
@@ -90,18 +92,18 @@ class MiniRun:
             training=settings,
             num_epochs=4,
             header=run_header,
-            parts=components,
+            components=components,
             weights=lambda: {"embedding.weight": self.weights.tensors["w"]},
-            message=self.messages.append,
+            log=self.messages.append,
             clock=clock,
         )
-        self.loader = SavedStates(
+        self.loader = CheckpointLoader(
             run_dir,
             header=run_header,
-            parts=components,
-            message=self.messages.append,
+            components=components,
+            log=self.messages.append,
             extend=settings.extend,
-            refuse_extension=extension_rule,
+            extension_rule=extension_rule,
             **changes,
         )
 
@@ -119,6 +121,6 @@ class MiniRun:
         return self.weights.tensors["w"][0].item()
 
 
-def files_of(folder: Path) -> set[str]:
+def list_files(folder: Path) -> set[str]:
     """List the relative paths of all files below a folder."""
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}

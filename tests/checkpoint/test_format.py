@@ -21,20 +21,20 @@ from llama_c4.checkpoint.format import (
     FOOTER_BYTES,
     MAGIC,
     VERSIONS,
-    DamagedState,
+    CorruptCheckpointError,
+    read_checkpoint,
     read_index,
-    read_state,
-    write_state,
+    write_checkpoint,
 )
 from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.seeding import restore_rng_state, rng_state
+from llama_c4.runtime.seeding import get_rng_state, restore_rng_state
 
 HEADER = {"recipe_identity": "ab", "config": "optim:\n  lr: 0.001  # η\n"}
 PROGRESS = {"update": 3, "micro_step": 1, "sequences": 17}
 
 
 def write(path: Path, parts: dict[str, Any], **options: Any) -> Path:
-    write_state(path, parts, header=HEADER, progress=PROGRESS, **options)
+    write_checkpoint(path, parts, header=HEADER, progress=PROGRESS, **options)
     return path
 
 
@@ -62,7 +62,7 @@ def split_file(path: Path) -> tuple[bytes, bytes]:
 def test_tensors_of_every_dtype_round_trip_bitwise(tmp_path: Path, dtype: torch.dtype) -> None:
     tensor = torch.randn(3, 5).mul(3).to(dtype)
     empty = torch.empty(0, 4, dtype=dtype)
-    checkpoint = read_state(write(tmp_path / "s.pt", {"engine": {"a": tensor, "b": [empty, tensor[0, 0]]}}))
+    checkpoint = read_checkpoint(write(tmp_path / "s.pt", {"engine": {"a": tensor, "b": [empty, tensor[0, 0]]}}))
     loaded = checkpoint.parts["engine"]
     assert loaded["a"].dtype == dtype and torch.equal(loaded["a"], tensor)
     assert loaded["b"][0].shape == (0, 4) and torch.equal(loaded["b"][1], tensor[0, 0])
@@ -70,7 +70,7 @@ def test_tensors_of_every_dtype_round_trip_bitwise(tmp_path: Path, dtype: torch.
 
 def test_plain_values_round_trip(tmp_path: Path) -> None:
     part = {"n": 2**63, "x": 0.1, "s": "η", "none": None, "yes": True, "list": [1, (2, 3.5)], 7: {"deep": -1}}
-    checkpoint = read_state(write(tmp_path / "s.pt", {"loader": part}))
+    checkpoint = read_checkpoint(write(tmp_path / "s.pt", {"loader": part}))
     assert checkpoint.parts["loader"] == part and type(checkpoint.parts["loader"]["yes"]) is bool
     assert (checkpoint.header, checkpoint.progress, checkpoint.kind) == (HEADER, PROGRESS, "ordinary")
 
@@ -90,12 +90,12 @@ def test_view_is_saved_without_its_base_storage(tmp_path: Path) -> None:
     large = torch.randn(1_000_000)
     path = write(tmp_path / "s.pt", {"engine": {"view": large[10:20], "column": large.view(1000, 1000)[:, 3]}})
     assert path.stat().st_size < 20_000
-    assert torch.equal(read_state(path).parts["engine"]["view"], large[10:20])
+    assert torch.equal(read_checkpoint(path).parts["engine"]["view"], large[10:20])
 
 
 def test_a_requires_grad_parameter_is_saved_as_a_plain_tensor(tmp_path: Path) -> None:
     weight = torch.nn.Parameter(torch.ones(3))
-    loaded = read_state(write(tmp_path / "s.pt", {"engine": OrderedDict(w=weight)})).parts["engine"]
+    loaded = read_checkpoint(write(tmp_path / "s.pt", {"engine": OrderedDict(w=weight)})).parts["engine"]
     assert type(loaded) is dict and type(loaded["w"]) is torch.Tensor and not loaded["w"].requires_grad
 
 
@@ -117,9 +117,9 @@ def test_unsupported_values_and_keys_are_rejected(tmp_path: Path, part: Any, nam
 
 
 def test_reading_does_not_touch_global_rng(path: Path) -> None:
-    before, expected = rng_state(), (random.random(), torch.rand(1).item())
+    before, expected = get_rng_state(), (random.random(), torch.rand(1).item())
     restore_rng_state(before)
-    read_state(path)
+    read_checkpoint(path)
     assert (random.random(), torch.rand(1).item()) == expected
 
 
@@ -156,8 +156,8 @@ CORRUPTIONS: dict[str, Callable[[bytes], bytes]] = {
 @pytest.mark.parametrize("name", CORRUPTIONS)
 def test_corruption_is_rejected_with_the_path(path: Path, name: str) -> None:
     path.write_bytes(CORRUPTIONS[name](path.read_bytes()))
-    with pytest.raises(DamagedState) as caught:
-        read_state(path)
+    with pytest.raises(CorruptCheckpointError) as caught:
+        read_checkpoint(path)
     assert str(path) in str(caught.value)
 
 
@@ -169,7 +169,7 @@ def test_any_flipped_bit_is_detected(tmp_path_factory: pytest.TempPathFactory, d
     content[data.draw(st.integers(0, len(content) - 1))] ^= 1 << data.draw(st.integers(0, 7))
     path.write_bytes(content)
     with pytest.raises(CheckpointError):
-        read_state(path)
+        read_checkpoint(path)
 
 
 @settings(max_examples=100, deadline=None)
@@ -178,8 +178,8 @@ def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, da
     path = write(tmp_path_factory.mktemp("s") / "s.pt", {"engine": {"w": torch.arange(50.0)}})
     content = path.read_bytes()
     path.write_bytes(content[: data.draw(st.integers(0, len(content) - 1))])
-    for read in (read_state, read_index):
-        with pytest.raises(DamagedState):
+    for read in (read_checkpoint, read_index):
+        with pytest.raises(CorruptCheckpointError):
             read(path)
 
 
@@ -189,14 +189,14 @@ def test_any_truncation_is_detected(tmp_path_factory: pytest.TempPathFactory, da
 def test_unsupported_version_is_rejected_but_not_as_corrupt(path: Path, version: int, age: str) -> None:
     path.write_bytes(with_footer(*split_file(path), version=version))
     with pytest.raises(CheckpointError, match=f"version {version} is {age}") as caught:
-        read_state(path)
-    assert not isinstance(caught.value, DamagedState)
+        read_checkpoint(path)
+    assert not isinstance(caught.value, CorruptCheckpointError)
 
 
 @pytest.mark.parametrize("lengths", [{"payload": 2**63}, {"index": 2**32 - 1}, {"payload": 0}, {"payload": 10}])
 def test_lengths_that_do_not_match_the_file_size_are_rejected(path: Path, lengths: dict[str, int]) -> None:
     path.write_bytes(with_footer(*split_file(path), **lengths))
-    with pytest.raises(DamagedState, match=rf"{path.stat().st_size} bytes, expected \d+"):
+    with pytest.raises(CorruptCheckpointError, match=rf"{path.stat().st_size} bytes, expected \d+"):
         read_index(path)
 
 
@@ -210,7 +210,7 @@ def test_pickled_code_is_rejected_and_not_executed(path: Path, tmp_path: Path, m
     torch.save({"index": {}, "parts": MaliciousPayload()}, tmp_path / "evil.pt")
     path.write_bytes(with_footer((tmp_path / "evil.pt").read_bytes(), split_file(path)[1]))
     with pytest.raises(CheckpointError, match="was not written by llama_c4"):
-        read_state(path)
+        read_checkpoint(path)
     assert not (tmp_path / "executed").exists()
 
 
@@ -218,18 +218,18 @@ def test_payload_that_differs_from_the_index_is_rejected(path: Path) -> None:
     payload, index = split_file(path)
     path.write_bytes(with_footer(payload, index.replace(b'"update":3', b'"update":4')))
     with pytest.raises(CheckpointError, match=r"payload .* index"):
-        read_state(path)
+        read_checkpoint(path)
 
 
 def test_a_missing_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(CheckpointError, match=r"gone\.pt: cannot be read \(No such file"):
-        read_state(tmp_path / "gone.pt")
+        read_checkpoint(tmp_path / "gone.pt")
 
 
 def test_oversized_index_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"index has 70\d+ bytes"):
-        write_state(tmp_path / "s.pt", {}, header={"config": "x" * 70_000}, progress=PROGRESS)
-    write_state(tmp_path / "s.pt", {"a": {}}, header={"config": "x" * 59_000}, progress=PROGRESS)
+        write_checkpoint(tmp_path / "s.pt", {}, header={"config": "x" * 70_000}, progress=PROGRESS)
+    write_checkpoint(tmp_path / "s.pt", {"a": {}}, header={"config": "x" * 59_000}, progress=PROGRESS)
     assert torch.load(tmp_path / "s.pt", weights_only=True)["parts"] == {"a": {}}
 
 
@@ -237,5 +237,5 @@ def test_oversized_index_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
 def test_gpu_tensors_load_on_the_cpu(tmp_path: Path) -> None:
     tensor = torch.randn(100, device="cuda")
-    loaded = read_state(write(tmp_path / "s.pt", {"engine": {"w": tensor[3:50]}})).parts["engine"]["w"]
+    loaded = read_checkpoint(write(tmp_path / "s.pt", {"engine": {"w": tensor[3:50]}})).parts["engine"]["w"]
     assert loaded.device.type == "cpu" and torch.equal(loaded, tensor[3:50].cpu())

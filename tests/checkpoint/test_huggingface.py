@@ -11,7 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from llama_c4.checkpoint.huggingface import export_hugging_face, their_names
+from llama_c4.checkpoint.huggingface import export_hugging_face, map_to_hf_names
 from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 from llama_c4.model.llama import Llama, build_model
@@ -83,7 +83,7 @@ def test_exported_config_has_every_setting_that_affects_logits(exported: tuple[L
 
 def test_every_tensor_is_written_once_and_bit_for_bit(exported: tuple[Llama, Path]) -> None:
     model, folder = exported
-    tensors, names = load_file(folder / "model.safetensors"), their_names(model.config)
+    tensors, names = load_file(folder / "model.safetensors"), map_to_hf_names(model.config)
     assert "lm_head.weight" not in tensors and tensors.keys() == set(names.values())
     assert all(torch.equal(tensors[names[name]], tensor) for name, tensor in model.state_dict().items())
 

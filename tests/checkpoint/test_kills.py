@@ -18,7 +18,7 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.runtime.atomic_io import write_json
 
 from .killed_saver import build
-from .parts import MiniRun, Weights, files_of, training
+from .parts import MiniRun, Weights, list_files, training
 
 SAVER = Path(__file__).with_name("killed_saver.py")
 
@@ -49,7 +49,7 @@ from pathlib import Path
 import torch
 from llama_c4.runtime.stop_signals import StopRequest
 from llama_c4.training_plan import Update
-from tests.checkpoint.killed_saver import NUMBERS, build
+from tests.checkpoint.killed_saver import NUM_ELEMENTS, build
 store, _, weights, progress = build(Path(sys.argv[1]), "rescue")
 with StopRequest() as stop:
     while not stop.requested:
@@ -73,7 +73,7 @@ def test_second_signal_during_shutdown_is_ignored(tmp_path: Path) -> None:
     last = int(["1", *saver.stdout.read().split()][-1])
     assert saver.wait() == 75 and not list(tmp_path.rglob(".*.partial"))
     _, loader, weights, progress = build(tmp_path, "rescue")
-    assert loader.load_newest() and progress.update == last and (weights.values == float(last)).all()
+    assert loader.load_latest() and progress.update == last and (weights.values == float(last)).all()
 
 
 @pytest.fixture
@@ -102,26 +102,26 @@ def test_full_disk_is_reported_and_keeps_the_older_checkpoint(small_disk: Path, 
     policy = training(checkpoint_policy="interval", checkpoint_every_epochs=1)
     run = MiniRun(small_disk / "run", training=policy)
     run.train_to(4)
-    older = run.store.rescue(run.progress)
+    older = run.store.save_recovery(run.progress)
     fill(run, 1_000_000)
     with pytest.raises(TrainingError) as caught:
         save_next(run, what)
     text, needed = str(caught.value), "7.6" if what == "export" else "3.8"  # epoch checkpoints hold two copies
     assert f"(No space left on device); about {needed} MiB needed, 3.0 MiB free" in text
     assert f"{older} (update 4)" in text and "free some space" in text
-    assert files_of(run.dir) == {str(older.relative_to(run.dir))}
+    assert list_files(run.dir) == {str(older.relative_to(run.dir))}
     resumed = MiniRun(small_disk / "run", training=policy)
-    assert resumed.loader.load_newest() and resumed.value == 4.0
+    assert resumed.loader.load_latest() and resumed.value == 4.0
 
 
 def save_next(run: MiniRun, what: str) -> None:
     run.progress.update, run.progress.sequences = 5, 5
     if what == "rescue":
-        run.store.rescue(run.progress)
+        run.store.save_recovery(run.progress)
     elif what == "due":
-        run.store.begin_rescue(run.progress)
+        run.store.save_recovery_async(run.progress)
         while True:  # poll, as the training loop does, until the failed write raises
-            run.store.rescue_if_due(run.progress)
+            run.store.save_recovery_if_due(run.progress)
     elif what == "final":
         run.store.save_final(run.progress)
     else:
@@ -134,8 +134,8 @@ def test_full_disk_reports_that_no_older_checkpoint_exists(small_disk: Path) -> 
     run = MiniRun(small_disk / "run")
     fill(run, 1_000_000)
     with pytest.raises(TrainingError, match=r"No space left on device.*no older checkpoint"):
-        run.store.rescue(run.progress)
-    assert files_of(run.dir) == set()
+        run.store.save_recovery(run.progress)
+    assert list_files(run.dir) == set()
 
 
 def test_saving_succeeds_after_space_is_freed(small_disk: Path) -> None:
@@ -144,11 +144,11 @@ def test_saving_succeeds_after_space_is_freed(small_disk: Path) -> None:
     run = MiniRun(small_disk / "run")
     fill(run, 100_000)
     with pytest.raises(TrainingError):
-        run.store.rescue(run.progress)
+        run.store.save_recovery(run.progress)
     ballast.unlink()
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     resumed = MiniRun(small_disk / "run")
-    assert resumed.loader.load_newest() and torch.equal(resumed.weights.tensors["w"], torch.ones(100_000))
+    assert resumed.loader.load_latest() and torch.equal(resumed.weights.tensors["w"], torch.ones(100_000))
 
 
 def test_json_file_is_unchanged_by_a_write_to_a_full_disk(small_disk: Path) -> None:
@@ -157,4 +157,4 @@ def test_json_file_is_unchanged_by_a_write_to_a_full_disk(small_disk: Path) -> N
     with pytest.raises(TrainingError, match=r"best\.json: cannot be written \(No space left on device\)"):
         write_json(small_disk / "best.json", {"loss": 2.0, "padding": "x" * 20_000})
     assert json.loads((small_disk / "best.json").read_text()) == {"loss": 3.0}
-    assert files_of(small_disk) == {"best.json", "ballast"}
+    assert list_files(small_disk) == {"best.json", "ballast"}

@@ -9,9 +9,9 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.checkpoint.format import write_state
+from llama_c4.checkpoint.format import write_checkpoint
 from llama_c4.checkpoint.paths import FINAL_FILE
-from llama_c4.checkpoint.rebuild_weights import weights_after
+from llama_c4.checkpoint.rebuild_weights import rebuild_weights
 from llama_c4.config.errors import CheckpointError
 from tests.checkpoint.parts import HEADER
 
@@ -25,7 +25,7 @@ def distance(a: dict[str, Tensor], b: dict[str, Tensor]) -> float:
 def write_weights(path: Path, weights: dict[str, Tensor], update: int) -> None:
     path.parent.mkdir(exist_ok=True)
     progress = {"update": update, "sequences": 10 * update, "micro_step": 0}
-    write_state(path, {"engine": {"model": weights}}, header=HEADER.to_json(), progress=progress)
+    write_checkpoint(path, {"engine": {"model": weights}}, header=HEADER.to_json(), progress=progress)
 
 
 @pytest.fixture(params=[torch.float32, torch.bfloat16])
@@ -53,8 +53,8 @@ def test_weights_are_rebuilt_within_the_stated_error(
     run: tuple[Path, list[dict[str, Tensor]]], update: int, base: int, added: int
 ) -> None:
     folder, trajectory = run
-    rebuilt = weights_after(folder, update)
-    assert (rebuilt.base.position.update, rebuilt.num_added) == (base, added)
+    rebuilt = rebuild_weights(folder, update)
+    assert (rebuilt.base.position.update, rebuilt.num_applied) == (base, added)
     assert distance(dict(rebuilt.weights), trajectory[update]) <= rebuilt.error
     assert (rebuilt.error > 0) == (added > 0)
     assert rebuilt.error < 0.05 and rebuilt.relative_error == pytest.approx(
@@ -68,8 +68,8 @@ def test_parameters_without_stored_updates_are_kept_and_listed(run: tuple[Path, 
     folder, trajectory = run
     update_file = folder / "updates" / "update_00000004.safetensors"
     save_file({"a": load_file(update_file)["a"]}, update_file)
-    rebuilt = weights_after(folder, 4)
-    assert rebuilt.left_out == ("b",) and torch.equal(rebuilt.weights["b"], trajectory[3]["b"])
+    rebuilt = rebuild_weights(folder, 4)
+    assert rebuilt.untracked == ("b",) and torch.equal(rebuilt.weights["b"], trajectory[3]["b"])
     assert distance({"a": rebuilt.weights["a"]}, trajectory[4]) <= rebuilt.error
 
 
@@ -81,6 +81,6 @@ def test_unreachable_update_is_rejected_with_the_missing_updates(
     with pytest.raises(
         CheckpointError, match=r"(?s)update 7 is not stored.*update 5 is not stored.*dynamics\.updates=1"
     ):
-        weights_after(folder, 6)
+        rebuild_weights(folder, 6)
     with pytest.raises(CheckpointError, match="no checkpoint"):
-        weights_after(folder / "updates", 1)
+        rebuild_weights(folder / "updates", 1)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.checkpoint.run_folder import RunFolder, check_usable, read_status, tell_finished
+from llama_c4.checkpoint.run_folder import RunFolder, check_usable, log_already_finished, read_status
 from llama_c4.config.errors import CheckpointError, TrainingError
 
 CONFIG = "optim:\n  lr: 0.001\n"
@@ -237,17 +237,17 @@ def test_skip_gives_the_result_and_touches_nothing(tmp_path: Path, capsys: pytes
         assert folder.is_finished and folder.run_id == run_id
     after = {path.name: path.stat().st_mtime_ns for path in (tmp_path / "demo").iterdir() if path.name != ".lock"}
     assert before == after
-    tell_finished(tmp_path / "demo")
+    log_already_finished(tmp_path / "demo")
     assert "demo: already finished (loss 3.2500)" in capsys.readouterr().out
 
 
 def test_finished_run_without_evaluation_suggests_evaluate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "result.json").write_text('{"loss": null}')
-    tell_finished(tmp_path)
+    log_already_finished(tmp_path)
     output = capsys.readouterr().out
     assert "without a final evaluation" in output and "llama-c4 evaluate" not in output  # no checkpoint to evaluate
     (tmp_path / "final.pt").touch()
-    tell_finished(tmp_path)
+    log_already_finished(tmp_path)
     output = capsys.readouterr().out
     assert "without a final evaluation" in output and "llama-c4 evaluate" in output
 

@@ -12,16 +12,16 @@ import torch
 from safetensors.torch import load_file
 
 from llama_c4.checkpoint import weights as weights_module
-from llama_c4.checkpoint.epoch_checkpoint import read_export_weights
-from llama_c4.checkpoint.epoch_policy import export_epochs
-from llama_c4.checkpoint.format import DamagedState, read_state, write_state
+from llama_c4.checkpoint.epoch_checkpoint import read_epoch_weights
+from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
+from llama_c4.checkpoint.format import CorruptCheckpointError, read_checkpoint, write_checkpoint
 from llama_c4.checkpoint.header import Position
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.errors import CheckpointError, ConfigError, DivergedError
 from llama_c4.config.schema import RescueConfig
-from llama_c4.runtime.seeding import rng_state
+from llama_c4.runtime.seeding import get_rng_state
 
-from .parts import HEADER, MiniRun, Weights, files_of, header, training
+from .parts import HEADER, MiniRun, Weights, header, list_files, training
 
 
 def truncate(path: Path) -> None:
@@ -44,12 +44,12 @@ def truncate(path: Path) -> None:
     ],
 )
 def test_policy_selects_checkpoint_epochs(settings: dict[str, Any], num_epochs: int, epochs: tuple[int, ...]) -> None:
-    assert export_epochs(training(**settings), num_epochs=num_epochs) == epochs
+    assert select_checkpoint_epochs(training(**settings), num_epochs=num_epochs) == epochs
 
 
 def test_epoch_beyond_the_run_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"training\.checkpoint_epochs=\[2, 41\].*\(40\)"):
-        export_epochs(training(checkpoint_policy="explicit", checkpoint_epochs=(41, 2)), num_epochs=40)
+        select_checkpoint_epochs(training(checkpoint_policy="explicit", checkpoint_epochs=(41, 2)), num_epochs=40)
 
 
 def epoch_files(*epochs: int) -> set[str]:
@@ -69,11 +69,11 @@ def epoch_files(*epochs: int) -> set[str]:
 def test_a_policy_leaves_exactly_its_files(tmp_path: Path, settings: dict[str, Any], files: set[str]) -> None:
     run = MiniRun(tmp_path / "run", training=training(**settings))
     run.train_to(7)
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     run.train_to(20)
     run.store.save_final(run.progress)
     run.store.finish()
-    assert files_of(run.dir) == files
+    assert list_files(run.dir) == files
     assert not (run.dir / "rescue").exists()
 
 
@@ -84,9 +84,12 @@ def test_epoch_checkpoint_has_weights_config_and_state(tmp_path: Path) -> None:
     folder = run.dir / "checkpoints/epoch-0002"
     assert load_file(folder / "model.safetensors")["embedding.weight"].tolist() == [10.0] * 8
     assert (folder / "config.yaml").read_text() == HEADER.config
-    assert read_state(folder / "state.pt").progress == {"update": 10, "micro_step": 0, "sequences": 10}
-    assert read_export_weights(folder)[1] == HEADER.config
-    assert run.store.weights_of(2) == "checkpoints/epoch-0002/model.safetensors" and run.store.weights_of(3) is None
+    assert read_checkpoint(folder / "state.pt").progress == {"update": 10, "micro_step": 0, "sequences": 10}
+    assert read_epoch_weights(folder)[1] == HEADER.config
+    assert (
+        run.store.get_weights_path(2) == "checkpoints/epoch-0002/model.safetensors"
+        and run.store.get_weights_path(3) is None
+    )
 
 
 # --- immutability -----------------------------------------------------------------------------------------------------
@@ -98,7 +101,7 @@ def test_committed_files_are_not_written_again(tmp_path: Path) -> None:
         run = MiniRun(tmp_path / "run", training=training(checkpoint_policy="interval", checkpoint_every_epochs=2))
         run.train_to(20)
         run.store.save_final(run.progress)
-        stamps.append({name: (run.dir / name).stat().st_mtime_ns for name in files_of(run.dir)})
+        stamps.append({name: (run.dir / name).stat().st_mtime_ns for name in list_files(run.dir)})
     assert stamps[0] == stamps[1] and set(stamps[0]) == {"final.pt", *epoch_files(2, 4)}
 
 
@@ -109,7 +112,7 @@ def test_interrupted_epoch_checkpoint_is_rewritten(tmp_path: Path) -> None:
     temp_folder.mkdir(parents=True)
     (temp_folder / "state.pt").write_bytes(b"half of it")
     run.train_to(20)
-    assert files_of(run.dir) == epoch_files(2, 4)
+    assert list_files(run.dir) == epoch_files(2, 4)
 
 
 def test_corrupt_checkpoint_is_moved_aside_not_overwritten(tmp_path: Path) -> None:
@@ -118,7 +121,7 @@ def test_corrupt_checkpoint_is_moved_aside_not_overwritten(tmp_path: Path) -> No
     (run.dir / "final.pt").write_bytes(b"PK\x03\x04 damaged")
     run.store.save_final(run.progress)
     assert (run.dir / "final.pt.damaged-1").read_bytes() == b"PK\x03\x04 damaged"
-    assert read_state(run.dir / "final.pt").progress["update"] == 20
+    assert read_checkpoint(run.dir / "final.pt").progress["update"] == 20
     assert any("final.pt.damaged-1" in message for message in run.messages)
 
 
@@ -130,8 +133,8 @@ def test_epoch_checkpoint_with_altered_or_missing_file_is_rejected(tmp_path: Pat
     path = run.dir / "checkpoints/epoch-0001" / name
     data = path.read_bytes()
     path.unlink() if how == "missing" else path.write_bytes(data[:-1] + bytes([data[-1] ^ 1]))
-    with pytest.raises(DamagedState, match=name):
-        read_export_weights(path.parent)
+    with pytest.raises(CorruptCheckpointError, match=name):
+        read_epoch_weights(path.parent)
 
 
 # --- restoring --------------------------------------------------------------------------------------------------------
@@ -139,16 +142,16 @@ def test_epoch_checkpoint_with_altered_or_missing_file_is_rejected(tmp_path: Pat
 
 def test_a_fresh_folder_has_nothing_to_load(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
-    assert run.loader.load_newest() is False and run.loader.loaded is None
+    assert run.loader.load_latest() is False and run.loader.loaded is None
 
 
 def test_components_and_counters_are_restored(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     run.train_to(7)
     run.progress.advance(1)
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     resumed = MiniRun(tmp_path / "run", header=header(machine={"runtime.threads": 8}))
-    assert resumed.loader.load_newest()
+    assert resumed.loader.load_latest()
     assert (resumed.value, resumed.progress) == (7.0, run.progress)
     assert (resumed.progress.update, resumed.progress.micro_step, resumed.progress.sequences) == (7, 1, 8)
     assert resumed.loader.loaded is not None
@@ -173,10 +176,10 @@ class DrawsWhenLoaded:
 def test_rng_state_is_restored_even_if_loading_consumes_random_numbers(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run", parts={"noisy": DrawsWhenLoaded()})
     draws()
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     expected = draws()
     draws()
-    assert MiniRun(tmp_path / "run", parts={"noisy": DrawsWhenLoaded()}).loader.load_newest()
+    assert MiniRun(tmp_path / "run", parts={"noisy": DrawsWhenLoaded()}).loader.load_latest()
     assert draws() == expected
 
 
@@ -185,32 +188,32 @@ def test_rng_state_is_restored_even_if_loading_consumes_random_numbers(tmp_path:
 def test_gpu_rng_state_is_restored(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     torch.rand(3, device="cuda")
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     expected = torch.rand(3, device="cuda")
-    assert MiniRun(tmp_path / "run").loader.load_newest()
+    assert MiniRun(tmp_path / "run").loader.load_latest()
     assert torch.equal(torch.rand(3, device="cuda"), expected)
 
 
 def test_observers_may_change_between_attempts(tmp_path: Path) -> None:
     plain = MiniRun(tmp_path)
     plain.train_to(1)
-    plain.store.rescue(plain.progress)
+    plain.store.save_recovery(plain.progress)
     observing = MiniRun(tmp_path, observers={"eye": (observer := Weights(7.0))})
-    assert observing.loader.load_newest() and observer.tensors["w"][0] == 7
-    observing.store.rescue(observing.progress)
+    assert observing.loader.load_latest() and observer.tensors["w"][0] == 7
+    observing.store.save_recovery(observing.progress)
     resumed_again = MiniRun(tmp_path, observers={"eye": (other := Weights(0.0))})
-    assert resumed_again.loader.load_newest() and other.tensors["w"][0] == 7
-    assert MiniRun(tmp_path).loader.load_newest()
-    assert MiniRun(tmp_path, observers={"ear": Weights()}).loader.load_newest()
+    assert resumed_again.loader.load_latest() and other.tensors["w"][0] == 7
+    assert MiniRun(tmp_path).loader.load_latest()
+    assert MiniRun(tmp_path, observers={"ear": Weights()}).loader.load_latest()
 
 
 def test_checkpoint_with_different_components_is_rejected(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run", parts={"extra": DrawsWhenLoaded()})
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     with pytest.raises(
         CheckpointError, match=r"\['engine', 'extra', 'progress', 'rng'\].*\['engine', 'progress', 'rng'\]"
     ):
-        MiniRun(tmp_path / "run").loader.load_newest()
+        MiniRun(tmp_path / "run").loader.load_latest()
 
 
 class Diverged(Weights):
@@ -223,8 +226,8 @@ class Diverged(Weights):
 def test_divergence_during_a_save_is_raised_unchanged_and_saves_nothing(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run", parts={"late": Diverged()})
     with pytest.raises(DivergedError, match=r"^the loss of update 7 is not finite$"):
-        run.store.rescue(run.progress)
-    assert not [file for file in files_of(tmp_path / "run") if file.endswith(".pt")]
+        run.store.save_recovery(run.progress)
+    assert not [file for file in list_files(tmp_path / "run") if file.endswith(".pt")]
 
 
 # --- recovery checkpoints ---------------------------------------------------------------------------------------------
@@ -240,9 +243,9 @@ def test_recovery_checkpoint_is_saved_at_its_interval(
     seen = []
     for now[0] in (0, 300, 599, 600, 1200):
         run.progress.advance(1)
-        run.store.rescue_if_due(run.progress)
-        run.store.settle()
-        if any(f"sequence-{run.progress.sequences:012d}" in name for name in files_of(run.dir)):
+        run.store.save_recovery_if_due(run.progress)
+        run.store.wait()
+        if any(f"sequence-{run.progress.sequences:012d}" in name for name in list_files(run.dir)):
             seen.append(now[0])
     assert seen == saved_at
 
@@ -251,19 +254,19 @@ def test_two_latest_recovery_checkpoints_are_kept(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     for update in (8, 9, 10, 11):
         run.train_to(update)
-        run.store.rescue(run.progress)
-    assert files_of(run.dir) == {f"rescue/update-{n:08d}-sequence-{n:012d}.pt" for n in (10, 11)}
+        run.store.save_recovery(run.progress)
+    assert list_files(run.dir) == {f"rescue/update-{n:08d}-sequence-{n:012d}.pt" for n in (10, 11)}
 
 
 def test_recovery_checkpoint_at_the_same_position_is_replaced(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     run.train_to(3)
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     run.weights.tensors["step"] = torch.tensor(33)  # a probe has measured since
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     resumed = MiniRun(tmp_path / "run")
-    assert resumed.loader.load_newest() and resumed.weights.tensors["step"] == 33
-    assert len(files_of(run.dir)) == 1
+    assert resumed.loader.load_latest() and resumed.weights.tensors["step"] == 33
+    assert len(list_files(run.dir)) == 1
 
 
 def test_latest_checkpoint_is_chosen_by_position_not_name(tmp_path: Path) -> None:
@@ -274,27 +277,27 @@ def test_latest_checkpoint_is_chosen_by_position_not_name(tmp_path: Path) -> Non
         run.train_to(update)
         write_mini_checkpoint(run, folder / "state.pt")
     resumed = MiniRun(tmp_path / "run")
-    assert resumed.loader.load_newest() and resumed.value == 10.0
+    assert resumed.loader.load_latest() and resumed.value == 10.0
 
 
 def write_mini_checkpoint(run: MiniRun, path: Path, **changes: Any) -> None:
-    parts = {"engine": run.weights.state_dict(), "progress": run.progress.state_dict(), "rng": rng_state()}
+    parts = {"engine": run.weights.state_dict(), "progress": run.progress.state_dict(), "rng": get_rng_state()}
     fields = {"header": HEADER.to_json(), "progress": run.progress.state_dict(), "parts": parts} | changes
-    write_state(path, fields.pop("parts"), **fields)
+    write_checkpoint(path, fields.pop("parts"), **fields)
 
 
 @pytest.mark.parametrize("kind", ["final", "epoch", "recovery"])
 def test_run_resumes_from_the_latest_checkpoint_of_any_kind(tmp_path: Path, kind: str) -> None:
     run = MiniRun(tmp_path / "run", training=training(checkpoint_policy="explicit", checkpoint_epochs=(2,)))
     run.train_to(8)
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     run.train_to({"epoch": 10, "recovery": 12, "final": 20}[kind])
     if kind == "recovery":
-        run.store.rescue(run.progress)
+        run.store.save_recovery(run.progress)
     if kind == "final":
         run.store.save_final(run.progress)
     resumed = MiniRun(tmp_path / "run")
-    assert resumed.loader.load_newest() and resumed.value == run.value
+    assert resumed.loader.load_latest() and resumed.value == run.value
 
 
 # --- corrupt checkpoints ----------------------------------------------------------------------------------------------
@@ -304,11 +307,11 @@ def test_checkpoints_later_than_the_loaded_one_are_removed(tmp_path: Path) -> No
     run = MiniRun(tmp_path / "run")
     for update in (1, 2):
         run.train_to(update)
-        run.store.rescue(run.progress)
+        run.store.save_recovery(run.progress)
     resumed_again = MiniRun(run.dir)
     assert resumed_again.loader.load_at(Position(update=1, sequences=1, micro_step=0)) and resumed_again.value == 1
-    resumed_again.loader.drop_further()
-    assert files_of(run.dir) == {"rescue/update-00000001-sequence-000000000001.pt"}
+    resumed_again.loader.remove_later_checkpoints()
+    assert list_files(run.dir) == {"rescue/update-00000001-sequence-000000000001.pt"}
 
 
 @pytest.mark.parametrize("how", ["truncated", "flipped", "empty"])
@@ -316,21 +319,21 @@ def test_corrupt_checkpoint_is_reported_and_skipped(tmp_path: Path, how: str) ->
     run = MiniRun(tmp_path / "run")
     for update in (3, 4):
         run.train_to(update)
-        latest = run.store.rescue(run.progress)
+        latest = run.store.save_recovery(run.progress)
     data = bytearray(latest.read_bytes())
     data[1000] ^= 255
     latest.write_bytes({"truncated": data[:1500], "flipped": data, "empty": b""}[how])
     resumed = MiniRun(tmp_path / "run")
-    assert resumed.loader.load_newest() and resumed.value == 3.0
+    assert resumed.loader.load_latest() and resumed.value == 3.0
     assert str(latest) in resumed.messages[0] and "update 3" in resumed.messages[-1]
 
 
 def test_weights_load_while_a_live_run_rotates_its_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = MiniRun(tmp_path / "run")
     run.weights.tensors = {"model": {"w": torch.ones(2)}}
-    current = run.store.rescue(run.progress)
+    current = run.store.save_recovery(run.progress)
     listings = iter([[current, current.with_name("update-00000000-sequence-000000000009.pt")], [current]])
-    monkeypatch.setattr(weights_module, "state_files", lambda run_dir: next(listings))
+    monkeypatch.setattr(weights_module, "list_checkpoints", lambda run_dir: next(listings))
     assert load_weights(run.dir).path == current
 
 
@@ -338,26 +341,26 @@ def test_new_checkpoint_replaces_a_corrupt_one(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     for update in (3, 4):
         run.train_to(update)
-        latest = run.store.rescue(run.progress)
+        latest = run.store.save_recovery(run.progress)
     truncate(latest)
     resumed = MiniRun(tmp_path / "run")
-    resumed.loader.load_newest()
+    resumed.loader.load_latest()
     resumed.train_to(4)
-    resumed.store.rescue(resumed.progress)
+    resumed.store.save_recovery(resumed.progress)
     resumed_again = MiniRun(tmp_path / "run")
-    assert resumed_again.loader.load_newest() and resumed_again.value == 4.0 and len(resumed_again.messages) == 1
+    assert resumed_again.loader.load_latest() and resumed_again.value == 4.0 and len(resumed_again.messages) == 1
 
 
 def test_run_with_only_corrupt_checkpoints_does_not_restart_silently(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
     for update in (3, 20):
         run.train_to(update)
-        run.store.rescue(run.progress) if update < 20 else run.store.save_final(run.progress)
-    for name in files_of(run.dir):
+        run.store.save_recovery(run.progress) if update < 20 else run.store.save_final(run.progress)
+    for name in list_files(run.dir):
         truncate(run.dir / name)
     for _ in range(2):  # also when the command is repeated
         with pytest.raises(CheckpointError, match="all checkpoints are corrupt") as caught:
-            MiniRun(tmp_path / "run").loader.load_newest()
+            MiniRun(tmp_path / "run").loader.load_latest()
         assert "final.pt" in str(caught.value) and "rescue/update-00000003" in str(caught.value)
 
 
@@ -381,10 +384,10 @@ def test_run_with_only_corrupt_checkpoints_does_not_restart_silently(tmp_path: P
 def test_mismatched_checkpoint_is_rejected_with_both_values(tmp_path: Path, changes: Any, named: str) -> None:
     run = MiniRun(tmp_path / "run")
     run.train_to(4)
-    path = run.store.rescue(run.progress)
+    path = run.store.save_recovery(run.progress)
     other = MiniRun(tmp_path / "run", header=header(**changes))
     with pytest.raises(CheckpointError, match=named) as caught:
-        other.loader.load_newest()
+        other.loader.load_latest()
     assert str(path) in str(caught.value)
     assert (other.value, other.progress.update) == (0.0, 0)
 
@@ -392,15 +395,15 @@ def test_mismatched_checkpoint_is_rejected_with_both_values(tmp_path: Path, chan
 @pytest.mark.parametrize("changes", [{"machine": {"runtime.threads": 8}}, {"code_version": "0.2.0"}])
 def test_run_resumes_with_different_machine_settings_and_code(tmp_path: Path, changes: Any) -> None:
     run = MiniRun(tmp_path / "run")
-    run.store.rescue(run.progress)
-    assert MiniRun(tmp_path / "run", header=header(**changes)).loader.load_newest()
+    run.store.save_recovery(run.progress)
+    assert MiniRun(tmp_path / "run", header=header(**changes)).loader.load_latest()
 
 
 def test_run_resumes_on_an_extended_cache(tmp_path: Path) -> None:
     run = MiniRun(tmp_path / "run")
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     grown = MiniRun(tmp_path / "run", header=header(cache_identity="cache-b"), cache_ancestors={"cache-a"})
-    assert grown.loader.load_newest()
+    assert grown.loader.load_latest()
 
 
 @pytest.mark.parametrize(
@@ -416,7 +419,7 @@ def test_wrong_kind_or_malformed_index_is_rejected(tmp_path: Path, changes: Any,
     run = MiniRun(tmp_path / "run")
     write_mini_checkpoint(run, run.dir / "final.pt", **changes)
     with pytest.raises(CheckpointError, match=reason):
-        run.loader.load_newest()
+        run.loader.load_latest()
 
 
 # --- a larger budget --------------------------------------------------------------------------------------------------
@@ -439,10 +442,10 @@ def finish_short(tmp_path: Path) -> MiniRun:
 def test_extended_run_keeps_its_first_final_checkpoint(tmp_path: Path) -> None:
     finish_short(tmp_path)
     run = MiniRun(tmp_path / "run", **extension_options())
-    assert run.loader.load_newest() and run.loader.loaded is not None and run.loader.loaded.is_extended
+    assert run.loader.load_latest() and run.loader.loaded is not None and run.loader.loaded.is_extended
     run.train_to(40)
     run.store.save_final(run.progress)
-    ends = {name: read_state(run.dir / name).progress["update"] for name in files_of(run.dir)}
+    ends = {name: read_checkpoint(run.dir / name).progress["update"] for name in list_files(run.dir)}
     assert ends == {"final.pt": 40, "final-update-00000020.pt": 20}
 
 
@@ -459,18 +462,18 @@ def test_invalid_extension_is_rejected_with_its_reason(tmp_path: Path, changes: 
     finish_short(tmp_path)
     run = MiniRun(tmp_path / "run", **extension_options(**changes))
     with pytest.raises(CheckpointError) as caught:
-        run.loader.load_newest()
+        run.loader.load_latest()
     assert reason in str(caught.value) and run.progress.update == 0
 
 
 def test_loader_v1_cannot_be_extended(tmp_path: Path) -> None:
     v1 = {"loader": "v1, ranges of 64 MiB"}
     run = MiniRun(tmp_path / "run", header=header(**v1))
-    run.store.rescue(run.progress)
+    run.store.save_recovery(run.progress)
     with pytest.raises(CheckpointError, match=r"loader v1 .* use v2"):
         MiniRun(
             tmp_path / "run", **extension_options(grown={**v1, "recipe": {"training.total_tokens": 2000}})
-        ).loader.load_newest()
+        ).loader.load_latest()
 
 
 def test_finished_run_without_checkpoint_suggests_restart(tmp_path: Path) -> None:

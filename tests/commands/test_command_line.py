@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4 import __version__
-from llama_c4.commands.error_handling import guarded
+from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.main import COMMAND_GROUPS, COMMANDS, build_parser, main
 from llama_c4.commands.train import train_main
@@ -141,11 +141,11 @@ def test_an_expected_error_is_printed_without_a_traceback(
     def fail() -> int:
         raise error
 
-    assert guarded(fail) == error.exit_code
+    assert run_with_error_handling(fail) == error.exit_code
     assert capsys.readouterr().err == f"{error}\n"
 
 
-IMPORT_HANDLER = f"from {guarded.__module__} import {guarded.__name__} as handle"
+IMPORT_HANDLER = f"from {run_with_error_handling.__module__} import {run_with_error_handling.__name__} as handle"
 
 
 def test_an_unexpected_error_keeps_its_traceback() -> None:
@@ -164,7 +164,7 @@ def test_an_interrupt_exits_with_130() -> None:
     def interrupted() -> int:
         raise KeyboardInterrupt
 
-    assert guarded(interrupted) == 130
+    assert run_with_error_handling(interrupted) == 130
 
 
 def test_non_utf8_arguments_are_rejected() -> None:

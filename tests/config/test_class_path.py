@@ -9,7 +9,7 @@ import pytest
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import recipe_differences, run_label
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.sweep import plan_sweep
 
 LION = ["optim=custom", "optim.class_path=anywhere.Lion", "optim.lr=0.001"]
@@ -19,7 +19,7 @@ BETAS = "optim.init_args.betas=[0.9,0.95]"
 def test_arguments_are_saved_and_part_of_the_recipe(tmp_path: Path) -> None:
     config = compose_config([*LION, BETAS, "optim.init_args.inner.eps=1e-8"])
     (tmp_path / "config.yaml").write_text(to_yaml(config))
-    assert load_config(tmp_path) == config == compose_config(overrides_of(config))
+    assert load_config(tmp_path) == config == compose_config(to_overrides(config))
     changed = load_config(tmp_path, ["optim.init_args.inner.eps=1e-6"])
     assert recipe_differences(config, changed) == ["optim.init_args.inner.eps: 1e-08 → 1e-06"]
     assert run_label(config).startswith("20m-lion-lr0.001-wd0-s42-")

@@ -13,10 +13,10 @@ import pytest
 import yaml
 
 from llama_c4.config.compose import compose_config, load_config, to_yaml
-from llama_c4.config.composition.hydra_files import behaviour, hydra_started
+from llama_c4.config.composition.hydra_files import get_version_base_kwargs, initialize_hydra
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import added_settings
-from llama_c4.config.identity import settings_of_kind
+from llama_c4.config.identity import select_settings
 from llama_c4.config.schema import RunConfig
 
 # name: layers, hidden, heads, intermediate, lr, beta1, beta2, batch_tokens, micro_batch_size (published recipes).
@@ -409,9 +409,9 @@ def test_config_saved_by_an_earlier_release_loads(tmp_path: Path) -> None:
 
 def test_added_setting_changes_the_identity_only_if_it_is_used() -> None:
     config = compose_config(["experiment=demo"])
-    assert not settings_of_kind(config, "recipe").keys() & added_settings().keys()
+    assert not select_settings(config, "recipe").keys() & added_settings().keys()
     changed = compose_config(["experiment=demo", "data.fixed_tokens=262144"])
-    assert settings_of_kind(changed, "recipe")["data.fixed_tokens"] == 262144
+    assert select_settings(changed, "recipe")["data.fixed_tokens"] == 262144
 
 
 @pytest.mark.parametrize(
@@ -451,7 +451,7 @@ def test_a_missing_file_is_named(tmp_path: Path) -> None:
 def test_version_base_is_passed_only_to_hydra_1_3(
     version: str, kwargs: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with warnings.catch_warnings(), hydra_started([]):  # the installed version
+    with warnings.catch_warnings(), initialize_hydra([]):  # the installed version
         warnings.simplefilter("error")
     monkeypatch.setattr(hydra, "__version__", version)
-    assert behaviour() == kwargs
+    assert get_version_base_kwargs() == kwargs

@@ -6,7 +6,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.identity import run_folder
-from llama_c4.config.legacy_presets import as_begun
+from llama_c4.config.legacy_presets import apply_legacy_presets
 
 
 @pytest.mark.parametrize(
@@ -28,4 +28,4 @@ def test_a_full_batch_run_that_started_with_the_raised_size_resumes_with_it(tmp_
     run_folder(stored).mkdir()
     (run_folder(stored) / "config.yaml").write_text(to_yaml(stored))
     (run_folder(stored) / "status.json").write_text('{"state": "interrupted"}')
-    assert as_begun(compose_config(overrides), overrides) == stored
+    assert apply_legacy_presets(compose_config(overrides), overrides) == stored

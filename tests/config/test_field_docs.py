@@ -1,6 +1,6 @@
 """Settings have the docstrings that reports show."""
 
-from llama_c4.config.fields import leaves, leaves_of
+from llama_c4.config.fields import leaves, list_leaves
 from llama_c4.config.schema import frozen, recipe
 
 
@@ -22,7 +22,7 @@ class Derived(Base):
 
 
 def test_a_field_has_the_docstring_of_the_nearest_class() -> None:
-    docs = {leaf.key: leaf.doc for leaf in leaves_of(Derived, "")}
+    docs = {leaf.key: leaf.doc for leaf in list_leaves(Derived, "")}
     assert docs == {"inherited": "First line.\n\nSecond line.", "replaced": "New.", "undocumented": ""}
     assert leaves()["optim.lr"][0].doc
 

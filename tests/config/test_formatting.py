@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.config.formatting import duration, path_word, show, typed
+from llama_c4.config.formatting import format_duration, format_value, quote_path, to_hydra_value
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ from llama_c4.config.formatting import duration, path_word, show, typed
     ],
 )
 def test_duration_uses_its_two_largest_units(seconds: float | None, text: str) -> None:
-    assert duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -44,8 +44,8 @@ def test_duration_uses_its_two_largest_units(seconds: float | None, text: str) -
     ],
 )
 def test_values_are_formatted_in_override_syntax(value: Any, text: str) -> None:
-    assert typed(value) == text
-    assert show(value) == (value if isinstance(value, str) else text)
+    assert to_hydra_value(value) == text
+    assert format_value(value) == (value if isinstance(value, str) else text)
 
 
 @pytest.mark.parametrize(
@@ -53,4 +53,4 @@ def test_values_are_formatted_in_override_syntax(value: Any, text: str) -> None:
     [("outputs/a b", "'outputs/a b'"), ("-x", "./-x"), ("=x", "./=x"), ("/tmp/=x", "/tmp/=x"), ("~x", "'./~x'")],
 )
 def test_paths_are_quoted_for_the_shell(path: str, word: str) -> None:
-    assert path_word(Path(path)) == word
+    assert quote_path(Path(path)) == word

@@ -16,12 +16,12 @@ from llama_c4.config import conf_files
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.fields import leaves
 from llama_c4.config.identity import (
-    differences,
+    diff_settings,
     recipe_differences,
     recipe_identity,
     run_folder,
     run_label,
-    settings_of_kind,
+    select_settings,
 )
 
 # A change of every recipe setting that a c4 run with AdamW and cosine has.
@@ -89,7 +89,7 @@ def test_machine_and_observation_settings_keep_the_identity(key: str) -> None:
 
 
 def test_the_changes_above_cover_every_setting_of_the_run() -> None:
-    kinds = [settings_of_kind(BASE, kind) for kind in ("recipe", "machine", "observation")]
+    kinds = [select_settings(BASE, kind) for kind in ("recipe", "machine", "observation")]
     names = {key for key in leaves() if key.endswith(".name") and not key.startswith("run.")}
     assert {*kinds[0], *kinds[1], *kinds[2]} - names == {*RECIPE_CHANGES, *OTHER_CHANGES, *COUPLED}
 
@@ -162,7 +162,7 @@ def test_equal_values_in_other_notation_keep_the_identity() -> None:
 
 
 def test_identity_hashes_only_the_selected_variants_recipe_settings() -> None:
-    recipe = settings_of_kind(BASE, "recipe")
+    recipe = select_settings(BASE, "recipe")
     assert not {"optim.window", "lr_schedule.decay_fraction", "data.successors"} & set(recipe)
     text = json.dumps(dict(sorted(recipe.items())), separators=(",", ":"))
     assert recipe_identity(BASE) == hashlib.sha256(text.encode()).hexdigest()
@@ -190,7 +190,7 @@ def test_differences_show_both_values_and_absent_keys() -> None:
 
 def test_machine_differences_exclude_recipe_settings() -> None:
     other = compose_config(["runtime.threads=8", "optim.lr=1", "data.cache_dir=elsewhere"])
-    assert list(differences(*(settings_of_kind(config, "machine") for config in (BASE, other))).values()) == [
+    assert list(diff_settings(*(select_settings(config, "machine") for config in (BASE, other))).values()) == [
         "data.cache_dir: outputs/caches/c4 → elsewhere",
         "runtime.threads: null → 8",
     ]

@@ -6,15 +6,15 @@ import pytest
 
 import llama_c4
 from llama_c4 import compose
-from llama_c4.campaign.candidates import all_candidates
+from llama_c4.campaign.candidates import compose_candidates
 from llama_c4.campaign.definition import parse_definition
-from llama_c4.campaign.driver import set_up
+from llama_c4.campaign.driver import set_up_campaign
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity, run_folder
-from llama_c4.config.legacy_presets import CORRECTIONS, as_begun, former_words
+from llama_c4.config.legacy_presets import CORRECTIONS, apply_legacy_presets, list_legacy_overrides
 from llama_c4.config.sweep import plan_jobs, plan_sweep
-from llama_c4.results.final_losses import recipes_of
+from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import scan
 
 # As version 0.1.0 computed them.
@@ -47,7 +47,7 @@ def _folder(tmp_path, monkeypatch):
 
 
 def store_legacy_run(overrides, state="interrupted"):
-    store(compose_config([*former_words(overrides), *overrides]), state)
+    store(compose_config([*list_legacy_overrides(overrides), *overrides]), state)
 
 
 def store(config, state="interrupted"):
@@ -60,22 +60,24 @@ def store(config, state="interrupted"):
 @pytest.mark.parametrize(("overrides", "identity"), IDENTITIES.items())
 def test_run_with_a_legacy_preset_resumes(overrides, identity):
     config = compose_config(overrides)
-    assert as_begun(config, overrides) is config
+    assert apply_legacy_presets(config, overrides) is config
     store_legacy_run(overrides)
-    assert recipe_identity(as_begun(config, overrides)) == identity != recipe_identity(config)
+    assert recipe_identity(apply_legacy_presets(config, overrides)) == identity != recipe_identity(config)
 
 
 def test_finished_run_keeps_its_legacy_preset_unless_restarted():
     overrides = ["experiment=demo"]
     store_legacy_run(overrides, "finished")
-    assert as_begun(compose_config(overrides), overrides) != compose_config(overrides)
+    assert apply_legacy_presets(compose_config(overrides), overrides) != compose_config(overrides)
     overrides.append("run.on_finished=restart")
-    assert as_begun(compose_config(overrides), overrides) == compose_config(overrides)
+    assert apply_legacy_presets(compose_config(overrides), overrides) == compose_config(overrides)
 
 
 def test_other_recipe_with_the_same_name_is_not_resumed():
     store_legacy_run(["experiment=demo", "optim.lr=0.002"])
-    assert as_begun(compose_config(["experiment=demo"]), ["experiment=demo"]) == compose_config(["experiment=demo"])
+    assert apply_legacy_presets(compose_config(["experiment=demo"]), ["experiment=demo"]) == compose_config(
+        ["experiment=demo"]
+    )
 
 
 SMALL_BATCH = ["sweep=small_batch_16_20m", "optim.lr=0.002", "optim.beta1=0.99", "optim.beta2=0.999"]
@@ -119,7 +121,7 @@ def test_runs_with_different_decay_rules_both_resume_and_are_never_pooled(tmp_pa
     store(compose_config(["optim=normuon", "runtime.seed=1", OLD_DECAY]))
     store(compose_config(["optim=normuon", "runtime.seed=2"]))
     assert [job.config.optim.decay_version for job in plan_sweep(["optim=normuon", "runtime.seed=1,2"])] == [1, 2]
-    assert [recipe.label for recipe in recipes_of(scan(tmp_path))] == ["decay_version=1", "decay_version=2"]
+    assert [recipe.label for recipe in group_by_recipe(scan(tmp_path))] == ["decay_version=1", "decay_version=2"]
 
 
 def test_a_campaign_keeps_its_frozen_decay(tmp_path):
@@ -133,8 +135,8 @@ def test_a_campaign_keeps_its_frozen_decay(tmp_path):
         parse_definition(t, source=tmp_path) for t in (tree, tree | {"overrides": ["optim=normuon", OLD_DECAY]})
     )
     folder = tmp_path / "c"
-    set_up(definition, all_candidates(released, folder), folder, on="debug")
-    set_up(definition, all_candidates(definition, folder), folder, on="debug")
+    set_up_campaign(definition, compose_candidates(released, folder), folder, on="debug")
+    set_up_campaign(definition, compose_candidates(definition, folder), folder, on="debug")
     assert load_config(folder / "stages/only/configs/000.yaml").optim.decay_version == 1
 
 

@@ -6,13 +6,13 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.fields import added_settings, fields_of, leaf_of, leaves, nullable_branches, variants_of
-from llama_c4.config.identity import settings_of_kind
-from llama_c4.config.overrides.group_choices import STARTING_CHOICES, way_to
+from llama_c4.config.fields import added_settings, find_leaf, get_fields, get_variants, leaves, nullable_branches
+from llama_c4.config.identity import select_settings
+from llama_c4.config.overrides.group_choices import STARTING_CHOICES, format_variant_overrides
 from llama_c4.config.schema import RunConfig
 
 VARIANTS = [
-    (group, tag) for group, info in fields_of(RunConfig).items() for tag in variants_of(info) if tag is not None
+    (group, tag) for group, info in get_fields(RunConfig).items() for tag in get_variants(info) if tag is not None
 ]
 # Additional overrides that a choice requires.
 COMPANIONS = {
@@ -47,13 +47,13 @@ def test_every_setting_is_recipe_machine_or_observation(key: str) -> None:
 
 @pytest.mark.parametrize(("group", "tag"), VARIANTS)
 def test_every_variant_can_be_selected(group: str, tag: str) -> None:
-    config = compose_config([*way_to(group, tag).split(), *COMPANIONS.get((group, tag), [])])
+    config = compose_config([*format_variant_overrides(group, tag).split(), *COMPANIONS.get((group, tag), [])])
     assert getattr(config, group).name == tag
 
 
 @pytest.mark.parametrize("group", STARTING_CHOICES)
 def test_starting_choice_provides_the_keys_of_variants_without_a_file(group: str) -> None:
-    variants = variants_of(fields_of(RunConfig)[group])
+    variants = get_variants(get_fields(RunConfig)[group])
     without_file = {variants[name] for name in variants if name not in group_choices()[group]}
     assert without_file == {type(getattr(compose_config([f"{group}={STARTING_CHOICES[group]}"]), group))}
 
@@ -68,16 +68,16 @@ def test_every_choice_makes_a_valid_configuration(group: str, choice: str) -> No
 
 
 def test_schema_sections_match_the_config_groups() -> None:
-    not_chosen = set(fields_of(RunConfig)) - set(group_choices())
-    not_in_schema = set(group_choices()) - set(fields_of(RunConfig))
+    not_chosen = set(get_fields(RunConfig)) - set(group_choices())
+    not_in_schema = set(group_choices()) - set(get_fields(RunConfig))
     assert (not_chosen, not_in_schema) == ({"run"}, {"loader", "logger", "experiment", "sweep", "control"})
 
 
 def test_the_three_kinds_partition_the_settings() -> None:
     config = compose_config(["optim=accum_adamw", "lr_schedule=linear", "data=markov"])
-    kinds = [settings_of_kind(config, kind) for kind in ("recipe", "machine", "observation")]
+    kinds = [select_settings(config, kind) for kind in ("recipe", "machine", "observation")]
     variant = {"model": "llama", "optim": "accum_adamw", "lr_schedule": "linear", "data": "markov", "topology": "sync"}
-    expected = [key for key in leaves() if leaf_of(key, variant.get(key.split(".")[0])) is not None]
+    expected = [key for key in leaves() if find_leaf(key, variant.get(key.split(".")[0])) is not None]
     # Added settings are not part of the recipe while they have their backward-compatible value.
     later = {key for key in added_settings() if leaves()[key][0].kind == "recipe"}
     assert sorted(key for kind in kinds for key in kind) == sorted(set(expected) - later)
@@ -86,7 +86,7 @@ def test_the_three_kinds_partition_the_settings() -> None:
 def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -> None:
     kinds = ("recipe", "machine", "observation")
     packed, adaptive = (compose_config([f"topology={choice}"]) for choice in ("packed4_awc", "adaptive_consensus"))
-    keys = [{key for kind in kinds for key in settings_of_kind(config, kind)} for config in (packed, adaptive)]
+    keys = [{key for kind in kinds for key in select_settings(config, kind)} for config in (packed, adaptive)]
     (branch,) = nullable_branches()
     assert keys[1] - keys[0] == {key for key in leaves() if key.startswith(f"{branch}.")}
     topology = {key for key in leaves() if key.startswith("topology.")}
@@ -94,6 +94,6 @@ def test_packed_settings_are_partitioned_with_and_without_adaptive_consensus() -
 
 
 def test_schema_has_no_default_values() -> None:
-    classes = [RunConfig, *(cls for info in fields_of(RunConfig).values() for cls in variants_of(info).values())]
-    optional = [name for cls in classes for name, info in fields_of(cls).items() if not info.is_required()]
+    classes = [RunConfig, *(cls for info in get_fields(RunConfig).values() for cls in get_variants(info).values())]
+    optional = [name for cls in classes for name, info in get_fields(cls).items() if not info.is_required()]
     assert optional == ["tensorboard"]  # custom logging files may omit it

@@ -66,7 +66,7 @@ def test_full_batch_keeps_file_order_and_smaller_batches_shuffle(cache: TokenCac
             seed=3,
             total_blocks=10**6,
             device=CPU,
-            takes_whole_set=is_full_batch,
+            is_full_batch=is_full_batch,
         )
         rows.append(stream.batch(10**5 * BLOCKS, BLOCKS).tokens.tolist())
         stream.close()

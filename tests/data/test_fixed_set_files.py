@@ -13,19 +13,19 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.fixed_set_files import (
-    SetRule,
+    FixedSetSpec,
     check_segments,
+    find_segment_ends,
     make_fixed_set,
     open_fixed_set,
-    segment_ends,
     write_fixed_set,
 )
-from llama_c4.data.loading.indexed_blocks import KeptBlocks, read_blocks
-from llama_c4.model.ops.attention_masks import follows, segment_begins
+from llama_c4.data.loading.indexed_blocks import InMemoryBlocks, read_blocks
+from llama_c4.model.ops.attention_masks import find_document_starts, find_segment_starts
 from tests.data.small_cache import small_tokens, write_cache
 
 CPU = torch.device("cpu")
-RULE = SetRule(num_rows=15, context_length=8, document_end=3, segment_cap=4)
+RULE = FixedSetSpec(num_rows=15, context_length=8, document_end=3, segment_cap=4)
 
 
 @pytest.fixture
@@ -41,10 +41,10 @@ def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path:
         and fixed_set.tokens.dtype == np.uint16
         and fixed_set.segment_ends.dtype == np.int32
     )
-    actual = KeptBlocks.of_rows(fixed_set.blocks(8)).at(np.arange(15), device=CPU)
+    actual = InMemoryBlocks.from_rows(fixed_set.blocks(8)).gather(np.arange(15), device=CPU)
     expected = read_blocks(cache.train, range(15), context_length=8, device=CPU)
     assert torch.equal(actual.tokens, expected.tokens) and torch.equal(actual.targets, expected.targets)
-    halves = KeptBlocks.of_rows(fixed_set.blocks(4)).at(np.arange(30), device=CPU)
+    halves = InMemoryBlocks.from_rows(fixed_set.blocks(4)).gather(np.arange(30), device=CPU)
     assert torch.equal(halves.targets, read_blocks(cache.train, range(30), context_length=4, device=CPU).targets)
     with pytest.raises(DataError, match="rows of 8 targets cannot be cut into blocks of 3"):
         fixed_set.blocks(3)
@@ -53,9 +53,9 @@ def test_the_rows_are_the_first_blocks_of_the_cache(cache: TokenCache, tmp_path:
 @pytest.mark.parametrize(("document_end", "cap"), [(None, None), (3, None), (3, 1), (3, 4)])
 def test_segments_match_the_attention_mask(document_end: int | None, cap: int | None) -> None:
     tokens = small_tokens(400, seed=5).reshape(20, 20)
-    ends = segment_ends(tokens, document_end=document_end, cap=cap)
+    ends = find_segment_ends(tokens, document_end=document_end, cap=cap)
     ids = torch.from_numpy(tokens.astype(np.int64))
-    begins = segment_begins(follows(ids, -1 if document_end is None else document_end), cap=cap)
+    begins = find_segment_starts(find_document_starts(ids, -1 if document_end is None else document_end), cap=cap)
     for row, row_starts in zip(ends, begins.tolist(), strict=True):
         assert row.tolist() == [*sorted(set(row_starts))[1:], 20]
 
@@ -74,7 +74,7 @@ def test_different_corrupt_and_oversized_sets_are_rejected(cache: TokenCache, tm
     folder = tmp_path / "set"
     write_fixed_set(folder, cache, RULE)
     with pytest.raises(DataError, match=r"segment_cap: 4 .*, None requested"):
-        make_fixed_set(folder, cache, SetRule(num_rows=15, context_length=8, document_end=3, segment_cap=None))
+        make_fixed_set(folder, cache, FixedSetSpec(num_rows=15, context_length=8, document_end=3, segment_cap=None))
     with pytest.raises(DataError, match="already exists"):
         write_fixed_set(folder, cache, RULE)
     content = bytearray((folder / "train_tokens.npy").read_bytes())
@@ -83,7 +83,9 @@ def test_different_corrupt_and_oversized_sets_are_rejected(cache: TokenCache, tm
     with pytest.raises(DataError, match=r"train_tokens\.npy: is corrupt"):
         make_fixed_set(folder, cache, RULE)
     with pytest.raises(DataError, match=r"has 16 blocks of 8 targets.* 17"):
-        write_fixed_set(tmp_path / "x", cache, SetRule(num_rows=17, context_length=8, document_end=3, segment_cap=4))
+        write_fixed_set(
+            tmp_path / "x", cache, FixedSetSpec(num_rows=17, context_length=8, document_end=3, segment_cap=4)
+        )
     assert not (tmp_path / "x").exists()
 
 

@@ -15,7 +15,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import usable_blocks
+from llama_c4.data.cache_match import count_usable_blocks
 from llama_c4.data.fixed_set_files import open_fixed_set
 from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.data.loading.loader import build_stream
@@ -80,7 +80,7 @@ def test_extended_cache_keeps_its_rows_and_each_is_read_once(folder: Path) -> No
     rows = read_rows(cache)
     assert 20 <= len(prefix) < len(rows) and rows[: len(prefix)] == prefix and short.identity in cache.ancestors
     data = build_config(folder).data
-    count = usable_blocks(cache, data, LENGTH)
+    count = count_usable_blocks(cache, data, LENGTH)
     stream = build_stream(data, cache, context_length=LENGTH, seed=1, total_blocks=count, device=torch.device("cpu"))
     batch = stream.batch(0, count)
     stream.close()

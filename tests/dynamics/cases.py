@@ -13,7 +13,7 @@ from torch.func import functional_call, jacrev
 from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.model.llama import Llama
-from llama_c4.runtime.seeding import generator
+from llama_c4.runtime.seeding import make_generator
 from tests.tiny_llama import tiny_llama
 
 VOCABULARY, LENGTH = 17, 4
@@ -21,7 +21,7 @@ VOCABULARY, LENGTH = 17, 4
 
 def random_batch(rows: int, index: int, *, ignored: int = 0) -> Batch:
     """Sample random token IDs. The first `ignored` targets are ignored."""
-    rng = generator(0, "batch", index)
+    rng = make_generator(0, "batch", index)
     tokens, targets = (torch.randint(0, VOCABULARY, (rows, LENGTH), generator=rng) for _ in range(2))
     targets.view(-1)[:ignored] = IGNORED
     return Batch(tokens, targets, rows * LENGTH - ignored)
@@ -88,7 +88,7 @@ class Bigram(nn.Module):
 
     def __init__(self, dtype: torch.dtype = torch.float64) -> None:
         super().__init__()
-        rng = generator(0, "bigram")
+        rng = make_generator(0, "bigram")
         self.weight = nn.Parameter(torch.randn(VOCABULARY, VOCABULARY, generator=rng).to(dtype))
 
     def forward(self, tokens: Tensor) -> Tensor:
@@ -112,11 +112,11 @@ class Dense:
         return self.matrix @ vector
 
 
-def relative(actual: Tensor, expected: Tensor) -> float:
+def relative_error(actual: Tensor, expected: Tensor) -> float:
     """Compute |actual - expected| / |expected| in float64."""
     return float((actual.double() - expected).norm() / expected.norm())
 
 
-def dense_of(operator: Callable[[Tensor], Tensor], size: int, dtype: torch.dtype = torch.float64) -> Tensor:
+def to_dense(operator: Callable[[Tensor], Tensor], size: int, dtype: torch.dtype = torch.float64) -> Tensor:
     """Build the dense matrix of an operator, column by column."""
     return torch.stack([operator(column) for column in torch.eye(size, dtype=dtype)], dim=1)

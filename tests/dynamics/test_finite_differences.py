@@ -11,14 +11,14 @@ from llama_c4.dynamics.finite_differences import FiniteDifferences
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import operator_noise, random_direction
 from llama_c4.dynamics.objective import Objective
-from tests.dynamics.cases import dense_hessian, ragged_set, relative, trained_llama
+from tests.dynamics.cases import dense_hessian, ragged_set, relative_error, trained_llama
 
 
 def error(dtype: torch.dtype, **options) -> float:  # type: ignore[no-untyped-def]
     """Compute the relative error of the HVP with the top eigenvector."""
     top = torch.linalg.eigh(dense_hessian()).eigenvectors[:, -1]
     operator = FiniteDifferences(Objective(trained_llama(dtype), ragged_set()), **options)
-    return relative(operator(top.to(dtype)), dense_hessian() @ top)
+    return relative_error(operator(top.to(dtype)), dense_hessian() @ top)
 
 
 def test_error_converges_at_the_stated_order() -> None:
@@ -61,7 +61,7 @@ def test_a_zero_tensor_leaves_the_step_usable() -> None:
         model.layers[0].ffn.w_down.weight.zero_()
     objective = Objective(model, ragged_set())
     vector = random_direction(objective, 0)
-    assert relative(FiniteDifferences(objective)(vector), DoubleBackward(objective)(vector)) < 1e-6
+    assert relative_error(FiniteDifferences(objective)(vector), DoubleBackward(objective)(vector)) < 1e-6
 
 
 def test_zero_direction_gives_zero() -> None:

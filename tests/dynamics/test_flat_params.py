@@ -15,7 +15,7 @@ from tests.tiny_llama import llama_config
 
 def test_flatten_round_trips() -> None:
     model = trained_llama()
-    layout = FlatLayout.of_model(model)
+    layout = FlatLayout.from_model(model)
     vector = layout.flatten(list(model.parameters()))
     assert layout.size == len(vector) == sum(p.numel() for p in model.parameters())
     assert torch.equal(vector, torch.cat([p.detach().flatten() for p in model.parameters()]))
@@ -25,7 +25,7 @@ def test_flatten_round_trips() -> None:
 
 
 def test_mismatched_tensors_are_rejected() -> None:
-    layout = FlatLayout.of({"a": (2,), "b": (3,)})
+    layout = FlatLayout.from_shapes({"a": (2,), "b": (3,)})
     with pytest.raises(ValueError, match=r"\['a', 'c'\].*\['a', 'b'\]"):
         layout.flatten({"a": torch.zeros(2), "c": torch.zeros(3)})
     with pytest.raises(ValueError, match="shapes"):
@@ -37,16 +37,16 @@ def test_partitions_cover_all_tensors_and_dots_add_up(partition) -> None:  # typ
     model = build_model(
         llama_config(num_layers=2), seed=1, device="cpu", dtype=torch.float64, attention="reference", loss="plain"
     )
-    layout = FlatLayout.of_model(model)
+    layout = FlatLayout.from_model(model)
     blocks = partition(layout)
-    assert sorted(name for names in blocks.values() for name in names) == sorted(layout.places)
+    assert sorted(name for names in blocks.values() for name in names) == sorted(layout.slices)
     a, b = torch.randn(2, layout.size, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     assert math.fsum(block_dots(layout, blocks, a, b).values()) == pytest.approx(float(a @ b), rel=1e-12)
 
 
 def test_blocks_are_named_after_name_components() -> None:
     names = ("embedding.weight", "layers.0.attention.wq.weight", "layers.1.attention.wq.weight", "norm.weight")
-    layout = FlatLayout.of(dict.fromkeys(names, (1,)))
+    layout = FlatLayout.from_shapes(dict.fromkeys(names, (1,)))
     assert by_layer(layout) == {
         "embedding": names[:1], "layers.0": names[1:2], "layers.1": names[2:3], "norm": names[3:],
     }  # fmt: skip

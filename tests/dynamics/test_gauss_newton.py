@@ -12,7 +12,7 @@ from llama_c4.dynamics.gauss_newton import GaussNewton
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
-from tests.dynamics.cases import Bigram, Quadratic, dense_of, ragged_set, relative, trained_llama
+from tests.dynamics.cases import Bigram, Quadratic, ragged_set, relative_error, to_dense, trained_llama
 
 
 def dense_gauss_newton(model: nn.Module) -> Tensor:
@@ -39,14 +39,14 @@ def test_products_match_dense_matrix(dtype: torch.dtype, tolerance: float) -> No
     operator = GaussNewton(Objective(trained_llama(dtype), ragged_set()))
     vectors = [random_direction(operator, 0, index) for index in range(2)]
     for vector in vectors:
-        assert relative(operator(vector), expected @ vector.double()) < tolerance
+        assert relative_error(operator(vector), expected @ vector.double()) < tolerance
     assert float(torch.linalg.eigvalsh(expected)[0]) > -1e-12
 
 
 def test_equals_hessian_for_linear_logits() -> None:
     objective = Objective(Bigram(), ragged_set())
-    matrices = [dense_of(form(objective), objective.size) for form in (GaussNewton, DoubleBackward)]
-    assert relative(matrices[0], matrices[1]) < 1e-14
+    matrices = [to_dense(form(objective), objective.size) for form in (GaussNewton, DoubleBackward)]
+    assert relative_error(matrices[0], matrices[1]) < 1e-14
 
 
 def test_model_without_logits_is_rejected() -> None:

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
-from tests.dynamics.cases import Quadratic, dense_hessian, dense_of, ragged_set, relative, trained_llama
+from tests.dynamics.cases import Quadratic, dense_hessian, ragged_set, relative_error, to_dense, trained_llama
 
 EXACT = [DoubleBackward]
 
@@ -21,7 +21,7 @@ def test_products_match_dense_hessian(form: type, dtype: torch.dtype, tolerance:
     vectors = [random_direction(operator, 0, index) for index in range(2)]
     for product, vector in zip(map(operator, vectors), vectors, strict=True):
         assert product.dtype == dtype
-        assert relative(product, dense_hessian() @ vector.double()) < tolerance
+        assert relative_error(product, dense_hessian() @ vector.double()) < tolerance
 
 
 def test_cached_graphs_give_bit_identical_products() -> None:
@@ -47,7 +47,7 @@ def test_cached_graphs_reject_modified_weights() -> None:
 def test_the_hessian_of_a_quadratic_is_its_matrix(form: type) -> None:
     matrix = torch.tensor([[2.0, 1.0, 0.0], [1.0, -3.0, 0.5], [0.0, 0.5, 1.0]], dtype=torch.float64)
     operator = form(Objective(Quadratic(matrix), ragged_set()))
-    torch.testing.assert_close(dense_of(operator, 3), matrix, rtol=1e-14, atol=1e-15)
+    torch.testing.assert_close(to_dense(operator, 3), matrix, rtol=1e-14, atol=1e-15)
 
 
 class _LinearNetwork(nn.Module):
@@ -71,7 +71,7 @@ def test_a_loss_without_curvature_has_a_zero_hessian(form: type) -> None:
         def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
             return 3 * self.a.sum()
 
-    assert not dense_of(form(Objective(Linear(), ragged_set())), 2).any()
+    assert not to_dense(form(Objective(Linear(), ragged_set())), 2).any()
 
 
 @pytest.mark.parametrize("form", EXACT)
@@ -80,7 +80,7 @@ def test_linear_network_hessian_matches_closed_form(form: type) -> None:
     a, b = 0.75, -0.5
     expected = torch.tensor([[b * b, 2 * a * b - 1, 0], [2 * a * b - 1, a * a, 0], [0, 0, 0]], dtype=torch.float64)
     operator = form(Objective(_LinearNetwork(a, b), ragged_set()))
-    torch.testing.assert_close(dense_of(operator, 3), expected, rtol=1e-14, atol=1e-15)
+    torch.testing.assert_close(to_dense(operator, 3), expected, rtol=1e-14, atol=1e-15)
 
 
 @pytest.mark.parametrize("form", EXACT)

@@ -9,9 +9,15 @@ import torch
 
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
-from llama_c4.dynamics.linear_operators import DiagonalBlock, Scaled, operator_noise, random_direction, random_signs
+from llama_c4.dynamics.linear_operators import (
+    DiagonalBlock,
+    ScaledOperator,
+    operator_noise,
+    random_direction,
+    random_signs,
+)
 from llama_c4.dynamics.objective import Objective
-from tests.dynamics.cases import Dense, dense_hessian, ragged_set, relative, trained_llama
+from tests.dynamics.cases import Dense, dense_hessian, ragged_set, relative_error, trained_llama
 
 
 def test_block_matches_dense_hessian() -> None:
@@ -22,13 +28,13 @@ def test_block_matches_dense_hessian() -> None:
     vector = random_direction(operator, 0)
     expected = dense_hessian()[inside][:, inside] @ vector
     assert operator.size == int(inside.sum())
-    assert relative(operator(vector), expected) < 1e-10
-    assert torch.equal(operator.embedded(vector)[inside], vector)
-    assert not operator.embedded(vector)[~inside].any()
+    assert relative_error(operator(vector), expected) < 1e-10
+    assert torch.equal(operator.embed(vector)[inside], vector)
+    assert not operator.embed(vector)[~inside].any()
 
 
 def test_block_eigenvalues_interlace() -> None:
-    layout, matrix = FlatLayout.of_model(trained_llama()), dense_hessian()
+    layout, matrix = FlatLayout.from_model(trained_llama()), dense_hessian()
     for names in by_layer(layout).values():
         inside = layout.masked(torch.ones(layout.size, dtype=torch.float64), names).bool()
         block = torch.linalg.eigvalsh(matrix[inside][:, inside])
@@ -41,16 +47,16 @@ def test_scaled_operator_matches_scaled_matrix() -> None:
     vector = random_direction(objective, 0)
     scale = random_direction(objective, 1).abs()
     scale[:5] = 0
-    operator = Scaled(DoubleBackward(objective), scale)
+    operator = ScaledOperator(DoubleBackward(objective), scale)
     expected = torch.diag(scale) @ dense_hessian() @ torch.diag(scale) @ vector
-    assert relative(operator(vector), expected) < 1e-10
+    assert relative_error(operator(vector), expected) < 1e-10
 
 
 def test_operators_do_not_modify_their_input() -> None:
-    layout = FlatLayout.of({"a": (2,), "b": (1,)})
+    layout = FlatLayout.from_shapes({"a": (2,), "b": (1,)})
     for operator in (
         DiagonalBlock(Dense(torch.eye(3)), layout, ["a", "b"]),
-        Scaled(Dense(torch.eye(3)), torch.full((3,), 2.0)),
+        ScaledOperator(Dense(torch.eye(3)), torch.full((3,), 2.0)),
     ):
         vector = torch.ones(3)
         operator(vector)

@@ -10,7 +10,7 @@ from torch import nn
 
 from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.dynamics.objective import Objective, ProbeSet, SplitHalf, split_half
-from tests.dynamics.cases import Quadratic, ragged_set, random_batch, relative, trained_llama
+from tests.dynamics.cases import Quadratic, ragged_set, random_batch, relative_error, trained_llama
 
 
 def joined(probe_set: ProbeSet) -> ProbeSet:
@@ -22,7 +22,7 @@ def test_ragged_batches_are_weighted_by_targets() -> None:
     model = trained_llama()
     ragged, whole = Objective(model, ragged_set()), Objective(model, joined(ragged_set()))
     assert ragged.loss() == pytest.approx(whole.loss(), rel=1e-13)
-    assert relative(ragged.gradient(), whole.gradient()) < 1e-13
+    assert relative_error(ragged.gradient(), whole.gradient()) < 1e-13
     means = [Objective(model, ProbeSet("one", (b,))).loss() for b in ragged_set().batches]
     assert abs(statistics.mean(means) - whole.loss()) > 1e-2, "these batches would hide a mean of means"
 
@@ -30,7 +30,7 @@ def test_ragged_batches_are_weighted_by_targets() -> None:
 def test_batch_gradients_average_to_full_gradient() -> None:
     objective = Objective(trained_llama(), ragged_set())
     total = sum(gradient * batch.num_targets for gradient, batch in objective.batch_gradients())
-    assert relative(total / objective.probe_set.num_targets, objective.gradient()) < 1e-13
+    assert relative_error(total / objective.probe_set.num_targets, objective.gradient()) < 1e-13
 
 
 def test_perturbations_share_an_origin_and_are_undone_bit_exactly() -> None:

@@ -16,7 +16,7 @@ from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import Llama, build_model
-from tests.dynamics.cases import dense_hessian, ragged_set, relative, trained_llama
+from tests.dynamics.cases import dense_hessian, ragged_set, relative_error, trained_llama
 from tests.tiny_llama import llama_config, tiny_llama
 
 
@@ -30,7 +30,7 @@ def fast_llama(dtype: torch.dtype = torch.float64) -> Llama:
 def get_backends(model: Llama) -> list[Any]:
     layer = model.layers[0]
     return [
-        model.loss_form,
+        model.loss_impl,
         layer.attention.attend,
         layer.ffn.gate,
         layer.attention_norm.normalize,
@@ -45,7 +45,7 @@ def test_fast_model_has_exact_hvps_inside_the_context(form: type) -> None:
     with twice_differentiable(model) as switched:
         operator = form(Objective(switched, ragged_set()))
         vector = random_direction(operator, 0)
-        assert relative(operator(vector), dense_hessian() @ vector) < 1e-10
+        assert relative_error(operator(vector), dense_hessian() @ vector) < 1e-10
     assert get_backends(model) == before
     assert all(torch.equal(a, b) for a, b in zip(state.values(), model.state_dict().values(), strict=True))
     assert all(p.grad is None for p in model.parameters()) and torch.equal(torch.get_rng_state(), rng_state)
@@ -76,7 +76,7 @@ def test_autocast_is_off_inside() -> None:
     with torch.autocast("cpu", dtype=torch.bfloat16), twice_differentiable(model) as switched:
         operator = DoubleBackward(Objective(switched, ragged_set()))
         vector = random_direction(operator, 0)
-        assert relative(operator(vector), dense_hessian() @ vector.double()) < 2e-6
+        assert relative_error(operator(vector), dense_hessian() @ vector.double()) < 2e-6
 
 
 class _MissingTerm(torch.autograd.Function):
@@ -98,7 +98,7 @@ class _MissingTerm(torch.autograd.Function):
 def test_missing_second_derivative_term_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     model = fast_llama()
     before = get_backends(model)
-    monkeypatch.setattr(forms, "double_backward_gate", _MissingTerm.apply)
+    monkeypatch.setattr(forms, "double_backward_swiglu", _MissingTerm.apply)
     with pytest.raises(RuntimeError, match="not symmetric"), twice_differentiable(model):
         pass
     assert get_backends(model) == before
@@ -106,7 +106,7 @@ def test_missing_second_derivative_term_is_detected(monkeypatch: pytest.MonkeyPa
 
 def test_backend_with_different_loss_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     other: Callable[..., Tensor] = lambda gate, up: F.gelu(gate) * up  # noqa: E731
-    monkeypatch.setattr(forms, "double_backward_gate", other)
+    monkeypatch.setattr(forms, "double_backward_swiglu", other)
     with pytest.raises(RuntimeError, match="gives the loss"), twice_differentiable(fast_llama()):
         pass
 

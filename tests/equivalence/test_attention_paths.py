@@ -212,7 +212,7 @@ def test_cudnn_is_used_with_a_mask_only_if_forced(
 
         return run
 
-    monkeypatch.setattr("llama_c4.model.ops.attention._probe", lambda *arguments, **options: None)
+    monkeypatch.setattr("llama_c4.model.ops.attention._check_kernel", lambda *arguments, **options: None)
     attend = build_attention(name, device=CPU, dtype=torch.float32, head_size=4, masked=True)
     run = torch.compile(attend, fullgraph=True, backend=watched) if is_compiled else watched(attend)
     q, mask = torch.randn(2, 3, 8, 4), torch.ones(8, 8, dtype=torch.bool).tril()

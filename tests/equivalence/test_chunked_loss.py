@@ -48,7 +48,7 @@ def test_chunked_equals_the_definition_in_float64(chunk_rows: int) -> None:
 
 def test_plain_equals_the_definition_in_float64() -> None:
     hidden, weight, labels = case()
-    plain = with_gradients(cross_entropy_sum(hidden, weight, labels, form="plain"), hidden, weight)
+    plain = with_gradients(cross_entropy_sum(hidden, weight, labels, impl="plain"), hidden, weight)
     torch.testing.assert_close(
         plain, with_gradients(definition(hidden, weight, labels), hidden, weight), rtol=1e-12, atol=1e-13
     )
@@ -57,7 +57,7 @@ def test_plain_equals_the_definition_in_float64() -> None:
 def test_plain_and_chunked_agree_to_1e_6_in_float32() -> None:
     hidden, weight, labels = case(torch.float32)
     plain, chunked = (
-        with_gradients(cross_entropy_sum(hidden, weight, labels, form=form), hidden, weight)
+        with_gradients(cross_entropy_sum(hidden, weight, labels, impl=form), hidden, weight)
         for form in ("plain", "chunked")
     )
     for a, b in zip(chunked, plain, strict=True):
@@ -79,7 +79,7 @@ def test_whole_models_agree_to_1e_12_in_float64() -> None:
 
 def test_loss_is_finite_when_probabilities_underflow() -> None:
     hidden, weight, labels = case(torch.float32, scale=100.0, ignored=0.0)  # probabilities underflow to 0
-    plain, chunked = (cross_entropy_sum(hidden, weight, labels, form=form) for form in ("plain", "chunked"))
+    plain, chunked = (cross_entropy_sum(hidden, weight, labels, impl=form) for form in ("plain", "chunked"))
     assert (hidden @ weight.mT).log_softmax(-1).min() < -200
     torch.testing.assert_close(chunked, plain, rtol=1e-6, atol=0)
 
@@ -88,9 +88,9 @@ def test_loss_is_finite_when_probabilities_underflow() -> None:
 def test_ignored_rows_contribute_no_loss_and_get_no_gradient(form: str) -> None:
     hidden, weight, labels = case()
     is_target = labels != -100
-    all_rows = with_gradients(cross_entropy_sum(hidden, weight, labels, form=form), hidden, weight)
+    all_rows = with_gradients(cross_entropy_sum(hidden, weight, labels, impl=form), hidden, weight)
     target_rows = with_gradients(
-        cross_entropy_sum(hidden[is_target], weight, labels[is_target], form=form), hidden, weight
+        cross_entropy_sum(hidden[is_target], weight, labels[is_target], impl=form), hidden, weight
     )
     torch.testing.assert_close(all_rows, target_rows, rtol=1e-12, atol=1e-14)
     assert torch.all(all_rows[1][~is_target] == 0)
@@ -100,7 +100,7 @@ def test_ignored_rows_contribute_no_loss_and_get_no_gradient(form: str) -> None:
 def test_all_rows_ignored_is_zero_with_zero_gradients(form: str) -> None:
     hidden, weight, _ = case()
     total, *gradients = with_gradients(
-        cross_entropy_sum(hidden, weight, torch.full((ROWS,), -100), form=form), hidden, weight
+        cross_entropy_sum(hidden, weight, torch.full((ROWS,), -100), impl=form), hidden, weight
     )
     assert total == 0
     assert all(torch.equal(g, torch.zeros_like(g)) for g in gradients)
@@ -108,9 +108,9 @@ def test_all_rows_ignored_is_zero_with_zero_gradients(form: str) -> None:
 
 def test_sum_is_the_same_under_no_grad() -> None:
     hidden, weight, labels = case()
-    total = cross_entropy_sum(hidden, weight, labels, form="chunked")
+    total = cross_entropy_sum(hidden, weight, labels, impl="chunked")
     with torch.no_grad():
-        without_grad = cross_entropy_sum(hidden, weight, labels, form="chunked")
+        without_grad = cross_entropy_sum(hidden, weight, labels, impl="chunked")
     torch.testing.assert_close(without_grad, total.detach(), rtol=1e-14, atol=0)
     assert not without_grad.requires_grad
 
@@ -118,8 +118,8 @@ def test_sum_is_the_same_under_no_grad() -> None:
 def test_gradient_with_respect_to_a_single_input() -> None:
     hidden, weight, labels = case()
     expected = with_gradients(definition(hidden, weight, labels), hidden, weight)
-    only_hidden = with_gradients(cross_entropy_sum(hidden, weight.detach(), labels, form="chunked"), hidden)
-    only_weight = with_gradients(cross_entropy_sum(hidden.detach(), weight, labels, form="chunked"), weight)
+    only_hidden = with_gradients(cross_entropy_sum(hidden, weight.detach(), labels, impl="chunked"), hidden)
+    only_weight = with_gradients(cross_entropy_sum(hidden.detach(), weight, labels, impl="chunked"), weight)
     torch.testing.assert_close((only_hidden[1], only_weight[1]), expected[1:], rtol=1e-12, atol=1e-13)
 
 
@@ -142,14 +142,14 @@ def test_full_logits_are_never_materialized(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_double_backward_is_rejected_with_a_hint() -> None:
     hidden, weight, labels = case()
-    total = cross_entropy_sum(hidden, weight, labels, form="chunked")
+    total = cross_entropy_sum(hidden, weight, labels, impl="chunked")
     with pytest.raises(RuntimeError, match=r"chunked cross-entropy .*double backward.*loss=plain"):
         torch.autograd.grad(total, hidden, create_graph=True)
 
 
 def test_second_backward_through_the_same_graph_is_rejected() -> None:
     hidden, weight, labels = case()
-    total = cross_entropy_sum(hidden, weight, labels, form="chunked")
+    total = cross_entropy_sum(hidden, weight, labels, impl="chunked")
     total.backward(retain_graph=True)
     with pytest.raises(RuntimeError, match="called twice"):
         total.backward()
@@ -158,14 +158,14 @@ def test_second_backward_through_the_same_graph_is_rejected() -> None:
 @pytest.mark.parametrize("native", [True, False])
 def test_chunked_is_as_accurate_as_plain_under_bfloat16(native: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (linear, losses):
-        monkeypatch.setattr(module, "cpu_multiplies_bfloat16", lambda: native)
+        monkeypatch.setattr(module, "cpu_supports_bfloat16", lambda: native)
     hidden, weight, labels = case(torch.float32)
     float64_inputs = [t.detach().double().requires_grad_() for t in (hidden, weight)]
     truth = with_gradients(definition(*float64_inputs, labels), *float64_inputs)
     errors = {}
     for form in ("plain", "chunked"):
         with torch.autocast("cpu", dtype=torch.bfloat16):
-            total = cross_entropy_sum(hidden, weight, labels, form=form)
+            total = cross_entropy_sum(hidden, weight, labels, impl=form)
         assert total.dtype == torch.float32
         actual = with_gradients(total, hidden, weight)
         errors[form] = [((a - b).norm() / b.norm()).item() for a, b in zip(actual, truth, strict=True)]
@@ -175,7 +175,7 @@ def test_chunked_is_as_accurate_as_plain_under_bfloat16(native: bool, monkeypatc
 def test_the_sum_of_a_batch_is_the_sum_over_its_rows() -> None:
     hidden, weight, labels = case(ignored=0.0)
     rows = F.cross_entropy(hidden @ weight.mT, labels, reduction="none")
-    batch = cross_entropy_sum(hidden[:20].view(4, 5, C), weight, labels[:20].view(4, 5), form="chunked")
+    batch = cross_entropy_sum(hidden[:20].view(4, 5, C), weight, labels[:20].view(4, 5), impl="chunked")
     torch.testing.assert_close(batch, rows[:20].sum(), rtol=1e-12, atol=0)
 
 

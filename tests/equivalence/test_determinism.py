@@ -17,14 +17,14 @@ REPETITIONS = 3
 def digests_of_gradients(overrides: list[str], folder: Path) -> list[str]:
     """Compute the gradients of one full micro-batch repeatedly, and return their SHA-256 digests."""
     from llama_c4.data.batch import Batch
-    from llama_c4.run.build import engine_of
-    from llama_c4.run.estimate import plan_of
+    from llama_c4.run.build import build_engine
+    from llama_c4.run.estimate import build_run_plan
     from llama_c4.runtime.device_and_precision import build_runtime
 
     config = compose_config(overrides)
     runtime = build_runtime(config.runtime)
-    plan = plan_of(config)
-    engine = engine_of(config, runtime, plan)
+    plan = build_run_plan(config)
+    engine = build_engine(config, runtime, plan)
     shape = (config.training.micro_batch_size, config.model.context_length)
     ids = torch.randint(0, config.model.vocab_size, (*shape,), generator=torch.Generator().manual_seed(0))
     batch = Batch(tokens=ids.to(runtime.device), targets=ids.roll(-1, 1).to(runtime.device), num_targets=ids.numel())

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.checkpoint.format import read_state, write_state
+from llama_c4.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.data.batch import Batch
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama, update_at
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw
 
 NO_CUDA = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a CUDA device")
@@ -27,7 +27,7 @@ def build_engine(workers: int, device: str, optim: Any, kernel: str) -> Any:
 
 def train(engine: Any, workers: int, device: str, updates: range) -> None:
     for t in updates:
-        batch = TinyStream().batch(4 * t, 4) if workers == 1 else dealt(4 * t, 4, workers)
+        batch = TinyStream().batch(4 * t, 4) if workers == 1 else packed_batch(4 * t, 4, workers)
         on_device = Batch(batch.tokens.to(device), batch.targets.to(device), batch.num_targets)
         engine.accumulate(on_device, update_at(t, 4))
         engine.apply(0.01 * (1 - t / 10), update_at(t, 4))
@@ -46,9 +46,9 @@ def test_switching_kernel_and_device_matches_the_uninterrupted_run(
     for part, (part_device, kernel) in enumerate(zip((device, "cpu", device), kernels, strict=True)):
         engine = build_engine(workers, part_device, optim, kernel)
         if part:
-            engine.load_state_dict(read_state(tmp_path / f"{part - 1}.pt").parts["engine"])
+            engine.load_state_dict(read_checkpoint(tmp_path / f"{part - 1}.pt").parts["engine"])
         train(engine, workers, part_device, range(2 * part, 2 * part + 2))
-        write_state(tmp_path / f"{part}.pt", {"engine": engine.state_dict()}, header={}, progress={})
+        write_checkpoint(tmp_path / f"{part}.pt", {"engine": engine.state_dict()}, header={}, progress={})
     parameters = dict(engine.evaluation_model().named_parameters())
     for name, p in uninterrupted.evaluation_model().named_parameters():
         torch.testing.assert_close(parameters[name].cpu(), p, rtol=1e-10, atol=1e-12)

@@ -12,10 +12,10 @@ from torch import nn
 
 from llama_c4.data.cache import TokenCache
 from llama_c4.evaluation.forward_consistency import ForwardPasses
-from llama_c4.evaluation.probe import AgreementProbe
+from llama_c4.evaluation.probe import ForwardConsistencyProbe
 from llama_c4.evaluation.validation import evaluate_blocks
 from llama_c4.runtime.device_and_precision import Precision
-from llama_c4.runtime.seeding import rng_state
+from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.training_plan import Progress, TrainingPlan
 from tests.data.small_cache import CONTEXT_LENGTH, write_cache
 from tests.evaluation.tiny import TinyModel, runtime
@@ -38,7 +38,7 @@ def passes(cache: TokenCache, precision: Precision = "float32") -> ForwardPasses
 
 def run_probe(model: nn.Module, cache: TokenCache, tolerance: float) -> tuple[dict[str, float], list[str]]:
     messages: list[str] = []
-    probe = AgreementProbe(passes(cache), PLAN, tolerance=tolerance, message=messages.append)
+    probe = ForwardConsistencyProbe(passes(cache), PLAN, tolerance=tolerance, log=messages.append)
     engine = SimpleNamespace(evaluation_model=lambda: model, worker_models=lambda: iter(()))
     return probe.measure(engine, Progress(update=2, sequences=6)), messages
 
@@ -61,12 +61,12 @@ def test_full_precision_pass_ignores_the_run_precision(cache: TokenCache) -> Non
 
 def test_differing_passes_warn_and_change_nothing(cache: TokenCache) -> None:
     model = TinyModel().train()  # dropout affects only the training pass
-    before = rng_state()["torch"]
+    before = get_rng_state()["torch"]
     record, messages = run_probe(model, cache, tolerance=0.01)
     assert record["kind"] == "forward_agreement" and (record["update"], record["epoch"]) == (2, 1)
     assert record["difference"] == pytest.approx(abs(record["training_loss"] - record["evaluation_loss"]))
     assert len(messages) == 1 and "evaluation.forward_tolerance=0.01" in messages[0]
-    assert torch.equal(rng_state()["torch"], before) and model.training
+    assert torch.equal(get_rng_state()["torch"], before) and model.training
     assert all(p.grad is None for p in model.parameters())
 
 

@@ -14,7 +14,7 @@ from torch import Tensor
 from llama_c4.config.errors import DataError, TrainingError
 from llama_c4.config.schema import EvaluationConfig
 from llama_c4.data.cache import TokenCache, TokenSplit
-from llama_c4.evaluation.probe import SubsetProbe, TrainingSampleProbe, full_record
+from llama_c4.evaluation.probe import SubsetProbe, TrainingSampleProbe, run_final_validation
 from llama_c4.evaluation.validation import evaluate_blocks
 from llama_c4.evaluation.validator import Validator
 from llama_c4.training_plan import Progress, TrainingPlan
@@ -190,7 +190,7 @@ def test_sample_larger_than_the_training_split_is_rejected(cache: TokenCache) ->
 
 
 def test_final_record_covers_the_full_split(cache: TokenCache) -> None:
-    record, sums = full_record(validator(cache), Engine(TinyModel()), PLAN, Progress(update=6, sequences=17))
+    record, sums = run_final_validation(validator(cache), Engine(TinyModel()), PLAN, Progress(update=6, sequences=17))
     assert sums is not None and sums[1].tolist() == [12, 12, 5] and sums[0].sum() / 29 == pytest.approx(record["loss"])
     header = {key: record[key] for key in ("kind", "scope", "update", "epoch", "targets", "num_targets")}
     assert header == {

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from llama_c4.config.errors import DivergedError, TrainingError
-from llama_c4.launch.paths import SlotPlace, read_record
+from llama_c4.launch.paths import SlotPaths, read_record
 from llama_c4.runtime.stop_signals import StopRequest
 
 PREFIX = "tests.launch.slots"
@@ -94,7 +94,7 @@ def thirds(folder: Path, stage: str, slot: int) -> None:
 
 def starts(folder: Path, stage: str, slot: int) -> int:
     """Count a job's attempts, including the current one."""
-    record = read_record(SlotPlace(folder, stage, slot))
+    record = read_record(SlotPaths(folder, stage, slot))
     return 0 if record is None else record.starts
 
 

@@ -31,7 +31,7 @@ def stage_of(
 def states(cluster: Cluster, folder: Path, stages: Sequence[Stage]) -> dict[str, list[str]]:
     """Return stage name → states of its jobs."""
     by_stage: dict[str, list[str]] = {}
-    for status in cluster.statuses(folder, stages):
+    for status in cluster.read_statuses(folder, stages):
         by_stage.setdefault(status.stage, []).append(status.state)
     return by_stage
 

@@ -18,7 +18,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.launch.debug import DebugCluster
 from llama_c4.launch.local import LocalCluster, _Queue, visible_gpus
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import SlotPlace, planned_slots, read_record
+from llama_c4.launch.paths import SlotPaths, count_planned_slots, read_record
 from llama_c4.launch.stages import Cluster
 from tests.control_groups import show_groups
 from tests.launch.slots import GO, HALF, STEPS, rows
@@ -42,7 +42,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     path.mkdir()
     yield path
     for lock in path.rglob("slots/*.lock"):
-        paths = SlotPlace(path, lock.parents[1].name, int(lock.stem))
+        paths = SlotPaths(path, lock.parents[1].name, int(lock.stem))
         record = read_record(paths)
         if record is not None and record.state == "running" and record.pid not in (None, os.getpid()):
             try:
@@ -75,7 +75,7 @@ def test_a_stage_waits_for_the_end_or_the_success_of_another(cluster: type[Clust
         "needs": ["cancelled"] * 2,
         "last": ["cancelled"],
     }
-    reasons = {s.stage: s.reason for s in cluster().statuses(folder, stages)}
+    reasons = {s.stage: s.reason for s in cluster().read_statuses(folder, stages)}
     assert reasons["runs"] == "the disk is full" and reasons["needs"] == "runs did not succeed: job 1 failed"
     again = run(cluster(), folder, stages)  # reruns only the failed job and its dependents
     assert kinds(again) == {"succeeded"}
@@ -91,10 +91,10 @@ def test_a_diverged_job_is_not_rerun(cluster: type[Cluster], folder: Path) -> No
 
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_slots_beyond_the_plan_are_skipped(cluster: type[Cluster], folder: Path) -> None:
-    plan = SlotPlace(folder, "a", 0).plan
+    plan = SlotPaths(folder, "a", 0).plan
     plan.parent.mkdir(parents=True)
     plan.write_text(json.dumps({"runs": [{}]}))
-    assert planned_slots(SlotPlace(folder, "a", 0)) == 1
+    assert count_planned_slots(SlotPaths(folder, "a", 0)) == 1
     assert run(cluster(), folder, [stage_of("a", 2, "note")]) == {"a": ["succeeded", "skipped"]}
     assert rows(folder, "a", 1) == []
 
@@ -112,7 +112,7 @@ def test_cancelled_jobs_do_not_start_until_resubmitted(cluster: type[Cluster], f
 def test_a_job_of_another_user_is_seen_as_running(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     stages, cluster = [stage_of("a", 1, "note")], LocalCluster()
     run(cluster, folder, stages)
-    lock = SlotPlace(folder, "a", 0).lock
+    lock = SlotPaths(folder, "a", 0).lock
     with lock.open("wb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         lock.chmod(0o444)
@@ -136,9 +136,9 @@ def test_a_code_change_after_submission_is_logged_or_rejected(
 ) -> None:
     stages, cluster = [stage_of("a", 1, "note", code_change=choice)], DebugCluster()
     cluster.submit(folder, stages)
-    monkeypatch.setattr("llama_c4.launch.job.source_sha256", lambda: "0" * 64)
+    monkeypatch.setattr("llama_c4.launch.job.compute_source_sha256", lambda: "0" * 64)
     cluster.wait(folder, stages)
-    (status,) = cluster.statuses(folder, stages)
+    (status,) = cluster.read_statuses(folder, stages)
     assert status.state == ("succeeded" if choice == "tell" else "failed")
     captured = capsys.readouterr()
     assert "code has changed" in (captured.out if choice == "tell" else captured.err)
@@ -206,7 +206,7 @@ def test_jobs_survive_their_driver_and_the_next_command_resumes(folder: Path) ->
     assert run(LocalCluster(), folder, stages) == {"a": ["succeeded"] * 3}
     assert second.wait(240) == 0
     assert [rows(folder, "a", slot) for slot in range(3)] == [[str(i) for i in range(STEPS)]] * 3
-    assert [s.starts for s in LocalCluster().statuses(folder, stages)] == [1] * 3
+    assert [s.starts for s in LocalCluster().read_statuses(folder, stages)] == [1] * 3
 
 
 def test_a_job_that_ends_right_after_scheduling_frees_its_device(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -230,9 +230,9 @@ def test_a_killed_job_fails_and_a_stopped_job_resumes_with_the_next_command(fold
     stages.append(stage_of("last", 1, "note", after=("stopped",)))
     driver = LocalCluster()
     driver.submit(folder, stages)
-    driver.leave(folder)
+    driver.detach(folder)
     wait_until(lambda: rows(folder, "killed", 0) and len(rows(folder, "stopped", 0)) == HALF)
-    pids = {s.stage: int(s.job or 0) for s in driver.statuses(folder, stages) if s.job}
+    pids = {s.stage: int(s.job or 0) for s in driver.read_statuses(folder, stages) if s.job}
     os.kill(pids["killed"], signal.SIGKILL)
     os.kill(pids["stopped"], signal.SIGTERM)
     driver.wait(folder, stages)
@@ -248,7 +248,7 @@ def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(fol
     queue = _Queue(folder, stages)
     queue.start_ready_jobs()
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
-    os.kill(int(cluster.statuses(folder, stages)[0].job or 0), signal.SIGTERM)
+    os.kill(int(cluster.read_statuses(folder, stages)[0].job or 0), signal.SIGTERM)
     wait_until(lambda: not queue._list_live_children())
     cluster.submit(folder, stages)  # as if by another process, before this driver has reaped its child
     queue.start_ready_jobs()
@@ -259,7 +259,7 @@ def test_a_stopped_and_resubmitted_job_is_not_mistaken_for_a_startup_failure(fol
 def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
     stages, cluster = [stage_of("a", 2, "steps", slots=1)], LocalCluster()
     cluster.submit(folder, stages)
-    cluster.leave(folder)
+    cluster.detach(folder)
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
     cluster.cancel(folder, stages)
     cluster.wait(folder, stages)
@@ -270,7 +270,7 @@ def test_cancelling_a_running_job_lets_it_save(folder: Path) -> None:
 def test_cancelling_from_another_host_is_rejected_and_changes_nothing(folder: Path) -> None:
     stages, cluster, host = [stage_of("a", 2, "steps", slots=1)], LocalCluster(), socket.gethostname()
     cluster.submit(folder, stages)
-    cluster.leave(folder)
+    cluster.detach(folder)
     wait_until(lambda: len(rows(folder, "a", 0)) == HALF)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(ConfigError, match=host):
         patch.setattr(socket, "gethostname", lambda: "another-node")
@@ -288,5 +288,5 @@ def test_a_process_that_fails_at_startup_is_not_restarted(
     monkeypatch.setattr("llama_c4.launch.local.sys.executable", str(python))
     stages = [stage_of("a", 1, "note")]
     assert run(LocalCluster(), folder, stages) == {"a": ["failed"]} and starts.read_text() == "start\n"
-    (status,) = LocalCluster().statuses(folder, stages)
+    (status,) = LocalCluster().read_statuses(folder, stages)
     assert "exit code 1 during startup" in status.reason

@@ -10,7 +10,7 @@ import pytest
 
 from llama_c4.launch.job_status import cancel_jobs, show_all, show_jobs
 from llama_c4.launch.settings.launcher_config import select_launcher
-from llama_c4.launch.work import Unit, run_work
+from llama_c4.launch.work import WorkUnit, run_work
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 from tests.launch.stages import wait_until
 from tests.launch.units import calls
@@ -25,9 +25,9 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "state").touch()
 
-    def unit(name: str, call: str) -> Unit:
+    def unit(name: str, call: str) -> WorkUnit:
         arguments = {"folder": str(tmp_path), "name": name}
-        return Unit(label=name, call=f"tests.launch.units:{call}", arguments=arguments, reads=tmp_path / "state")
+        return WorkUnit(label=name, call=f"tests.launch.units:{call}", arguments=arguments, reads=tmp_path / "state")
 
     def run(*names: str, on: str = "debug", num_jobs: int = 2, overrides: tuple[str, ...] = ()) -> int:
         work = {"measure": [unit(chr(97 + i), call) for i, call in enumerate(names)], "report": [unit("last", "works")]}

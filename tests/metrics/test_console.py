@@ -21,9 +21,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from llama_c4.metrics.console import BarSink, GuardedStream, PlainSink, bar_line, build_display, open_log
-from llama_c4.metrics.console_text import TimeLeft, line_of
-from llama_c4.metrics.pack_console import PackScreen
+from llama_c4.metrics.console import BarSink, GuardedStream, PlainSink, build_display, open_log, render_bar
+from llama_c4.metrics.console_text import TimeLeft, format_record
+from llama_c4.metrics.pack_console import PackDisplay
 from llama_c4.metrics.sinks import FINAL
 from llama_c4.training_plan import TrainingPlan
 from tests.processes import shown_on
@@ -58,7 +58,7 @@ def train(**changes: Any) -> dict[str, Any]:
 
 
 def test_a_training_record_is_one_line() -> None:
-    assert line_of(train(), plan=PLAN, seconds_left=4000) == (
+    assert format_record(train(), plan=PLAN, seconds_left=4000) == (
         "update 120/3120  epoch 2/40  15.7M/408.1M targets  loss 4.1235  lr 5.60e-03  grad norm 0.931  "
         "65.3k targets/s  1 h 6 min left"
     )
@@ -67,14 +67,16 @@ def test_a_training_record_is_one_line() -> None:
 def test_a_validation_record_is_one_line() -> None:
     record = validation(78, 3.5, perplexity=33.1155, bits_per_byte=1.2)
     text = "loss 3.5000, perplexity 33.12, 1.2000 bits per byte, 256 targets in 0.5 s"
-    assert line_of(record, plan=PLAN) == f"validation after update 78, epoch 1: {text}"
-    assert line_of(record | {"kind": "final_validation", "scope": "full"}, plan=PLAN).startswith("full validation")
+    assert format_record(record, plan=PLAN) == f"validation after update 78, epoch 1: {text}"
+    assert format_record(record | {"kind": "final_validation", "scope": "full"}, plan=PLAN).startswith(
+        "full validation"
+    )
 
 
 def test_consensus_line_names_the_tensor_with_the_largest_distance() -> None:
     tensors = {"consensus_distance/embedding.weight": 4.0, "consensus_distance/norm.weight": 3.0}
     record = {"kind": "consensus", "update": 78, "epoch": 1, "targets": 256, "consensus_distance": 5.0, **tensors}
-    line = line_of(record, plan=PLAN)
+    line = format_record(record, plan=PLAN)
     assert re.search(r"update 78, epoch 1: \D*5\D+embedding\.weight: 4$", line) and "norm.weight" not in line
 
 
@@ -82,29 +84,29 @@ def test_forward_agreement_line_shows_all_three_losses() -> None:
     losses = {"training_loss": 4.1, "evaluation_loss": 4.1002, "full_precision_loss": 4.1001}
     record = {"kind": "forward_agreement", "update": 5, "epoch": 1, "targets": 256, **losses, "difference": 0.0002}
     pattern = r"update 5, epoch 1: .*4\.1000 in training.*4\.1002 in evaluation.*4\.1001 in full precision"
-    assert re.search(pattern, line_of(record, plan=PLAN))
+    assert re.search(pattern, format_record(record, plan=PLAN))
 
 
 def test_divergence_line_names_the_worker() -> None:
     record = {"kind": "diverged", "worker": 2, "update": 5, "epoch": 1, "targets": 256}
-    assert line_of(record, plan=PLAN) == "worker 2 diverged in update 5, epoch 1"
+    assert format_record(record, plan=PLAN) == "worker 2 diverged in update 5, epoch 1"
 
 
 @pytest.mark.parametrize("value", [None, float("nan"), float("inf")])
 def test_missing_and_non_finite_numbers_are_shown(value: float | None) -> None:
     expected = "–" if value is None else str(value)
-    assert f"loss {expected}" in line_of(train(loss=value, grad_norm=value), plan=PLAN)
-    assert f"loss {expected}, perplexity {expected}" in line_of(validation(1, value, perplexity=value), plan=PLAN)  # type: ignore[arg-type]
+    assert f"loss {expected}" in format_record(train(loss=value, grad_norm=value), plan=PLAN)
+    assert f"loss {expected}, perplexity {expected}" in format_record(validation(1, value, perplexity=value), plan=PLAN)  # type: ignore[arg-type]
 
 
 def test_dynamics_time_line_lists_the_slowest_first() -> None:
     record = {"kind": "dynamics_time", "update": 3, "share/a": 0.1, "seconds/a": 2.0, "seconds/sharpness": 63.0}
-    assert line_of(record, plan=PLAN).endswith(" 1 min 5 s: sharpness 63.0 s, a 2.0 s")
+    assert format_record(record, plan=PLAN).endswith(" 1 min 5 s: sharpness 63.0 s, a 2.0 s")
 
 
 def test_a_record_of_another_kind_is_shown_with_its_fields() -> None:
     assert (
-        line_of({"kind": "curvature", "update": 3, "trace": 0.123456789}, plan=PLAN)
+        format_record({"kind": "curvature", "update": 3, "trace": 0.123456789}, plan=PLAN)
         == "curvature  update=3  trace=0.12346"
     )
 
@@ -149,7 +151,7 @@ def test_plain_display_announces_the_final_evaluation_once() -> None:
 
 def bar(width: int, **changes: Any) -> str:
     fields: dict[str, Any] = {"targets": 139_500_000, "train": train(), "validation": validation(78, 3.5)}
-    return bar_line(width=width, plan=PLAN, seconds_left=4000.0, **({"phase": "training"} | fields | changes)).plain
+    return render_bar(width=width, plan=PLAN, seconds_left=4000.0, **({"phase": "training"} | fields | changes)).plain
 
 
 @given(
@@ -199,7 +201,7 @@ class RecordingDisplay:
 @pytest.mark.parametrize(("losses", "mean", "perplexity"), [((0.0, 2.0), 1.0, math.e), ((1e3, 3e3), 2e3, math.inf)])
 def test_pack_display_shows_the_mean_loss(losses: tuple[float, float], mean: float, perplexity: float) -> None:
     display = RecordingDisplay()
-    screen = PackScreen(cast("Any", display), ["a", "b"])
+    screen = PackDisplay(cast("Any", display), ["a", "b"])
     for label, loss in zip("ab", losses, strict=True):
         screen.lane(label).write(validation(20, loss, bits_per_byte=loss / 2))
     (shown,) = display.records
@@ -315,7 +317,7 @@ def test_failed_stream_is_not_written_again() -> None:
     stream.write("x")
     broken.error = AssertionError("written to again")  # type: ignore[assignment]
     stream.write("y")
-    assert stream.is_dead
+    assert stream.has_failed
 
 
 CHATTY = """
@@ -356,7 +358,7 @@ def test_lines_above_the_bar_break_between_words(monkeypatch: pytest.MonkeyPatch
     lines = re.sub(r"\x1b\[[\d;?]*[A-Za-z]", "", shown_on(ours)).replace("\r\n", "\n").split("\n")
     first = next(i for i, line in enumerate(lines) if "validation after" in line)
     wrapped = [line.rpartition("\r")[2] for line in lines[first : first + 2]]
-    assert " ".join(line.strip() for line in wrapped) == line_of(record, plan=PLAN)
+    assert " ".join(line.strip() for line in wrapped) == format_record(record, plan=PLAN)
     assert max(map(len, wrapped)) <= 80
 
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from llama_c4.metrics.console import build_display, open_log
-from llama_c4.metrics.pack_console import PackScreen
+from llama_c4.metrics.pack_console import PackDisplay
 from llama_c4.metrics.sinks import FINAL
 from tests.metrics.runs import validation
 from tests.metrics.test_console import PLAN, train
@@ -34,7 +34,7 @@ def test_warning_level_shows_only_warnings(mode, caplog, capsys):
 
 def test_warning_level_shows_the_warnings_of_runs_in_a_pack(caplog, capsys):
     with caplog.at_level(logging.WARNING, logger="llama_c4"):
-        exercise(PackScreen(build_display("plain", stream=sys.stdout, plan=PLAN), ["lr=0.1"]).lane("lr=0.1"))
+        exercise(PackDisplay(build_display("plain", stream=sys.stdout, plan=PLAN), ["lr=0.1"]).lane("lr=0.1"))
     assert capsys.readouterr() == ("", "[lr=0.1] warning: careful\n")
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from llama_c4.checkpoint.format import read_state, write_state
+from llama_c4.checkpoint.format import read_checkpoint, write_checkpoint
 from llama_c4.config.errors import CheckpointError
 from llama_c4.metrics.throughput import PeakMemory
 
@@ -174,8 +174,8 @@ def test_peak_memory_is_none_if_it_cannot_be_reset() -> None:
 
 def round_trip(state: dict[str, Any], folder: Path) -> dict[str, Any]:
     """Save a state to a checkpoint and load it again."""
-    write_state(folder / "state.pt", {"logger": state}, header={}, progress={"update": 0})
-    return read_state(folder / "state.pt").parts["logger"]
+    write_checkpoint(folder / "state.pt", {"logger": state}, header={}, progress={"update": 0})
+    return read_checkpoint(folder / "state.pt").parts["logger"]
 
 
 def drive(run: MiniLogger, start: int, stop: int) -> None:

@@ -76,13 +76,13 @@ def test_record_without_a_kind_or_with_non_scalars_is_rejected() -> None:
 def test_best_is_the_lowest_finite_loss(losses: tuple[float, ...], best: float | None) -> None:
     tracker = BestTracker()
     for update, loss in enumerate(losses):
-        tracker.offer(validation(update, loss))
+        tracker.update(validation(update, loss))
     assert (tracker.record or {"loss": None})["loss"] == best
 
 
 def test_earlier_record_wins_a_tie_across_a_resume() -> None:
     tracker, resumed = BestTracker(), BestTracker()
-    assert tracker.offer(validation(10, 3.0))
+    assert tracker.update(validation(10, 3.0))
     resumed.load_state_dict(json.loads(json.dumps(tracker.state_dict())))
-    assert not resumed.offer(validation(20, 3.0)) and resumed.offer(validation(30, 2.9))
+    assert not resumed.update(validation(20, 3.0)) and resumed.update(validation(30, 2.9))
     assert tracker.record is not None and tracker.record["update"] == 10

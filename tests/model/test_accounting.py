@@ -19,7 +19,7 @@ from llama_c4.model import accounting
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.ops import linear
 from llama_c4.model.speedrun import build_speedrun
-from llama_c4.run.estimate import memory_bytes
+from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from tests.tiny_llama import llama_config
 from tests.tiny_packed import packed_config, packed_engine, update_at
@@ -129,7 +129,7 @@ def test_memory_estimate_accounts_for_activation_checkpointing(
     if precision == "emulated bfloat16":
         precision = "bfloat16"
         monkeypatch.setattr(linear, "_CPU_MULTIPLIES_BFLOAT16", False)
-    elif precision == "bfloat16" and architecture == "speedrun" and linear.cpu_multiplies_bfloat16():
+    elif precision == "bfloat16" and architecture == "speedrun" and linear.cpu_supports_bfloat16():
         # The estimate does not know the CPU, and must cover emulated bfloat16, which runs attention in float32.
         # Native kernels allocate up to 14% less than that.
         upper_bound = 6 / 5
@@ -185,7 +185,7 @@ def test_memory_estimate_includes_document_masks(precision: str, monkeypatch: py
 def test_run_estimate_includes_accumulators_and_dynamics_vectors() -> None:
     def vectors(*overrides: str) -> float:
         config = compose_config(["model=20m", *overrides])
-        return memory_bytes(config, "cpu") / (4 * accounting.num_parameters(config.model))
+        return estimate_run_memory(config, "cpu") / (4 * accounting.num_parameters(config.model))
 
     full_batch = ["experiment=full_batch", "model=20m", "dynamics=off"]
     plain, summed = vectors(*full_batch), vectors(*full_batch, "trainer.accumulator=float64")
@@ -199,7 +199,8 @@ def test_run_estimate_includes_accumulators_and_dynamics_vectors() -> None:
 def test_run_estimate_caps_micro_batch_at_the_batch_size() -> None:
     overrides = ["model=20m", "training.batch_tokens=1024"]
     needed = {
-        memory_bytes(compose_config([*overrides, f"training.micro_batch_size={size}"]), "cpu") for size in (1, 128)
+        estimate_run_memory(compose_config([*overrides, f"training.micro_batch_size={size}"]), "cpu")
+        for size in (1, 128)
     }
     assert len(needed) == 1
 
@@ -208,7 +209,7 @@ def test_run_estimate_caps_micro_batch_at_the_batch_size() -> None:
 def test_accumulator_sizes_match_the_estimate(name: str) -> None:
     state = ACCUMULATORS[name]([torch.zeros(1000)], 1).state_dict()
     sums = [tensor for key in ("sums", "lost") for tensor in state.get(key, [])]
-    assert sum(tensor.nbytes for tensor in sums) == 1000 * accounting.SUM_BYTES[name]
+    assert sum(tensor.nbytes for tensor in sums) == 1000 * accounting.ACCUMULATOR_BYTES[name]
 
 
 def test_lanczos_vector_count_matches_the_estimate() -> None:

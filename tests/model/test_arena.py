@@ -19,14 +19,14 @@ def build_arena() -> tuple[Llama, Arena]:
 def padding(layout: ArenaLayout) -> torch.Tensor:
     """Return a mask [D] of the padding columns."""
     is_padding = torch.ones(layout.width, dtype=torch.bool)
-    for columns in layout.places.values():
+    for columns in layout.slices.values():
         is_padding[columns.offset : columns.offset + columns.size] = False
     return is_padding
 
 
 def test_layout_matches_worked_example_with_decayed_tensors_first() -> None:
-    layout = ArenaLayout.of({"scale": (5,), "matrix": (3, 30), "bias": (64,), "other": (2, 2)})
-    assert {name: columns.offset for name, columns in layout.places.items()} == {
+    layout = ArenaLayout.from_shapes({"scale": (5,), "matrix": (3, 30), "bias": (64,), "other": (2, 2)})
+    assert {name: columns.offset for name, columns in layout.slices.items()} == {
         "matrix": 0,  # 90 elements → 128 columns
         "other": 128,  # 4 → 64
         "scale": 192,
@@ -38,11 +38,11 @@ def test_layout_matches_worked_example_with_decayed_tensors_first() -> None:
 def test_tensors_are_aligned_and_do_not_overlap() -> None:
     layout = build_arena()[1].layout
     ends = 0
-    for columns in layout.places.values():
+    for columns in layout.slices.values():
         assert columns.offset % ALIGNMENT == 0 and columns.offset >= ends
         ends = columns.offset + columns.size
     assert layout.width % ALIGNMENT == 0 and layout.decayed % ALIGNMENT == 0
-    assert int(padding(layout).sum()) == layout.width - sum(columns.size for columns in layout.places.values())
+    assert int(padding(layout).sum()) == layout.width - sum(columns.size for columns in layout.slices.values())
 
 
 def test_parameters_and_gradients_are_views_of_the_arena() -> None:

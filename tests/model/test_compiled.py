@@ -11,7 +11,7 @@ import torch
 import torch.nn.functional as F
 
 from llama_c4.model.accounting import CHUNK_ROWS
-from llama_c4.model.compiled import compile_loss, compiled_kernels
+from llama_c4.model.compiled import compile_chunk_kernels, compile_loss
 from llama_c4.model.ops.cross_entropy import chunked_cross_entropy_sum
 from tests.compiler import needs_compiler
 from tests.tiny_llama import tiny_llama
@@ -50,7 +50,7 @@ def test_compiled_chunk_kernels_match_the_definition() -> None:
     random = torch.Generator().manual_seed(0)
     hidden, weight = (torch.randn(n, 12, generator=random, dtype=torch.float64).requires_grad_() for n in (11, 50))
     labels = torch.randint(0, 50, (11,), generator=random).index_fill_(0, torch.tensor([2, 9]), -100)
-    kernels = compiled_kernels(8, 50)
+    kernels = compile_chunk_kernels(8, 50)
     total = chunked_cross_entropy_sum(hidden, weight, labels, chunk_rows=8, kernels=kernels)
     expected = F.cross_entropy(hidden @ weight.mT, labels, reduction="sum")
     torch.testing.assert_close(total, expected, rtol=1e-13, atol=0)

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from llama_c4.config.errors import ConfigError, DivergedError
-from llama_c4.model.generation import Reader, choose, write_tokens
+from llama_c4.model.generation import CachedDecoder, generate_tokens, sample_token
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.ops import attention_masks
 from llama_c4.model.sampling import Sampling
@@ -50,33 +50,33 @@ def random_tokens(*shape: int) -> torch.Tensor:
 @torch.no_grad()
 def test_cached_logits_match_the_full_forward_pass(attention: str, kind: str, pieces: list[int]) -> None:
     llama, tokens = model(attention, **MODELS[kind]), random_tokens(2, T)
-    full, decoder, end = llama(tokens), Reader(llama), 0
+    full, decoder, end = llama(tokens), CachedDecoder(llama), 0
     for piece in pieces:
         end += piece
-        torch.testing.assert_close(decoder.read(tokens[:, end - piece : end]), full[:, end - 1], rtol=0, atol=1e-10)
+        torch.testing.assert_close(decoder.feed(tokens[:, end - piece : end]), full[:, end - 1], rtol=0, atol=1e-10)
     with pytest.raises(ValueError, match="context length"):
-        decoder.read(tokens[:, :1])
+        decoder.feed(tokens[:, :1])
 
 
 @torch.no_grad()
 def test_unbatched_sequence_works_with_a_forced_kernel() -> None:
     """Fused kernels require a batch dimension, which this input lacks."""
     llama, tokens = model("flash"), random_tokens(T)
-    decoder = Reader(llama)
-    logits = torch.stack([decoder.read(token) for token in tokens.split(1)])
+    decoder = CachedDecoder(llama)
+    logits = torch.stack([decoder.feed(token) for token in tokens.split(1)])
     torch.testing.assert_close(logits, llama(tokens), rtol=0, atol=1e-10)
 
 
 @torch.no_grad()
 def test_kv_cache_works_with_packed_workers() -> None:
     llama, tokens = model(workers=3, **MODELS["combined"]), random_tokens(3, 2, T)
-    full, decoder = llama(tokens), Reader(llama)
+    full, decoder = llama(tokens), CachedDecoder(llama)
     for t in range(T):
-        torch.testing.assert_close(decoder.read(tokens[..., t : t + 1]), full[..., t, :], rtol=0, atol=1e-10)
+        torch.testing.assert_close(decoder.feed(tokens[..., t : t + 1]), full[..., t, :], rtol=0, atol=1e-10)
 
 
 def generate(llama: Llama, text: list[int], **sampling: Any) -> list[int]:
-    return list(write_tokens(llama, text, Sampling(**sampling), eos_id=END, runtime=tiny_runtime()))
+    return list(generate_tokens(llama, text, Sampling(**sampling), eos_id=END, runtime=tiny_runtime()))
 
 
 def test_greedy_decoding_matches_full_passes_and_restarts_from_half_the_context() -> None:
@@ -103,7 +103,7 @@ def test_generation_is_seeded_and_leaves_grad_mode_and_rng_unchanged() -> None:
     llama, state = model(), torch.get_rng_state()
     first, same, other = (generate(llama, [3], tokens=10, temperature=2.0, seed=seed) for seed in (1, 1, 2))
     assert first == same != other and torch.equal(state, torch.get_rng_state())
-    steps = write_tokens(llama, [3], Sampling(tokens=3), eos_id=END, runtime=tiny_runtime())
+    steps = generate_tokens(llama, [3], Sampling(tokens=3), eos_id=END, runtime=tiny_runtime())
     next(steps)
     assert torch.is_grad_enabled()
 
@@ -115,14 +115,14 @@ def test_sampled_frequencies_match_the_probabilities(temperature: float, top_k: 
     if top_k is not None:
         probabilities[[1, 4]] = 0  # the two least likely
     random, sampling = torch.Generator().manual_seed(1), Sampling(temperature=temperature, top_k=top_k)
-    drawn = torch.tensor([choose(logits, sampling, random) for _ in range(4000)]).bincount(minlength=5) / 4000
+    drawn = torch.tensor([sample_token(logits, sampling, random) for _ in range(4000)]).bincount(minlength=5) / 4000
     torch.testing.assert_close(drawn, probabilities / probabilities.sum(), rtol=0, atol=0.03)
 
 
 def test_invalid_sampling_settings_and_nan_logits_are_rejected() -> None:
     with pytest.raises(ConfigError) as raised:
         Sampling(tokens=-1, temperature=float("nan"), top_k=0)
-    assert [error.split("=")[0] for error in raised.value.faults] == ["tokens", "temperature", "top_k"]
+    assert [error.split("=")[0] for error in raised.value.messages] == ["tokens", "temperature", "top_k"]
     llama = model()
     with torch.no_grad():
         llama.norm.weight.fill_(float("nan"))

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.model.rope import RotaryTable, interleave_halves, rotary_table, rotate
+from llama_c4.model.rope import RotaryTable, apply_rope, compute_rope_table, interleave_halves
 from tests.tiny_llama import tiny_llama
 
 T, H, K = 6, 3, 8
@@ -32,8 +32,8 @@ def interleaved(x: Tensor) -> Tensor:
 
 def test_interleaved_rotation_matches_the_half_split_formula() -> None:
     x = torch.randn(2, T, H, K, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
-    table = rotary_table(T, K, 500.0, dtype=torch.float64)
-    torch.testing.assert_close(rotate(interleaved(x), table), interleaved(half_split(x, 500.0)), rtol=0, atol=1e-13)
+    table = compute_rope_table(T, K, 500.0, dtype=torch.float64)
+    torch.testing.assert_close(apply_rope(interleaved(x), table), interleaved(half_split(x, 500.0)), rtol=0, atol=1e-13)
 
 
 def test_reordered_projections_give_the_reordered_heads() -> None:
@@ -46,8 +46,8 @@ def test_reordered_projections_give_the_reordered_heads() -> None:
 
 def test_scores_depend_only_on_relative_position() -> None:
     q, k = (torch.randn(1, 1, K, dtype=torch.float64, generator=torch.Generator().manual_seed(s)) for s in (0, 1))
-    table = rotary_table(T, K, 10_000.0, dtype=torch.float64)
-    rotated_q, rotated_k = (rotate(x.expand(T, 1, K), table)[:, 0] for x in (q, k))
+    table = compute_rope_table(T, K, 10_000.0, dtype=torch.float64)
+    rotated_q, rotated_k = (apply_rope(x.expand(T, 1, K), table)[:, 0] for x in (q, k))
     scores = rotated_q @ rotated_k.mT
     for distance in range(1 - T, T):
         diagonal = scores.diagonal(distance)
@@ -59,17 +59,17 @@ def test_real_arithmetic_under_compile_matches_complex_arithmetic(
     dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     x = torch.randn(2, T, H, K, dtype=dtype, generator=torch.Generator().manual_seed(0))
-    table = rotary_table(T, K, 100.0, dtype=dtype)
-    eager = rotate(x, table)
+    table = compute_rope_table(T, K, 100.0, dtype=dtype)
+    eager = apply_rope(x, table)
     monkeypatch.setattr(torch.compiler, "is_compiling", lambda: True)
-    torch.testing.assert_close(rotate(x, table), eager, rtol=1e-6, atol=1e-6)
+    torch.testing.assert_close(apply_rope(x, table), eager, rtol=1e-6, atol=1e-6)
 
 
 def test_angles_are_computed_in_the_dtype_of_the_table() -> None:
     positions = torch.arange(2048, dtype=torch.float64)
     exact = positions * 10_000.0 ** (-2 / 64)
-    float64 = rotary_table(2048, 64, 10_000.0, dtype=torch.float64)[:, 1, 0]
-    float32 = rotary_table(2048, 64, 10_000.0, dtype=torch.float32)[:, 1, 0]
+    float64 = compute_rope_table(2048, 64, 10_000.0, dtype=torch.float64)[:, 1, 0]
+    float32 = compute_rope_table(2048, 64, 10_000.0, dtype=torch.float32)[:, 1, 0]
     assert (float64 - exact.cos()).abs().max() < 1e-11
     assert 1e-6 < (float32.double() - exact.cos()).abs().max() < 1e-3
 
@@ -95,7 +95,7 @@ def test_round_trip_cast_preserves_the_table() -> None:
 def test_to_empty_materializes_a_meta_table() -> None:
     table = RotaryTable(length=T, head_size=K, theta=100.0, device=torch.device("meta"), dtype=torch.float32)
     assert table.table.is_meta
-    assert torch.equal(table.to_empty(device="cpu").table, rotary_table(T, K, 100.0, dtype=torch.float32))
+    assert torch.equal(table.to_empty(device="cpu").table, compute_rope_table(T, K, 100.0, dtype=torch.float32))
 
 
 def test_table_is_not_in_the_state_dict() -> None:

@@ -15,8 +15,8 @@ from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model import accounting, speedrun_layers, speedrun_layout
 from llama_c4.model.compiled import compile_loss
 from llama_c4.model.ops.attention import reference_attention
-from llama_c4.model.ops.attention_masks import earliest_visible
-from llama_c4.model.ops.sliced_attention import sliced_attention, sliced_masks
+from llama_c4.model.ops.attention_masks import find_earliest_keys
+from llama_c4.model.ops.sliced_attention import build_sliced_masks, sliced_attention
 from llama_c4.model.speedrun import Speedrun
 from llama_c4.model.speedrun_layers import compute_frequencies_and_scale
 from tests.tiny_speedrun import BEGIN, tiny_speedrun
@@ -173,7 +173,7 @@ def test_sliced_attention_matches_dense_mask(length: int, window: int) -> None:
     t = torch.arange(length)
     mask = (t[:, None] - t <= window) & (t <= t[:, None]) & (t >= starts[..., None])
     unsplit = reference_attention(*(x.transpose(1, 2) for x in (q, k, v)), mask[:, None]).transpose(1, 2)
-    masks = sliced_masks(earliest_visible(starts, window=window), window=window)
+    masks = build_sliced_masks(find_earliest_keys(starts, window=window), window=window)
     assert masks.numel() <= 2 * (length + max(window, 128)) * 2 * max(window, 128)
     torch.testing.assert_close(sliced_attention(q, k, v, masks, attend=reference_attention), unsplit)
 
@@ -206,7 +206,7 @@ def test_published_config_has_the_published_counts() -> None:
     assert (sizes["qk_bank"], sizes["vo_bank"], sizes["mlp_bank"]) == (8_257_536, 8_257_536, 51_904_512)
     assert (sizes["lm_head"], sizes["value_embeds"]) == (38_633_472, 154_533_888)
     assert (accounting.num_parameters(config), accounting.num_non_embedding(config)) == (261_799_411, 68_632_051)
-    assert speedrun_layout.products_per_token(config) == 98_806_656
+    assert speedrun_layout.matmul_macs_per_token(config) == 98_806_656
     model = Speedrun(config, attention="auto", loss="plain", device="meta")
     assert {name: p.numel() for name, p in model.named_parameters()} == sizes
     assert {name: math.prod(model.get_parameter(name).shape[:-2]) for name in model.banks} == {
@@ -240,5 +240,5 @@ def test_long_rows_are_evaluated_in_pieces_with_the_same_result(
 
     monkeypatch.setattr(*((torch, "compile", lambda f, **_: traced) if mode else (model, "hidden", traced)))
     loss = compile_loss(model, shape=(2, length), mode=mode)(tokens, tokens)
-    torch.testing.assert_close(loss, model.loss_of(unsplit, tokens), rtol=1e-12, atol=0)
+    torch.testing.assert_close(loss, model.loss_from_hidden(unsplit, tokens), rtol=1e-12, atol=0)
     assert len(lengths) == 3 and max(lengths) < length / 2

@@ -17,7 +17,7 @@ if __name__ == "__main__":
         redirect_stdout(output),
         redirect_stderr(output),
         patch(
-            "llama_c4.runtime.distributed.Ranks.add_up",
+            "llama_c4.runtime.distributed.Ranks.all_reduce",
             lambda _, sums: sums[0].copy_(torch.tensor([[20.0], [1.0]]).expand_as(sums[0])),
         ),
     ):

@@ -36,17 +36,17 @@ def test_cuda_graph_leaves_few_launches_and_host_syncs(trained: Callable[..., di
 INVALIDATED_CAPTURE = """
 import gc, torch
 from llama_c4.data.batch import Batch
-from llama_c4.trainer.cuda_graphs import WARMUP, Recorder, record_cuda_graph
+from llama_c4.trainer.cuda_graphs import WARMUP_RUNS, GraphRunner, capture_cuda_graph
 
 def work(batches):
     return torch.ones(2**28, device="cuda").sum().item()  # synchronizes, which a capture forbids
 
 tokens, messages = torch.zeros(4, device="cuda"), []
-recorder = Recorder(tokens.device, record_cuda_graph)
-recorder.tell = messages.append
+recorder = GraphRunner(tokens.device, capture_cuda_graph)
+recorder.log = messages.append
 for _ in range(WARMUP + 2):
     assert recorder.replay([Batch(tokens, tokens, 4)], work) is None
-    with recorder.beside():
+    with recorder.side_stream():
         work([])
 assert len(messages) == 1 and torch.cuda.current_stream() == torch.cuda.default_stream()
 torch.cuda.set_rng_state(torch.cuda.get_rng_state())

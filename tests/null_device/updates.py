@@ -10,7 +10,7 @@ import torch
 from torch._dynamo.utils import counters
 
 from llama_c4.config.compose import compose_config
-from llama_c4.run.estimate import memory_bytes
+from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.training_plan import Update
 from llama_c4.tuning.timed_run import train_briefly
@@ -36,7 +36,7 @@ def main() -> None:
         "updates": updates,
         "graph_breaks": sum(counters["graph_break"].values()),
         "peak_bytes": torch.cuda.max_memory_allocated(),
-        "estimated_bytes": memory_bytes(config, "cuda"),
+        "estimated_bytes": estimate_run_memory(config, "cuda"),
     }
     print(json.dumps(result))
 

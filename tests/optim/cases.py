@@ -10,13 +10,13 @@ from torch import Tensor, nn
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import conf_dir
-from llama_c4.config.fields import fields_of, variants_of
+from llama_c4.config.fields import get_fields, get_variants
 from llama_c4.config.schema import CustomOptimConfig, MatrixConfig, RunConfig, SpeedrunOptimConfig
 from llama_c4.optim.build import build_optimizer, set_lr
 from tests.optim.references import multiplier
 from tests.tiny_llama import tiny_llama
 
-VARIANTS = variants_of(fields_of(RunConfig)["optim"])
+VARIANTS = get_variants(get_fields(RunConfig)["optim"])
 BUILT_IN = sorted(str(name) for name, config in VARIANTS.items() if config is not CustomOptimConfig)
 CUSTOM = sorted(f.stem for f in (conf_dir() / "optim").glob("*.yaml") if "class_path:" in f.read_text())
 NAMES = [*BUILT_IN, *(name for name in CUSTOM if name != "custom")]
@@ -33,12 +33,12 @@ SHORT_SCHEDULES = {
 }  # fmt: skip
 
 
-def optim_of(name: str, *overrides: str) -> Any:
+def optim_config(name: str, *overrides: str) -> Any:
     """Compose `conf/optim/NAME.yaml`, with weight decay and short schedules."""
     return compose_config([f"optim={name}", "optim.weight_decay=0.1", *SHORT_SCHEDULES.get(name, []), *overrides]).optim
 
 
-def optim_of_torch(name: str) -> Any:
+def torch_optim_config(name: str) -> Any:
     """Compose the config of a `torch.optim` class."""
     decay = 0.0 if name == "Rprop" else 0.1
     overrides = [f"optim.class_path=torch.optim.{name}", "optim.lr=0.01", f"optim.weight_decay={decay}"]
@@ -73,7 +73,7 @@ def trained(
     return model
 
 
-def decay_of(optim: Any, name: str, p: Tensor, lr: float) -> float:
+def decay_fraction(optim: Any, name: str, p: Tensor, lr: float) -> float:
     """Return the fraction by which one update decays an unmasked element. Norm scales do not decay."""
     if p.dim() < 2:
         return 0.0

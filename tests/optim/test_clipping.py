@@ -7,7 +7,7 @@ import math
 import pytest
 import torch
 
-from llama_c4.optim.clipping import clip_scale, gradient_norm, gradient_norms, step_scaled, was_clipped
+from llama_c4.optim.clipping import clip_scale, gradient_norm, gradient_norms, step_with_scaled_gradients, was_clipped
 
 
 def test_norm_is_over_all_tensors_together() -> None:
@@ -42,7 +42,7 @@ def test_scaled_step_matches_step_on_scaled_gradients(fused: bool, dtype: torch.
     for scale in (1e-3, 0.7, 1.0):
         g = torch.randn(5_000, generator=random, dtype=dtype)
         ours.grad, theirs.grad = g.clone(), scale * g
-        step_scaled(optimizers[0], [ours.grad], torch.tensor(scale, dtype=torch.float64))
+        step_with_scaled_gradients(optimizers[0], [ours.grad], torch.tensor(scale, dtype=torch.float64))
         optimizers[1].step()
     tolerance = 1e-6 if dtype == torch.float32 else 1e-14
     torch.testing.assert_close(ours, theirs, rtol=tolerance, atol=tolerance)

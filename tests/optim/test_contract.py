@@ -13,18 +13,18 @@ from torch import nn
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.optim.build import OPTIMIZERS, build_optimizer, set_lr
-from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
+from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
 from tests.optim.cases import (
     BUILT_IN,
     LRS,
     NAMES,
     TORCH,
     VARIANTS,
-    decay_of,
+    decay_fraction,
     gradients_at,
-    optim_of,
-    optim_of_torch,
+    optim_config,
     step,
+    torch_optim_config,
     trained,
 )
 from tests.optim.references import REFERENCES
@@ -52,8 +52,8 @@ def test_matches_reference_loop(name: str, kernel: str) -> None:
         pytest.skip("unsupported kernel")
     if name not in REFERENCES:
         pytest.skip("a class without a reference")
-    optim, updates = optim_of(name), range(7)
-    start, model = tiny_llama(), trained(optim_of(name), updates, kernel=kernel)
+    optim, updates = optim_config(name), range(7)
+    start, model = tiny_llama(), trained(optim_config(name), updates, kernel=kernel)
     for parameter, p in model.named_parameters():
         history = [gradients_at(t, start)[parameter] for t in updates]
         x = start.get_parameter(parameter).detach()
@@ -75,7 +75,7 @@ def test_kernel_is_supported_or_rejected_by_validation(name: str, kernel: str) -
 @every_optimizer
 def test_every_parameter_is_in_one_group_and_moves(name: str) -> None:
     model, before = tiny_llama(), weights(tiny_llama())
-    optimizer = build_optimizer(optim_of(name), model, kernel="auto")
+    optimizer = build_optimizer(optim_config(name), model, kernel="auto")
     grouped = [id(p) for group in optimizer.param_groups for p in group["params"]]
     assert sorted(grouped) == sorted(id(p) for p in model.parameters())
     step(optimizer, model, 0)
@@ -85,15 +85,17 @@ def test_every_parameter_is_in_one_group_and_moves(name: str) -> None:
 @every_optimizer
 def test_zero_lr_changes_only_the_state(name: str) -> None:
     model, before = tiny_llama(), weights(tiny_llama())
-    optimizer = build_optimizer(optim_of(name), model, kernel="auto")
+    optimizer = build_optimizer(optim_config(name), model, kernel="auto")
     step(optimizer, model, 2)
     assert LRS[2] == 0 and bitwise_equal(weights(model), before)
-    assert {int(state.get("step", 1)) for state in optimizer_state(optimizer, model)["parameters"].values()} == {1}
+    assert {int(state.get("step", 1)) for state in named_optimizer_state(optimizer, model)["parameters"].values()} == {
+        1
+    }
 
 
 @every_optimizer
 def test_zero_gradients_only_decay_matrices_and_stay_finite(name: str) -> None:
-    optim, model, before = optim_of(name), tiny_llama(), weights(tiny_llama())
+    optim, model, before = optim_config(name), tiny_llama(), weights(tiny_llama())
     optimizer = build_optimizer(optim, model, kernel="auto")
     for _ in range(3):
         for p in model.parameters():
@@ -102,7 +104,7 @@ def test_zero_gradients_only_decay_matrices_and_stay_finite(name: str) -> None:
         optimizer.step()
     for key, p in model.named_parameters():
         is_gated = name == "speedrun" and key.startswith("embedding")  # cautious decay: the update is 0
-        expected = before[key] * (1 - (0.0 if is_gated else decay_of(optim, key, p, 0.01))) ** 3
+        expected = before[key] * (1 - (0.0 if is_gated else decay_fraction(optim, key, p, 0.01))) ** 3
         torch.testing.assert_close(p.detach(), expected, rtol=1e-13, atol=0)
     step(optimizer, model, 0)
     assert all(torch.isfinite(p).all() for p in model.parameters())
@@ -111,26 +113,27 @@ def test_zero_gradients_only_decay_matrices_and_stay_finite(name: str) -> None:
 @every_optimizer
 def test_decay_is_decoupled_from_the_gradient(name: str) -> None:
     """Decay removes the same fraction regardless of the gradient, from all elements or from a masked subset."""
-    optim, start = optim_of(name), weights(tiny_llama())
+    optim, start = optim_config(name), weights(tiny_llama())
     no_decay = ["optim.embedding.weight_decay=0"] if hasattr(optim, "embedding") else []
     no_decay += ["optim.adam.lm_head.weight_decay=0"] if name == "speedrun" else []
     with_decay = weights(trained(optim, [0]))
-    without = weights(trained(optim_of(name, "optim.weight_decay=0", *no_decay), [0]))
+    without = weights(trained(optim_config(name, "optim.weight_decay=0", *no_decay), [0]))
     for key, x in start.items():
-        decayed, full_decay = without[key] - with_decay[key], decay_of(optim, key, x, LRS[0]) * x
+        decayed, full_decay = without[key] - with_decay[key], decay_fraction(optim, key, x, LRS[0]) * x
         is_decayed = torch.isclose(decayed, full_decay, rtol=1e-9, atol=1e-15)
         assert (is_decayed | (decayed == 0)).all() and is_decayed.double().mean() > 0.25
 
 
 @pytest.mark.parametrize("name", [*NAMES, *TORCH])
 def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
-    optim, expected_model = (optim_of_torch if name in TORCH else optim_of)(name), tiny_llama()
+    optim, expected_model = (torch_optim_config if name in TORCH else optim_config)(name), tiny_llama()
     uninterrupted = build_optimizer(optim, expected_model, kernel="auto")
     files = []
     for update in range(7):
         file = io.BytesIO()
         torch.save(
-            {"model": expected_model.state_dict(), "optimizer": optimizer_state(uninterrupted, expected_model)}, file
+            {"model": expected_model.state_dict(), "optimizer": named_optimizer_state(uninterrupted, expected_model)},
+            file,
         )
         files.append(file)
         step(uninterrupted, expected_model, update)
@@ -143,18 +146,20 @@ def test_resume_after_any_update_is_bitwise_exact(name: str) -> None:
         for update in range(cut, 7):
             step(optimizer, model, update)
         assert bitwise_equal(weights(model), weights(expected_model)), cut
-        assert bitwise_equal(optimizer_state(optimizer, model), optimizer_state(uninterrupted, expected_model)), cut
+        assert bitwise_equal(
+            named_optimizer_state(optimizer, model), named_optimizer_state(uninterrupted, expected_model)
+        ), cut
 
 
 @pytest.mark.parametrize("saver", ["auto", "plain"])
 @every_optimizer
 def test_state_loads_across_kernels(name: str, saver: str) -> None:
-    optim, model, expected_model = optim_of(name), tiny_llama(), trained(optim_of(name), range(5))
+    optim, model, expected_model = optim_config(name), tiny_llama(), trained(optim_config(name), range(5))
     first = build_optimizer(optim, model, kernel=saver)
     for update in range(3):
         step(first, model, update)
     second = build_optimizer(optim, model, kernel="plain" if saver == "auto" else "auto")
-    load_optimizer_state(second, model, optimizer_state(first, model))
+    load_optimizer_state(second, model, named_optimizer_state(first, model))
     for update in range(3, 5):
         step(second, model, update)
     for key, p in model.named_parameters():
@@ -165,13 +170,13 @@ def test_state_loads_across_kernels(name: str, saver: str) -> None:
 @every_optimizer
 def test_state_of_another_optimizer_is_rejected(name: str, other: str) -> None:
     model = tiny_llama()
-    theirs, ours = (build_optimizer(optim_of(n), model, kernel="auto") for n in (other, name))
+    theirs, ours = (build_optimizer(optim_config(n), model, kernel="auto") for n in (other, name))
     step(theirs, model, 0)
     if name == other:
-        load_optimizer_state(ours, model, optimizer_state(theirs, model))
+        load_optimizer_state(ours, model, named_optimizer_state(theirs, model))
         return
     with pytest.raises(CheckpointError, match=type(theirs).__name__):
-        load_optimizer_state(ours, model, optimizer_state(theirs, model))
+        load_optimizer_state(ours, model, named_optimizer_state(theirs, model))
     assert not ours.state
 
 
@@ -181,9 +186,9 @@ def test_corrupt_state_is_rejected_without_changes(name: str, damage: str) -> No
     if name == "adamw" or name not in BUILT_IN:
         pytest.skip("third-party class; checkpoint checksums detect corruption")
     model = tiny_llama()
-    first, second = (build_optimizer(optim_of(name), model, kernel="auto") for _ in range(2))
+    first, second = (build_optimizer(optim_config(name), model, kernel="auto") for _ in range(2))
     step(first, model, 0)
-    saved = optimizer_state(first, model)
+    saved = named_optimizer_state(first, model)
     state = saved["parameters"]["layers.0.ffn.w_up.weight"]
     key = next((key for key in state if key != "step"), None)
     if key is None:
@@ -219,9 +224,9 @@ class ReversedParameters(nn.Module):
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 @every_optimizer
 def test_the_order_of_parameters_does_not_matter(name: str, kernel: str) -> None:
-    forwards = trained(optim_of(name), range(5), kernel=kernel)
+    forwards = trained(optim_config(name), range(5), kernel=kernel)
     backwards = dict(
-        trained(optim_of(name), range(5), kernel=kernel, model=ReversedParameters(tiny_llama())).named_parameters()
+        trained(optim_config(name), range(5), kernel=kernel, model=ReversedParameters(tiny_llama())).named_parameters()
     )
     for key, p in forwards.named_parameters():
         torch.testing.assert_close(p, backwards[key], rtol=1e-13, atol=1e-15)
@@ -229,9 +234,9 @@ def test_the_order_of_parameters_does_not_matter(name: str, kernel: str) -> None
 
 @every_optimizer
 def test_updates_are_linear_in_or_invariant_to_the_gradient_scale(name: str) -> None:
-    optim, start = optim_of(name, "optim.weight_decay=0"), weights(tiny_llama())
+    optim, start = optim_config(name, "optim.weight_decay=0"), weights(tiny_llama())
     small, large = (weights(trained(optim, range(3), scale=scale)) for scale in (1e3, 1e6))
-    decay = decay_of(optim, "embedding.weight", start["embedding.weight"], 1.0)  # nonzero for Muon variants
+    decay = decay_fraction(optim, "embedding.weight", start["embedding.weight"], 1.0)  # nonzero for Muon variants
     factor = 1e3 if name in LINEAR else 1.0
     for key, x in start.items():
         if decay == 0 or not key.startswith("embedding"):
@@ -240,24 +245,24 @@ def test_updates_are_linear_in_or_invariant_to_the_gradient_scale(name: str) -> 
 
 @every_optimizer
 def test_updates_are_bitwise_reproducible(name: str) -> None:
-    first, second = (weights(trained(optim_of(name), range(4), kernel="auto")) for _ in range(2))
+    first, second = (weights(trained(optim_config(name), range(4), kernel="auto")) for _ in range(2))
     assert bitwise_equal(first, second)
 
 
 @pytest.mark.parametrize("kernel", ["auto", "plain"])
 @every_optimizer
 def test_float32_is_close_to_float64(name: str, kernel: str) -> None:
-    exact = trained(optim_of(name), range(6))
-    rounded = trained(optim_of(name), range(6), kernel=kernel, model=tiny_llama(dtype=torch.float32))
+    exact = trained(optim_config(name), range(6))
+    rounded = trained(optim_config(name), range(6), kernel=kernel, model=tiny_llama(dtype=torch.float32))
     for key, p in rounded.named_parameters():
         torch.testing.assert_close(p.double(), exact.get_parameter(key), rtol=2e-4, atol=2e-5)
 
 
 @every_optimizer
 def test_parameter_without_gradient_is_skipped_and_others_are_unaffected(name: str) -> None:
-    skipped, model, expected_model = "layers.0.ffn.w_up.weight", tiny_llama(), trained(optim_of(name), range(2))
+    skipped, model, expected_model = "layers.0.ffn.w_up.weight", tiny_llama(), trained(optim_config(name), range(2))
     before = model.get_parameter(skipped).detach().clone()
-    optimizer = build_optimizer(optim_of(name), model, kernel="auto")
+    optimizer = build_optimizer(optim_config(name), model, kernel="auto")
     for update in range(2):
         for key, g in gradients_at(update, model).items():
             model.get_parameter(key).grad = None if key == skipped else g
@@ -273,7 +278,7 @@ def test_parameter_without_gradient_is_skipped_and_others_are_unaffected(name: s
 @every_optimizer
 def test_half_precision_parameters_are_rejected(name: str, dtype: torch.dtype) -> None:
     with pytest.raises(ConfigError, match="precision=bfloat16"):
-        build_optimizer(optim_of(name), tiny_llama().to(dtype), kernel="auto")
+        build_optimizer(optim_config(name), tiny_llama().to(dtype), kernel="auto")
 
 
 @every_optimizer

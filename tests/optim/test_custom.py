@@ -11,9 +11,9 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.optim.build import build_optimizer, checked_custom
-from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
-from tests.optim.cases import optim_of, step, trained
+from llama_c4.optim.build import build_optimizer, load_custom_optimizer
+from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from tests.optim.cases import optim_config, step, trained
 from tests.tiny_llama import tiny_llama
 from tests.tiny_training import bitwise_equal, weights
 
@@ -64,7 +64,7 @@ NADAM = "torch.optim.NAdam"
 )
 def test_unusable_class_or_argument_is_rejected(class_path: str, overrides: list[str], fragments: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
-        checked_custom(custom(class_path, *overrides))
+        load_custom_optimizer(custom(class_path, *overrides))
     message = str(caught.value)
     assert all(fragment in message for fragment in fragments) and "\n" not in message, message
 
@@ -80,7 +80,7 @@ def test_module_is_found_in_the_working_directory(tmp_path: Path, monkeypatch: p
 def test_adamw_by_class_path_matches_built_in_adamw(kernel: str) -> None:
     overrides = ["optim.weight_decay=0.1", "optim.init_args.betas=[0.9,0.98]"]
     model = trained(custom("torch.optim.AdamW", *overrides), range(4), kernel=kernel)
-    built_in = trained(optim_of("adamw", "optim.beta1=0.9", "optim.beta2=0.98"), range(4), kernel=kernel)
+    built_in = trained(optim_config("adamw", "optim.beta1=0.9", "optim.beta2=0.98"), range(4), kernel=kernel)
     for key, p in model.named_parameters():
         torch.testing.assert_close(p, built_in.get_parameter(key), rtol=1e-12, atol=1e-14)
 
@@ -91,7 +91,7 @@ def test_counters_in_parameter_groups_are_saved() -> None:
     first, second = (build_optimizer(optim, model, kernel="auto") for _ in range(2))
     for update in range(3):
         step(first, model, update)
-    load_optimizer_state(second, model, optimizer_state(first, model))
+    load_optimizer_state(second, model, named_optimizer_state(first, model))
     for update in range(3, 6):
         step(second, model, update)
     assert bitwise_equal(weights(model), weights(expected))

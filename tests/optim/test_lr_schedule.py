@@ -10,8 +10,14 @@ from hypothesis import strategies as st
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import ConstantConfig, CosineConfig, LinearConfig, WsdConfig
-from llama_c4.optim.lr_schedule import SCHEDULES, build_schedule, last_extensible_target, lr_of, worker_lrs
-from llama_c4.run.estimate import plan_of
+from llama_c4.optim.lr_schedule import (
+    SCHEDULES,
+    build_lr_function,
+    build_schedule,
+    build_worker_lrs,
+    last_extensible_target,
+)
+from llama_c4.run.estimate import build_run_plan
 from tests.tiny_packed import update_at
 from tests.tiny_training import adamw
 
@@ -163,8 +169,8 @@ def test_every_schedule_stays_within_0_and_1_and_falls_after_warm_up(
 def test_the_published_full_batch_schedule_counts_updates(num_updates: int, multipliers: dict[int, float]) -> None:
     length = [f"training.total_updates={num_updates}", "training.epoch_updates=350"]
     config = compose_config(["lr_schedule=full_batch", "optim.lr=0.023", "training.batch_tokens=1024", *length])
-    plan = plan_of(config)
-    lr = lr_of(config.optim, config.lr_schedule, plan)
+    plan = build_run_plan(config)
+    lr = build_lr_function(config.optim, config.lr_schedule, plan)
     actual = {index: lr(plan.update(index)) / 0.023 for index in multipliers}
     assert plan.num_updates == num_updates and actual == pytest.approx(multipliers, abs=6e-10)
 
@@ -196,4 +202,4 @@ def test_last_extensible_target_is_where_the_budget_starts_to_matter() -> None:
     [((0.002, 0.004, 0.0), [0.0005, 0.001, 0.0]), (0.004, [0.001, 0.001, 0.001]), ((0.0, 0.0, 0.0), [0.0, 0.0, 0.0])],
 )
 def test_workers_scale_the_schedule_to_their_peaks(peaks: Any, expected: list[float]) -> None:
-    assert worker_lrs(adamw(lr=peaks), 3)(0.001, update_at(0, 2)) == expected
+    assert build_worker_lrs(adamw(lr=peaks), 3)(0.001, update_at(0, 2)) == expected

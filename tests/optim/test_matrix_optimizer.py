@@ -11,10 +11,10 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import AnvilConfig, NorMuonConfig
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.momentum_schedule import momentum_at
-from llama_c4.optim.muon_variants import RULES, build_rule, equalize
-from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
-from llama_c4.run.estimate import plan_of
-from tests.optim.cases import LRS, gradients_at, optim_of, trained
+from llama_c4.optim.muon_variants import RULES, build_rule, normalize_by_second_moment
+from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
+from llama_c4.run.estimate import build_run_plan
+from tests.optim.cases import LRS, gradients_at, optim_config, trained
 from tests.optim.references import REFERENCES
 from tests.tiny_llama import tiny_llama
 
@@ -24,14 +24,14 @@ rules_with_adamw = pytest.mark.parametrize("name", NAMES[:3])
 
 
 def test_every_matrix_optimizer_is_tested_here() -> None:
-    assert {type(optim_of(name)) for name in NAMES} == set(RULES)
+    assert {type(optim_config(name)) for name in NAMES} == set(RULES)
 
 
 @rules_with_adamw
 def test_only_layer_matrices_are_orthogonalized(name: str) -> None:
     model = tiny_llama()
     names = {id(p): key for key, p in model.named_parameters()}
-    optimizer = build_optimizer(optim_of(name), model, kernel="auto")
+    optimizer = build_optimizer(optim_config(name), model, kernel="auto")
     roles = {names[id(p)]: group["role"] for group in optimizer.param_groups for p in group["params"]}
     assert {key for key, role in roles.items() if role == "embedding"} == {"embedding.weight"}
     assert {key for key, role in roles.items() if role == "norm"} == {key for key in roles if "norm" in key}
@@ -43,7 +43,7 @@ def test_embedding_and_norms_have_separate_learning_rates(name: str) -> None:
     start, no_decay = tiny_llama(), ["optim.embedding.weight_decay=0", "optim.weight_decay=0"]
     slow, fast = (
         trained(
-            optim_of(name, f"optim.embedding.lr_ratio={ratio}", f"optim.norms.lr_ratio={2 * ratio}", *no_decay), [0]
+            optim_config(name, f"optim.embedding.lr_ratio={ratio}", f"optim.norms.lr_ratio={2 * ratio}", *no_decay), [0]
         )
         for ratio in (1, 3)
     )
@@ -57,7 +57,7 @@ def test_embedding_and_norms_have_separate_learning_rates(name: str) -> None:
 def test_down_lr_ratio_scales_only_down_projections(name: str) -> None:
     start, down = tiny_llama(), "layers.0.ffn.w_down.weight"
     one, three = (
-        trained(optim_of(name, f"optim.down_lr_ratio={ratio}", "optim.weight_decay=0"), [0]) for ratio in (1, 3)
+        trained(optim_config(name, f"optim.down_lr_ratio={ratio}", "optim.weight_decay=0"), [0]) for ratio in (1, 3)
     )
     for key, p in start.named_parameters():
         factor = 3.0 if key == down else 1.0
@@ -70,16 +70,16 @@ def test_down_lr_ratio_scales_only_down_projections(name: str) -> None:
 def test_earlier_rule_versions_work_and_reject_each_others_state(
     kernel: str, rule: str, key: str, version: int
 ) -> None:
-    optim, start = optim_of(rule, f"optim.{key}={version}"), tiny_llama()
+    optim, start = optim_config(rule, f"optim.{key}={version}"), tiny_llama()
     model = trained(optim, range(5), kernel=kernel)
     for name, p in model.named_parameters():
         history = [gradients_at(t, start)[name] for t in range(5)]
         expected = REFERENCES[rule](name, start.get_parameter(name).detach(), history, LRS[:5], optim)
         torch.testing.assert_close(p.detach(), expected, rtol=1e-10, atol=1e-12)
-    earlier, published = (build_optimizer(o, model, kernel=kernel) for o in (optim, optim_of(rule)))
+    earlier, published = (build_optimizer(o, model, kernel=kernel) for o in (optim, optim_config(rule)))
     earlier.step()
     with pytest.raises(CheckpointError, match=f"'{rule}/{version}'.*'{rule}/{version + 1}'"):
-        load_optimizer_state(published, model, optimizer_state(earlier, model))
+        load_optimizer_state(published, model, named_optimizer_state(earlier, model))
 
 
 def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
@@ -88,14 +88,14 @@ def test_normuon_decays_a_square_matrix_at_the_published_rate() -> None:
     before = weight.detach().clone()
     for p in model.parameters():
         p.grad = torch.zeros_like(p)
-    build_optimizer(optim_of("normuon", "optim.lr=0.023", "optim.weight_decay=1.2"), model, kernel="auto").step()
+    build_optimizer(optim_config("normuon", "optim.lr=0.023", "optim.weight_decay=1.2"), model, kernel="auto").step()
     torch.testing.assert_close(weight.detach(), before * (1 - 0.0006348))
 
 
 @pytest.mark.parametrize("adjust_lr", ["original", "match_rms_adamw"])
 def test_muon_matches_torch_up_to_bfloat16_rounding(adjust_lr: str) -> None:
     overrides = [f"optim.adjust_lr={adjust_lr}", "optim.orthogonalize_in=bfloat16"]
-    ours, theirs = trained(optim_of("muon", *overrides), range(5)), tiny_llama()
+    ours, theirs = trained(optim_config("muon", *overrides), range(5)), tiny_llama()
     matrices = [p for key, p in theirs.named_parameters() if key.startswith("layers.") and p.dim() == 2]
     optimizer = torch.optim.Muon(matrices, momentum=0.95, weight_decay=0.1, adjust_lr_fn=adjust_lr)
     for update in range(5):
@@ -115,7 +115,7 @@ def test_batched_directions_match_separate_directions(name: str) -> None:
     random = torch.Generator().manual_seed(1)
     shapes = [(4, 7), (7, 4), (4, 7), (7, 4)]
     grads = [torch.randn(shape, generator=random, dtype=torch.float64) for shape in shapes]
-    rule = build_rule(optim_of(name))
+    rule = build_rule(optim_config(name))
 
     def states() -> list[dict[str, torch.Tensor]]:
         return [{key: g.new_zeros(shape) for key, shape in rule.shapes(g).items()} for g in grads]
@@ -131,7 +131,7 @@ def test_batched_directions_match_separate_directions(name: str) -> None:
 def test_transposed_matrix_gets_the_transposed_direction(name: str) -> None:
     random = torch.Generator().manual_seed(1)
     g = torch.randn(4, 7, generator=random, dtype=torch.float64)
-    rule = build_rule(optim_of(name))
+    rule = build_rule(optim_config(name))
     wide, tall = ({key: x.new_zeros(shape) for key, shape in rule.shapes(x).items()} for x in (g, g.mT))
     torch.testing.assert_close(rule.directions(0, [g], [wide])[0], rule.directions(0, [g.mT], [tall])[0].mT)
 
@@ -142,7 +142,7 @@ def test_normalization_equalizes_rows_or_columns_and_preserves_the_norm(dim: int
     u = torch.randn(2, 4, 7, generator=random, dtype=torch.float64)
     shape = (1, 7) if dim == -2 else (4, 1)
     states = [{"lane_energy": u.new_zeros(shape)} for _ in u]
-    actual = equalize(u, states, list(u), dim=dim, beta=0.9)
+    actual = normalize_by_second_moment(u, states, list(u), dim=dim, beta=0.9)
     torch.testing.assert_close(actual.norm(dim=(1, 2)), u.norm(dim=(1, 2)), rtol=1e-12, atol=0)
     energies = actual.square().mean(dim=dim)
     torch.testing.assert_close(energies, energies.mean(dim=1, keepdim=True).expand_as(energies), rtol=1e-12, atol=0)
@@ -150,7 +150,7 @@ def test_normalization_equalizes_rows_or_columns_and_preserves_the_norm(dim: int
 
 def test_momentum_warms_up_holds_and_cools_down_linearly() -> None:
     overrides = ["optim.momentum_warmup_steps=4", "optim.momentum_cooldown_start=6", "optim.momentum_cooldown_steps=2"]
-    config = optim_of("normuon", *overrides)
+    config = optim_config("normuon", *overrides)
     assert isinstance(config, NorMuonConfig)
     expected = [0.85, 0.875, 0.9, 0.925, 0.95, 0.95, 0.95, 0.9, 0.85, 0.85]
     assert [momentum_at(t, config) for t in range(10)] == pytest.approx(expected, abs=1e-15)
@@ -159,9 +159,9 @@ def test_momentum_warms_up_holds_and_cools_down_linearly() -> None:
 
 
 def test_slow_momentum_is_used_from_engage_step() -> None:
-    never, at_2 = (trained(optim_of("anvil", f"optim.engage_step={step}"), range(2)) for step in ("null", "2"))
+    never, at_2 = (trained(optim_config("anvil", f"optim.engage_step={step}"), range(2)) for step in ("null", "2"))
     assert all(torch.equal(p, at_2.get_parameter(key)) for key, p in never.named_parameters())
-    never, at_2 = (trained(optim_of("anvil", f"optim.engage_step={step}"), range(4)) for step in ("null", "2"))
+    never, at_2 = (trained(optim_config("anvil", f"optim.engage_step={step}"), range(4)) for step in ("null", "2"))
     changed = {key for key, p in never.named_parameters() if not torch.equal(p, at_2.get_parameter(key))}
     assert changed == {key for key, p in never.named_parameters() if key.startswith("layers.") and p.dim() == 2}
 
@@ -180,14 +180,14 @@ def test_event_after_the_end_of_the_run_is_rejected(overrides: list[str], hints:
     budget = ["training.total_tokens=13107200"]
     budget += ["training.epoch_tokens=1310720"]
     with pytest.raises(ConfigError) as caught:
-        plan_of(compose_config([*overrides, *budget]))
+        build_run_plan(compose_config([*overrides, *budget]))
     assert all(fragment in str(caught.value) for fragment in ["100 updates", *hints])
-    plan_of(compose_config(["optim=anvil", "optim.engage_step=99", *budget]))
+    build_run_plan(compose_config(["optim=anvil", "optim.engage_step=99", *budget]))
 
 
 def test_model_without_layer_matrices_is_rejected() -> None:
     with pytest.raises(ConfigError, match="optim=adamw"):
-        build_optimizer(optim_of("muon"), nn.Linear(3, 3).double(), kernel="auto")
+        build_optimizer(optim_config("muon"), nn.Linear(3, 3).double(), kernel="auto")
 
 
 @every_rule
@@ -195,4 +195,4 @@ def test_three_dimensional_parameter_is_rejected(name: str) -> None:
     model = tiny_llama()
     model.register_parameter("bank", nn.Parameter(torch.zeros(2, 3, 4, dtype=torch.float64)))
     with pytest.raises(ConfigError, match=r"bank .*\(2, 3, 4\)"):
-        build_optimizer(optim_of(name), model, kernel="auto")
+        build_optimizer(optim_config(name), model, kernel="auto")

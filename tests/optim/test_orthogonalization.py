@@ -13,10 +13,10 @@ from llama_c4.optim.orthogonalization import (
     ANVIL,
     NEWTON_SCHULZ,
     POLAR_EXPRESS,
-    Map,
-    oriented,
+    Coefficients,
+    normalize_frobenius,
     orthogonalize,
-    unit_norm,
+    transpose_if_tall,
 )
 
 # (steps, output range for σ in [3e-3, 1 / margin], slope at 0)
@@ -28,7 +28,7 @@ ENVELOPES = {
 SIGMA = torch.logspace(-2.5228787452803376, 0, 200_001, dtype=torch.float64)  # from 3e-3
 
 
-def composite(steps: Sequence[Map], sigma: Tensor) -> list[Tensor]:
+def composite(steps: Sequence[Coefficients], sigma: Tensor) -> list[Tensor]:
     """Return σ after each step."""
     iterates = []
     for a, b, c in steps:
@@ -78,18 +78,18 @@ def test_matmuls_transform_singular_values_and_keep_singular_vectors(name: str, 
     steps = ENVELOPES[name][0]
     random = torch.Generator().manual_seed(3)
     matrices = torch.randn(3, *shape, generator=random, dtype=torch.float64)
-    stack = torch.stack([oriented(m, m) for m in matrices])
-    results = orthogonalize(unit_norm(stack, margin=1.05, eps=0.0), steps, dtype=torch.float64)
+    stack = torch.stack([transpose_if_tall(m, m) for m in matrices])
+    results = orthogonalize(normalize_frobenius(stack, margin=1.05, eps=0.0), steps, dtype=torch.float64)
     for matrix, result in zip(matrices, results, strict=True):
         left, sigma, right = torch.linalg.svd(matrix / (1.05 * matrix.norm()), full_matrices=False)
         expected = left @ torch.diag(composite(steps, sigma)[-1]) @ right
-        torch.testing.assert_close(oriented(result, matrix), expected, rtol=1e-11, atol=1e-12)
+        torch.testing.assert_close(transpose_if_tall(result, matrix), expected, rtol=1e-11, atol=1e-12)
 
 
 @pytest.mark.parametrize(("dtype", "worst"), [(torch.float32, 2e-5), (torch.bfloat16, 0.08)])
 def test_low_precision_stays_close_to_float64(dtype: torch.dtype, worst: float) -> None:
     random = torch.Generator().manual_seed(4)
-    x = unit_norm(torch.randn(2, 24, 48, generator=random, dtype=torch.float64), margin=1.05, eps=0.0)
+    x = normalize_frobenius(torch.randn(2, 24, 48, generator=random, dtype=torch.float64), margin=1.05, eps=0.0)
     exact, rounded = (orthogonalize(x, ANVIL, dtype=d) for d in (torch.float64, dtype))
     assert rounded.dtype == torch.float64
     assert float(torch.linalg.matrix_norm(exact - rounded, ord=2).max()) < worst
@@ -100,6 +100,6 @@ def test_rank_one_matrix_does_not_diverge_under_rounding(dtype: str) -> None:
     for seed in range(100):
         random = torch.Generator().manual_seed(seed)
         x = torch.randn(1, 16, 1, generator=random) @ torch.randn(1, 1, 16, generator=random)
-        x = unit_norm(x, margin=ANVIL_MARGINS[dtype], eps=1e-6)
+        x = normalize_frobenius(x, margin=ANVIL_MARGINS[dtype], eps=1e-6)
         results = orthogonalize(x, ANVIL, dtype=getattr(torch, dtype))
         assert float(torch.linalg.matrix_norm(results, ord=2).max()) < 1.02

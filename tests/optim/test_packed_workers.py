@@ -10,15 +10,15 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import leaf_of
+from llama_c4.config.fields import find_leaf
 from llama_c4.data.batch import Batch
-from llama_c4.optim.packed_optimizer import FIRST_STEP, STORAGES
+from llama_c4.optim.packed_optimizer import INITIAL_STEP, MOMENT_KEYS
 from llama_c4.trainer.lanes import Lane
-from tests.optim.cases import NAMES, VARIANTS, optim_of
+from tests.optim.cases import NAMES, VARIANTS, optim_config
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama, update_at
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 
-PACKED = [name for name in NAMES if VARIANTS[name] in STORAGES]
+PACKED = [name for name in NAMES if VARIANTS[name] in MOMENT_KEYS]
 LISTS: dict[str, tuple[Any, Any]] = {
     "lr": (0.01, 0.03), "beta1": (0.9, 0.5), "beta2": (0.98, 0.9), "momentum": (0.9, 0.3), "eps": (1e-8, 1e-6),
     "weight_decay": (0.0, 0.3), "grad_clip": (None, 0.1),
@@ -28,8 +28,8 @@ LISTS: dict[str, tuple[Any, Any]] = {
 def per_worker_settings(name: str) -> dict[str, tuple[Any, Any]]:
     """Return two values for every setting that can differ between workers."""
     settings = {}
-    for key in vars(optim_of(name)):
-        leaf = leaf_of(f"optim.{key}", name)
+    for key in vars(optim_config(name)):
+        leaf = find_leaf(f"optim.{key}", name)
         if leaf is not None and leaf.is_per_worker:
             settings[key] = LISTS[key]
     return settings
@@ -37,7 +37,7 @@ def per_worker_settings(name: str) -> dict[str, tuple[Any, Any]]:
 
 def train(engine: Any, updates: range, lr: float, lane: int | None = None) -> None:
     for t in updates:
-        batch = dealt(4 * t, 4, 2)
+        batch = packed_batch(4 * t, 4, 2)
         if lane is not None:
             batch = Batch(batch.tokens[lane], batch.targets[lane], batch.targets[lane].numel())
         engine.accumulate(batch, update_at(t, 4))
@@ -50,7 +50,7 @@ def assert_same_weights(actual: dict[str, torch.Tensor], engine: Any) -> None:
 
 
 def test_optimizer_supports_packing_or_is_rejected() -> None:
-    assert set(FIRST_STEP) == set(STORAGES)
+    assert set(INITIAL_STEP) == set(MOMENT_KEYS)
     for name in NAMES:
         if name in PACKED:
             compose_config(["topology=packed4_awc", f"optim={name}"])
@@ -67,7 +67,7 @@ def test_per_worker_list_is_rejected_for_matrix_optimizers(name: str) -> None:
 
 @pytest.mark.parametrize("name", PACKED)
 def test_identity_mixing_matches_independent_runs(name: str) -> None:
-    lists, optim = per_worker_settings(name), optim_of(name)
+    lists, optim = per_worker_settings(name), optim_config(name)
     both = replace(optim, **lists)
     packed = packed_engine(packed_llama(2, seed=[42, 42]), packed_config("identity", 2), optim=both)
     train(packed, range(6), 0.03)
@@ -80,7 +80,7 @@ def test_identity_mixing_matches_independent_runs(name: str) -> None:
 
 @pytest.mark.parametrize("name", PACKED)
 def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
-    optim = optim_of(name)
+    optim = optim_config(name)
     packed, other = (
         packed_engine(packed_llama(2, seed=[42, 42]), packed_config("identity", 2), optim=optim) for _ in range(2)
     )
@@ -89,7 +89,7 @@ def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
     standalone.load_state_dict(Lane(packed, 1).state_dict())
     for lane in range(2):
         Lane(other, lane).load_state_dict(Lane(packed, lane).state_dict())
-    assert other.optimizers.counts == packed.optimizers.counts == [4, 4]
+    assert other.optimizers.step_counts == packed.optimizers.step_counts == [4, 4]
     for engine, lane in ((packed, None), (other, None), (standalone, 1)):
         train(engine, range(4, 6), 0.02, lane)
     assert_same_weights(packed.worker_weights(1), standalone)
@@ -98,11 +98,11 @@ def test_lane_resumes_standalone_and_in_a_pack(name: str) -> None:
 
 @pytest.mark.parametrize("name", PACKED)
 def test_padding_stays_zero(name: str) -> None:
-    engine = packed_engine(packed_llama(2), packed_config(num_workers=2), optim=optim_of(name))
+    engine = packed_engine(packed_llama(2), packed_config(num_workers=2), optim=optim_config(name))
     train(engine, range(3), 0.02)
     arena = engine.arena
     used = torch.zeros(arena.layout.width, dtype=torch.bool)
-    for columns in arena.layout.places.values():
+    for columns in arena.layout.slices.values():
         used[columns.offset : columns.offset + columns.size] = True
     for storage in (arena.parameters, *engine.optimizers.storages.values()):
         assert not storage[:, ~used].any()

@@ -16,14 +16,14 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import SpeedrunOptimConfig
 from llama_c4.dynamics.flat_params import FlatLayout
-from llama_c4.dynamics.recording.second_order import ball_of
+from llama_c4.dynamics.recording.second_order import build_norm_ball
 from llama_c4.optim.build import build_optimizer, set_lr
-from llama_c4.optim.momentum_schedule import momentum_at, rescaled
-from llama_c4.optim.named_state import load_optimizer_state, optimizer_state
+from llama_c4.optim.momentum_schedule import momentum_at, rescale_steps
+from llama_c4.optim.named_state import load_optimizer_state, named_optimizer_state
 from llama_c4.optim.stability_threshold import stability_scale
 from llama_c4.optim.weight_decay import decay_rates
-from llama_c4.run.build import engine_of, model_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_engine, build_run_model
+from llama_c4.run.estimate import build_run_plan
 from tests.optim.references import ANVIL
 from tests.tiny_speedrun import tiny_speedrun
 from tests.tiny_training import bitwise_equal, tiny_runtime, weights
@@ -176,10 +176,10 @@ def test_only_matrices_with_ratio_0_are_frozen(name: str) -> None:
 def test_muon_norm_ball_has_one_radius_per_bank_matrix() -> None:
     model = speedrun_parameters()
     optimizer = stepped(model, compose_config(["optim=muon", "optim.adjust_lr=original"]).optim, range(1))
-    layout = FlatLayout.of_model(model)
-    ball = ball_of(optimizer, layout, list(model.parameters()))
+    layout = FlatLayout.from_model(model)
+    ball = build_norm_ball(optimizer, layout, list(model.parameters()))
     assert ball is not None
-    point = layout.view(ball.furthest(torch.ones(sum(p.numel() for p in model.parameters())).double()), "mlp_bank")
+    point = layout.view(ball.extreme_point(torch.ones(sum(p.numel() for p in model.parameters())).double()), "mlp_bank")
     largest = torch.linalg.matrix_norm(point, 2).flatten().tolist()
     assert largest == pytest.approx([ratio * 1.5**0.5 for ratio in BANKS["mlp_bank"]])
 
@@ -191,7 +191,7 @@ def test_resume_after_any_update_is_bitwise_exact(dtype: torch.dtype) -> None:
     for cut in range(1, 6):
         model = speedrun_parameters(dtype)
         file = io.BytesIO()
-        torch.save(optimizer_state(stepped(model, optim, range(cut)), model), file)
+        torch.save(named_optimizer_state(stepped(model, optim, range(cut)), model), file)
         file.seek(0)
         optimizer = build_optimizer(optim, model, kernel="auto", num_updates=6)
         load_optimizer_state(optimizer, model, torch.load(file, weights_only=True))
@@ -200,7 +200,7 @@ def test_resume_after_any_update_is_bitwise_exact(dtype: torch.dtype) -> None:
             set_lr(optimizer, 0.01 * (update + 1))
             optimizer.step()
         assert bitwise_equal(weights(model), weights(uninterrupted))
-        assert bitwise_equal(optimizer_state(optimizer, model), optimizer_state(finished, uninterrupted))
+        assert bitwise_equal(named_optimizer_state(optimizer, model), named_optimizer_state(finished, uninterrupted))
 
 
 TABLE = {  # factor of the learning rate, β1, β2, factor of the decay 0.005
@@ -242,7 +242,7 @@ def test_parameters_without_an_adam_entry_are_rejected() -> None:
 def test_stability_scale_uses_adam_entries_and_holds_matrices_fixed() -> None:
     model = speedrun_parameters()
     optimizer = stepped(model, speedrun("optim.adam.eps=0.01"), range(3))
-    layout, parameters = FlatLayout.of_model(model), list(model.parameters())
+    layout, parameters = FlatLayout.from_model(model), list(model.parameters())
     scale = stability_scale(optimizer, parameters)
     assert all(not layout.view(scale, name).any() for name in BANKS)
     state, lr = optimizer.state[model.get_parameter("value_embeds")], 0.03 * 0.008 / 0.023 * 70
@@ -257,7 +257,7 @@ def test_stability_scale_uses_adam_entries_and_holds_matrices_fixed() -> None:
     ("num_updates", "counts"), [(1194, (240, 1144, 50, 514)), (350, (70, 335, 15, 151)), (10, (2, None, None, 4))]
 )
 def test_step_counts_scale_with_the_run_length(num_updates: int, counts: tuple[int | None, ...]) -> None:
-    c = rescaled(speedrun(), num_updates)
+    c = rescale_steps(speedrun(), num_updates)
     actual = (c.momentum_warmup_steps, c.momentum_cooldown_start, c.momentum_cooldown_steps, c.engage_step)
     assert actual == counts
 
@@ -265,8 +265,8 @@ def test_step_counts_scale_with_the_run_length(num_updates: int, counts: tuple[i
 def test_engine_passes_the_run_length_to_the_optimizer() -> None:
     overrides = ["model=tiny", "model.vocab_size=64", "optim=speedrun", "training.total_updates=6"]
     config = compose_config([*overrides, "training.epoch_updates=6", "runtime.device=cpu"])
-    engine = engine_of(config, tiny_runtime(), plan_of(config))
-    engine_model, model = engine.evaluation_model(), model_of(config, tiny_runtime())
+    engine = build_engine(config, tiny_runtime(), build_run_plan(config))
+    engine_model, model = engine.evaluation_model(), build_run_model(config, tiny_runtime())
     rescaled_to_6 = ["optim.rescaled_from=null", "optim.momentum_warmup_steps=1", "optim.momentum_cooldown_start=null"]
     rescaled_to_6 += ["optim.momentum_cooldown_steps=null", "optim.engage_step=3"]
     stepped(model, speedrun(*rescaled_to_6), range(5))
@@ -279,10 +279,10 @@ def test_engine_passes_the_run_length_to_the_optimizer() -> None:
 
 def test_momentum_matches_the_published_run() -> None:
     expected = {0: 0.85, 69: 0.928857, 70: 0.93, 151: 0.93, 335: 0.93, 336: 0.924667, 349: 0.855333}
-    config = rescaled(speedrun(), 350)
+    config = rescale_steps(speedrun(), 350)
     assert {t: momentum_at(t, config) for t in expected} == pytest.approx(expected, abs=6e-7)
 
 
 def test_step_beyond_rescaled_from_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"engage_step=2000.*optim\.rescaled_from="):
-        plan_of(compose_config(["optim=speedrun", "optim.engage_step=2000"]))
+        build_run_plan(compose_config(["optim=speedrun", "optim.engage_step=2000"]))

@@ -20,7 +20,7 @@ def threshold(form: str, beta: float) -> float:
 
 def final(form: str, beta: float, curvature: float, *, updates: int) -> float:
     x = nn.Parameter(torch.ones(1, dtype=torch.float64))
-    optimizer = Descent([x], form=form, lr=LR, momentum=beta, weight_decay=0.0, foreach=False)
+    optimizer = Descent([x], variant=form, lr=LR, momentum=beta, weight_decay=0.0, foreach=False)
     for _ in range(updates):
         x.grad = curvature * x.detach()
         optimizer.step()

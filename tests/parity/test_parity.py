@@ -13,7 +13,7 @@ from llama_c4.commands.main import main
 from llama_c4.config.schema import RunConfig
 from llama_c4.model.accounting import CHUNK_ROWS
 from llama_c4.parity import runner
-from llama_c4.parity.cases import ALLOWED, GROUPS, ROWS
+from llama_c4.parity.cases import CASES, GROUPS, TOLERANCES
 from llama_c4.parity.trace import Trace
 from tests.end_to_end.conftest import SHAPE
 
@@ -85,7 +85,7 @@ def test_a_broken_compiler_fails_with_its_reason(
     monkeypatch.setattr(torch, "compile", lambda function, **_: fail)
     assert main(["parity", *SMALL, *ONLY_COMPILED]) == 1
     output = capsys.readouterr().out
-    assert output.count("no-such-compiler") == 3 and f"0 passed, 3 failed, {len(ROWS) - 3} skipped" in output
+    assert output.count("no-such-compiler") == 3 and f"0 passed, 3 failed, {len(CASES) - 3} skipped" in output
 
 
 def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
@@ -93,7 +93,7 @@ def test_a_small_wrong_tensor_is_not_hidden_by_the_others() -> None:
     reference = Trace("bfloat16", torch.ones(1, 1), ones, 0 * ones, ones, (320, 1_000_000))
     wrong = replace(reference, gradient=torch.cat((torch.zeros(320), ones[320:])))
     _, whole, tensor, _ = wrong.differences(reference)
-    assert whole < ALLOWED["bfloat16"][1] and tensor == 1 > ALLOWED["bfloat16"][2]
+    assert whole < TOLERANCES["bfloat16"][1] and tensor == 1 > TOLERANCES["bfloat16"][2]
 
 
 def test_gpu_compares_compiled_with_eager_at_full_size(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,6 +104,6 @@ def test_gpu_compares_compiled_with_eager_at_full_size(monkeypatch: pytest.Monke
         return Trace("float32", torch.ones(1, 1), torch.ones(1), torch.zeros(1), torch.ones(1), (1,))
 
     monkeypatch.setattr(runner, "trace_losses", record)
-    monkeypatch.setattr(runner, "kind_of_device", lambda choice: torch.device("cuda"))
+    monkeypatch.setattr(runner, "resolve_device_type", lambda choice: torch.device("cuda"))
     assert main(["parity", "runtime.device=cpu", *ONLY_COMPILED]) == 0
     assert {(320, 128, True), (320, 128, False)} <= set(calls)

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from llama_c4.physics.edge_of_stability import EXAMPLES, HIDDEN, INPUTS, watch_sharpness
-from llama_c4.physics.figures import ADAM, constant_optimizer
+from llama_c4.physics.edge_of_stability import EXAMPLES, HIDDEN, INPUTS, track_sharpness
+from llama_c4.physics.figures import ADAM, build_optim_config
 from llama_c4.physics.network import TanhNetwork
 
 
@@ -27,23 +27,23 @@ def test_relative_sharpness_matches_dense_hessian() -> None:
     flat = torch.cat([w.flatten() for w in weights])
     flat = flat - lr * torch.func.grad(loss)(flat)
     largest = torch.linalg.eigvalsh(torch.func.hessian(loss)(flat))[-1]
-    (point,) = watch_sharpness(constant_optimizer(["optim=sgd", f"optim.lr={lr}"]), updates=1, every=1, seed=3)
+    (point,) = track_sharpness(build_optim_config(["optim=sgd", f"optim.lr={lr}"]), updates=1, every=1, seed=3)
     assert point.loss == pytest.approx(float(loss(flat)), rel=1e-5)
     assert point.sharpness == pytest.approx(float(largest) * lr / 2, rel=1e-4)
 
 
 @pytest.mark.slow
 def test_gradient_descent_stays_at_the_edge_of_stability() -> None:
-    optim = constant_optimizer(["optim=sgd", "optim.lr=0.2"])
-    sharpness = {m.update: m.sharpness for m in watch_sharpness(optim, updates=1000, every=25, seed=1)}
+    optim = build_optim_config(["optim=sgd", "optim.lr=0.2"])
+    sharpness = {m.update: m.sharpness for m in track_sharpness(optim, updates=1000, every=25, seed=1)}
     assert sharpness[25] < 0.7
     assert all(0.95 < value < 1.1 for update, value in sharpness.items() if update >= 500)
 
 
 @pytest.mark.slow
 def test_adam_preconditioned_sharpness_reaches_its_threshold() -> None:
-    optim = constant_optimizer([*ADAM, "optim.lr=0.005"])
-    sharpness = {m.update: m.sharpness for m in watch_sharpness(optim, updates=1000, every=25)}
+    optim = build_optim_config([*ADAM, "optim.lr=0.005"])
+    sharpness = {m.update: m.sharpness for m in track_sharpness(optim, updates=1000, every=25)}
     late = [value for update, value in sharpness.items() if update >= 400]
     assert sharpness[25] < 0.3
     assert sum(late) / len(late) == pytest.approx(1, abs=0.07)

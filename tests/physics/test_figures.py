@@ -10,7 +10,7 @@ from matplotlib.image import imread
 
 from llama_c4.physics.edge_of_stability import SharpnessPoint
 from llama_c4.physics.figures import draw_batches, draw_sharpness
-from llama_c4.report.plotting.render import png_of
+from llama_c4.report.plotting.render import render_custom_png
 
 
 def test_plot_has_a_line_per_run_and_the_threshold() -> None:
@@ -29,5 +29,7 @@ def test_prediction_matches_updates_that_follow_the_noise_scale() -> None:
 
 
 def test_a_figure_is_a_png() -> None:
-    image = imread(BytesIO(png_of("title", partial(draw_sharpness, runs={"a": [SharpnessPoint(1, 2.0, 0.5)]}))))
+    image = imread(
+        BytesIO(render_custom_png("title", partial(draw_sharpness, runs={"a": [SharpnessPoint(1, 2.0, 0.5)]})))
+    )
     assert image.shape[:2] == (700, 1200)

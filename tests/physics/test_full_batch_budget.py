@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.physics.full_batch_budget import fastest, fit, main
-from llama_c4.results.final_losses import recipes_of
+from llama_c4.physics.full_batch_budget import find_fastest_recipes, fit, main
+from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import scan
 
 S_MIN, B_NOISE, LOSS = 20.0, 3000.0, 5.0
@@ -45,7 +45,7 @@ def runs(tmp_path: Path) -> Path:
 
 
 def test_fit_recovers_the_true_curve(runs: Path) -> None:
-    best = fastest(recipes_of(scan(runs)), LOSS)
+    best = find_fastest_recipes(group_by_recipe(scan(runs)), LOSS)
     assert {size: recipe.runs[0].lr for size, (_, recipe) in best.items()} == dict.fromkeys(SIZES, 0.002)
     law = fit({size: updates for size, (updates, _) in best.items()})
     assert (law.s_min, law.b_noise) == pytest.approx((S_MIN, B_NOISE), rel=1e-9)

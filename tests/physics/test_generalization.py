@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from llama_c4.physics.generalization import both_losses, cells
-from llama_c4.results.final_losses import recipes_of
+from llama_c4.physics.generalization import format_row, read_loss_pairs
+from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import RunSummary
 
 
@@ -41,8 +41,8 @@ FRESH = run(0, fixed=None, batch=64, sampled=2.0, validation=(2.5, 2.0))
 
 
 def test_seeds_of_a_recipe_are_one_row_with_mean_and_standard_deviation() -> None:
-    full, small, fresh = recipes_of([FULL[0], SMALL, FULL[1], FRESH, FULL[2]])
-    assert cells(full) == (
+    full, small, fresh = group_by_recipe([FULL[0], SMALL, FULL[1], FRESH, FULL[2]])
+    assert format_row(full) == (
         "full batch on 64 fixed targets",
         "64",
         "2",
@@ -52,14 +52,14 @@ def test_seeds_of_a_recipe_are_one_row_with_mean_and_standard_deviation() -> Non
         "5.0000 ± 1.0000",
         "3.0000 ± 0.0000",
     )
-    assert cells(small)[0].startswith("small batches") and "64" in cells(small)[0]
-    assert cells(fresh) == ("fresh data", "64", "2", "128", "1", "2.0000", "2.0000", "2.0000")
+    assert format_row(small)[0].startswith("small batches") and "64" in format_row(small)[0]
+    assert format_row(fresh) == ("fresh data", "64", "2", "128", "1", "2.0000", "2.0000", "2.0000")
 
 
 def test_missing_seed_value_gives_no_mean() -> None:
-    (recipe,) = recipes_of([FULL[0], run(1, fixed=64, batch=64, sampled=None, validation=(3.0,))])
-    assert cells(recipe)[5] == "–"
+    (recipe,) = group_by_recipe([FULL[0], run(1, fixed=64, batch=64, sampled=None, validation=(3.0,))])
+    assert format_row(recipe)[5] == "–"
 
 
 def test_losses_are_paired_by_update() -> None:
-    assert both_losses(FULL[0]) == [(1.0, 4.0)]
+    assert read_loss_pairs(FULL[0]) == [(1.0, 4.0)]

@@ -40,8 +40,8 @@ def test_analyses_are_published_without_partial_results(tmp_path: Path) -> None:
 def test_checkpoint_deleted_during_the_copy_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = MiniRun(tmp_path / "run")
     run.weights.tensors = {"model": {"w": torch.ones(2)}}
-    checkpoint = run.store.rescue(run.progress)
-    monkeypatch.setattr(layout, "state_files", lambda run_dir: [checkpoint.with_name("removed.pt"), checkpoint])
+    checkpoint = run.store.save_recovery(run.progress)
+    monkeypatch.setattr(layout, "list_checkpoints", lambda run_dir: [checkpoint.with_name("removed.pt"), checkpoint])
     copy_run(run.dir, tmp_path / "published")
     copies = list((tmp_path / "published").rglob("*.pt"))
     assert [copy.read_bytes() for copy in copies] == [checkpoint.read_bytes()]

@@ -11,7 +11,7 @@ import pytest
 
 from llama_c4.published.layout import copy_run
 from llama_c4.report.html import write_report
-from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.results.dynamics_records import load_dynamics
 from llama_c4.results.run_summary import read_run, scan
 from llama_c4.studies.run_table import print_runs
 from tests.fake_runs import write_run
@@ -51,7 +51,7 @@ def test_published_run_reads_like_the_original() -> None:
     copy_run(run, published)
     (published / "config.json").write_text("{}")
     before = {path: path.stat().st_mtime_ns for path in published.rglob("*")}
-    original, copy = (with_dynamics(read_run(folder)) for folder in (run, published))
+    original, copy = (load_dynamics(read_run(folder)) for folder in (run, published))
     assert (copy.settings, copy.result, copy.final_loss) == (original.settings, original.result, original.final_loss)
     assert len(copy.records) == len(original.records) and not copy.faults
     assert copy.records[-1]["line/points"].tolist() == [1.0] * 7
@@ -81,7 +81,7 @@ def test_statistics_and_settings_of_another_program_are_read() -> None:
     (folder / "dynamics").mkdir()
     rows = [{"step": 0, "cos/grad_prevgrad": math.nan, "gns/b_simple": 5.0, "line/a_star": 1.0}]
     (folder / "dynamics" / "scalars.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    run = with_dynamics(read_run(folder))
+    run = load_dynamics(read_run(folder))
     (row,) = run.of_kind("dynamics")
     assert (row["update"], row["targets"], row["gns/b_simple"]) == (1, 0, 5.0)
     assert math.isnan(row["cos/grad_prevgrad"]) and not run.faults

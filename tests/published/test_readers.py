@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.sweeps.cost_forecast import known_rates
+from llama_c4.launch.sweeps.cost_forecast import read_throughputs
 from llama_c4.published.readers.nanogpt_dynamics import NAMES, translate_statistics
-from llama_c4.report.plotting.catalog import PLOTS, wanted_plots
-from llama_c4.report.plotting.render import svg
+from llama_c4.report.plotting.catalog import PLOTS, select_plots
+from llama_c4.report.plotting.render import render_svg
 from llama_c4.report.plotting.spec import WIDE
-from llama_c4.results.dynamics_records import with_dynamics
+from llama_c4.results.dynamics_records import load_dynamics
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from llama_c4.studies.recipes import recipes
 
@@ -91,9 +91,9 @@ def test_folders_in_the_writers_formats_give_the_expected_values(shared: Path) -
         }
         for run in runs
     } == json.loads((root / "expected.json").read_text())
-    measured = [with_dynamics(run) for run in runs]
+    measured = [load_dynamics(run) for run in runs]
     assert not any(run.faults for run in measured)
-    figures = {plot.name for plot in wanted_plots(measured)}
+    figures = {plot.name for plot in select_plots(measured)}
     assert {"noise_scale", "eigenvalues", "singular_values", "line_probe", "stability"} <= figures
 
 
@@ -139,8 +139,8 @@ def test_nanogpt_dynamics_reach_the_figures() -> None:
     np.savez(folder / "dynamics/arrays/step_000001.npz", line_alphas=[-0.5, 0, 1], line_losses=[9.0, 8.0, 7.5])
     (folder / "posthoc_curvature").mkdir()
     (folder / "posthoc_curvature/step_000002.json").write_text('{"step": 2, "sharp/lambda_max": 70.0}')
-    run = with_dynamics(read_run(folder))
-    plots = [plot for plot in wanted_plots([run]) if plot.is_optional]
+    run = load_dynamics(read_run(folder))
+    plots = [plot for plot in select_plots([run]) if plot.is_optional]
     assert {plot.name: [(c.x.tolist(), c.y.tolist()) for _, c in plot.curves(run)] for plot in plots} == {
         "noise_scale": [([80], [5])],
         "line_probe": [([-0.5, 0, 1], [1, 0, -0.5])],
@@ -233,14 +233,14 @@ def test_unknown_format_has_a_final_loss_only_at_its_budget(max_steps: int, loss
 
 def test_published_throughput_does_not_enter_forecasts() -> None:
     write_folder("runs/a", TINY_LLM_ROWS, status={"status": "complete", "parameters": 50})
-    assert known_rates(Path("runs")) == {}
+    assert read_throughputs(Path("runs")) == {}
 
 
 @pytest.mark.parametrize(("batch_tokens", "is_log"), [(10, False), (1000, True)])
 def test_very_different_budgets_share_a_logarithmic_x_axis(batch_tokens: int, is_log: bool) -> None:
     for size in (1, batch_tokens):
         write_folder(f"runs/{size}", GENERIC_ROWS, config={"batch_tokens": size, "max_steps": 10})
-    assert ("log scale" in svg(PLOTS[0], scan(Path("runs")), WIDE)) == is_log
+    assert ("log scale" in render_svg(PLOTS[0], scan(Path("runs")), WIDE)) == is_log
 
 
 def test_spellings_of_a_number_are_one_setting() -> None:

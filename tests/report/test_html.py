@@ -14,12 +14,12 @@ import pytest
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, ConfigError, TrainingError
 from llama_c4.config.fields import leaves
-from llama_c4.report.html import page, write_report
-from llama_c4.report.markup import NOTHING, Markup, element
+from llama_c4.report.html import render_page, write_report
+from llama_c4.report.markup import EMPTY_MARKUP, Markup, element
 from llama_c4.report.plotting import render
 from llama_c4.report.plotting.catalog import PLOTS
 from llama_c4.report.plotting.spec import LAYOUTS, Plot
-from llama_c4.report.run_details import differing_settings
+from llama_c4.report.run_details import find_table_keys
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from tests.fake_runs import healthy, write_run
 
@@ -53,7 +53,9 @@ class Reader(HTMLParser):
 
 def render_without_figures(*folders: Path) -> str:
     """Render the page without its figures, which are slow to draw."""
-    return page([read_run(folder) for folder in folders], {(p, layout): NOTHING for p in PLOTS for layout in LAYOUTS})
+    return render_page(
+        [read_run(folder) for folder in folders], {(p, layout): EMPTY_MARKUP for p in PLOTS for layout in LAYOUTS}
+    )
 
 
 @pytest.fixture(scope="module")
@@ -124,7 +126,7 @@ def test_a_setting_that_one_run_lacks_is_a_difference(tmp_path: Path) -> None:
     write_run(tmp_path, "a")
     other = write_run(tmp_path, "b")
     (other / "config.yaml").write_text((other / "config.yaml").read_text() + "packed: {num_workers: 4}\n")
-    assert differing_settings(scan(tmp_path)) == ["packed.num_workers"]
+    assert find_table_keys(scan(tmp_path)) == ["packed.num_workers"]
 
 
 def test_settings_environment_and_attempts_are_shown(page_of_all: str) -> None:
@@ -181,7 +183,7 @@ def read_files(folder: Path) -> dict[str, bytes]:
     return {str(f.relative_to(folder)): f.read_bytes() for f in folder.rglob("*") if f.is_file()}
 
 
-@pytest.mark.parametrize("renderer", [render.figure_file, render.svg])
+@pytest.mark.parametrize("renderer", [render.render_figure_file, render.render_svg])
 def test_figure_error_leaves_the_earlier_report_intact(
     renderer: Callable[..., object], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -259,7 +261,7 @@ def test_pdf_and_svg_figures_are_written_with_the_pngs(tmp_path: Path) -> None:
 
 def test_each_corpus_has_its_own_best_run(tmp_path: Path) -> None:
     folders = [
-        write_run(tmp_path, "chain", words=("data=markov",), loss=lambda update: healthy(update) - 1),
+        write_run(tmp_path, "chain", overrides=("data=markov",), loss=lambda update: healthy(update) - 1),
         write_run(tmp_path, "text-a", lr=0.001),
         write_run(tmp_path, "text-b"),
     ]
@@ -287,7 +289,9 @@ def test_large_study_states_what_is_omitted(tmp_path: Path) -> None:
         settings = {**template.settings, "optim.lr": rate}
         return replace(template, path=template.path / f"r{rate}", settings=settings, status={"state": "failed"})
 
-    text = page([run(rate) for rate in range(1000)], {(p, layout): NOTHING for p in PLOTS for layout in LAYOUTS})
+    text = render_page(
+        [run(rate) for rate in range(1000)], {(p, layout): EMPTY_MARKUP for p in PLOTS for layout in LAYOUTS}
+    )
     assert len(text) < 1_500_000
     page_text = Reader(text).text
     assert "All 1,000 runs" in page_text and "r999" in page_text

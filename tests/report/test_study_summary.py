@@ -7,7 +7,7 @@ import pytest
 from markdown_it import MarkdownIt
 
 from llama_c4.commands.main import main
-from llama_c4.report.study_summary import markdown, read_studies, section, tree
+from llama_c4.report.study_summary import card_to_json, read_studies, render_markdown, render_study_section
 from tests.stats.published import COSINE
 from tests.studies.fake_studies import write_study
 
@@ -40,7 +40,7 @@ def study(tmp_path):
 
 def test_effects_give_the_loss_increase_of_each_value(study):
     (summary,) = read_studies(study)
-    effects = {(effect.setting, effect.value): effect for effect in summary.claims}
+    effects = {(effect.setting, effect.value): effect for effect in summary.effects}
     assert {key: effect.verdict for key, effect in effects.items()} == {
         ("optim.lr", "0.002"): "worse",
         ("optim.lr", "0.005"): "undecided",
@@ -53,8 +53,8 @@ def test_effects_give_the_loss_increase_of_each_value(study):
 
 
 def test_card_states_its_limitations(study):
-    text = markdown(study)
-    assert markdown(study) == text
+    text = render_markdown(study)
+    assert render_markdown(study) == text
     assert "exploratory" in text
     assert "Inconclusive: `beta2=0.98 lr=0.005`. All other" in text
     assert "highest `optim.beta2`: try higher" in text
@@ -65,7 +65,7 @@ def test_card_states_its_limitations(study):
 def test_inconclusive_result_suggests_more_seeds(tmp_path):
     workers = {(("topology.num_workers", n),): COSINE[f"{name} 80"] for n, name in {1: "sync", 4: "4 workers"}.items()}
     write_study(tmp_path, workers)
-    text = markdown(tmp_path)
+    text = render_markdown(tmp_path)
     assert "20 seeds per recipe" in text
     assert "try lower" not in text and "try higher" not in text
 
@@ -73,8 +73,8 @@ def test_inconclusive_result_suggests_more_seeds(tmp_path):
 def test_single_seeds_are_not_tested(tmp_path):
     write_study(tmp_path, {lr(0.002): runs(4.7), lr(0.004): runs(4.6)})
     (summary,) = read_studies(tmp_path)
-    assert [effect.verdict for effect in summary.claims] == ["observed"]
-    assert "| not tested |" in markdown(tmp_path)
+    assert [effect.verdict for effect in summary.effects] == ["observed"]
+    assert "| not tested |" in render_markdown(tmp_path)
 
 
 def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
@@ -85,16 +85,16 @@ def test_zero_is_not_a_grid_boundary_and_diverging_values_are_listed(tmp_path):
     cells |= {cell(0.2): runs(4.61, 4.611, 4.612), cell(9.0): runs(math.nan)}
     write_study(tmp_path, cells | {cell(0.1, momentum=0.5): runs(4.9)})  # the others predate this setting
     (summary,) = read_studies(tmp_path)
-    assert (summary.edges, summary.walls) == ({}, ["optim.weight_decay=9.0"])
-    assert [(effect.interval, effect.verdict) for effect in summary.claims if effect.setting == "optim.momentum"] == [
+    assert (summary.boundary_optima, summary.diverging_values) == ({}, ["optim.weight_decay=9.0"])
+    assert [(effect.interval, effect.verdict) for effect in summary.effects if effect.setting == "optim.momentum"] == [
         (None, "worse")
     ]
-    assert "No recipe with `optim.weight_decay=9.0` has finished" in markdown(tmp_path)
+    assert "No recipe with `optim.weight_decay=9.0` has finished" in render_markdown(tmp_path)
 
 
 def test_single_recipe_suggests_a_second_recipe_not_more_seeds(tmp_path):
     write_study(tmp_path, {lr(0.004): runs(4.601, 4.606, 4.602)})
-    text = markdown(tmp_path)
+    text = render_markdown(tmp_path)
     assert "run a second recipe" in text
     assert "other seeds, such as" not in text
 
@@ -109,13 +109,13 @@ def test_variance_is_not_shared_across_corpora(tmp_path):
 
 def test_extra_seeds_of_the_best_recipe_are_reported(tmp_path):
     write_study(tmp_path, CELLS | {lr(0.004): {**CELLS[lr(0.004)], 7: 4.600, 8: 4.602}})
-    assert "4.6010 (mean of 2 seeds)" in markdown(tmp_path)
+    assert "4.6010 (mean of 2 seeds)" in render_markdown(tmp_path)
 
 
 def test_json_output_is_strict(study, capsys):
     assert main(["card", str(study), "--json"]) == 0
     card = json.loads(capsys.readouterr().out)
-    assert card == json.loads(json.dumps(tree(study)))
+    assert card == json.loads(json.dumps(card_to_json(study)))
     assert card["studies"][0]["claims"][0]["verdict"] == "worse"
     assert list(card["studies"][0]["losses"].values())[4] == {"42": 4.9, "43": None, "44": 5.0}
 
@@ -123,12 +123,12 @@ def test_json_output_is_strict(study, capsys):
 def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
     folder = tmp_path / "not there yet" / "later"
     assert main(["card", str(folder), "--ask", "Does `<b>0.004</b>` win | or not?"]) == 0
-    assert "No run has started" in markdown(folder)
+    assert "No run has started" in render_markdown(folder)
     assert main(["card", str(folder), "--ask", "Another one?"]) == 2
     assert "already registered" in capsys.readouterr().err
     write_study(folder, CELLS)
-    assert "Does `&lt;b&gt;0.004&lt;/b&gt;` win | or not?" in MarkdownIt().render(markdown(folder))
-    assert "<b>" not in section(read_studies(folder), {"time": "2026-01-01T00:00:00", "question": "<b>?"})
+    assert "Does `&lt;b&gt;0.004&lt;/b&gt;` win | or not?" in MarkdownIt().render(render_markdown(folder))
+    assert "<b>" not in render_study_section(read_studies(folder), {"time": "2026-01-01T00:00:00", "question": "<b>?"})
     write_study(tmp_path / "done", CELLS)
     assert main(["card", str(tmp_path / "done"), "--ask", "Too late?"]) == 2
     assert "final loss" in capsys.readouterr().err
@@ -136,5 +136,5 @@ def test_question_must_be_registered_before_the_first_result(tmp_path, capsys):
 
 def test_user_text_is_escaped(tmp_path):
     write_study(tmp_path, {(("optim.name", "a|b`<i>"),): runs(1, 2), (("optim.name", "c"),): runs(3, 4)})
-    assert r"a\|b'<i>" in markdown(tmp_path)
-    assert "<i>" not in section(read_studies(tmp_path))
+    assert r"a\|b'<i>" in render_markdown(tmp_path)
+    assert "<i>" not in render_study_section(read_studies(tmp_path))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from llama_c4.report.sweep_response import SweepPoint, heat_map, response_chart, varying
+from llama_c4.report.sweep_response import SweepPoint, find_swept_keys, render_heat_map, render_response_chart
 
 
 def grid(losses: dict[tuple[float, float], float | None]) -> list[SweepPoint]:
@@ -52,7 +52,7 @@ def find_paths(chart: ElementTree.Element) -> dict[str, list[str]]:
 
 
 def test_a_chart_has_a_line_a_marker_and_a_value_for_every_measurement() -> None:
-    for chart in charts(response_chart(SIX, "optim.lr", title="T")):
+    for chart in charts(render_response_chart(SIX, "optim.lr", title="T")):
         titles = [title.text for title in chart.iter("title")]
         expected = [
             "0.001: 3.500000",
@@ -68,7 +68,7 @@ def test_a_chart_has_a_line_a_marker_and_a_value_for_every_measurement() -> None
 
 
 def test_points_are_placed_by_loss_and_log_rate() -> None:
-    chart = charts(response_chart(SIX, "optim.lr", title="T"))[0]
+    chart = charts(render_response_chart(SIX, "optim.lr", title="T"))[0]
     line = find_paths(chart)["s0"][0]
     x, y = zip(*((float(a), float(b)) for a, b in re.findall(r"[ML] ([\d.]+) ([\d.]+)", line)), strict=True)
     assert list(x) == sorted(x) and y[1] > y[0] > y[2]
@@ -76,7 +76,7 @@ def test_points_are_placed_by_loss_and_log_rate() -> None:
 
 
 def test_everything_stays_inside_of_the_chart() -> None:
-    for chart in charts(response_chart(SIX, "optim.lr", title="T")):
+    for chart in charts(render_response_chart(SIX, "optim.lr", title="T")):
         _, _, width, height = map(float, (chart.get("viewBox") or "").split())
         for text in chart.iter("text"):
             assert 0 <= float(text.get("x") or "nan") <= width and 0 <= float(text.get("y") or "nan") <= height
@@ -84,7 +84,7 @@ def test_everything_stays_inside_of_the_chart() -> None:
 
 def test_labels_of_close_values_do_not_touch() -> None:
     points = [SweepPoint(recipe={"optim.lr": lr}, loss=3.0) for lr in (0.0008, 0.0052, 0.0053, 0.0054, 0.0056, 0.03)]
-    for chart in charts(response_chart(points, "optim.lr", title="T")):
+    for chart in charts(render_response_chart(points, "optim.lr", title="T")):
         labels = [text for text in chart.iter("text") if re.fullmatch(r"0\.0\d+", text.text or "")]
         ends = [(float(t.get("x") or 0), 0.3 * 13 * len(t.text or "")) for t in labels]
         assert [t.text for t in labels][::2] == ["0.0008", "0.03"]
@@ -92,12 +92,12 @@ def test_labels_of_close_values_do_not_touch() -> None:
 
 
 def test_a_heat_map_is_in_the_order_of_the_values_whatever_the_ranking() -> None:
-    assert heat_map(SIX[::-1], title="T") == heat_map(SIX, title="T")
+    assert render_heat_map(SIX[::-1], title="T") == render_heat_map(SIX, title="T")
 
 
 def test_confidence_interval_is_shown_as_a_bar() -> None:
-    points = [SweepPoint(recipe={"optim.lr": lr}, loss=3.0, reach=0.1) for lr in (0.1, 0.2)]
-    figure = response_chart(points, "optim.lr", title="T")
+    points = [SweepPoint(recipe={"optim.lr": lr}, loss=3.0, half_width=0.1) for lr in (0.1, 0.2)]
+    figure = render_response_chart(points, "optim.lr", title="T")
     assert "bars: 95% CI" in figure
     bars = find_paths(charts(figure)[0])["s0"][1:]
     assert len(bars) == 2 and len(set(re.findall(r"[ML] ([\d.]+)", bars[0]))) == 1
@@ -111,7 +111,7 @@ def test_fitted_optimum_is_shown_with_its_interval() -> None:
         points = [
             SweepPoint(recipe={"optim.lr": lr}, loss=x, losses=y) for lr, x, y in zip(grid, losses, seeds, strict=True)
         ]
-        return response_chart(points, "optim.lr", title="T")
+        return render_response_chart(points, "optim.lr", title="T")
 
     with_minimum = chart(3.05, 3.012, 3.0, 3.012, 3.05)
     assert "fitted optimum" in with_minimum
@@ -132,11 +132,11 @@ def test_fitted_optimum_is_shown_with_its_interval() -> None:
     ],
 )
 def test_no_chart_without_two_numeric_values_and_a_loss(points: list[SweepPoint]) -> None:
-    assert response_chart(points, "optim.lr", title="T") == ""
+    assert render_response_chart(points, "optim.lr", title="T") == ""
 
 
 def test_heat_map_shows_losses_the_best_cell_and_missing_cells() -> None:
-    rows = list(parse_figure(heat_map(SIX, title="T")).iter("tr"))
+    rows = list(parse_figure(render_heat_map(SIX, title="T")).iter("tr"))
     texts = [["".join(cell.itertext()) for cell in row] for row in rows]
     assert texts == [
         ["optim.lr ↓  optim.weight_decay →", "0.0", "0.1"],
@@ -155,10 +155,10 @@ def test_heat_map_minimizes_over_a_third_setting() -> None:
         return SweepPoint(recipe={**recipe, "optim.beta2": beta2}, loss=loss)
 
     points = [point(b, 3.0 + b + lr + d, lr=lr, d=d) for lr in (0.1, 0.2) for d in (0.0, 1.0) for b in (0.9, 0.8)]
-    figure = heat_map([*points, point(0.7, None, lr=0.1, d=0.0)], title="T")
+    figure = render_heat_map([*points, point(0.7, None, lr=0.1, d=0.0)], title="T")
     assert "3.9000" in figure and "4.0000" in figure and "Best over optim.beta2." in figure
 
 
 def test_one_varying_setting_makes_no_heat_map() -> None:
-    assert heat_map(grid({(0.1, 0.0): 3.0, (0.2, 0.0): 3.1}), title="T") == ""
-    assert varying(SIX) == ["optim.lr", "optim.weight_decay"] and varying([]) == []
+    assert render_heat_map(grid({(0.1, 0.0): 3.0, (0.2, 0.0): 3.1}), title="T") == ""
+    assert find_swept_keys(SIX) == ["optim.lr", "optim.weight_decay"] and find_swept_keys([]) == []

@@ -12,7 +12,7 @@ import pytest
 from llama_c4.config.errors import CheckpointError
 from llama_c4.results.run_summary import RunSummary, read_run, scan
 from llama_c4.runtime import folder_lock as lock_module
-from llama_c4.runtime.folder_lock import FolderBusy, FolderLock, is_locked
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock, is_locked
 from tests.fake_runs import TOTAL, UPDATES, always_nan, healthy, inf_at_60, nan_at_5_to_9, write_run
 
 
@@ -139,9 +139,9 @@ def test_probing_the_lock_does_not_block_acquiring_it(tmp_path: Path) -> None:
 
 
 def test_lock_waits_for_a_reader_and_names_a_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_module, "_PATIENCE_SECONDS", -1.0)
+    monkeypatch.setattr(lock_module, "_TIMEOUT_SECONDS", -1.0)
     held = FolderLock(tmp_path)
-    with pytest.raises(FolderBusy, match=rf"\b{os.getpid()}\b"):
+    with pytest.raises(FolderBusyError, match=rf"\b{os.getpid()}\b"):
         FolderLock(tmp_path)
     held.release()
     reader = (tmp_path / ".lock").open("rb")

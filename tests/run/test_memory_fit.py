@@ -9,9 +9,9 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.run import memory_fit
-from llama_c4.run.estimate import memory_bytes
+from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.run.memory_fit import (
     BATCH_WORKERS,
     EVALUATION_BATCH,
@@ -29,7 +29,7 @@ GPU = replace(
 
 @pytest.fixture(autouse=True)
 def _eight_gigabytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(memory_fit, "total_memory_bytes", lambda device: 8 * 2**30)
+    monkeypatch.setattr(memory_fit, "read_total_memory", lambda device: 8 * 2**30)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_open_settings_are_fitted_and_logged(overrides: str, precision: str, exp
     assert run_folder(fitted) == run_folder(config)
     assert all(key in runtime.notes[0] for key in expected)
     assert runtime.batch_workers == (BATCH_WORKERS not in expected)
-    assert compose_config(overrides_of(fitted)).runtime == fitted.runtime
+    assert compose_config(to_overrides(fitted)).runtime == fitted.runtime
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_explicit_evaluation_batch_is_kept_with_a_warning() -> None:
 
 def test_the_estimate_includes_long_validation_rows() -> None:
     config = compose_config(["experiment=speedrun_tiny", "evaluation.context_length=262144"])
-    assert memory_bytes(config, "cuda") > 262144 * config.model.vocab_size * 4
+    assert estimate_run_memory(config, "cuda") > 262144 * config.model.vocab_size * 4

@@ -20,14 +20,14 @@ ROOT = Path(__file__).resolve().parents[2]
 def test_error_keeps_old_file_and_removes_temporary_file(tmp_path: Path) -> None:
     path = tmp_path / "a.bin"
     path.write_bytes(b"old")
-    with pytest.raises(RuntimeError), atomic_io.replace_file(path) as file:
+    with pytest.raises(RuntimeError), atomic_io.atomic_write(path) as file:
         file.write(b"half of the new")
         raise RuntimeError
     assert {p.name: p.read_bytes() for p in tmp_path.iterdir()} == {"a.bin": b"old"}
 
 
 def test_error_leaves_no_partial_folder(tmp_path: Path) -> None:
-    with pytest.raises(RuntimeError), atomic_io.new_folder(tmp_path / "export") as temp_folder:
+    with pytest.raises(RuntimeError), atomic_io.atomic_folder(tmp_path / "export") as temp_folder:
         (temp_folder / "half").write_bytes(b"x")
         raise RuntimeError
     assert list(tmp_path.iterdir()) == []
@@ -35,7 +35,7 @@ def test_error_leaves_no_partial_folder(tmp_path: Path) -> None:
 
 def test_existing_folder_is_never_replaced(tmp_path: Path) -> None:
     (tmp_path / "export").mkdir()
-    with pytest.raises(FileExistsError), atomic_io.new_folder(tmp_path / "export"):
+    with pytest.raises(FileExistsError), atomic_io.atomic_folder(tmp_path / "export"):
         raise AssertionError("the block must not be entered")
 
 
@@ -61,18 +61,18 @@ atomic_io.write_json(Path({str(path)!r}), {{"n": {kill_at}}})
 """
         exit_codes.append(subprocess.run([sys.executable, "-c", code], cwd=ROOT, env={**os.environ}).returncode)
         assert atomic_io.read_json(path)["n"] in range(kill_at + 1)
-        atomic_io.remove_side_files(tmp_path)
+        atomic_io.remove_temp_files(tmp_path)
         assert [p.name for p in tmp_path.iterdir()] == ["status.json"]
     assert exit_codes[-1] == 0 and (exit_codes[0] == -signal.SIGKILL or call != "os.fsync")
 
 
 def test_file_group_is_replaced_completely_or_not_at_all(tmp_path: Path) -> None:
     page, figure = tmp_path / "page", tmp_path / "figures" / "one"
-    atomic_io.replace_files({figure: b"1", page: b"2"})
+    atomic_io.atomic_write_files({figure: b"1", page: b"2"})
     assert (figure.read_bytes(), page.read_bytes()) == (b"1", b"2")
-    atomic_io.side_path(page).symlink_to("/dev/full")
+    atomic_io.get_temp_path(page).symlink_to("/dev/full")
     with pytest.raises(OSError, match="No space left"):
-        atomic_io.replace_files({figure: b"3", tmp_path / "more" / "two": b"4", page: b"5"})
+        atomic_io.atomic_write_files({figure: b"3", tmp_path / "more" / "two": b"4", page: b"5"})
     assert (figure.read_bytes(), page.read_bytes()) == (b"1", b"2")
     assert {path.name for path in tmp_path.rglob("*")} == {"page", "figures", "one"}
 

@@ -11,19 +11,19 @@ from pathlib import Path
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.child_process import in_own_process
+from llama_c4.runtime.child_process import run_in_child_process
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.runtime.work import add, failing, killed
 
 
 def test_result_is_returned_or_none_if_killed() -> None:
-    assert in_own_process(add, 2, 3) == 5
-    assert in_own_process(killed) is None
+    assert run_in_child_process(add, 2, 3) == 5
+    assert run_in_child_process(killed) is None
 
 
 def test_child_exception_is_reraised() -> None:
     with pytest.raises(ConfigError, match="this machine has none"):
-        in_own_process(failing)
+        run_in_child_process(failing)
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM, signal.SIGINT])
@@ -32,11 +32,11 @@ def test_child_and_its_descendants_exit_with_the_parent(how: signal.Signals, tmp
     code = f"""
 import signal
 from pathlib import Path
-from llama_c4.runtime.child_process import in_own_process
+from llama_c4.runtime.child_process import run_in_child_process
 from tests.runtime.work import endless
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell lets its background jobs ignore it
-    in_own_process(endless, Path({str(begun)!r}))
+    run_in_child_process(endless, Path({str(begun)!r}))
 """
     (tmp_path / "main.py").write_text(code)
     command = [sys.executable, str(tmp_path / "main.py")]

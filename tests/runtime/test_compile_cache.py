@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.runtime import compile_cache
-from llama_c4.runtime.compile_cache import VARIABLE
+from llama_c4.runtime.compile_cache import INDUCTOR_CACHE_VARIABLE
 from tests.compiler import needs_compiler
 
 STUB_TORCH = """
@@ -21,8 +21,8 @@ sys.modules["torch"] = types.SimpleNamespace(__version__="0", __file__="torch")
 PREAMBLE = """
 import ctypes, os, shutil, sys
 from pathlib import Path
-from llama_c4.runtime.compile_cache import forget_compiled, keep_compiled, use_own_cache
-use_own_cache()
+from llama_c4.runtime.compile_cache import clear_shared_cache, share_compiled_code, use_private_cache
+use_private_cache()
 private = Path(os.environ["TORCHINDUCTOR_CACHE_DIR"])
 print(private, flush=True)
 """
@@ -38,7 +38,12 @@ for _ in range(3):
 
 def start(folder: Path, code: str, **variables: str) -> subprocess.Popen[str]:
     parent_cache = get_root(folder) / "process-another" / "torch"  # as if inherited from a parent process
-    environment = os.environ | {"TMPDIR": str(folder), "OMP_NUM_THREADS": "1", VARIABLE: str(parent_cache), **variables}
+    environment = os.environ | {
+        "TMPDIR": str(folder),
+        "OMP_NUM_THREADS": "1",
+        INDUCTOR_CACHE_VARIABLE: str(parent_cache),
+        **variables,
+    }
     script = ("" if code == COMPILE else STUB_TORCH) + PREAMBLE + code
     return subprocess.Popen(
         [sys.executable, "-c", script], env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -53,7 +58,7 @@ def run_script(folder: Path, code: str, **variables: str) -> list[str]:
 
 
 def get_root(folder: Path) -> Path:
-    return folder / f"{compile_cache.COMMON}{os.getuid()}"
+    return folder / f"{compile_cache.ROOT_PREFIX}{os.getuid()}"
 
 
 @pytest.mark.slow
@@ -77,11 +82,11 @@ for name in ("ab/a.py", "ab/half.so", "ab/.b.tmp", "locks/c.lock", "triton/0/d.j
     (private / name).write_text(name)
 shutil.copy(_ctypes.__file__, private / "ab/whole.so")
 ctypes.CDLL(str(private / "ab/whole.so"))
-keep_compiled()
+share_compiled_code()
 """
     list_files = 'print(*sorted(str(f.relative_to(private)) for f in private.rglob("*") if f.is_file()))\n'
     first = run_script(tmp_path, write)[0]
-    second, listed = run_script(tmp_path, f"{list_files}forget_compiled()")[:2]
+    second, listed = run_script(tmp_path, f"{list_files}clear_shared_cache()")[:2]
     assert first != second and listed == "ab/a.py ab/whole.so"
     assert run_script(tmp_path, list_files)[1] == ""  # cleared, as after a compiler error
     assert list(get_root(tmp_path).iterdir()) == []
@@ -116,25 +121,27 @@ def test_shared_cache_is_cleared_above_its_size_limit(tmp_path: Path, monkeypatc
     for file in (old, private / "new"):
         file.parent.mkdir(parents=True)
         file.write_bytes(b"0" * 1000)
-    monkeypatch.setenv(VARIABLE, str(private))
+    monkeypatch.setenv(INDUCTOR_CACHE_VARIABLE, str(private))
     for max_bytes, is_kept in ((1000, True), (1999, False)):
-        monkeypatch.setattr(compile_cache, "MOST_BYTES", max_bytes)
-        compile_cache.keep_compiled()
+        monkeypatch.setattr(compile_cache, "MAX_SHARED_BYTES", max_bytes)
+        compile_cache.share_compiled_code()
         assert old.exists() is is_kept
 
 
 def test_default_torch_cache_is_not_used(tmp_path: Path) -> None:
     lines = run_script(
-        tmp_path, "use_own_cache(); print(private.parent.exists())", **{VARIABLE: f"{tmp_path}/torchinductor_me"}
+        tmp_path,
+        "use_private_cache(); print(private.parent.exists())",
+        **{INDUCTOR_CACHE_VARIABLE: f"{tmp_path}/torchinductor_me"},
     )
     assert lines[0].startswith(f"{get_root(tmp_path)}/process-") and lines[1] == "True"
 
 
 def test_user_cache_is_left_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, str(tmp_path))
-    compile_cache.use_own_cache()
-    compile_cache.keep_compiled()
-    assert os.environ[VARIABLE] == compile_cache.forget_compiled() == str(tmp_path)
+    monkeypatch.setenv(INDUCTOR_CACHE_VARIABLE, str(tmp_path))
+    compile_cache.use_private_cache()
+    compile_cache.share_compiled_code()
+    assert os.environ[INDUCTOR_CACHE_VARIABLE] == compile_cache.clear_shared_cache() == str(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
 
@@ -146,7 +153,7 @@ def flock(*arguments):
 fcntl.flock = flock
 """
     environment = os.environ | {"TMPDIR": str(tmp_path)}
-    environment.pop(VARIABLE, None)
+    environment.pop(INDUCTOR_CACHE_VARIABLE, None)
     done = subprocess.run(
         [sys.executable, "-c", STUB_TORCH + no_locks + PREAMBLE], env=environment, capture_output=True, text=True
     )

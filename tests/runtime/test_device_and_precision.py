@@ -15,10 +15,10 @@ import torch
 
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RuntimeConfig
-from llama_c4.runtime.code_version import source_sha256
-from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, usable_threads
+from llama_c4.runtime.code_version import compute_source_sha256
+from llama_c4.runtime.device_and_precision import CUBLAS_WORKSPACE, build_runtime, count_usable_threads
 from llama_c4.runtime.distributed import Ranks
-from llama_c4.runtime.environment_record import environment
+from llama_c4.runtime.environment_record import describe_environment
 from llama_c4.runtime.process_state import library_call
 from tests.tiny_training import tiny_runtime
 
@@ -79,14 +79,14 @@ def test_missing_cuda_is_rejected_with_hint() -> None:
 
 def test_threads_are_set_and_null_takes_the_usable_cores() -> None:
     assert build_runtime(config(threads=3)).threads == 3 == torch.get_num_threads()
-    assert build_runtime(config(threads=None)).threads == usable_threads() == torch.get_num_threads()
+    assert build_runtime(config(threads=None)).threads == count_usable_threads() == torch.get_num_threads()
 
 
 def test_threads_follow_omp_num_threads_up_to_the_core_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("llama_c4.runtime.device_and_precision.usable_cores", lambda: 8)
+    monkeypatch.setattr("llama_c4.runtime.device_and_precision.count_usable_cores", lambda: 8)
     for text, expected in (("2", 2), ("4,2", 4), ("99", 8), ("", 8), ("0", 1)):
         monkeypatch.setenv("OMP_NUM_THREADS", text)
-        assert usable_threads() == expected
+        assert count_usable_threads() == expected
 
 
 def test_deterministic_mode_is_enabled_and_disabled() -> None:
@@ -146,7 +146,7 @@ def test_peak_memory_of_a_cpu_process_rises_and_falls_after_a_reset() -> None:
     # Use a subprocess: if an earlier test made the heap retain freed pages, the peak would not fall.
     code = (
         "import torch\n"
-        "from llama_c4.runtime.hardware.memory import peak_memory_bytes as peak, reset_peak_memory as reset\n"
+        "from llama_c4.runtime.hardware.memory import read_peak_memory as peak, reset_peak_memory as reset\n"
         "cpu = torch.device('cpu')\nblock = torch.ones(2**25)\nhigh = peak(cpu)\ndel block\n"
         "print(high, peak(cpu) if reset(cpu) else 0)"
     )
@@ -159,30 +159,30 @@ def test_environment_is_plain_json_with_versions_hardware_source_and_no_secret(m
     monkeypatch.setenv("WANDB_API_KEY", "se-cr-et")
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
     monkeypatch.setenv("SLURM_JWT", "to-k-en")
-    described = environment(tiny_runtime(threads=3))
+    described = describe_environment(tiny_runtime(threads=3))
     text = json.dumps(described, allow_nan=False)
     assert "se-cr-et" not in text and "to-k-en" not in text
     assert described["slurm"]["SLURM_JOB_ID"] == "4711" and described["threads"] == 3
     assert described["hardware"]["cores"] >= 1
     # torch adds its build, which not every wheel has in its name: 2.13.0+cu130
     assert described["versions"]["torch"].split("+")[0] == torch.__version__.split("+")[0]
-    assert described["hardware"]["memory_bytes"] > 2**28 and described["source_sha256"] == source_sha256()
+    assert described["hardware"]["memory_bytes"] > 2**28 and described["source_sha256"] == compute_source_sha256()
 
 
 def test_git_state_is_known_only_in_a_checkout(tmp_path: Path) -> None:
-    from llama_c4.runtime.code_version import git_state
+    from llama_c4.runtime.code_version import read_git_state
 
-    assert git_state(tmp_path) is None
+    assert read_git_state(tmp_path) is None
     settings = ("user.name=n", "user.email=e@example.org", "commit.gpgsign=false")
     git = ["git", "-C", str(tmp_path), *(arg for setting in settings for arg in ("-c", setting))]
     subprocess.run([*git, "init", "-q"], check=True)
     (tmp_path / "datei ü.py").write_text("1")
     subprocess.run([*git, "add", "."], check=True)
     subprocess.run([*git, "commit", "-q", "-m", "one"], check=True)
-    clean = git_state(tmp_path)
+    clean = read_git_state(tmp_path)
     assert clean is not None and len(clean["commit"]) == 40 and clean["dirty"] is False
     (tmp_path / "datei ü.py").write_text("2")
-    assert git_state(tmp_path) == {"commit": clean["commit"], "dirty": True}
+    assert read_git_state(tmp_path) == {"commit": clean["commit"], "dirty": True}
 
 
 def test_a_second_deterministic_library_call_is_accepted_after_cuda_started(monkeypatch: pytest.MonkeyPatch) -> None:

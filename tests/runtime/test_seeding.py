@@ -11,11 +11,11 @@ import pytest
 import torch
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.runtime.seeding import generator, restore_rng_state, rng_state
+from llama_c4.runtime.seeding import get_rng_state, make_generator, restore_rng_state
 
 
 def draw(*key: Any) -> list[int]:
-    return torch.randint(0, 2**62, (4,), generator=generator(*key)).tolist()
+    return torch.randint(0, 2**62, (4,), generator=make_generator(*key)).tolist()
 
 
 def test_generator_depends_only_on_its_key() -> None:
@@ -34,9 +34,9 @@ def test_generator_depends_only_on_its_key() -> None:
 
 
 def test_generator_does_not_touch_global_rng() -> None:
-    before = rng_state()
+    before = get_rng_state()
     draw(1, "anything")
-    assert torch.equal(rng_state()["torch"], before["torch"])
+    assert torch.equal(get_rng_state()["torch"], before["torch"])
 
 
 def global_numbers() -> list[float]:
@@ -50,7 +50,7 @@ def test_rng_state_round_trips_through_a_file() -> None:
     torch.manual_seed(5)
     global_numbers()  # draw an odd number of normals, so that the state includes a cached value
     file = io.BytesIO()
-    torch.save(rng_state(), file)
+    torch.save(get_rng_state(), file)
     expected = global_numbers()
     global_numbers()
     file.seek(0)
@@ -60,6 +60,6 @@ def test_rng_state_round_trips_through_a_file() -> None:
 
 def test_incomplete_or_invalid_rng_state_is_rejected() -> None:
     with pytest.raises(CheckpointError, match=r"random number generators .*KeyError"):
-        restore_rng_state({key: value for key, value in rng_state().items() if key != "numpy"})
+        restore_rng_state({key: value for key, value in get_rng_state().items() if key != "numpy"})
     with pytest.raises(CheckpointError, match="corrupt"):
-        restore_rng_state(rng_state() | {"torch": torch.zeros(3, dtype=torch.uint8)})
+        restore_rng_state(get_rng_state() | {"torch": torch.zeros(3, dtype=torch.uint8)})

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.runtime.torchrun_env import VARIABLES, RankInfo, environment_with, own_place
+from llama_c4.runtime.torchrun_env import VARIABLES, RankInfo, override_environment, read_rank_info
 
 
 def set_variables(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:
@@ -17,9 +17,9 @@ def set_variables(monkeypatch: pytest.MonkeyPatch, *values: str) -> None:
 
 def test_rank_info_is_read_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     set_variables(monkeypatch, "5", "8", "1", "4")
-    assert own_place() == RankInfo(rank=5, size=8, local_rank=1, local_size=4)
+    assert read_rank_info() == RankInfo(rank=5, size=8, local_rank=1, local_size=4)
     monkeypatch.delenv("RANK")
-    assert own_place() == RankInfo()
+    assert read_rank_info() == RankInfo()
 
 
 @pytest.mark.parametrize(
@@ -28,12 +28,12 @@ def test_rank_info_is_read_from_the_environment(monkeypatch: pytest.MonkeyPatch)
 def test_invalid_rank_variables_are_rejected(values: tuple[str, ...], monkeypatch: pytest.MonkeyPatch) -> None:
     set_variables(monkeypatch, *values)
     with pytest.raises(ConfigError, match=f"RANK={values[0]} WORLD_SIZE={values[1]} .* torchrun"):
-        own_place()
+        read_rank_info()
 
 
 def test_overridden_variables_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MASTER_PORT", "29500")
     monkeypatch.delenv("RANK", raising=False)
-    with environment_with({"MASTER_PORT": "1", "RANK": "0"}):
+    with override_environment({"MASTER_PORT": "1", "RANK": "0"}):
         assert (os.environ["MASTER_PORT"], os.environ["RANK"]) == ("1", "0")
     assert os.environ["MASTER_PORT"] == "29500" and "RANK" not in os.environ

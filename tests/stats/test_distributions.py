@@ -7,7 +7,14 @@ import sys
 import pytest
 from scipy import stats
 
-from llama_c4.stats.distributions import detectable, f_tail, root, t_tail, tukey_critical, tukey_tail
+from llama_c4.stats.distributions import (
+    f_tail,
+    find_root,
+    minimum_detectable_effect,
+    t_tail,
+    tukey_critical,
+    tukey_tail,
+)
 
 
 @pytest.mark.parametrize(("groups", "df"), [(2, 3), (3, 1), (6, 7.5), (24, 200), (3600, 10), (6, math.inf)])
@@ -20,7 +27,7 @@ def test_tukey_matches_the_studentized_range(groups, df):
 
 @pytest.mark.parametrize("df", [1, 2.5, 30, 1e5])
 def test_the_detectable_effect_has_80_percent_power(df):
-    assert stats.nct.sf(stats.t.ppf(0.975, df), df, detectable(df)) == pytest.approx(0.8, abs=1e-5)
+    assert stats.nct.sf(stats.t.ppf(0.975, df), df, minimum_detectable_effect(df)) == pytest.approx(0.8, abs=1e-5)
 
 
 def test_large_and_infinite_degrees_of_freedom():
@@ -29,7 +36,7 @@ def test_large_and_infinite_degrees_of_freedom():
 
 
 def test_a_root_outside_the_bracket_is_clipped():
-    assert [root(lambda x, zero=zero: x - zero, 0, 1) for zero in (-1, 0.25, 2)] == pytest.approx([0, 0.25, 1])
+    assert [find_root(lambda x, zero=zero: x - zero, 0, 1) for zero in (-1, 0.25, 2)] == pytest.approx([0, 0.25, 1])
 
 
 def test_scipy_is_imported_only_when_used():

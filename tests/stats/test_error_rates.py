@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from llama_c4.stats.multiple_comparisons import contrast_with_best
-from llama_c4.stats.seed_variance import moderated
-from llama_c4.stats.t_tests import difference
+from llama_c4.stats.seed_variance import estimate_moderated_noise
+from llama_c4.stats.t_tests import compare_means
 
 pytestmark = pytest.mark.slow
 
@@ -41,7 +41,7 @@ def simulate(residuals, studies, seeds, *, ratio=1, gap=0, correlation=0, cluste
 
 def rejection_rate(residuals, seeds, **truth):
     studies = simulate(residuals, PAIR_STUDIES, seeds, **truth)
-    return np.mean([difference(*study.values()).p < 0.05 for study in studies])
+    return np.mean([compare_means(*study.values()).p < 0.05 for study in studies])
 
 
 def with_simulation_error(rate, studies):
@@ -91,7 +91,7 @@ STATED_LIMITS = {"3 × 3, one with 7 times the sd": 0.07, "2 rates × 3 nearly i
 def test_family_wise_error(residuals, design):
     seeds, truth = SWEEPS[design]
     studies = simulate(residuals, SWEEP_STUDIES, seeds, **truth)
-    tables = (contrast_with_best(study, moderated(study)) for study in studies)
+    tables = (contrast_with_best(study, estimate_moderated_noise(study)) for study in studies)
     rate = np.mean([any(contrast.p < 0.05 for contrast in table.values()) for table in tables])
     print(f"\n| {design} | {rate:.1%} |")
     assert rate <= with_simulation_error(STATED_LIMITS.get(design, 0.05), SWEEP_STUDIES)

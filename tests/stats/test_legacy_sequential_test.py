@@ -5,7 +5,12 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.stats.legacy_sequential_test import Rule, chance_to_keep, factor_for, false_keep
+from llama_c4.stats.legacy_sequential_test import (
+    LegacyRule,
+    compute_power,
+    family_wise_error_rate,
+    find_final_threshold,
+)
 from llama_c4.stats.seed_variance import Noise
 
 NOISE = 0.0035
@@ -22,8 +27,8 @@ PUBLISHED = [
 
 @pytest.mark.parametrize(("runs", "freedom", "factor", "streams", "_", "kept"), PUBLISHED)
 def test_integral_matches_independent_simulations(runs, freedom, factor, streams, _, kept):
-    assert 100 * false_keep(factor, runs, freedom) == pytest.approx(streams, abs=0.4)
-    powers = [100 * chance_to_keep(factor, runs, freedom, gain / NOISE) for gain in GAINS]
+    assert 100 * family_wise_error_rate(factor, runs, freedom) == pytest.approx(streams, abs=0.4)
+    powers = [100 * compute_power(factor, runs, freedom, gain / NOISE) for gain in GAINS]
     assert powers == pytest.approx(kept, abs=2)
 
 
@@ -35,7 +40,7 @@ def simulate_histories(rule, random, histories, changes, gain=0.0):
     kept, runs = np.zeros(histories, int), 0
     for history in range(histories):
         scale = 1 if math.isinf(rule.freedom) else math.sqrt(random.chisquare(rule.freedom) / rule.freedom)
-        sampled_rule = Rule(
+        sampled_rule = LegacyRule(
             random.normal(3, NOISE / math.sqrt(rule.runs)), rule.runs, NOISE * scale, rule.freedom, rule.factor
         )
         for losses in random.normal(3 - gain, NOISE, (changes, 4)).tolist():
@@ -47,7 +52,7 @@ def simulate_histories(rule, random, histories, changes, gain=0.0):
 
 def check_table(row, random, streams, alone):
     runs, freedom, factor, error_rate, runs_each, kept = row
-    rule = Rule(3, runs, NOISE, freedom, factor)
+    rule = LegacyRule(3, runs, NOISE, freedom, factor)
     with_keep, _, used = simulate_histories(rule, random, streams, 100)
     assert 100 * with_keep == pytest.approx(error_rate, abs=0.4 + 300 * math.sqrt(0.04 / streams))
     assert used == pytest.approx(runs_each, abs=0.02)
@@ -67,8 +72,8 @@ def test_the_simulated_table(row):
 
 @pytest.mark.parametrize(("runs", "freedom"), [(16, math.inf), (16, 15), (8, 60), (8, 7), (4, 3)])
 def test_threshold_spends_exactly_the_error_rate(runs, freedom):
-    factor = factor_for(runs, freedom)
-    assert false_keep(factor, runs, freedom) == pytest.approx(0.05, abs=1e-6)
+    factor = find_final_threshold(runs, freedom)
+    assert family_wise_error_rate(factor, runs, freedom) == pytest.approx(0.05, abs=1e-6)
 
 
 def simulate_changing_baseline(random, streams, runs, freedom, every):
@@ -81,8 +86,8 @@ def simulate_changing_baseline(random, streams, runs, freedom, every):
     noise = np.sqrt(random.chisquare(given_df, streams) / given_df) if given_df else np.sqrt(squares / (runs - 1))
     freedom, has_false_positive, earlier_rules = given_df or runs - 1, np.zeros(streams, bool), []
     while (num_tested := sum(changes for _, changes in earlier_rules)) < 100:
-        risk = 0.05 - sum(rule.spent(changes) for rule, changes in earlier_rules)
-        rule = Rule.plan(0, runs, Noise.known(1, freedom), most_runs=4, changes=100 - num_tested, risk=risk)
+        risk = 0.05 - sum(rule.risk_spent(changes) for rule, changes in earlier_rules)
+        rule = LegacyRule.plan(0, runs, Noise.from_sd(1, freedom), most_runs=4, changes=100 - num_tested, risk=risk)
         changes = min(every, 100 - num_tested)
         x = random.standard_normal((streams, changes - 1, 4))
         gains = [mean[:, None] - x[..., :n].mean(-1) for n in (1, 2, 4)]
@@ -107,7 +112,7 @@ def test_error_rate_holds_while_the_baseline_changes(runs, freedom, every):
 
 
 def test_a_change_is_judged_after_one_two_and_four_runs():
-    rule = Rule(3.0, 16, 0.01, 40, 2.0)
+    rule = LegacyRule(3.0, 16, 0.01, 40, 2.0)
     drop, first = rule.judge([2.9915]), rule.judge([2.99])
     assert (drop.verdict, drop.runs, drop.gain, drop.needed) == ("drop", 1, pytest.approx(0.0085), 0.0086)
     assert (first.verdict, first.runs, first.missing) == ("again", 1, 1)
@@ -119,7 +124,7 @@ def test_a_change_is_judged_after_one_two_and_four_runs():
 
 
 def test_more_runs_per_change_detect_smaller_gains():
-    noise = Noise.known(NOISE, 60)
-    default, larger = (Rule.plan(3, 16, noise, most_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
+    noise = Noise.from_sd(NOISE, 60)
+    default, larger = (LegacyRule.plan(3, 16, noise, most_runs=runs, changes=100, risk=0.05) for runs in (4, 12))
     assert default.half_power_gain == pytest.approx(0.0067, abs=2e-4)
     assert larger.half_power_gain < 0.005 and larger.judge([2.9] * 3).missing == 3

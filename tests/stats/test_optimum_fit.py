@@ -5,12 +5,12 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.stats.optimum_fit import fitted, response
-from llama_c4.stats.seed_variance import Noise, moderated
+from llama_c4.stats.optimum_fit import fit_optimum, fit_polynomial
+from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise
 from tests.stats.real_losses import load_curves, resample, simulation_error
 
 SPREAD = 0.00354
-NOISE = Noise.known(SPREAD)
+NOISE = Noise.from_sd(SPREAD)
 
 
 def _cells(values, means, seeds=3):
@@ -30,8 +30,8 @@ PACKED_8 = (
 
 
 def test_the_parabola_of_a_published_grid():
-    curve = fitted(*WSD_20, [SPREAD / math.sqrt(3)] * 5)
-    _, b, c = curve.terms
+    curve = fit_polynomial(*WSD_20, [SPREAD / math.sqrt(3)] * 5)
+    _, b, c = curve.coefficients
     optimum = curve.best * math.exp(-b / c / 2)
     ratio = math.exp(math.sqrt(0.005 / c))
     assert (c, optimum) == (pytest.approx(0.0235751, abs=1e-7), pytest.approx(0.00404392, abs=1e-8))
@@ -42,25 +42,25 @@ def test_the_parabola_of_a_published_grid():
     ("grid", "interval"), [(WSD_20, (0.0032, 0.0049)), (BATCH_131072, (0.0044, 0.0056))], ids=["wsd", "131072"]
 )
 def test_published_grids_with_an_optimum(grid, interval):
-    fit = response(_cells(*grid), NOISE)
+    fit = fit_optimum(_cells(*grid), NOISE)
     assert fit.interval == pytest.approx(interval, abs=5e-5)
-    assert fit.valley.plateau[0] < fit.interval[0] < fit.valley.optimum < fit.interval[1]
-    assert (fit.beyond, fit.between) == ((), ())
+    assert fit.minimum.plateau[0] < fit.interval[0] < fit.minimum.optimum < fit.interval[1]
+    assert (fit.values_outside, fit.values_between) == ((), ())
 
 
 def test_published_grids_without_an_optimum():
-    flat, falling = response(_cells(*WSD_80), NOISE), response(_cells(*PACKED_8), NOISE)
-    assert (flat.valley, flat.interval, flat.beyond) == (None, (None, None), ())
-    assert (falling.valley, falling.interval) == (None, (0.0044, None))
-    assert falling.beyond == pytest.approx((0.0073, 0.0104), rel=0.01)
+    flat, falling = fit_optimum(_cells(*WSD_80), NOISE), fit_optimum(_cells(*PACKED_8), NOISE)
+    assert (flat.minimum, flat.interval, flat.values_outside) == (None, (None, None), ())
+    assert (falling.minimum, falling.interval) == (None, (0.0044, None))
+    assert falling.values_outside == pytest.approx((0.0073, 0.0104), rel=0.01)
 
 
 @pytest.mark.parametrize("grid", [(0.001, 0.002, 0.004), (0.001, 0.0014, 0.002, 0.0028, 0.004, 0.0056)])
 def test_an_exact_parabola_returns_its_vertex(grid):
     means = [3 + 0.03 * math.log(value / 0.0021) ** 2 for value in grid]
-    fit = response(_cells(grid, means), Noise.known(1e-5))
-    assert fit.valley.optimum == pytest.approx(0.0021, rel=0.001)
-    low, high = fit.valley.plateau
+    fit = fit_optimum(_cells(grid, means), Noise.from_sd(1e-5))
+    assert fit.minimum.optimum == pytest.approx(0.0021, rel=0.001)
+    low, high = fit.minimum.plateau
     ratio = math.exp(math.sqrt(0.005 / 0.03))
     assert (low, high) == (pytest.approx(0.0021 / ratio, rel=0.001), pytest.approx(0.0021 * ratio, rel=0.001))
 
@@ -68,44 +68,44 @@ def test_an_exact_parabola_returns_its_vertex(grid):
 def test_interval_contains_the_optimum_of_a_skewed_curve():
     grid = [0.004 * 2 ** (step / 2) for step in range(-2, 3)]
     means = [3 + 0.03 * (u**2 + 0.6 * u**3) for u in (math.log(value / 0.0044) for value in grid)]
-    low, high = response(_cells(grid, means), NOISE).interval
+    low, high = fit_optimum(_cells(grid, means), NOISE).interval
     assert low < 0.0044 < high
 
 
 def test_monotone_losses_have_no_optimum():
     grid = [0.001 * 2 ** (step / 2) for step in range(6)]
-    falling = response(_cells(grid, [3 - 0.02 * step for step in range(6)]), NOISE)
-    rising = response(_cells(grid, [3 + 0.02 * step for step in range(6)]), NOISE)
-    assert (falling.valley, rising.valley) == (None, None)
+    falling = fit_optimum(_cells(grid, [3 - 0.02 * step for step in range(6)]), NOISE)
+    rising = fit_optimum(_cells(grid, [3 + 0.02 * step for step in range(6)]), NOISE)
+    assert (falling.minimum, rising.minimum) == (None, None)
     assert (falling.interval, rising.interval) == ((grid[-2], None), (None, grid[1]))
-    assert falling.beyond == pytest.approx((0.008, 0.0113), rel=0.01)
-    assert rising.beyond == pytest.approx((0.0005, 0.000707), rel=0.01)
-    assert response(_cells((0.001, 0.01), (3.2, 3.0)), NOISE).beyond == pytest.approx((0.02, 0.04))
+    assert falling.values_outside == pytest.approx((0.008, 0.0113), rel=0.01)
+    assert rising.values_outside == pytest.approx((0.0005, 0.000707), rel=0.01)
+    assert fit_optimum(_cells((0.001, 0.01), (3.2, 3.0)), NOISE).values_outside == pytest.approx((0.02, 0.04))
 
 
 def test_diverged_run_bounds_the_interval():
     cells = _cells((0.002, 0.004, 0.008), (3.2, 3.1, 3.0))
     cells[0.008][2] = math.nan
-    fit = response(cells, NOISE)
-    assert (fit.best, fit.interval, fit.walls) == (0.004, (0.002, 0.008), {0.008: (1, 3)})
-    assert fit.beyond == ()
-    assert fit.between == pytest.approx((0.00283, 0.00566), rel=0.001)
-    assert response({0.1: {1: math.inf}}, NOISE) is None
+    fit = fit_optimum(cells, NOISE)
+    assert (fit.best, fit.interval, fit.diverged) == (0.004, (0.002, 0.008), {0.008: (1, 3)})
+    assert fit.values_outside == ()
+    assert fit.values_between == pytest.approx((0.00283, 0.00566), rel=0.001)
+    assert fit_optimum({0.1: {1: math.inf}}, NOISE) is None
 
 
 def test_one_value_or_equal_losses_give_no_fit():
-    single = response({0.004: {1: 3.0}}, None)
-    assert (single.best, single.interval, single.valley) == (0.004, (None, None), None)
-    assert single.beyond == (0.001, 0.002, 0.008, 0.016)
-    assert response(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), Noise.known(0)).valley is None
-    equal = response(_cells((0.001, 0.002, 0.004), (3.0, 3.0, 3.0)), NOISE)
-    assert (equal.interval, equal.valley) == ((None, None), None)
+    single = fit_optimum({0.004: {1: 3.0}}, None)
+    assert (single.best, single.interval, single.minimum) == (0.004, (None, None), None)
+    assert single.values_outside == (0.001, 0.002, 0.008, 0.016)
+    assert fit_optimum(_cells((0.001, 0.002, 0.004), (3.1, 3.0, 3.1)), Noise.from_sd(0)).minimum is None
+    equal = fit_optimum(_cells((0.001, 0.002, 0.004), (3.0, 3.0, 3.0)), NOISE)
+    assert (equal.interval, equal.minimum) == ((None, None), None)
 
 
 def test_a_coarse_grid_has_a_bracket():
-    fit = response(_cells((0.0003, 0.001, 0.003), (3.742, 3.609, 3.630)), NOISE)
-    assert (fit.interval, fit.valley) == ((0.0003, 0.003), None)
-    assert fit.between == pytest.approx((0.000548, 0.00173), rel=0.01)
+    fit = fit_optimum(_cells((0.0003, 0.001, 0.003), (3.742, 3.609, 3.630)), NOISE)
+    assert (fit.interval, fit.minimum) == ((0.0003, 0.003), None)
+    assert fit.values_between == pytest.approx((0.000548, 0.00173), rel=0.01)
 
 
 @pytest.mark.parametrize(("skew", "least"), [(0.0, 0.94), (0.3, 0.94), (0.6, 0.94), (1.0, 0.92)])
@@ -119,10 +119,10 @@ def test_intervals_cover_the_true_optimum(skew, least):
         cells = {
             value: dict(enumerate(seed_losses.tolist())) for value, seed_losses in zip(grid, losses.T, strict=True)
         }
-        fit = response(cells, NOISE)
+        fit = fit_optimum(cells, NOISE)
         low, high = fit.interval
         covered += (low or 0) <= truth <= (high or math.inf)
-        num_fitted += fit.valley is not None
+        num_fitted += fit.minimum is not None
     assert covered / 600 >= least
     assert num_fitted / 600 > 0.7
 
@@ -140,9 +140,9 @@ def coverage(shared, repeats, sd, stride=1, correlation=0.0, is_uneven=False):
             rates[index]: dict(enumerate(means[index] + errors[index, : rng.integers(2, 6) if is_uneven else 3]))
             for index in range(0, len(rates), stride)
         }
-        result = response(cells, moderated(cells))
+        result = fit_optimum(cells, estimate_moderated_noise(cells))
         low, high = result.interval
-        (fits if result.valley else brackets).append((low or 0) <= optimum <= (high or math.inf))
+        (fits if result.minimum else brackets).append((low or 0) <= optimum <= (high or math.inf))
     return fits, brackets
 
 

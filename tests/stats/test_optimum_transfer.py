@@ -6,8 +6,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from llama_c4.stats.optimum_fit import response
-from llama_c4.stats.optimum_transfer import transfer
+from llama_c4.stats.optimum_fit import fit_optimum
+from llama_c4.stats.optimum_transfer import fit_transfer
 from llama_c4.stats.seed_variance import Noise
 
 SIZES = (20_000_000, 50_000_000, 90_000_000)
@@ -24,12 +24,12 @@ def fit_minima(slope, sizes=SIZES, random=None):
             value: dict(enumerate((3 + 0.03 * x**2 + seed_errors).tolist()))
             for value, x, seed_errors in zip(GRID, u, errors, strict=True)
         }
-        minima[size] = response(cells, Noise.known(NOISE)).valley
+        minima[size] = fit_optimum(cells, Noise.from_sd(NOISE)).minimum
     return minima
 
 
 def test_noiseless_fit_recovers_the_exponent():
-    fit = transfer(fit_minima(-0.3))
+    fit = fit_transfer(fit_minima(-0.3))
     assert fit.slope == pytest.approx(-0.3, abs=0.01)
     assert fit.cost == pytest.approx(0.03 * (0.3 * math.log(4.5)) ** 2, rel=0.1) and fit.most > fit.cost
 
@@ -38,16 +38,16 @@ def test_intervals_cover_the_true_exponent_and_cost():
     random, covered, below, studies = np.random.default_rng(4), 0, 0, 300
     for _ in range(studies):
         minima = fit_minima(-0.2, random=random)
-        fit = transfer(minima) if all(minima.values()) else None
+        fit = fit_transfer(minima) if all(minima.values()) else None
         covered += fit is None or fit.interval[0] <= -0.2 <= fit.interval[1]
         below += fit is None or 0.03 * (0.2 * math.log(4.5)) ** 2 <= fit.most
     assert min(covered, below) / studies >= 0.91
 
 
 def test_there_is_no_slope_without_bounded_optima():
-    assert transfer(fit_minima(0, SIZES[:1])) is None
+    assert fit_transfer(fit_minima(0, SIZES[:1])) is None
     minima = fit_minima(0)
-    assert transfer(minima | {SIZES[1]: replace(minima[SIZES[1]], interval=(None, 0.005))}) is None
+    assert fit_transfer(minima | {SIZES[1]: replace(minima[SIZES[1]], interval=(None, 0.005))}) is None
 
 
 def test_the_interval_allows_for_optima_that_deviate_from_the_line():
@@ -55,6 +55,6 @@ def test_the_interval_allows_for_optima_that_deviate_from_the_line():
     for _ in range(1000):
         optima = np.exp(-0.3 * np.log(SIZES) + rng.normal(0, math.hypot(0.15, 0.05), 3))
         fits = [replace(template, optimum=x, interval=tuple(x * np.exp([-0.098, 0.098]))) for x in optima]
-        low, high = transfer(dict(zip(SIZES, fits, strict=True))).interval
+        low, high = fit_transfer(dict(zip(SIZES, fits, strict=True))).interval
         covered += low <= -0.3 <= high
     assert covered == pytest.approx(950, abs=20)

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.stats.race import Race, spread_allowed
+from llama_c4.stats.race import Race, compute_h2
 from llama_c4.stats.seed_variance import Noise
 
 SIGMA, LOOKS, CARRY = 0.00354, (3, 5, 8), 4
@@ -14,33 +14,33 @@ PUBLISHED = [3.609748, 3.613574, 3.621143, 3.622036, 3.742181, 3.749784]
 
 
 def test_worked_values():
-    h2 = spread_allowed(6, 2, freedom=10, risk=0.05)
+    h2 = compute_h2(6, 2, df=10, risk=0.05)
     assert h2 == pytest.approx(14.0225, abs=1e-4) and h2 / 20 == pytest.approx(0.701124, abs=1e-6)
     losses = {name: {1: 3.0, 2: 3.0} for name in "abcdef"}
-    race = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=Noise.known(SIGMA, 10))
-    assert [race.needed(seeds) for seeds in LOOKS] == pytest.approx([0.00921, 0.00453, 0.00189], abs=1e-5)
-    assert race.needed(15) == 0 < race.needed(14)
-    assert spread_allowed(6, 2, math.inf, 0.05) == pytest.approx(spread_allowed(6, 2, 1e7, 0.05), rel=1e-5)
+    race = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=Noise.from_sd(SIGMA, 10))
+    assert [race.pooled_margin(seeds) for seeds in LOOKS] == pytest.approx([0.00921, 0.00453, 0.00189], abs=1e-5)
+    assert race.pooled_margin(15) == 0 < race.pooled_margin(14)
+    assert compute_h2(6, 2, math.inf, 0.05) == pytest.approx(compute_h2(6, 2, 1e7, 0.05), rel=1e-5)
 
 
 def test_recipe_is_eliminated_once_top_others_beat_it():
     means = {"best": 3.0, "second": 3.001, "third": 3.02, "last": 3.1}
     losses = {name: {1: mean, 2: mean + 0.001, 3: mean - 0.001} for name, mean in means.items()}
-    noise = Noise.known(0.003, 100)
-    out = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=noise).look(losses)
+    noise = Noise.from_sd(0.003, 100)
+    out = Race.begin(losses, top=2, tie=0.005, risk=0.05, noise=noise).eliminate(losses)
     assert {name: elimination.by for name, elimination in out.items()} == {
         "third": ("best", "second"),
         "last": ("best", "second", "third"),
     }
     assert out["third"].behind == pytest.approx(0.019) and out["last"].behind == pytest.approx(0.08)
     assert 0 < out["third"].needed < 0.019
-    assert list(Race.begin(losses, top=3, tie=0.005, risk=0.05, noise=noise).look(losses)) == ["last"]
+    assert list(Race.begin(losses, top=3, tie=0.005, risk=0.05, noise=noise).eliminate(losses)) == ["last"]
 
 
 def test_noisier_pair_needs_a_larger_margin():
     steady = {name: {1: 3.0, 2: 3.001, 3: 2.999} for name in "abc"}
     losses = steady | {"wild": {1: 3.03, 2: 3.08, 3: 2.98}}
-    assert Race.begin(losses, top=1, tie=0.005, risk=0.05, noise=Noise.known(0.001)).look(losses) == {}
+    assert Race.begin(losses, top=1, tie=0.005, risk=0.05, noise=Noise.from_sd(0.001)).eliminate(losses) == {}
 
 
 def simulate_campaigns(truth, *, campaigns, sigma=SIGMA, correlation=0.0):
@@ -56,7 +56,7 @@ def simulate_campaigns(truth, *, campaigns, sigma=SIGMA, correlation=0.0):
             runs += len(names) * (look - previous_seeds)
             seen = {name: dict(enumerate(losses[int(name), :look].tolist())) for name in names}
             race = race or Race.begin(seen, top=2, tie=0.005, risk=0.05)
-            out = race.look(seen)
+            out = race.eliminate(seen)
             names, previous_seeds = [name for name in names if name not in out], look
             if len(names) == 2:
                 break

@@ -12,7 +12,9 @@ SEEDS, RACES = (3, 5, 8), 400
 
 
 def estimate(recipes, sd, seeds=SEEDS, carry=4):
-    return estimate_risk(recipes, seeds, Noise.known(sd, 2 * (recipes - 1)), top=2, carry=carry, tie=0.005, target=0.05)
+    return estimate_risk(
+        recipes, seeds, Noise.from_sd(sd, 2 * (recipes - 1)), top=2, carry=carry, tie=0.005, target=0.05
+    )
 
 
 def loss_rate(shared, recipes, sd, seeds=SEEDS, carry=4, correlation=0.0):
@@ -25,7 +27,7 @@ def loss_rate(shared, recipes, sd, seeds=SEEDS, carry=4, correlation=0.0):
         for count in seeds:
             seen = {index: dict(enumerate(losses[index, :count].tolist())) for index in remaining}
             race = race or Race.begin(seen, top=2, tie=0.005, risk=0.05)
-            remaining -= race.look(seen).keys()
+            remaining -= race.eliminate(seen).keys()
         lost += not {0, 1} <= set(sorted(remaining, key=losses.mean(axis=1).__getitem__)[:carry])
     return lost / RACES
 

@@ -60,7 +60,7 @@ def test_dunnett_risk_matches_scipy():
 @pytest.mark.parametrize("baseline_runs", [2, 10])
 def test_100_changes_spend_the_whole_error_rate(confirm, baseline_runs):
     rule = plan(BASELINE[:baseline_runs], confirm)
-    assert (rule.spent(0), rule.spent(100)) == pytest.approx((0, 0.05))
+    assert (rule.risk_spent(0), rule.risk_spent(100)) == pytest.approx((0, 0.05))
 
 
 def test_a_gain_that_the_new_seeds_do_not_confirm_is_dropped():

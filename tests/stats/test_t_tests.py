@@ -6,52 +6,54 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from llama_c4.stats.distributions import detectable, t_quantile
+from llama_c4.stats.distributions import minimum_detectable_effect, t_quantile
 from llama_c4.stats.multiple_comparisons import (
+    compute_selection_bias,
     contrast_with_best,
     gupta_critical,
-    luck_of_winner,
     order_by_mean,
     select_best_subset,
 )
-from llama_c4.stats.seed_variance import Noise, moderated, pooled
-from llama_c4.stats.t_tests import Difference, difference, pairing_gain
+from llama_c4.stats.seed_variance import Noise, estimate_moderated_noise, estimate_pooled_noise
+from llama_c4.stats.t_tests import Difference, compare_means, pairing_gain
 from tests.stats.published import COSINE, WSD
 
 
 def test_paired_test_matches_worked_values():
     a, b = WSD["sync 160"], WSD["8 workers 160"]
-    diff = difference(a, b)
+    diff = compare_means(a, b)
     assert diff.mean == pytest.approx(0.015171, abs=1e-6)
     assert diff.deviation == pytest.approx(0.00102202, abs=1e-8)
     assert diff.interval() == (pytest.approx(0.0126322, abs=1e-7), pytest.approx(0.0177098, abs=1e-7))
     assert diff.p == pytest.approx(0.00150933, abs=1e-8)
     assert diff.verdict() == "shown"
-    assert (round(diff.could_show, 4), diff.seeds_for(0.001)) == (0.0033, 11)
+    assert (round(diff.detectable_effect, 4), diff.required_seeds(0.001)) == (0.0033, 11)
     assert pairing_gain(a, b) == (pytest.approx(0.96, abs=0.005), pytest.approx(26, abs=0.5))
-    assert difference(a, b, are_pairs=False).p == pytest.approx(0.00736, abs=1e-5)
+    assert compare_means(a, b, are_pairs=False).p == pytest.approx(0.00736, abs=1e-5)
     assert all(map(math.isnan, pairing_gain(dict(list(a.items())[:2]), b)))
 
 
 def test_required_seeds():
-    estimated, known = (difference({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, Noise.known(0.0035)))
-    assert known.seeds_for(0.005) == math.ceil((2.8016 * 0.0035 * 2**0.5 / 0.005) ** 2) == 8
-    assert estimated.seeds_for(1) == 2 and estimated.seeds_for(1e-9) > 1e12
-    rough = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 2))  # more seeds also add df
-    assert known.seeds_for(0.001) < rough.seeds_for(0.001) < known.seeds_for(0.001) + 3
+    estimated, known = (
+        compare_means({1: 3.0, 2: 3.1}, {1: 3.0, 2: 3.11}, noise) for noise in (None, Noise.from_sd(0.0035))
+    )
+    assert known.required_seeds(0.005) == math.ceil((2.8016 * 0.0035 * 2**0.5 / 0.005) ** 2) == 8
+    assert estimated.required_seeds(1) == 2 and estimated.required_seeds(1e-9) > 1e12
+    rough = compare_means({1: 3.0}, {1: 3.1}, Noise.from_sd(0.0035, 2))  # more seeds also add df
+    assert known.required_seeds(0.001) < rough.required_seeds(0.001) < known.required_seeds(0.001) + 3
 
 
 def test_insignificant_difference_is_inconclusive_not_equivalent():
-    diff = difference(COSINE["sync 80"], COSINE["4 workers 80"])
+    diff = compare_means(COSINE["sync 80"], COSINE["4 workers 80"])
     assert diff.interval() == (pytest.approx(-0.0148, abs=5e-5), pytest.approx(0.0222, abs=5e-5))
     assert (diff.p, diff.verdict()) == (pytest.approx(0.476, abs=5e-4), "undecided")
 
 
 def test_p_values_of_the_published_sweeps():
-    noise = pooled(COSINE, near=1)
+    noise = estimate_pooled_noise(COSINE, near=1)
 
     def p(a, b):
-        return difference(COSINE[a], COSINE[b], noise, are_pairs=False).p
+        return compare_means(COSINE[a], COSINE[b], noise, are_pairs=False).p
 
     real = [("sync 20", "8 workers 20"), ("sync 40", "8 workers 40"), ("sync 20", "4 workers 20")]
     assert all(p(*pair) < 0.001 for pair in real) and p("sync 40", "4 workers 40") < 0.002
@@ -67,14 +69,14 @@ def test_a_recipe_against_a_fixed_loss():
 
 
 def test_identical_runs_have_zero_difference():
-    diff = difference(COSINE["sync 80"], COSINE["sync 80"])
+    diff = compare_means(COSINE["sync 80"], COSINE["sync 80"])
     assert (diff.mean, diff.interval(), diff.p, diff.verdict()) == (0, (0, 0), 1, "equal")
 
 
 def test_single_runs_need_an_external_variance():
-    assert difference({1: 3.0}, {1: 3.1}) is None
-    assert difference({1: 3.0}, {2: 3.1}) is None
-    diff = difference({1: 3.0}, {1: 3.1}, Noise.known(0.0035, 18))
+    assert compare_means({1: 3.0}, {1: 3.1}) is None
+    assert compare_means({1: 3.0}, {2: 3.1}) is None
+    diff = compare_means({1: 3.0}, {1: 3.1}, Noise.from_sd(0.0035, 18))
     assert diff.is_borrowed and diff.interval()[0] == pytest.approx(0.1 - t_quantile(0.975, 18) * 0.0035 * 2**0.5)
 
 
@@ -83,8 +85,12 @@ EFFECTS_WITH_POOLED_SD = {1: 2.85, 2: 2.01, 3: 1.64, 4: 1.42, 5: 1.27, 6: 1.16, 
 
 
 def test_minimum_detectable_effect():
-    assert {n: round(detectable(n - 1) / n**0.5, 2) for n in EFFECTS_WITH_SAMPLE_SD} == EFFECTS_WITH_SAMPLE_SD
-    assert {n: round(detectable(60) / n**0.5, 2) for n in EFFECTS_WITH_POOLED_SD} == EFFECTS_WITH_POOLED_SD
+    assert {
+        n: round(minimum_detectable_effect(n - 1) / n**0.5, 2) for n in EFFECTS_WITH_SAMPLE_SD
+    } == EFFECTS_WITH_SAMPLE_SD
+    assert {
+        n: round(minimum_detectable_effect(60) / n**0.5, 2) for n in EFFECTS_WITH_POOLED_SD
+    } == EFFECTS_WITH_POOLED_SD
 
 
 def test_paired_intervals_have_95_percent_coverage():
@@ -92,7 +98,7 @@ def test_paired_intervals_have_95_percent_coverage():
     for _ in range(studies):
         seed_effects = random.normal(0, 0.003, 3)
         a, b = (dict(enumerate((3 + gap + seed_effects + random.normal(0, 0.002, 3)).tolist())) for gap in (0, 0.004))
-        low, high = difference(a, b).interval()
+        low, high = compare_means(a, b).interval()
         covered += low <= 0.004 <= high
     assert covered / studies == pytest.approx(0.95, abs=0.01)
 
@@ -105,12 +111,12 @@ def test_gupta_critical_values(recipes, freedom, expected):
 
 
 def test_selection_bias():
-    assert [round(luck_of_winner(k, 3, 0.00354), 4) for k in (6, 12, 36)] == [0.0026, 0.0033, 0.0043]
+    assert [round(compute_selection_bias(k, 3, 0.00354), 4) for k in (6, 12, 36)] == [0.0026, 0.0033, 0.0043]
 
 
 def test_best_subset_selection():
     at_80 = {name: runs for name, runs in COSINE.items() if name.endswith("80")}
-    assert select_best_subset(at_80, pooled(COSINE, near=1)) == ["sync 80", "4 workers 80"]
+    assert select_best_subset(at_80, estimate_pooled_noise(COSINE, near=1)) == ["sync 80", "4 workers 80"]
 
 
 @pytest.mark.slow
@@ -120,7 +126,7 @@ def test_simultaneous_intervals_cover_the_true_differences():
     for _ in range(400):
         drawn = truth[:, None] + random.normal(0, 0.004, 3) + random.normal(0, 0.002, (6, 3))
         losses = {str(i): dict(enumerate(row.tolist())) for i, row in enumerate(drawn)}
-        noise, gaps = moderated(losses), truth - truth[int(order_by_mean(losses)[0])]
+        noise, gaps = estimate_moderated_noise(losses), truth - truth[int(order_by_mean(losses)[0])]
         intervals = {int(name): contrast.interval for name, contrast in contrast_with_best(losses, noise).items()}
         kept.append("0" in select_best_subset(losses, noise))
         covered.append(all(low <= gaps[index] <= high for index, (low, high) in intervals.items()))
@@ -138,7 +144,7 @@ def test_two_seed_intervals_cover_with_or_without_a_seed_effect(recipes):
             seed_effects = random.normal(0, share**0.5, 2)
             drawn = seed_effects + random.normal(0, (1 - share) ** 0.5, (recipes, 2))
             losses = {str(i): dict(enumerate((0.003 * row).tolist())) for i, row in enumerate(drawn)}
-            low, high = difference(losses["0"], losses["1"], moderated(losses)).interval()
+            low, high = compare_means(losses["0"], losses["1"], estimate_moderated_noise(losses)).interval()
             covered += low <= 0 <= high
         assert covered / studies >= 0.93  # two standard errors below 95%
 
@@ -156,7 +162,7 @@ def test_two_seed_intervals_cover_with_or_without_a_seed_effect(recipes):
 def test_named_tests_match_scipy(seeds, are_pairs, reference):
     random = np.random.default_rng(0)
     a, b = ({seed: random.normal(3, 0.003) for seed in recipe_seeds} for recipe_seeds in (range(30), seeds))
-    gap, expected = difference(a, b, are_pairs=are_pairs), reference(list(b.values()), list(a.values()))
+    gap, expected = compare_means(a, b, are_pairs=are_pairs), reference(list(b.values()), list(a.values()))
     assert (gap.t, gap.freedom, gap.p) == pytest.approx((expected.statistic, expected.df, expected.pvalue))
     assert gap.interval() == pytest.approx(tuple(expected.confidence_interval()))
 
@@ -164,20 +170,23 @@ def test_named_tests_match_scipy(seeds, are_pairs, reference):
 def test_a_clear_seed_effect_keeps_the_pairing_of_unequal_seed_sets():
     random = np.random.default_rng(0)
     a = {seed: random.normal(3, 0.02) for seed in range(8)}
-    gap = difference(a, {seed: a[seed] + random.normal(-0.012, 0.0002) for seed in range(4)})
+    gap = compare_means(a, {seed: a[seed] + random.normal(-0.012, 0.0002) for seed in range(4)})
     assert gap.pairs == 4 and gap.p < 1e-4
 
 
 def test_a_study_is_paired_only_if_its_seed_effect_is_clear():
-    pairs = [difference(runs["sync 80"], runs["8 workers 80"], moderated(runs)).pairs for runs in (WSD, COSINE)]
+    pairs = [
+        compare_means(runs["sync 80"], runs["8 workers 80"], estimate_moderated_noise(runs)).pairs
+        for runs in (WSD, COSINE)
+    ]
     assert pairs == [3, 0]
 
 
 def test_rounding_bounds_the_error_of_constant_differences():
-    gap = difference({1: 3.31, 2: 3.33}, {1: 3.32, 2: 3.34})
+    gap = compare_means({1: 3.31, 2: 3.33}, {1: 3.32, 2: 3.34})
     assert gap.deviation == pytest.approx(0.01 / 6**0.5) and gap.verdict() == "undecided"
 
 
 def test_copies_of_a_loss_count_as_one_run():
     a = COSINE["sync 80"]
-    assert difference(a, dict.fromkeys(a, 3.36)) == difference(a, {42: 3.36})
+    assert compare_means(a, dict.fromkeys(a, 3.36)) == compare_means(a, {42: 3.36})

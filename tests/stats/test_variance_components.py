@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from llama_c4.stats import variance_components
-from llama_c4.stats.variance_components import shares
+from llama_c4.stats.variance_components import estimate_variance_components
 
 
 def test_worked_values():
-    components = shares(np.array([[1.0, 2.0], [3.0, 4.0]]))
+    components = estimate_variance_components(np.array([[1.0, 2.0], [3.0, 4.0]]))
     assert [component.deviation**2 for component in components] == pytest.approx([2, 0.5, 0])
     assert [component.part for component in components] == pytest.approx([0.8, 0.2, 0])
 
@@ -21,7 +21,7 @@ def test_intervals_cover_the_true_fractions(truth, monkeypatch):
     parts = np.array(truth) / sum(truth)
     for _ in range(studies):
         w, d, e = (random.normal(0, np.sqrt(v), size) for v, size in zip(truth, ((5, 1), (1, 5), (5, 5)), strict=True))
-        components = shares(3 + w + d + e)
+        components = estimate_variance_components(3 + w + d + e)
         covered += [
             component.interval[0] <= part <= component.interval[1]
             for component, part in zip(components, parts, strict=True)
@@ -32,4 +32,4 @@ def test_intervals_cover_the_true_fractions(truth, monkeypatch):
 def test_too_small_or_nonfinite_input_is_rejected():
     for losses in (np.ones((1, 5)), np.array([[1.0, 2.0], [3.0, np.nan]])):
         with pytest.raises(ValueError, match="2 x 2"):
-            shares(losses)
+            estimate_variance_components(losses)

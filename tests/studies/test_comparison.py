@@ -11,16 +11,18 @@ from tests.stats.published import COSINE, WSD
 from tests.studies.fake_studies import write_study
 
 
-def write_table(path, recipes, *, mark=",", comma=".", head=("recipe", "seed", "loss"), end="\n", encoding="utf-8"):
+def write_table(
+    path, recipes, *, delimiter=",", decimal_mark=".", header=("recipe", "seed", "loss"), end="\n", encoding="utf-8"
+):
     rows = [
-        head,
+        header,
         *(
-            (name, str(seed), str(loss).replace(".", comma))
+            (name, str(seed), str(loss).replace(".", decimal_mark))
             for name, runs in recipes.items()
             for seed, loss in runs.items()
         ),
     ]
-    path.write_bytes("".join(mark.join(row) + end for row in rows).encode(encoding))
+    path.write_bytes("".join(delimiter.join(row) + end for row in rows).encode(encoding))
     return path
 
 
@@ -103,11 +105,16 @@ def test_second_table_and_missing_path_are_rejected(tmp_path, capsys):
 # --- run folders ------------------------------------------------------------------------------------------------------
 
 
-def write_recipe(folder, *, lr, seeds, worse=0.0, words=(), **kwargs):
+def write_recipe(folder, *, lr, seeds, worse=0.0, overrides=(), **kwargs):
     for seed in seeds:
         loss = kwargs.get("loss", lambda update, seed=seed: healthy(update) + worse + 0.003 * math.sin(seed))
         write_run(
-            folder, f"lr{lr}-s{seed}{''.join(words)[-12:]}", lr=lr, seed=seed, words=words, **{**kwargs, "loss": loss}
+            folder,
+            f"lr{lr}-s{seed}{''.join(overrides)[-12:]}",
+            lr=lr,
+            seed=seed,
+            overrides=overrides,
+            **{**kwargs, "loss": loss},
         )
     return folder
 
@@ -123,7 +130,9 @@ def test_runs_that_differ_in_their_seeds_are_one_recipe(tmp_path, capsys):
 
 def test_checkpoint_and_evaluation_settings_do_not_split_a_recipe(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1,))
-    write_recipe(tmp_path, lr=0.002, seeds=(2,), words=("training.checkpoint_policy=none", "evaluation.batch_size=7"))
+    write_recipe(
+        tmp_path, lr=0.002, seeds=(2,), overrides=("training.checkpoint_policy=none", "evaluation.batch_size=7")
+    )
     assert "one recipe" in run_compare(capsys, tmp_path)
 
 
@@ -168,20 +177,20 @@ DATA_ORDER_OVERRIDES = {
 @pytest.mark.parametrize(("override", "key"), DATA_ORDER_OVERRIDES.values(), ids=DATA_ORDER_OVERRIDES.keys())
 def test_runs_with_different_data_orders_are_not_paired(override, key, tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
-    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=(override,))
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=(override,))
     output = run_compare(capsys, tmp_path)
     assert "none: data order differs" in output and key in output and "significantly" in output
 
 
 def test_different_model_shapes_share_only_the_data(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3))
-    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, words=("model.num_layers=2",))
+    write_recipe(tmp_path, lr=0.002, seeds=(1, 2, 3), worse=0.02, overrides=("model.num_layers=2",))
     assert "same data settings, different initial weights" in run_compare(capsys, tmp_path)
 
 
 def test_different_validation_splits_are_rejected(tmp_path, capsys):
     write_recipe(tmp_path, lr=0.002, seeds=(1, 2))
-    write_recipe(tmp_path, lr=0.004, seeds=(1, 2), words=("data.validation_tokens=99999",))
+    write_recipe(tmp_path, lr=0.004, seeds=(1, 2), overrides=("data.validation_tokens=99999",))
     assert "validation splits" in run_compare(capsys, tmp_path, code=2)
 
 

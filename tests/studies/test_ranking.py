@@ -8,11 +8,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.report.seed_table import seeds_together
-from llama_c4.results.final_losses import recipes_of
+from llama_c4.report.seed_table import render_seed_table
+from llama_c4.results.final_losses import group_by_recipe
 from llama_c4.results.run_summary import scan
-from llama_c4.stats.seed_variance import pooled
-from llama_c4.studies.ranking import behind_words, listed, ranking_of, verdicts, with_reach
+from llama_c4.stats.seed_variance import estimate_pooled_noise
+from llama_c4.studies.ranking import (
+    format_gap_to_best,
+    format_loss_with_ci,
+    format_names,
+    rank_recipes,
+    summarize_ranking,
+)
 from tests.fake_runs import healthy, write_run
 from tests.stats.published import COSINE
 
@@ -21,63 +27,63 @@ ONE_SEED = {name: {42: runs[42]} for name, runs in AT_80.items()}
 
 
 def test_summary_names_the_contenders() -> None:
-    ranking = ranking_of(AT_80)
-    assert ranking.rivals == ["4 workers 80", "8 workers 80"]
-    assert "4 workers 80 and 8 workers 80" in verdicts(ranking)[0]
+    ranking = rank_recipes(AT_80)
+    assert ranking.contenders == ["4 workers 80", "8 workers 80"]
+    assert "4 workers 80 and 8 workers 80" in summarize_ranking(ranking)[0]
     variance = np.var(list(AT_80["sync 80"].values()), ddof=1)  # also the median of the three
     half_width = 2.447 * math.sqrt((4 * variance / math.log(2) + 2 * variance) / 6 / 3)
-    assert with_reach(ranking.places[0]) == f"3.3474 ± {half_width:.4f}"
+    assert format_loss_with_ci(ranking.entries[0]) == f"3.3474 ± {half_width:.4f}"
 
 
 def test_single_seeds_have_no_interval_and_suggest_more_seeds() -> None:
-    ranking = ranking_of(ONE_SEED)
-    assert [entry.recipe for entry in ranking.places] == ["sync 80", "4 workers 80", "8 workers 80"]
-    assert (with_reach(ranking.places[1]), behind_words(ranking.places[1])) == ("3.3497", "+0.0042")
-    no_test, sd_hint = verdicts(ranking)
+    ranking = rank_recipes(ONE_SEED)
+    assert [entry.recipe for entry in ranking.entries] == ["sync 80", "4 workers 80", "8 workers 80"]
+    assert (format_loss_with_ci(ranking.entries[1]), format_gap_to_best(ranking.entries[1])) == ("3.3497", "+0.0042")
+    no_test, sd_hint = summarize_ranking(ranking)
     assert no_test.startswith("No significance test") and no_test.endswith("runtime.seed=43,44.")
     assert "0.0042 lower" in sd_hint and "less than 0.0015" in sd_hint  # 0.004156 / (1.96 √2)
 
 
 def test_borrowed_noise_is_marked() -> None:
-    noise = pooled(COSINE, near=1)
+    noise = estimate_pooled_noise(COSINE, near=1)
     assert noise is not None
-    ranking = ranking_of(ONE_SEED, (noise, "stage 20m"))
-    assert ranking.rivals == ["4 workers 80", "8 workers 80"]
-    assert "0.0035" in verdicts(ranking)[-1] and "9 recipes of stage 20m" in verdicts(ranking)[-1]
-    assert ranking_of(AT_80, (noise, "stage 20m")).lender == ""
+    ranking = rank_recipes(ONE_SEED, (noise, "stage 20m"))
+    assert ranking.contenders == ["4 workers 80", "8 workers 80"]
+    assert "0.0035" in summarize_ranking(ranking)[-1] and "9 recipes of stage 20m" in summarize_ranking(ranking)[-1]
+    assert rank_recipes(AT_80, (noise, "stage 20m")).noise_source == ""
 
 
 def test_selection_bias_excludes_the_shared_seed_effect() -> None:
     random, actual_bias, predicted_bias = np.random.default_rng(1), [], []
     for _ in range(300):
         losses = 3 + random.normal(0, 0.02, 3) + random.normal(0, 0.003, (6, 3))
-        ranking = ranking_of({str(index): dict(enumerate(runs.tolist())) for index, runs in enumerate(losses)})
-        actual_bias.append(losses.mean() - ranking.places[0].loss)
-        predicted_bias.append(ranking.luck)
+        ranking = rank_recipes({str(index): dict(enumerate(runs.tolist())) for index, runs in enumerate(losses)})
+        actual_bias.append(losses.mean() - ranking.entries[0].loss)
+        predicted_bias.append(ranking.selection_bias)
     assert np.mean(predicted_bias) == pytest.approx(np.mean(actual_bias), rel=0.1)
 
 
 def test_distant_recipe_uses_its_own_variance() -> None:
     near = {"a": {1: 3.0, 2: 3.002}, "b": {1: 3.01, 2: 3.012}}
-    entries = {entry.recipe: entry for entry in ranking_of(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).places}
+    entries = {entry.recipe: entry for entry in rank_recipes(near | {"c": {1: 3.4, 2: 3.5}, "d": {1: 3.6}}).entries}
     assert entries["c"].reach == pytest.approx(4.3027 * 0.05, rel=1e-4)  # its own sd, the prior's 2 df
     assert (entries["d"].reach, entries["d"].behind_low, entries["d"].may_be_best) == (None, None, False)
 
 
 def test_two_recipes_use_the_paired_test() -> None:
-    ranking = ranking_of({"a": {1: 3.54, 2: 3.49}, "b": {1: 3.542, 2: 3.491}})
-    assert behind_words(ranking.places[1]) == "+0.0015 [-0.0049, +0.0079], p = 0.20"  # 0.0015 ± 12.706 · 0.0005
-    assert ranking.nearest is not None
-    assert ranking.nearest.freedom == 1
+    ranking = rank_recipes({"a": {1: 3.54, 2: 3.49}, "b": {1: 3.542, 2: 3.491}})
+    assert format_gap_to_best(ranking.entries[1]) == "+0.0015 [-0.0049, +0.0079], p = 0.20"  # 0.0015 ± 12.706 · 0.0005
+    assert ranking.runner_up_difference is not None
+    assert ranking.runner_up_difference.freedom == 1
 
 
 def test_clear_winner_is_reported_as_significant() -> None:
-    assert verdicts(ranking_of(AT_80 | {"new": {42: 3.2, 43: 3.201}}))[0].startswith("new is significantly")
-    assert verdicts(ranking_of({"": {1: 3.0, 2: 3.1}})) == []
+    assert summarize_ranking(rank_recipes(AT_80 | {"new": {42: 3.2, 43: 3.201}}))[0].startswith("new is significantly")
+    assert summarize_ranking(rank_recipes({"": {1: 3.0, 2: 3.1}})) == []
 
 
 def test_long_name_lists_are_truncated() -> None:
-    assert [listed(list("abcdefgh")[:n]) for n in (1, 2, 5, 8)] == [
+    assert [format_names(list("abcdefgh")[:n]) for n in (1, 2, 5, 8)] == [
         "a",
         "a and b",
         "a, b, c, d and e",
@@ -91,7 +97,7 @@ def test_seed_table_counts_diverged_and_unfinished_runs(tmp_path: Path) -> None:
             write_run(tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda u, s=seed, r=lr: healthy(u) + s / 100 + r)
     write_run(tmp_path, "bad", lr=0.001, seed=3, loss=lambda update: math.nan)
     write_run(tmp_path, "on", lr=0.002, seed=3, updates=60, state="interrupted")
-    page = seeds_together(scan(tmp_path))
+    page = render_seed_table(scan(tmp_path))
     assert "3, 1 diverged" in page and "3, 1 not finished" in page
     assert page.count("±") == 2  # the mean of the other recipe, and the caption
 
@@ -99,5 +105,5 @@ def test_seed_table_counts_diverged_and_unfinished_runs(tmp_path: Path) -> None:
 def test_same_settings_in_different_folders_are_one_recipe(tmp_path: Path) -> None:
     for parent in ("a", "b"):
         write_run(tmp_path / parent, "run")
-    (recipe,) = recipes_of(scan(tmp_path))
-    assert len(recipe.runs) == 2 and len(recipe.losses) == 1 and not seeds_together(scan(tmp_path))
+    (recipe,) = group_by_recipe(scan(tmp_path))
+    assert len(recipe.runs) == 2 and len(recipe.losses) == 1 and not render_seed_table(scan(tmp_path))

@@ -11,7 +11,7 @@ import pytest
 
 import llama_c4
 from llama_c4.results.run_summary import scan
-from llama_c4.studies.recipes import study_records
+from llama_c4.studies.recipes import build_study_records
 from tests.fake_runs import UPDATES, healthy, write_run
 
 
@@ -37,10 +37,10 @@ def test_row_has_settings_mean_and_interval(study: Path) -> None:
 
 
 def test_wandb_records_have_the_statistics_of_each_runs_recipe(study: Path) -> None:
-    records = study_records(scan(study))
+    records = build_study_records(scan(study))
     assert {path.name for path in records} == {"0.001-1", "0.001-2", "0.002-1", "0.002-2"}
     assert records[study / "0.002-1"]["behind"] == pytest.approx(0.001)
-    assert study_records(scan(study / "0.002-1")) == {}
+    assert build_study_records(scan(study / "0.002-1")) == {}
 
 
 def test_recipes_does_not_import_torch(study: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.results.run_summary import read_run, scan
-from llama_c4.studies.run_table import COLUMNS, notes, print_runs, ranked, table_lines
+from llama_c4.studies.run_table import COLUMNS, format_table_lines, list_footnotes, print_runs, sort_by_rank
 from tests.campaign import slots
 from tests.fake_runs import always_nan, healthy, write_run
 from tests.processes import shown_on
@@ -23,18 +23,18 @@ WIDTHS = (40, 70, 100, 140)
 
 def render_lines(folder: Path, width: int) -> list[str]:
     """Render the table for a terminal width."""
-    return [line.plain.rstrip() for line in table_lines(ranked(scan(folder)), width=width)]
+    return [line.plain.rstrip() for line in format_table_lines(sort_by_rank(scan(folder)), width=width)]
 
 
 def test_runs_are_sorted_by_loss_then_unfinished_then_diverged(outputs: Path) -> None:
-    order = [run.name for run in ranked(scan(outputs))]
+    order = [run.name for run in sort_by_rank(scan(outputs))]
     assert order == ["lr-0.004", "resumed", "lr-0.008", "torn", "unfinished", "nan-5-9", "all-nan", "inf"]
 
 
 def test_a_diverged_run_is_last_even_with_the_smallest_final_loss(tmp_path: Path) -> None:
     write_run(tmp_path, "lucky", loss=lambda update: math.nan if update == 7 else healthy(update) - 1)
     write_run(tmp_path, "begun", updates=3, state="interrupted")
-    assert [run.name for run in ranked(scan(tmp_path))] == ["begun", "lucky"]
+    assert [run.name for run in sort_by_rank(scan(tmp_path))] == ["begun", "lucky"]
 
 
 def test_table_shows_every_run_state(outputs: Path) -> None:
@@ -56,8 +56,10 @@ def test_no_line_is_wider_than_the_terminal(outputs: Path, width: int) -> None:
 def test_every_column_is_shown_or_listed_as_hidden(outputs: Path, width: int) -> None:
     lines = render_lines(outputs, width)
     headings = re.split(r"\s{2,}", "  ".join(lines[: 2 if lines[0] == "run" else 1]).strip())
-    hidden = next((n.split(": ")[1].split(", ") for n in notes(scan(outputs), width=width) if "hidden" in n), [])
-    assert sorted(headings + hidden) == sorted(column.heading for column in COLUMNS if column.shown)
+    hidden = next(
+        (n.split(": ")[1].split(", ") for n in list_footnotes(scan(outputs), width=width) if "hidden" in n), []
+    )
+    assert sorted(headings + hidden) == sorted(column.heading for column in COLUMNS if column.display)
 
 
 LABEL = "20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-"
@@ -73,8 +75,8 @@ def test_a_name_is_never_broken(tmp_path: Path, name: str) -> None:
 def test_names_that_differ_only_in_hash_show_their_differing_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    write_run(tmp_path, LABEL + "0123abcd", words=("lr_schedule.warmup_steps=5",))
-    write_run(tmp_path, LABEL + "89abcdef", words=("lr_schedule.warmup_steps=20",))
+    write_run(tmp_path, LABEL + "0123abcd", overrides=("lr_schedule.warmup_steps=5",))
+    write_run(tmp_path, LABEL + "89abcdef", overrides=("lr_schedule.warmup_steps=20",))
     write_run(tmp_path, "other", lr=0.1)
     (head, *rows) = (re.split(r"\s{2,}", line.strip()) for line in render_lines(tmp_path, 140))
     assert head[-1] == "differs in"
@@ -111,7 +113,7 @@ def test_a_stopped_run_has_the_loss_of_its_last_evaluation_marked(
     ]
     (folder / "evaluations.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     assert "4.2500*" in render_lines(tmp_path, 80)[1].split()
-    assert "`llama-c4 evaluate`" in notes(scan(tmp_path), width=80)[-1]
+    assert "`llama-c4 evaluate`" in list_footnotes(scan(tmp_path), width=80)[-1]
     print_runs(tmp_path)
     head, row = (line.split("\t") for line in capsys.readouterr().out.splitlines())
     cells = dict(zip(head, row, strict=True))
@@ -120,7 +122,7 @@ def test_a_stopped_run_has_the_loss_of_its_last_evaluation_marked(
 
 def test_deleted_checkpoint_shows_in_the_state(tmp_path: Path) -> None:
     (write_run(tmp_path, "run") / "final.pt").unlink()
-    write_run(tmp_path, "keeps-none", words=("training.checkpoint_policy=none",))
+    write_run(tmp_path, "keeps-none", overrides=("training.checkpoint_policy=none",))
     (tmp_path / "keeps-none" / "final.pt").unlink()
     assert {run.name: run.state for run in scan(tmp_path)} == {"run": "finished (no state)", "keeps-none": "finished"}
 
@@ -150,14 +152,14 @@ def test_footnote_counts_the_contenders(tmp_path: Path) -> None:
         write_run(
             tmp_path, f"{lr}-{seed}", lr=lr, seed=seed, loss=lambda update, offset=offset: healthy(update) + offset
         )
-    footnotes = notes(ranked(scan(tmp_path)), width=140)
+    footnotes = list_footnotes(sort_by_rank(scan(tmp_path)), width=140)
     assert len(footnotes) == 1 and "1 other recipe" in footnotes[0] and "llama-c4 card" in footnotes[0]
-    assert notes([run for run in scan(tmp_path) if run.seed == 1], width=140) == []
+    assert list_footnotes([run for run in scan(tmp_path) if run.seed == 1], width=140) == []
 
 
 def test_corrupt_files_are_named_below_the_table(tmp_path: Path) -> None:
     (write_run(tmp_path, "run") / "status.json").write_text("{")
-    assert "status.json" in notes(scan(tmp_path), width=140)[-1]
+    assert "status.json" in list_footnotes(scan(tmp_path), width=140)[-1]
 
 
 def test_piped_output_is_tsv_in_full_precision(outputs: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -208,9 +210,9 @@ def test_empty_folder_gives_a_hint_or_only_the_tsv_header(
 def test_a_run_without_a_single_number_still_has_a_row(tmp_path: Path) -> None:
     write_run(tmp_path, "empty", updates=0, state="starting")
     run = read_run(tmp_path / "empty")
-    assert all(column.shown(run) for column in COLUMNS if column.shown)
+    assert all(column.display(run) for column in COLUMNS if column.display)
     write_run(tmp_path, "nothing but nan", loss=always_nan, updates=1, state="diverged")
-    assert [r.name for r in ranked(scan(tmp_path))] == ["empty", "nothing but nan"]
+    assert [r.name for r in sort_by_rank(scan(tmp_path))] == ["empty", "nothing but nan"]
 
 
 def test_runs_with_equal_names_are_listed_by_path(tmp_path, monkeypatch, capsys):

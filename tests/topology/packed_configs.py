@@ -20,7 +20,7 @@ def packed_config(name: str, num_workers: int, **changes: Any) -> PackedConfig:
     return PackedConfig(name=name, num_workers=num_workers, **(values | changes))  # type: ignore[arg-type]
 
 
-def serves(name: str, num_workers: int) -> bool:
+def supports(name: str, num_workers: int) -> bool:
     """Check whether the topology is defined for this number of workers."""
     if name == "reciprocal_ring":
         return num_workers in (1, 2, 4, 6, 8)

@@ -14,9 +14,9 @@ from llama_c4.topology import gossip_mixing
 from llama_c4.topology.gossip_mixing import consensus_distance, mix_
 from llama_c4.topology.graphs import TOPOLOGIES, build_topology
 from llama_c4.topology.rounds import Dense, Mean, Neighbours, NoMixing, Round
-from tests.topology.packed_configs import CUSTOM, SIZES, packed_config, serves
+from tests.topology.packed_configs import CUSTOM, SIZES, packed_config, supports
 
-CASES = [(name, n) for name in TOPOLOGIES for n in SIZES if name != "matrix" and serves(name, n)]
+CASES = [(name, n) for name in TOPOLOGIES for n in SIZES if name != "matrix" and supports(name, n)]
 DENSE = Dense(np.array(CUSTOM))
 RING = Neighbours(0.5, ((0.5, (2, 0, 1)),))
 TWO_SETS = Neighbours(0.2, ((0.3, (2, 0, 1)), (0.5, (1, 2, 0))))

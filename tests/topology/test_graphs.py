@@ -11,14 +11,14 @@ import numpy as np
 import pytest
 
 from llama_c4.config.schema import PackedConfig
-from llama_c4.config.validation.worker_rules import num_workers_fault
-from llama_c4.topology.graphs import TOPOLOGIES, Cyclic, build_topology
+from llama_c4.config.validation.worker_rules import check_num_workers
+from llama_c4.topology.graphs import TOPOLOGIES, CyclicTopology, build_topology
 from llama_c4.topology.rounds import Dense, Neighbours, NoMixing
-from tests.topology.packed_configs import SIZES, expected_matrix, offsets, packed_config, serves
+from tests.topology.packed_configs import SIZES, expected_matrix, offsets, packed_config, supports
 
 ROOT = Path(__file__).resolve().parents[2]
 FIXED = [name for name in TOPOLOGIES if name not in ("random_matching", "matrix")]
-CASES = [(name, n) for name in FIXED for n in SIZES if serves(name, n)]
+CASES = [(name, n) for name in FIXED for n in SIZES if supports(name, n)]
 T = 13  # updates, more than twice the longest cycle
 
 
@@ -68,7 +68,7 @@ def test_a_single_worker_never_mixes(name: str) -> None:
 @pytest.mark.parametrize(("name", "n"), CASES)
 def test_cycle_is_minimal_and_phase_is_t_mod_cycle(name: str, n: int) -> None:
     topology = build_topology(packed_config(name, n))
-    assert isinstance(topology, Cyclic) and topology.num_workers == n
+    assert isinstance(topology, CyclicTopology) and topology.num_workers == n
     cycle = topology.cycle
     assert [topology.phase(t) for t in range(T)] == [t % cycle for t in range(T)]
     assert len({topology.round(t) for t in range(T)}) == cycle
@@ -77,7 +77,7 @@ def test_cycle_is_minimal_and_phase_is_t_mod_cycle(name: str, n: int) -> None:
 
 def test_cycles_have_the_documented_lengths() -> None:
     def cycles(name: str) -> dict[int, int | None]:
-        return {n: build_topology(packed_config(name, n)).cycle for n in SIZES if serves(name, n)}
+        return {n: build_topology(packed_config(name, n)).cycle for n in SIZES if supports(name, n)}
 
     assert cycles("one_peer_exponential") == {1: 1, 2: 1, 3: 2, 4: 2, 5: 3, 6: 3, 8: 3}
     assert cycles("reciprocal_exponential") == {1: 1, 2: 1, 4: 2, 8: 3}
@@ -114,7 +114,7 @@ def test_exponential_cycle_is_not_the_mean_for_other_sizes(n: int) -> None:
     ],
 )
 def test_unpairable_number_of_workers_is_rejected_with_alternatives(name: str, n: int, nearest: str) -> None:
-    error = num_workers_fault(name, n)
+    error = check_num_workers(name, n)
     assert error is not None and error.startswith(f"topology.num_workers={n}")
     assert f"topology.name={name}" in error and f"topology.num_workers={nearest}" in error
     assert f"topology.name={name.replace('reciprocal', 'one_peer')}" in error
@@ -122,7 +122,7 @@ def test_unpairable_number_of_workers_is_rejected_with_alternatives(name: str, n
 
 @pytest.mark.parametrize("name", TOPOLOGIES)
 def test_only_reciprocal_topologies_restrict_the_number_of_workers(name: str) -> None:
-    assert [n for n in SIZES if num_workers_fault(name, n) is None] == [n for n in SIZES if serves(name, n)]
+    assert [n for n in SIZES if check_num_workers(name, n) is None] == [n for n in SIZES if supports(name, n)]
 
 
 # --- random matchings -------------------------------------------------------------------------------------------------

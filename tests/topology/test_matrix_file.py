@@ -77,7 +77,7 @@ def test_row_sums_tolerate_decimal_rounding(tmp_path: Path) -> None:
 def test_invalid_content_gives_one_error_with_key_and_file(tmp_path: Path, content: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as error:
         load_topology(tmp_path, content)
-    assert len(error.value.faults) == 1
+    assert len(error.value.messages) == 1
     assert str(error.value).startswith(f"topology.matrix_file={tmp_path / 'w.json'}: ")
     assert len(str(error.value)) < 400
 

@@ -86,7 +86,7 @@ class Worker:
                 p.copy_(x[name])
 
 
-def workers_of(packed: Llama, **recipes: Sequence[Any]) -> list[Worker]:
+def build_reference_workers(packed: Llama, **recipes: Sequence[Any]) -> list[Worker]:
     """Split a packed model into independent models. Each hyperparameter has one entry per worker."""
     workers = []
     for i in range(packed.num_workers or 0):

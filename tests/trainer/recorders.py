@@ -37,10 +37,10 @@ class Recorder:
         self.saved.append((replace(progress), deepcopy(self.engine.state_dict())))
         self._happened(f"{kind} {progress.update}.{progress.micro_step}")
 
-    def rescue(self, progress: Progress) -> None:
+    def save_recovery(self, progress: Progress) -> None:
         self._keep("rescue", progress)
 
-    def rescue_if_due(self, progress: Progress) -> None:
+    def save_recovery_if_due(self, progress: Progress) -> None:
         self._happened("rescue?")
 
     def save_if_due(self, progress: Progress, update: Update) -> None:

@@ -13,7 +13,7 @@ from torch._inductor.exc import InductorError
 from llama_c4.config.errors import ConfigError
 from llama_c4.runtime.compilation import compile_for_shape
 from llama_c4.trainer.sync import SyncEngine
-from llama_c4.tuning.interleave import failure_class
+from llama_c4.tuning.interleave import classify_failure
 from tests.compiler import needs_compiler
 from tests.tiny_training import TinyModel, TinyStream, bitwise_equal, tiny_engine, tiny_plan, weights
 
@@ -115,7 +115,7 @@ def test_out_of_memory_during_autotuning_is_not_a_compilation_error(
     dispatch = compile_for_shape(lambda tokens, targets: tokens.sum(), shape=(2, 4), mode="default")
     with pytest.raises(torch.OutOfMemoryError, match="CUDA out of memory") as raised:
         dispatch(*_inputs(2))
-    assert failure_class(raised.value) == "device_memory"
+    assert classify_failure(raised.value) == "device_memory"
 
 
 def test_many_shapes_compile_in_one_process_and_no_graph_is_discarded(monkeypatch: pytest.MonkeyPatch) -> None:

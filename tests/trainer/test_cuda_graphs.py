@@ -21,11 +21,11 @@ from llama_c4.data.batch import Batch
 from llama_c4.optim.build import build_optimizer
 from llama_c4.run import build
 from llama_c4.trainer.cuda_graphs import (
-    WARMUP,
+    WARMUP_RUNS,
     GraphedFullBatchEngine,
     GraphedPackedEngine,
     GraphedSyncEngine,
-    record_cuda_graph,
+    capture_cuda_graph,
 )
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
@@ -35,7 +35,7 @@ from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress, Update
 from tests.end_to_end.runs import assert_same
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama
 from tests.tiny_training import T, TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, tiny_runtime, weights
 
 PLAN = tiny_plan(total_tokens=320, epoch_tokens=104)  # 21 updates of 4 blocks, the last of each epoch shortened
@@ -87,7 +87,7 @@ def full_batch(accumulator: str) -> Callable[..., Any]:
             micro_batch_shape=(1, T),
             num_micro_batches=4,
         )
-        engine.calibrate(engine.gradient_of(to_device(TinyStream().batch(0, 1), device))[1])
+        engine.calibrate(engine.compute_gradients(to_device(TinyStream().batch(0, 1), device))[1])
         return engine
 
     return build_engine
@@ -101,7 +101,7 @@ def batches(engine: Any, update: Update) -> Iterator[Batch]:
     """Yield micro-batches: 3 + 1 blocks, one 4x larger batch for packed workers, or a constant fixed set."""
     first, count = update.first_block, update.num_blocks
     if isinstance(engine, PackedEngine):
-        yield dealt(4 * first, 4 * count, 8)
+        yield packed_batch(4 * first, 4 * count, 8)
     elif isinstance(engine, FullBatchEngine):
         yield from (TinyStream(ignored=0.5 * (i == 3)).batch(i, 1) for i in range(4))
     else:
@@ -153,7 +153,7 @@ def test_graphed_run_matches_eager_run_bitwise(run: str) -> None:
     assert bitwise_equal(engine.state_dict(), plain.state_dict())
     # Full batch: includes the calibration gradient; the ragged micro-batch is never replayed.
     gradients = 3 * PLAN.num_updates + 1
-    assert replays.count == (gradients if engine_class is GraphedFullBatchEngine else NUM_FULL_UPDATES) - WARMUP
+    assert replays.count == (gradients if engine_class is GraphedFullBatchEngine else NUM_FULL_UPDATES) - WARMUP_RUNS
     resumed = build(partial(engine_class, record=FakeCapture()))
     train(resumed, reloaded_in=11)
     assert bitwise_equal(resumed.state_dict(), plain.state_dict())
@@ -162,7 +162,7 @@ def test_graphed_run_matches_eager_run_bitwise(run: str) -> None:
 def test_lane_state_includes_queued_micro_step() -> None:
     graphed, plain = workers("identity")(partial(GraphedPackedEngine, record=FakeCapture())), workers("identity")()
     for engine in (graphed, plain):
-        engine.accumulate(dealt(0, 16, 8), PLAN.update(0))
+        engine.accumulate(packed_batch(0, 16, 8), PLAN.update(0))
     actual, expected = (Lane(engine, 3).state_dict() for engine in (graphed, plain))
     assert expected["accumulated"] is not None and bitwise_equal(actual, expected)
 
@@ -209,7 +209,7 @@ def test_garbage_autograd_nodes_are_collected_before_capture(monkeypatch: pytest
     loss.itself, reference = loss, weakref.ref(loss)
     del loss
     assert reference() is not None
-    record_cuda_graph(lambda: None, None)
+    capture_cuda_graph(lambda: None, None)
     assert reference() is None
 
 
@@ -241,7 +241,7 @@ def failing_capture(work: Callable[[], None], pool: Any) -> Callable[[], None]:
 def test_failed_capture_falls_back_to_eager_and_logs_once() -> None:
     messages: list[str] = []
     engine, plain = sync_engine(partial(GraphedSyncEngine, record=failing_capture)), sync_engine()
-    engine.recorder.tell = messages.append
+    engine.graph_runner.log = messages.append
     assert train(engine, reloaded_in=10) == train(plain)
     assert_same(engine.state_dict(), plain.state_dict())
     (message,) = messages
@@ -271,9 +271,14 @@ def test_auto_uses_graphs_for_small_micro_batches(
     runtime = tiny_runtime(device=torch.device("cuda"))
     monkeypatch.setattr(build, "build_runtime", lambda *_, **__: runtime)
     common = ["model=20m", "model.context_length=1024"]
-    assert build.runtime_of(compose_config([*common, "runtime.cuda_graph=auto", *overrides])).cuda_graph is expected
-    assert not build.runtime_of(compose_config([*common, *overrides])).cuda_graph
+    assert (
+        build.build_exact_runtime(compose_config([*common, "runtime.cuda_graph=auto", *overrides])).cuda_graph
+        is expected
+    )
+    assert not build.build_exact_runtime(compose_config([*common, *overrides])).cuda_graph
 
 
 def test_auto_uses_no_graph_on_cpu() -> None:
-    assert not build.runtime_of(compose_config(["model=20m", "runtime=cpu", "runtime.cuda_graph=auto"])).cuda_graph
+    assert not build.build_exact_runtime(
+        compose_config(["model=20m", "runtime=cpu", "runtime.cuda_graph=auto"])
+    ).cuda_graph

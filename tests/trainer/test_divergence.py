@@ -19,7 +19,7 @@ from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress
 from tests.metrics.runs import MiniLogger
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama, update_at
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal, tiny_plan, weights
 from tests.trainer.recorders import Recorder
 
@@ -82,12 +82,12 @@ def gossip_engine(**runtime: Any) -> Any:
 def test_no_host_sync_between_log_records_on_asynchronous_device(
     engine_of: Callable[..., Any], size: int, is_asynchronous: bool, tmp_path: Path
 ) -> None:
-    deal = TinyStream().batch if size == 2 else lambda first, count: dealt(first, count, 4)
+    deal = TinyStream().batch if size == 2 else lambda first, count: packed_batch(first, count, 4)
     batches, reads = [deal(first, size) for first in range(0, 80, size)], HostReads()
     loop = CountingRecorder(engine_of(is_asynchronous=is_asynchronous), tmp_path / "metrics.jsonl", batches, reads)
     with reads, reads.inside():
         train(
-            loop.engine, loop, PLAN, Progress(), micro_batch_size=size, lr_of=lambda update: 0.01,
+            loop.engine, loop, PLAN, Progress(), micro_batch_size=size, get_lr=lambda update: 0.01,
             checkpoints=loop, logger=loop, probes=[], stop=loop,
         )  # fmt: skip
     reads_per_update = [after - before for before, after in zip(loop.counts, loop.counts[1:], strict=False)]
@@ -96,7 +96,7 @@ def test_no_host_sync_between_log_records_on_asynchronous_device(
 
 
 def train_on(engine: Any, index: int, *, lr: float = 0.003) -> Any:
-    batch = dealt(4 * index, 4, 4) if hasattr(engine, "arena") else TinyStream().batch(4 * index, 4)
+    batch = packed_batch(4 * index, 4, 4) if hasattr(engine, "arena") else TinyStream().batch(4 * index, 4)
     engine.accumulate(batch, update_at(index, 4))
     return engine.apply(lr, update_at(index, 4))
 
@@ -154,7 +154,7 @@ def test_undetected_divergence_is_never_checkpointed() -> None:
     poison(engine)
     with pytest.raises(DivergedError, match="update 1 is not finite"):
         train(
-            engine, loop, PLAN, Progress(), micro_batch_size=4, lr_of=lambda update: 0.01,
+            engine, loop, PLAN, Progress(), micro_batch_size=4, get_lr=lambda update: 0.01,
             checkpoints=loop, logger=loop, probes=[], stop=loop,
         )  # fmt: skip
     assert loop.saved == []

@@ -21,8 +21,13 @@ from llama_c4.runtime.stop_signals import Stopped
 from llama_c4.trainer.engine import Engine, StepOutcome, UpdateObserver
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
-from llama_c4.trainer.micro_batch_records import path_of, read_micro_batches, write_micro_batches
-from llama_c4.trainer.reproducibility import compare, evenly_spaced, make_sure, unrepeatable
+from llama_c4.trainer.micro_batch_records import micro_batches_path, read_micro_batches, write_micro_batches
+from llama_c4.trainer.reproducibility import (
+    check_reproducibility,
+    compare_recorded_losses,
+    find_nondeterministic_gradients,
+    select_evenly_spaced,
+)
 from llama_c4.training_plan import Progress, Update
 from tests.tiny_training import (
     T,
@@ -54,7 +59,7 @@ def build_engine(accumulator: str = "float32", *, dtype: torch.dtype = torch.flo
         micro_batch_shape=(SIZE, T),
         num_micro_batches=COUNT,
     )
-    engine.calibrate(engine.gradient_of(micro_batch(0))[1])
+    engine.calibrate(engine.compute_gradients(micro_batch(0))[1])
     return engine
 
 
@@ -198,10 +203,10 @@ def test_observer_sees_each_micro_batch_once_and_changes_nothing(name: str) -> N
 
 def test_nondeterministic_gradient_is_identified() -> None:
     engine = build_engine()
-    assert unrepeatable(engine, micro_batch(0)) == []
+    assert find_nondeterministic_gradients(engine, micro_batch(0)) == []
     noise = torch.Generator().manual_seed(0)
     engine.evaluation_model().get_parameter("layer").register_hook(lambda g: g + 1e-9 * torch.rand((), generator=noise))
-    assert unrepeatable(engine, micro_batch(0)) == ["layer"]
+    assert find_nondeterministic_gradients(engine, micro_batch(0)) == ["layer"]
 
 
 def test_recomputed_losses_are_compared_with_recorded_losses() -> None:
@@ -211,7 +216,7 @@ def test_recomputed_losses_are_compared_with_recorded_losses() -> None:
     recorded = engine.micro_batches.loss_sums.numpy()
 
     def check(recorded: np.ndarray) -> None:
-        compare(
+        compare_recorded_losses(
             engine, micro_batch, recorded, [0, 2], update=update(), stop_requested=lambda: False, log=messages.append
         )  # fmt: skip
 
@@ -224,9 +229,9 @@ def test_recomputed_losses_are_compared_with_recorded_losses() -> None:
 
 
 def test_rechecked_micro_batches_are_evenly_spaced() -> None:
-    assert evenly_spaced([1, 2, 4, 5, 7], 2) == [1, 4]
-    assert evenly_spaced([1, 2, 4], 8) == evenly_spaced([1, 2, 4], None) == [1, 2, 4]
-    assert evenly_spaced([1, 2, 4], 0) == evenly_spaced([], 8) == []
+    assert select_evenly_spaced([1, 2, 4, 5, 7], 2) == [1, 4]
+    assert select_evenly_spaced([1, 2, 4], 8) == select_evenly_spaced([1, 2, 4], None) == [1, 2, 4]
+    assert select_evenly_spaced([1, 2, 4], 0) == select_evenly_spaced([], 8) == []
 
 
 def run_checks(engine: FullBatchEngine, progress: Progress, run_dir: Path, **changes: Any) -> list[str]:
@@ -234,9 +239,9 @@ def run_checks(engine: FullBatchEngine, progress: Progress, run_dir: Path, **cha
     messages: list[str] = []
     plan = tiny_plan(total_tokens=2 * BLOCKS * T, epoch_tokens=BLOCKS * T, batch_tokens=BLOCKS * T)
     options = {"is_deterministic": False, "stop_requested": lambda: False} | changes
-    make_sure(
-        engine, TinyStream(ignored=0.2), plan, progress, micro_batch_size=SIZE, run_dir=run_dir, rechecked=None,
-        tell=messages.append, **options,
+    check_reproducibility(
+        engine, TinyStream(ignored=0.2), plan, progress, micro_batch_size=SIZE, run_dir=run_dir, max_rechecked=None,
+        log=messages.append, **options,
     )  # fmt: skip
     return messages
 
@@ -256,7 +261,7 @@ def test_compiler_killed_by_stop_is_not_an_error(tmp_path: Path, monkeypatch: py
     def gradient_of(batch: Batch) -> None:
         raise CompilationError("the compiler was killed")
 
-    monkeypatch.setattr(engine, "gradient_of", gradient_of)
+    monkeypatch.setattr(engine, "compute_gradients", gradient_of)
     with pytest.raises(Stopped):
         run_checks(engine, Progress(), tmp_path, stop_requested=lambda: True)
     with pytest.raises(CompilationError):
@@ -271,9 +276,9 @@ def test_resume_between_updates_skips_the_comparison(tmp_path: Path) -> None:
     progress.load_state_dict({"update": 1, "micro_step": 0, "sequences": BLOCKS, "observed": 1})
     (message,) = run_checks(engine, progress, tmp_path)
     assert "update 1" in message and "skipping" in message
-    path_of(tmp_path, 2).touch()
+    micro_batches_path(tmp_path, 2).touch()
     assert run_checks(engine, progress, tmp_path) == [message]
-    assert path_of(tmp_path, 1).exists() and not path_of(tmp_path, 2).exists()
+    assert micro_batches_path(tmp_path, 1).exists() and not micro_batches_path(tmp_path, 2).exists()
 
 
 @pytest.mark.parametrize("is_deterministic", [False, True])

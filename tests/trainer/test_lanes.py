@@ -14,7 +14,7 @@ from llama_c4.trainer.lanes import Lane
 from llama_c4.trainer.packed import PackedEngine
 from llama_c4.trainer.sync import SyncEngine
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama, update_at
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import accum_adamw, adamw
 
 CLIPS = (None, 0.1)
@@ -37,7 +37,7 @@ def train(engine: Any, updates: range, *, lane: int | None = None, half: bool = 
     """Run updates of two micro-steps each. With `half`, the very first micro-step is assumed done and is skipped."""
     for t in updates:
         for first in (8 * t + 4,) if half and t == updates[0] else (8 * t, 8 * t + 4):
-            batch = dealt(first, 4, 2)
+            batch = packed_batch(first, 4, 2)
             engine.accumulate(batch if lane is None else lane_batch(batch, lane), update_at(t, 4))
         engine.apply(0.02, update_at(t, 4))
 
@@ -49,7 +49,7 @@ def test_lane_resumes_as_standalone_run(lane: int, optim: Any, is_inside_update:
     packed, standalone = build_pack(optim), standalone_engine(optim, lane)
     train(packed, range(3))
     if is_inside_update:
-        packed.accumulate(dealt(24, 4, 2), update_at(3, 4))
+        packed.accumulate(packed_batch(24, 4, 2), update_at(3, 4))
     standalone.load_state_dict(copy.deepcopy(Lane(packed, lane).state_dict()))
     train(packed, range(3, 5), half=is_inside_update)
     train(standalone, range(3, 5), lane=lane, half=is_inside_update)
@@ -66,7 +66,7 @@ def test_standalone_runs_resume_in_a_pack(updates: int, optim: Any, is_inside_up
     for lane, run in enumerate(runs):
         train(run, range(updates), lane=lane)
         if is_inside_update:
-            run.accumulate(lane_batch(dealt(8 * updates, 4, 2), lane), update_at(updates, 4))
+            run.accumulate(lane_batch(packed_batch(8 * updates, 4, 2), lane), update_at(updates, 4))
         Lane(packed, lane).load_state_dict(copy.deepcopy(run.state_dict()))
         train(run, range(updates, updates + 2), lane=lane, half=is_inside_update)
     train(packed, range(updates, updates + 2), half=is_inside_update)
@@ -101,4 +101,4 @@ def test_mismatched_state_is_rejected_and_other_lanes_are_unchanged() -> None:
             Lane(packed, 0).load_state_dict(state)
     Lane(packed, 0).load_state_dict(good)
     assert torch.equal(packed.arena.parameters, before["parameters"])
-    assert packed.optimizers.counts == before["optimizer"]["counts"]
+    assert packed.optimizers.step_counts == before["optimizer"]["counts"]

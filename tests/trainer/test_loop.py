@@ -43,7 +43,7 @@ def run(
         plan,
         progress,
         micro_batch_size=micro_batch_size,
-        lr_of=lambda update: 0.01 * multiplier(update.end_targets),
+        get_lr=lambda update: 0.01 * multiplier(update.end_targets),
         checkpoints=recorder,
         logger=recorder,
         probes=probes,

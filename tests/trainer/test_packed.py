@@ -18,9 +18,9 @@ from llama_c4.trainer.engine import Engine
 from llama_c4.trainer.packed import PackedEngine
 from tests.compiler import needs_compiler
 from tests.tiny_llama import llama_engine, tiny_llama
-from tests.tiny_packed import dealt, packed_config, packed_engine, packed_llama, update_at
+from tests.tiny_packed import packed_batch, packed_config, packed_engine, packed_llama, update_at
 from tests.tiny_training import TinyStream, accum_adamw, adamw, bitwise_equal
-from tests.trainer.packed_reference import Worker, update, weight, workers_of
+from tests.trainer.packed_reference import Worker, build_reference_workers, update, weight
 
 REFERENCE_TOPOLOGIES = ("complete", "one_peer_ring", "one_peer_exponential", "identity")
 OTHER_TOPOLOGIES = ("reciprocal_ring", "reciprocal_exponential", "static_ring", "static_exponential", "random_matching")
@@ -49,7 +49,7 @@ def compare(
     """Train engine and reference with local batches of 2, 1 and 2 blocks and a changing learning rate, and compare."""
     n, first, peak = len(workers), 0, max(worker.lr for worker in workers)
     for t, local in enumerate(blocks):
-        batch = dealt(first, n * local, n, ignored=ignored)
+        batch = packed_batch(first, n * local, n, ignored=ignored)
         first += n * local
         multiplier = 1 - 0.2 * t
         engine.accumulate(batch, update_at(t, n * local))
@@ -66,7 +66,7 @@ def compare(
 @pytest.mark.parametrize("scheme", ["awc", "atc"])
 def test_updates_match_reference(scheme: str, name: str, n: int) -> None:
     model = packed_llama(n, seed=list(range(n)))
-    workers = workers_of(model)
+    workers = build_reference_workers(model)
     engine = packed_engine(model, packed_config(name, n, scheme=scheme))
     compare(engine, workers, lambda n, t, i, j: weight(name, n, t, i, j), scheme=scheme)
 
@@ -79,7 +79,7 @@ def test_other_topologies_mix_by_their_matrices(scheme: str, name: str, n: int) 
 
     config = packed_config(name, n, scheme=scheme)
     model = packed_llama(n, seed=list(range(n)))
-    workers, topology = workers_of(model), build_topology(config)
+    workers, topology = build_reference_workers(model), build_topology(config)
 
     def entry(n: int, t: int, i: int, j: int) -> float:
         return float(topology.round(t).matrix(n)[i, j])
@@ -97,7 +97,7 @@ def test_ignored_targets_weak_mixing_and_clipping_match_reference_with_every_ker
     scheme: str, attention: str, loss: Literal["plain", "chunked"], kernel: str, clip: float | None, batch_workers: bool
 ) -> None:
     model = packed_llama(4, seed=[1, 2, 3, 4], attention=attention, loss=loss)
-    workers = workers_of(model, grad_clip=[clip] * 4)
+    workers = build_reference_workers(model, grad_clip=[clip] * 4)
     engine = packed_engine(
         model,
         packed_config(scheme=scheme),
@@ -128,7 +128,7 @@ def test_per_worker_hyperparameters_match_reference() -> None:
     for name in ("identity", "one_peer_ring"):
         for scheme in ("awc", "atc"):
             model = packed_llama(3, seed=[1, 2, 3])
-            workers = workers_of(model, **recipes)
+            workers = build_reference_workers(model, **recipes)
             engine = packed_engine(model, packed_config(name, 3, scheme=scheme), optim=adamw(**recipes))
             compare(engine, workers, lambda n, t, i, j, name=name: weight(name, n, t, i, j), scheme=scheme)
 
@@ -140,7 +140,7 @@ def test_single_worker_matches_sync_engine(optim: Any, scheme: str) -> None:
     packed = packed_engine(packed_llama(1), packed_config(num_workers=1, scheme=scheme), optim=optim)
     for t in range(5):
         standalone.accumulate(TinyStream().batch(2 * t, 2), update_at(t, 2))
-        packed.accumulate(dealt(2 * t, 2, 1), update_at(t, 2))
+        packed.accumulate(packed_batch(2 * t, 2, 1), update_at(t, 2))
         lr = 0.01 * (1 - t / 10)
         expected, actual = standalone.apply(lr, update_at(t, 2)), packed.apply(lr, update_at(t, 2))
         assert actual.loss.item() == pytest.approx(expected.loss.item(), rel=1e-13)
@@ -156,7 +156,7 @@ def test_identity_mixing_matches_independent_runs(optim: Any) -> None:
         llama_engine(tiny_llama(), optim(**{name: values[i] for name, values in changes.items()})) for i in range(2)
     ]
     for t in range(6):
-        batch = dealt(4 * t, 4, 2)
+        batch = packed_batch(4 * t, 4, 2)
         packed.accumulate(batch, update_at(t, 4))
         packed.apply(0.03 * (1 - t / 10), update_at(t, 4))
         for i, solo in enumerate(solos):
@@ -171,7 +171,7 @@ def test_complete_averaging_makes_workers_equal() -> None:
     for scheme in ("atc", "awc"):
         engine = packed_engine(packed_llama(4, seed=[1, 2, 3, 4]), packed_config("complete", 4, scheme=scheme))
         for t in range(3):
-            engine.accumulate(dealt(8 * t, 8, 4), update_at(t, 8))
+            engine.accumulate(packed_batch(8 * t, 8, 4), update_at(t, 8))
             engine.apply(0.01, update_at(t, 8))
             rows = engine.arena.parameters
             are_equal = all(torch.equal(row, rows[0]) for row in rows)
@@ -181,10 +181,10 @@ def test_complete_averaging_makes_workers_equal() -> None:
 def test_moments_are_not_mixed_and_padding_stays_zero() -> None:
     engine = packed_engine(packed_llama(3, seed=[1, 2, 3]), packed_config("complete", 3))
     is_padding = torch.ones(engine.arena.layout.width, dtype=torch.bool)
-    for columns in engine.arena.layout.places.values():
+    for columns in engine.arena.layout.slices.values():
         is_padding[columns.offset : columns.offset + columns.size] = False
     for t in range(3):
-        engine.accumulate(dealt(6 * t, 6, 3), update_at(t, 6))
+        engine.accumulate(packed_batch(6 * t, 6, 3), update_at(t, 6))
         engine.apply(0.01, update_at(t, 6))
     for storage in (engine.arena.parameters, engine.arena.gradients, *engine.optimizers.storages.values()):
         assert not storage[:, is_padding].any()
@@ -196,7 +196,7 @@ def test_editing_a_moment_changes_the_next_step() -> None:
     engines = [packed_engine(packed_llama(2), packed_config("identity", 2)) for _ in range(2)]
     for t in range(2):
         for engine in engines:
-            engine.accumulate(dealt(4 * t, 4, 2), update_at(t, 4))
+            engine.accumulate(packed_batch(4 * t, 4, 2), update_at(t, 4))
             engine.apply(0.01, update_at(t, 4))
         if t == 0:
             engines[1].optimizers.storages["exp_avg"][1].zero_()
@@ -210,7 +210,7 @@ def test_a_step_without_decay_scales_with_the_learning_rate_in_every_worker() ->
         model = packed_llama(3, seed=[1, 2, 3])
         engine = packed_engine(model, packed_config("identity", 3), optim=adamw(weight_decay=0.0, lr=(1.0, 1.0, 1.0)))
         before = engine.arena.parameters.clone()
-        engine.accumulate(dealt(0, 6, 3), update_at(0, 6))
+        engine.accumulate(packed_batch(0, 6, 3), update_at(0, 6))
         engine.apply(lr, update_at(0, 6))
         moved.append(engine.arena.parameters - before)
     torch.testing.assert_close(moved[1], 3 * moved[0], rtol=1e-9, atol=1e-14)
@@ -231,11 +231,11 @@ def test_editing_the_arena_equals_loading_weights_and_adds_no_work() -> None:
     counts = []
     for t in range(16):
         with OperationCounter() as operations:
-            edited.accumulate(dealt(8 * t, 8, 4), update_at(t, 8))
+            edited.accumulate(packed_batch(8 * t, 8, 4), update_at(t, 8))
             edited.apply(0.001, update_at(t, 8))
         counts.append(operations.count)
         if t < 3:
-            loaded.accumulate(dealt(8 * t, 8, 4), update_at(t, 8))
+            loaded.accumulate(packed_batch(8 * t, 8, 4), update_at(t, 8))
             loaded.apply(0.001, update_at(t, 8))
             state = loaded.state_dict()
             loaded.load_state_dict(state | {"parameters": state["parameters"] * 0.999})
@@ -262,7 +262,7 @@ def test_without_mixing_diverged_worker_is_frozen_and_others_continue() -> None:
     outcomes = []
     for t in range(3):
         for trained in (engine, healthy):
-            trained.accumulate(dealt(6 * t, 6, 3), update_at(t, 6))
+            trained.accumulate(packed_batch(6 * t, 6, 3), update_at(t, 6))
         outcomes.append(engine.apply(0.01, update_at(t, 6)))
         healthy.apply(0.01, update_at(t, 6))
         if t == 0:
@@ -273,11 +273,11 @@ def test_without_mixing_diverged_worker_is_frozen_and_others_continue() -> None:
         assert outcome.grad_norm.isnan().tolist() == [False, True, False]
     assert torch.equal(engine.arena.parameters[[0, 2]], healthy.arena.parameters[[0, 2]])
     assert torch.equal(engine.arena.parameters[1].nan_to_num(7), frozen.nan_to_num(7))
-    assert engine.optimizers.counts == [3, 0, 3]
+    assert engine.optimizers.step_counts == [3, 0, 3]
     assert [worker for worker, _ in engine.worker_models()] == [0, 2]
     resumed = packed_engine(packed_llama(3), packed_config("identity", 3))
     resumed.load_state_dict(copy.deepcopy(engine.state_dict()))
-    assert resumed.diverged == {1} and resumed.optimizers.counts == [3, 0, 3]
+    assert resumed.diverged == {1} and resumed.optimizers.step_counts == [3, 0, 3]
 
 
 def test_float32_workers_match_independent_runs_when_one_diverges() -> None:
@@ -299,7 +299,7 @@ def test_float32_workers_match_independent_runs_when_one_diverges() -> None:
         for i in (0, 1, 3)
     }
     for t in range(50):
-        batch = dealt(8 * t, 8, 4)
+        batch = packed_batch(8 * t, 8, 4)
         packed.accumulate(batch, update_at(t, 8))
         losses = packed.apply(1e30, update_at(t, 8)).loss
         for i, solo in solos.items():
@@ -313,10 +313,10 @@ def test_float32_workers_match_independent_runs_when_one_diverges() -> None:
 def test_run_ends_when_last_worker_diverges() -> None:
     engine = packed_engine(packed_llama(2), packed_config("identity", 2))
     poison(engine, 0)
-    engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
+    engine.accumulate(packed_batch(0, 4, 2), update_at(0, 4))
     engine.apply(0.01, update_at(0, 4))
     poison(engine, 1)
-    engine.accumulate(dealt(4, 4, 2), update_at(1, 4))
+    engine.accumulate(packed_batch(4, 4, 2), update_at(1, 4))
     with pytest.raises(DivergedError, match=r"update 2 is not finite \(worker 1"):
         engine.apply(0.01, update_at(1, 4))
 
@@ -327,15 +327,15 @@ def test_divergence_under_gossip_ends_the_run_before_any_change(scheme: str) -> 
     engine = packed_engine(packed_llama(4), packed_config(scheme=scheme), optim=optim)
     poison(engine, 2)
     before = engine.arena.parameters.nan_to_num(7).clone()
-    engine.accumulate(dealt(0, 8, 4), update_at(0, 8))
+    engine.accumulate(packed_batch(0, 8, 4), update_at(0, 8))
     with pytest.raises(DivergedError, match=r"loss of update 1 is not finite \(worker 2, loss nan.* lr 0\.03\)"):
         engine.apply(0.04, update_at(0, 8))
-    assert torch.equal(engine.arena.parameters.nan_to_num(7), before) and engine.optimizers.counts == [0] * 4
+    assert torch.equal(engine.arena.parameters.nan_to_num(7), before) and engine.optimizers.step_counts == [0] * 4
 
 
 def test_worker_without_targets_is_reported() -> None:
     engine = packed_engine(packed_llama(2), packed_config("identity", 2))
-    batch = dealt(0, 4, 2)
+    batch = packed_batch(0, 4, 2)
     targets = batch.targets.clone()
     targets[1] = IGNORED
     engine.accumulate(Batch(batch.tokens, targets, 8), update_at(0, 4))
@@ -362,14 +362,14 @@ def test_evaluation_model_is_the_mean_and_has_no_side_effects() -> None:
 def test_outcome_reports_phase_mixing_strength_and_consensus_distance() -> None:
     engine = packed_engine(packed_llama(4, seed=[1, 2, 3, 4]), packed_config(), gamma=lambda update: 1 / (1 + update))
     for t in range(3):
-        engine.accumulate(dealt(8 * t, 8, 4), update_at(t, 8))
+        engine.accumulate(packed_batch(8 * t, 8, 4), update_at(t, 8))
         details = engine.apply(0.01, update_at(t, 8)).details()
         x = engine.arena.parameters.numpy()
         distance = math.sqrt(((x - x.mean(0)) ** 2).sum(1).mean())
         assert details["mixing_gamma"] == 1 / (1 + t) and details["topology_phase"] == t % 2
         assert details["consensus_distance"] == pytest.approx(distance, rel=1e-12)
     distances = engine.consensus_distances()
-    assert set(distances) == set(engine.arena.layout.places)
+    assert set(distances) == set(engine.arena.layout.slices)
     assert math.sqrt(sum(value**2 for value in distances.values())) == pytest.approx(distance, rel=1e-12)
 
 
@@ -387,15 +387,15 @@ def test_mid_update_resume_is_bitwise_exact(scheme: str, optim: Any, stop: int, 
     def run(engine: PackedEngine, start: int, end: int, *, is_half_done: bool = False) -> None:
         for t in range(start, end):
             if not (is_half_done and t == start):
-                engine.accumulate(dealt(16 * t, 8, 4), update_at(t, 16))
-            engine.accumulate(dealt(16 * t + 8, 8, 4), update_at(t, 16))
+                engine.accumulate(packed_batch(16 * t, 8, 4), update_at(t, 16))
+            engine.accumulate(packed_batch(16 * t + 8, 8, 4), update_at(t, 16))
             engine.apply(0.01 * (1 - t / 10), update_at(t, 16))
 
     uninterrupted = fresh()
     run(uninterrupted, 0, 4)
     first, second = fresh(), fresh()
     run(first, 0, stop)
-    first.accumulate(dealt(16 * stop, 8, 4), update_at(stop, 16))
+    first.accumulate(packed_batch(16 * stop, 8, 4), update_at(stop, 16))
     second.load_state_dict(copy.deepcopy(first.state_dict()))
     run(second, stop, 4, is_half_done=True)
     assert bitwise_equal(second.state_dict(), uninterrupted.state_dict())
@@ -413,7 +413,7 @@ def test_state_holds_each_storage_once_and_loads_in_place() -> None:
         engine.arena.parameters.data_ptr(),
         *(s.data_ptr() for s in engine.optimizers.storages.values()),
     ]
-    engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
+    engine.accumulate(packed_batch(0, 4, 2), update_at(0, 4))
     assert set(engine.state_dict()["accumulated"]) == {"gradients", "loss_sums", "counts"}
 
 
@@ -465,7 +465,7 @@ def _lost_moment(state: dict[str, Any]) -> None:
 )
 def test_mismatched_state_is_rejected_without_changes(damage: Any) -> None:
     engine = packed_engine(packed_llama(2), packed_config(num_workers=2))
-    engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
+    engine.accumulate(packed_batch(0, 4, 2), update_at(0, 4))
     engine.apply(0.01, update_at(0, 4))
     state = copy.deepcopy(engine.state_dict())
     damage(state)
@@ -480,7 +480,7 @@ def test_model_detached_from_its_arena_is_rejected() -> None:
     state = {name: p.detach().clone() for name, p in engine.arena.model.named_parameters()}
     engine.arena.model.load_state_dict(state, assign=True)
     with pytest.raises(RuntimeError, match="arena"):
-        engine.accumulate(dealt(0, 4, 2), update_at(0, 4))
+        engine.accumulate(packed_batch(0, 4, 2), update_at(0, 4))
 
 
 @needs_compiler
@@ -503,7 +503,7 @@ def test_compiled_matches_eager_and_compiles_once(
         )
         graphs = []
         for t, blocks in enumerate((4, 2, 4, 4, 4, 2)):
-            engine.accumulate(dealt(4 * t, blocks, 2), update_at(t, blocks))
+            engine.accumulate(packed_batch(4 * t, blocks, 2), update_at(t, blocks))
             engine.apply(0.02 / (1 + t), update_at(t, blocks))
             graphs.append(torch._dynamo.utils.counters["stats"]["unique_graphs"])
         assert set(graphs) == {graphs[0]}

@@ -8,14 +8,14 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.estimate import build_run_plan
 
 PACKED = ["packed4_awc", "packed4_atc", "packed8_awc", "adaptive_consensus"]
 
 
 @pytest.mark.parametrize("topology", ["packed4_awc", "packed4_atc", "packed8_awc"])
 def test_packed_20m_run_has_the_published_counts(topology: str) -> None:
-    plan = plan_of(compose_config(["model=20m", f"topology={topology}"]))
+    plan = build_run_plan(compose_config(["model=20m", f"topology={topology}"]))
     assert plan.total_targets == 408_068_096
     assert plan.num_updates == 3_119
     assert plan.num_epochs == 40
@@ -25,7 +25,7 @@ def test_packed_20m_run_has_the_published_counts(topology: str) -> None:
 
 
 def test_adaptive_consensus_preset_has_four_times_the_updates_and_the_same_targets() -> None:
-    plan = plan_of(compose_config(["model=20m", "topology=adaptive_consensus"]))
+    plan = build_run_plan(compose_config(["model=20m", "topology=adaptive_consensus"]))
     # An epoch is 311.5 updates of 32 blocks, and the last epoch 304.75, so each ends with a shorter update.
     assert (plan.total_targets, plan.num_epochs, plan.num_updates) == (408_068_096, 40, 39 * 312 + 305)
 
@@ -34,7 +34,7 @@ def test_adaptive_consensus_preset_has_four_times_the_updates_and_the_same_targe
 @pytest.mark.parametrize("model", ["20m", "50m", "90m", "250m", "500m"])
 def test_every_update_of_every_preset_divides_among_the_workers(model: str, topology: str) -> None:
     config = compose_config([f"model={model}", f"topology={topology}"])
-    plan, workers = plan_of(config), config.topology.num_workers  # type: ignore[union-attr]
+    plan, workers = build_run_plan(config), config.topology.num_workers  # type: ignore[union-attr]
     # Only the last update of an epoch can be shorter than the first update.
     lengths = (end - start for start, end in pairwise((0, *plan.boundaries)))
     ends = [plan.update(number - 1) for number in accumulate(-(-length // plan.batch_blocks) for length in lengths)]
@@ -53,7 +53,7 @@ def test_every_update_of_every_preset_divides_among_the_workers(model: str, topo
 )
 def test_indivisible_boundary_is_rejected_with_two_suggestions(overrides: list[str], pattern: str) -> None:
     with pytest.raises(ConfigError, match=f"{pattern}.* 4 workers") as raised:
-        plan_of(compose_config(["model=20m", "topology=packed4_awc", *overrides]))
+        build_run_plan(compose_config(["model=20m", "topology=packed4_awc", *overrides]))
     message = str(raised.value)
     assert "4096" in message and "training.epoch_boundary=whole_updates" in message
 
@@ -65,10 +65,10 @@ def test_both_suggestions_for_an_indivisible_boundary_work() -> None:
         "training.total_tokens=408084480",
         "training.epoch_boundary=whole_updates",
     ]
-    plan = plan_of(compose_config([*overrides, *whole_updates]))
+    plan = build_run_plan(compose_config([*overrides, *whole_updates]))
     assert plan.num_epochs == 40 and all(boundary % 128 == 0 for boundary in plan.boundaries)
     multiples = ["training.epoch_tokens=10203136", "training.total_tokens=408072192"]
-    plan = plan_of(compose_config([*overrides, *multiples]))
+    plan = build_run_plan(compose_config([*overrides, *multiples]))
     assert plan.num_epochs == 40 and all(boundary % 4 == 0 for boundary in plan.boundaries)
 
 
@@ -76,4 +76,4 @@ def test_both_suggestions_for_an_indivisible_boundary_work() -> None:
 def test_independent_workers_have_the_plan_of_one_model(streams: str) -> None:
     seeds = ["runtime.seed=[1,2,3,4]"] if streams == "separate" else []
     overrides = ["model=20m", "topology=identity", f"topology.streams={streams}", *seeds]
-    assert plan_of(compose_config(overrides)) == plan_of(compose_config(["model=20m"]))
+    assert build_run_plan(compose_config(overrides)) == build_run_plan(compose_config(["model=20m"]))

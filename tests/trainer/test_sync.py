@@ -14,7 +14,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.runtime.compilation import CompilationError
-from llama_c4.trainer.checks import OutOfStep
+from llama_c4.trainer.checks import RanksOutOfSync
 from llama_c4.trainer.engine import Engine, StepOutcome
 from llama_c4.trainer.sync import SyncEngine
 from tests.tiny_training import (
@@ -278,6 +278,6 @@ def test_out_of_sync_ranks_cannot_save_a_checkpoint() -> None:
         interrupted.accumulate(TinyStream().batch(0, 2), PLAN.update(0))
     completed.accumulate(TinyStream().batch(2, 2), PLAN.update(0))
     for engine in (interrupted, completed):
-        with pytest.raises(OutOfStep):
+        with pytest.raises(RanksOutOfSync):
             engine.state_dict()
     assert ranks.micro_steps == [0, 1]

@@ -38,7 +38,7 @@ def sleep(turns: Turns) -> Result:
     return {}
 
 
-def leave_another(lock: Path, turns: Turns) -> Result:
+def spawn_lock_holder(lock: Path, turns: Turns) -> Result:
     """Acquire the lock and pass it to a child process that outlives the candidate, like a compile worker."""
     with lock.open("w") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

@@ -11,9 +11,9 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
 from llama_c4.runtime.compilation import CompilationError
-from llama_c4.tuning.interleave import failure_class, median_ratio, run_interleaved, run_interleaved_fresh
+from llama_c4.tuning.interleave import classify_failure, median_ratio, run_interleaved, run_interleaved_fresh
 from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 from tests.end_to_end.conftest import DATA, SHAPE
 from tests.tuning import candidates
 
@@ -43,13 +43,13 @@ def test_slow_candidate_times_out() -> None:
 
 def test_child_processes_are_killed_before_next_candidate(tmp_path: Path) -> None:
     results = run_interleaved(
-        dict.fromkeys("AB", partial(candidates.leave_another, tmp_path / "lock")), limit_seconds=600
+        dict.fromkeys("AB", partial(candidates.spawn_lock_holder, tmp_path / "lock")), limit_seconds=600
     )
     assert [result["status"] for result in results.values()] == ["measured", "measured"]
 
 
 def test_fresh_processes_are_collected_per_round(tmp_path: Path) -> None:
-    lock = partial(candidates.leave_another, tmp_path / "lock")
+    lock = partial(candidates.spawn_lock_holder, tmp_path / "lock")
     results = run_interleaved_fresh({"lock": lock, "diverging": candidates.diverge}, rounds=2)
     assert results == {
         "lock": {"status": "measured"},
@@ -64,7 +64,7 @@ def test_ratio_is_median_of_per_round_ratios() -> None:
 @pytest.mark.slow
 def test_a_run_that_diverges_drops_out_and_the_others_are_measured() -> None:
     diverging = compose_config([*SMALLEST, "optim.lr=1e30", "lr_schedule.warmup_steps=1", "optim.grad_clip=null"])
-    protocol = Protocol(warmup=1, windows=3, updates=5, is_real=False, limit_seconds=600)
+    protocol = TimingProtocol(warmup=1, windows=3, updates=5, use_real_data=False, limit_seconds=600)
     healthy = compose_config([*SMALLEST, "optim=anvil"])  # anvil engages later than any benchmark runs
     results = measure_runs({"diverging": MeasuredRun(diverging), "sound": MeasuredRun(healthy)}, protocol)
     assert [result["status"] for result in results.values()] == ["not_finite", "measured"]
@@ -73,7 +73,7 @@ def test_a_run_that_diverges_drops_out_and_the_others_are_measured() -> None:
 
 @pytest.mark.slow
 def test_real_data_comes_from_the_prepared_cache(micro_cache: Path, tmp_path: Path) -> None:
-    protocol = Protocol(warmup=1, windows=2, updates=2, is_real=True, limit_seconds=600)
+    protocol = TimingProtocol(warmup=1, windows=2, updates=2, use_real_data=True, limit_seconds=600)
     cache_dirs = {"prepared": micro_cache, "missing": tmp_path / "none"}
     configs = {
         name: compose_config([*SMALLEST, f"data.cache_dir={cache_dir}"]) for name, cache_dir in cache_dirs.items()
@@ -99,4 +99,4 @@ def test_real_data_comes_from_the_prepared_cache(micro_cache: Path, tmp_path: Pa
     ],
 )
 def test_failures_are_classified_by_cause(error: Exception, expected: str) -> None:
-    assert failure_class(error) == expected
+    assert classify_failure(error) == expected

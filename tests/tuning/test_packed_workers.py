@@ -9,10 +9,10 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.tuning.cli import table
+from llama_c4.tuning.cli import format_table
 from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.packed_workers import columns_of, run_packed_benchmark, runs_of, with_workers
-from llama_c4.tuning.protocol import Protocol
+from llama_c4.tuning.packed_workers import build_candidates, build_columns, run_packed_benchmark, with_workers
+from llama_c4.tuning.protocol import TimingProtocol
 from tests.end_to_end.conftest import DATA, SHAPE
 
 SMALLEST = [*SHAPE, *DATA, "topology=packed4_awc", "training.batch_tokens=192", "training.micro_batch_size=3"]
@@ -24,7 +24,7 @@ def test_packed_and_sequential_workers_match_and_are_recorded(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     records, profile = tmp_path / "outputs/benchmarks.jsonl", tmp_path / "profile"
-    protocol = Protocol(warmup=1, windows=2, updates=2, is_real=False, limit_seconds=600)
+    protocol = TimingProtocol(warmup=1, windows=2, updates=2, use_real_data=False, limit_seconds=600)
     assert run_packed_benchmark(SMALLEST, protocol, num_workers=[3], records=records, profile=profile) == 0
     rows = {row["candidate"]: row for row in map(json.loads, records.read_text().splitlines())}
     assert list(rows) == ["packed", "sequential", "synchronous"]
@@ -40,7 +40,7 @@ def test_packed_and_sequential_workers_match_and_are_recorded(
         assert {"forward_backward", "optimizer"} < {event["name"] for event in trace}
     assert rows["sequential"]["losses"] == pytest.approx(rows["packed"]["losses"], rel=1e-4)  # and the same mixing
     assert rows["synchronous"]["losses"][-1] != pytest.approx(rows["packed"]["losses"][-1], rel=1e-4)
-    assert table(columns_of(rows), rows) in capsys.readouterr().out
+    assert format_table(build_columns(rows), rows) in capsys.readouterr().out
     assert records.with_name("benchmark-packed.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -52,7 +52,7 @@ def test_table_shows_median_speedup_and_failures() -> None:
 
     rows = {"packed": measured([100, 50, 25], 1.5), "sequential": measured([50, 50, 8], 1.25)}
     rows["synchronous"] = {"status": "device_memory", "reason": "too large"}
-    _, packed, sequential, synchronous = (line.split() for line in table(columns_of(rows), rows).splitlines())
+    _, packed, sequential, synchronous = (line.split() for line in format_table(build_columns(rows), rows).splitlines())
     assert packed == ["packed", "50", "1.00x", *["1.00"] * 5, "1", "1.50000"]
     assert sequential[:3] == ["sequential", "50", "2.00x"]
     assert " ".join(synchronous) == "synchronous device_memory: too large"
@@ -72,4 +72,4 @@ def test_changing_worker_count_keeps_the_global_batch() -> None:
 @pytest.mark.parametrize(("overrides", "expected"), [([], True), (["runtime.batch_workers=false"], False)])
 def test_packed_workers_are_batched_unless_overridden(overrides: list[str], expected: bool) -> None:
     config = compose_config([*SMALLEST, *overrides])
-    assert runs_of(config, profile=None)["packed"].config.runtime.batch_workers is expected
+    assert build_candidates(config, profile=None)["packed"].config.runtime.batch_workers is expected

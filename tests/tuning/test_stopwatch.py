@@ -10,20 +10,22 @@ import pytest
 import torch
 
 from llama_c4.trainer.engine import StepOutcome
-from llama_c4.tuning.cpu_budget import Pace
-from llama_c4.tuning.protocol import Protocol
+from llama_c4.tuning.cpu_budget import BenchmarkSize
+from llama_c4.tuning.protocol import TimingProtocol
 from llama_c4.tuning.stopwatch import Stopwatch
-from llama_c4.tuning.time_breakdown import PartTimes
+from llama_c4.tuning.time_breakdown import PhaseTimer
 
 
 def test_host_syncs_are_counted_during_warmup(monkeypatch: pytest.MonkeyPatch) -> None:
     modes: list[str] = []
     monkeypatch.setattr(torch.cuda, "set_sync_debug_mode", modes.append)
     runtime: Any = SimpleNamespace(device=torch.device("cuda"), synchronize=lambda: None, compile_mode=None)
-    parts = PartTimes(torch.device("cpu"))
-    protocol = Protocol(warmup=3, windows=1, updates=1, is_real=False, limit_seconds=600)
+    parts = PhaseTimer(torch.device("cpu"))
+    protocol = TimingProtocol(warmup=3, windows=1, updates=1, use_real_data=False, limit_seconds=600)
     turns: Any = SimpleNamespace(wait=lambda device: None)
-    watch = Stopwatch(runtime, parts, Pace(batch_tokens=1, warmup=3, updates=1), protocol, profile=None, turns=turns)
+    watch = Stopwatch(
+        runtime, parts, BenchmarkSize(batch_tokens=1, warmup=3, updates=1), protocol, profile=None, turns=turns
+    )
     number = torch.ones(())
     outcome = StepOutcome(loss=number, grad_norm=number, clipped=number > 1, check=lambda: None)
     for update in (1, 2, 3):

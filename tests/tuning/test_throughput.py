@@ -10,23 +10,23 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.run.estimate import memory_bytes
-from llama_c4.runtime.hardware.memory import total_memory_bytes
+from llama_c4.run.estimate import estimate_run_memory
+from llama_c4.runtime.hardware.memory import read_total_memory
 from llama_c4.tuning import throughput
 from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.protocol import MeasuredRun, Protocol
+from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 from llama_c4.tuning.throughput import run_throughput_benchmark, with_micro_batch
 from tests.tuning.test_tuner import SMALLEST
 
-PROTOCOL = Protocol(warmup=1, windows=1, updates=1, is_real=False, limit_seconds=600)
+PROTOCOL = TimingProtocol(warmup=1, windows=1, updates=1, use_real_data=False, limit_seconds=600)
 
 
 def fake_measure_runs(
     get_result: Callable[[int, int], Result],
-) -> Callable[[Mapping[str, MeasuredRun], Protocol], dict[str, Result]]:
+) -> Callable[[Mapping[str, MeasuredRun], TimingProtocol], dict[str, Result]]:
     """Build a fake `measure_runs` that returns `get_result(context_length, sequences)`."""
 
-    def measure(runs: Mapping[str, MeasuredRun], protocol: Protocol) -> dict[str, Result]:
+    def measure(runs: Mapping[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
         config = runs["run"].config
         rows = config.training.micro_batch_size
         assert config.training.batch_tokens == rows * config.model.context_length
@@ -124,8 +124,8 @@ def test_real_runs_stop_at_the_memory_estimate(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overrides = [word for word in SMALLEST if "batch_tokens" not in word]
-    needed = memory_bytes(with_micro_batch(compose_config(overrides), 8), "cpu")
-    monkeypatch.setattr(throughput, "LARGEST_MEMORY_SHARE", needed / (total_memory_bytes(torch.device("cpu")) or 1))
+    needed = estimate_run_memory(with_micro_batch(compose_config(overrides), 8), "cpu")
+    monkeypatch.setattr(throughput, "LARGEST_MEMORY_SHARE", needed / (read_total_memory(torch.device("cpu")) or 1))
     assert run_throughput_benchmark(overrides, PROTOCOL, records=tmp_path / "records") == 0
     out = capsys.readouterr().out
     assert "16 sequences: host_memory" in out and "8 sequences: " in out

@@ -12,19 +12,19 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.dotted_keys import at
-from llama_c4.config.fields import leaf_of
+from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.fields import find_leaf
 from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 
 MANIFEST = "manifest.json"
-PLACES = "places.json"
-PLACE_KEYS = ("data.files", "data.validation_files", "data.tokenizer")
+SOURCE_PATHS_FILE = "places.json"
+SOURCE_PATH_KEYS = ("data.files", "data.validation_files", "data.tokenizer")
 """Settings that hold paths on the machine that prepared the cache."""
-CUT = "data.shard_tokens"
+SHARD_TOKENS = "data.shard_tokens"
 """A property of the cache's files, so the cache's value takes precedence even over an override."""
 
 
-def described(tree: dict[str, Any], explicit: Collection[str]) -> dict[str, Any]:
+def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict[str, Any]:
     """Read the settings that the cache in `data.cache_dir` determines.
 
     Args:
@@ -37,14 +37,16 @@ def described(tree: dict[str, Any], explicit: Collection[str]) -> dict[str, Any]
         shard size.
     """
     try:
-        folder = Path(at(tree, "data.cache_dir"))
+        folder = Path(get_dotted(tree, "data.cache_dir"))
         mtime_ns = (folder / MANIFEST).stat().st_mtime_ns
         settings = _read_settings(folder, mtime_ns)
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return {}
     if "data.cache_dir" not in explicit:
-        settings = {key: value for key, value in settings.items() if key == CUT}
-    kept = {key for key in PLACE_KEYS if _is_local_path(key, at(tree, key))} | set(explicit) - {CUT}
+        settings = {key: value for key, value in settings.items() if key == SHARD_TOKENS}
+    kept = {key for key in SOURCE_PATH_KEYS if _is_local_path(key, get_dotted(tree, key))} | set(explicit) - {
+        SHARD_TOKENS
+    }
     if "data.tokenizer" in kept:  # a revision belongs to its tokenizer
         kept.add("data.tokenizer_revision")
     return {key: value for key, value in settings.items() if key not in kept}
@@ -72,7 +74,7 @@ def _read_settings(folder: Path, _mtime_ns: int) -> dict[str, Any]:
     )
     rows = manifest.get("rows", {})
     data["longest_document"] = rows.get("longest_document")
-    settings = {f"data.{key}": value for key, value in data.items() if leaf_of(f"data.{key}", kind) is not None}
+    settings = {f"data.{key}": value for key, value in data.items() if find_leaf(f"data.{key}", kind) is not None}
     length = {"model.context_length": rows["context_length"]} if rows else {}
     return {**settings, **length, "model.vocab_size": manifest["vocab_size"]}
 
@@ -86,8 +88,8 @@ def _read_tokenizer_settings(folder: Path, record: Mapping[str, Any]) -> dict[st
 def _read_source_paths(folder: Path, manifest: Mapping[str, Any], *, has_tokenizer_file: bool) -> dict[str, Any]:
     """Read the source paths as originally given. Without `places.json`, use the name of the first training file."""
     try:
-        paths = json.loads((folder / PLACES).read_bytes())
+        paths = json.loads((folder / SOURCE_PATHS_FILE).read_bytes())
     except (OSError, ValueError):
-        files = at(manifest, "splits.train.files")
+        files = get_dotted(manifest, "splits.train.files")
         return {"files": files[0]["name"]} if files else {}
     return {key: value for key, value in paths.items() if key != "tokenizer" or has_tokenizer_file}

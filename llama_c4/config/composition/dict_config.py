@@ -22,12 +22,12 @@ from llama_c4.config.composition.hydra_files import read_package
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.composition.user_variables import list_extra_nodes, resembles_section
 from llama_c4.config.conf_files import CONTROL, conf_dir, group_choices, sweeps_dir
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import fields_of
-from llama_c4.config.formatting import show
+from llama_c4.config.fields import get_fields
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig
-from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, displaced
+from llama_c4.config.validation.exclusive_keys import ALTERNATIVES, list_displaced_keys
 from llama_c4.config.validation.validate import TreeValidator
 from llama_c4.config.yaml_io import read_text
 from llama_c4.log import get_logger
@@ -41,12 +41,12 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     Raises:
         ConfigError: With all errors.
     """
-    sections = [name for name in fields_of(RunConfig) if isinstance(OmegaConf.select(config, name), DictConfig)]
+    sections = [name for name in get_fields(RunConfig) if isinstance(OmegaConf.select(config, name), DictConfig)]
     if "preset" not in config and {"model", "optim", "run"} <= {*sections}:  # a run's resolved config.yaml
         tree, unresolved = resolve_settings(config, sections)
         if not unresolved:
             return restore_config(tree)
-    if absent := [name for name in fields_of(RunConfig) if name not in sections]:
+    if absent := [name for name in get_fields(RunConfig) if name not in sections]:
         raise ConfigError(
             f"the config lacks the sections {', '.join(absent)}. Add `train` to its defaults list and "
             "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
@@ -55,10 +55,12 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     OmegaConf.set_readonly(config, False)
     OmegaConf.set_struct(config, False)
     container: Any = OmegaConf.to_container(config)
-    values = flat({name: container[name] for name in sections})
+    values = flatten_keys({name: container[name] for name in sections})
     hydra = config.get("hydra") or (HydraConfig.get() if HydraConfig.initialized() else None)
     overridden = {text.lstrip("+~").partition("=")[0] for text in hydra.overrides.task} if hydra else set()
-    explicit = overridden | {key for key, value in values.items() if (key, show(value)) not in _list_built_in_values()}
+    explicit = overridden | {
+        key for key, value in values.items() if (key, format_value(value)) not in _list_built_in_values()
+    }
     _choose_alternatives(config, values, explicit)
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
@@ -67,7 +69,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     if values.get("data.name") != "c4":  # not the default corpus
         explicit.add("data")
     if corpus := apply_cache_defaults(tree, unresolved, explicit):
-        default = flat(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
+        default = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
         kept = {name: value for name, value in container["data"].items() if value != default.get(name)}
         data: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
         config.data = data | kept
@@ -90,7 +92,7 @@ def _choose_alternatives(config: DictConfig, values: dict[str, Any], explicit: C
     """Set defaults that explicit settings replace to null, and warn: the user may have chosen the default's value."""
     values = {key: value for key, value in values.items() if value is not None}
     for key in sorted(values.keys() & explicit):
-        for default in displaced({key: values[key]}):
+        for default in list_displaced_keys({key: values[key]}):
             if default in values and default not in explicit:
                 logger.warning(f"{key}={values[key]} replaces {default}={values.pop(default)}")
                 OmegaConf.update(config, default, None)
@@ -108,5 +110,7 @@ def _list_built_in_values() -> set[tuple[str, str]]:
             text = read_text(path)
             package = (read_package(text) or group).removeprefix("_global_")
             tree: Any = OmegaConf.to_container(OmegaConf.create(text))
-            pairs |= {(key, show(value)) for key, value in flat(tree, f"{package}.".lstrip(".")).items()}
+            pairs |= {
+                (key, format_value(value)) for key, value in flatten_keys(tree, f"{package}.".lstrip(".")).items()
+            }
     return pairs

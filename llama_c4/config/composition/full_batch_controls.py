@@ -18,7 +18,7 @@ from llama_c4.config.schema import DynamicsName, PositiveInt, frozen
 from llama_c4.config.validation.messages import translate_validation_error
 
 _TARGET_KEYS = ("total_tokens", "epoch_tokens")
-UPDATES = ("total_updates", "epoch_updates")
+_UPDATE_KEYS = ("total_updates", "epoch_updates")
 _PER_PARAMETER_KEYS = ("tokens_per_parameter", "epoch_tokens_per_parameter")
 
 
@@ -105,7 +105,7 @@ def _scale_budget(training: dict[str, Any], control: Control, *, batch_ratio: Fr
         The ratio of the control's number of updates to the full-batch run's.
     """
     targets = control.budget * (batch_ratio if control.match == "updates" else Fraction(1))
-    for keys, factor in ((_TARGET_KEYS, targets), (UPDATES, targets / batch_ratio)):
+    for keys, factor in ((_TARGET_KEYS, targets), (_UPDATE_KEYS, targets / batch_ratio)):
         for key in keys:
             if type(training[key]) is int:
                 training[key] = math.ceil(training[key] * factor)

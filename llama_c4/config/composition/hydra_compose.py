@@ -22,12 +22,12 @@ from hydra.types import RunMode
 from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, hydra_started
+from llama_c4.config.composition.hydra_files import GLOBAL_GROUPS, FileLog, initialize_hydra
 from llama_c4.config.composition.hydra_node import apply_hydra_override, check_files, delete_key, fill_runtime
 from llama_c4.config.composition.interpolation import resolve_settings
 from llama_c4.config.conf_files import conf_dir, group_choices
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import fields_of
+from llama_c4.config.fields import get_fields
 from llama_c4.config.overrides.group_choices import PLUGIN_PACKAGES, explain_choice, explain_defaults
 from llama_c4.config.overrides.hints import explain_syntax
 from llama_c4.config.overrides.parser import Override, Request, read_overrides
@@ -59,7 +59,7 @@ class MergedDefaults:
     def settings(self) -> dict[str, Any]:
         """The run's resolved settings without value overrides. Do not modify them."""
         with current_config(config := self.copy()):
-            return resolve_settings(config, fields_of(RunConfig))[0]
+            return resolve_settings(config, get_fields(RunConfig))[0]
 
     def is_stale(self) -> bool:
         return self._modified != self._read_modification_times()
@@ -114,7 +114,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
     """
     request = read_overrides(overrides)
     defaults, missing = merge_defaults(request)
-    config, applied, errors = defaults.copy(), {}, [*request.faults, *missing.values()]
+    config, applied, errors = defaults.copy(), {}, [*request.errors, *missing.values()]
     if (timestamps := _timestamps.get()) is not None:
         OmegaConf.get_cache(config)["now"] = timestamps
     for key in request.displaced:
@@ -131,7 +131,7 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
                 OmegaConf.update(config, override.key, override.parse_value(), merge=False)
                 applied[override.key] = override.value.strip()
         except ConfigError as error:
-            errors += error.faults
+            errors += error.messages
         except (OmegaConfBaseException, ValueError) as error:
             errors.append(explain_syntax(override.text, override.key, error))
     with current_config(config):
@@ -147,11 +147,11 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
     except ConfigError as error:
         missing = {key: hint for key, choice in groups.items() if (hint := explain_choice(choice, request.folders))}
         if not missing:
-            raise ConfigError(*request.faults, *error.faults) from error
+            raise ConfigError(*request.errors, *error.messages) from error
     try:
         return _merge((choice for key, choice in groups.items() if key not in missing), request.folders), missing
     except ConfigError as error:
-        raise ConfigError(*request.faults, *missing.values(), *error.faults) from error
+        raise ConfigError(*request.errors, *missing.values(), *error.messages) from error
 
 
 def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaults:
@@ -159,7 +159,7 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
     key, source = (*overrides, *folders), " ".join(overrides)
     if key in _merged and not _merged[key].is_stale():
         return _merged[key]
-    with hydra_started(folders) as log:
+    with initialize_hydra(folders) as log:
         try:
             config = compose("train", overrides=overrides, return_hydra_config=True)
         except ConfigError:
@@ -174,7 +174,7 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
             raise ConfigError(*hints or [_explain_failure(source, error)]) from error
     if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
         raise ConfigError(f"{source}: a file whose name starts with _ can only be included by other files")
-    absent = [name for name in fields_of(RunConfig) if name not in config.keys()]  # noqa: SIM118
+    absent = [name for name in get_fields(RunConfig) if name not in config.keys()]  # noqa: SIM118
     unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
     absent += [group for group in unset if not config.hydra.runtime.choices.get(group)]
     if errors := [*check_files(log.loaded), *(f"{source}: {name} is required. Select {name}=NAME." for name in absent)]:

@@ -24,13 +24,13 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from yaml import YAMLError
 
-from llama_c4.config.conf_files import LAUNCH, choice_file, conf_dir, group_choices, is_choice, sweeps_dir
-from llama_c4.config.dotted_keys import at, flat, put
+from llama_c4.config.conf_files import LAUNCH, conf_dir, find_choice_file, group_choices, is_choice, sweeps_dir
+from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import branches
 from llama_c4.config.overrides.group_choices import explain_sections
-from llama_c4.config.validation.exclusive_keys import displaced
-from llama_c4.config.yaml_io import read_text, reason_of
+from llama_c4.config.validation.exclusive_keys import list_displaced_keys
+from llama_c4.config.yaml_io import explain_yaml_error, read_text
 
 GLOBAL_GROUPS = ("experiment", "sweep")
 """Groups whose files default to `# @package _global_`."""
@@ -120,7 +120,7 @@ class YamlFolder(ConfigSource):
         except OSError as error:
             raise ConfigError(f"{path}: cannot be read ({error.strerror or error})") from error
         except (YAMLError, OmegaConfBaseException, RecursionError, ValueError) as error:
-            raise ConfigError(f"{path}: invalid YAML ({reason_of(error, text)}). Write KEY: VALUE.") from error
+            raise ConfigError(f"{path}: invalid YAML ({explain_yaml_error(error, text)}). Write KEY: VALUE.") from error
         if not isinstance(config, DictConfig) or (not text.strip() and group in group_choices()):
             raise ConfigError(f"{path}: contains no settings. Write KEY: VALUE.")
 
@@ -138,10 +138,12 @@ class YamlFolder(ConfigSource):
             if isinstance(entry, dict):  # YAML reads the choice `off` as false
                 entry.update({key: "off" for key, value in entry.items() if value is False})
         # A file that sets the budget in one unit replaces the unit of the files it extends.
-        for key in displaced({key: value for key, value in flat(tree, prefix).items() if value is not None}):
-            put(tree, key.removeprefix(prefix), None)
+        for key in list_displaced_keys(
+            {key: value for key, value in flatten_keys(tree, prefix).items() if value is not None}
+        ):
+            set_dotted(tree, key.removeprefix(prefix), None)
         if log := _log.get():
-            settings = flat({key: value for key, value in tree.items() if key != "defaults"}, prefix)
+            settings = flatten_keys({key: value for key, value in tree.items() if key != "defaults"}, prefix)
             log.loaded.append(LoadedFile(path, group, package, defaults, settings))
         if tree != OmegaConf.to_container(config, resolve=False):
             config = OmegaConf.create(tree)
@@ -152,7 +154,7 @@ class YamlFolder(ConfigSource):
         name = config_path.removesuffix(".yaml")
         # Many labs already have a hydra/launcher/slurm.yaml, which replaces the built-in file.
         replacements = [folder / f"{name}.yaml" for folder in self.folders if name.startswith("hydra/launcher/")]
-        return next(filter(Path.is_file, replacements), None) or choice_file(Path(self.path), name)
+        return next(filter(Path.is_file, replacements), None) or find_choice_file(Path(self.path), name)
 
     def _check_shadowing(self, path: Path, config_path: str) -> None:
         """Reject a user's file that is shadowed by a built-in file of the same name, unless the two are identical."""
@@ -175,8 +177,8 @@ def _nest_dotted_keys(tree: dict[str, Any]) -> list[str]:
     for section in (tree, *(tree[name] for name in branches() if isinstance(tree.get(name), dict))):
         for key in [key for key in section if isinstance(key, str) and "." in key]:
             value = section.pop(key)
-            duplicates += [key] if at(section, key) is not None else []
-            put(section, key, value)
+            duplicates += [key] if get_dotted(section, key) is not None else []
+            set_dotted(section, key, value)
     return duplicates
 
 
@@ -205,13 +207,13 @@ class SearchPath(SearchPathPlugin):
                 return
 
 
-def behaviour() -> dict[str, str]:
+def get_version_base_kwargs() -> dict[str, str]:
     """Return the `version_base` argument that Hydra 1.3 needs and Hydra 1.4 warns about."""
     return {"version_base": "1.3"} if hydra.__version__.startswith("1.3.") else {}
 
 
 @contextmanager
-def hydra_started(folders: Sequence[Path]) -> Iterator[FileLog]:
+def initialize_hydra(folders: Sequence[Path]) -> Iterator[FileLog]:
     """Initialize Hydra with the built-in and the user's config folders, and restore the caller's Hydra afterwards."""
     for plugin in (YamlFolder, SearchPath):  # each time: launchers call Singleton.set_state, which forgets them
         Plugins.instance().register(plugin)
@@ -223,7 +225,7 @@ def hydra_started(folders: Sequence[Path]) -> Iterator[FileLog]:
     saved, log = detach(), FileLog(folders)
     token = _log.set(log)
     try:
-        with hydra.initialize_config_dir(str(conf_dir()), **behaviour()):
+        with hydra.initialize_config_dir(str(conf_dir()), **get_version_base_kwargs()):
             yield log
     finally:
         _log.reset(token)

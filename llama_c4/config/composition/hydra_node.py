@@ -16,9 +16,9 @@ from omegaconf.errors import ConfigAttributeError, ConfigKeyError, OmegaConfBase
 
 from llama_c4.config.composition.hydra_files import LoadedFile
 from llama_c4.config.composition.interpolation import explain_unresolved, read_unresolved
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import typed as typed_value
+from llama_c4.config.formatting import to_hydra_value as typed_value
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, Request, read_overrides
 
 UNSET_DIR = "."
@@ -54,7 +54,7 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
     if override.is_group:
         return
     value = override.parse().value()
-    if read_only := next(filter(_READ_ONLY.match, flat({key: value})), None):
+    if read_only := next(filter(_READ_ONLY.match, flatten_keys({key: value})), None):
         raise ConfigError(f"{text}: {read_only} {_READ_ONLY_REASON}")
     if override.prefix == "~":
         delete_key(config, override)
@@ -70,7 +70,7 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
             config.hydra.sweeper.params = {}  # OmegaConf cannot merge into a null dictionary
         OmegaConf.update(config, key, value, force_add=is_open)
     except (ConfigAttributeError, ConfigKeyError) as error:
-        hydra_settings = flat({"hydra": OmegaConf.to_container(config.hydra)})
+        hydra_settings = flatten_keys({"hydra": OmegaConf.to_container(config.hydra)})
         similar = get_close_matches(key, hydra_settings, n=1, cutoff=0.8)
         fix = f"did you mean {similar[0]}?" if similar else "--cfg hydra lists Hydra's settings"
         if error.object_type is dict:

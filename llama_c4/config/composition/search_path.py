@@ -16,12 +16,12 @@ CONFIG_DIR = "--config-dir"
 SEARCH_PATH = "hydra.searchpath"
 
 
-def is_folder_word(text: str) -> bool:
+def is_config_dir_arg(text: str) -> bool:
     """Check whether an argument names config directories."""
     return text.lstrip("+").startswith((f"{CONFIG_DIR}=", f"{SEARCH_PATH}="))
 
 
-def joined(args: Iterable[str]) -> list[str]:
+def join_config_dir_args(args: Iterable[str]) -> list[str]:
     """Merge each `--config-dir DIR` pair into the single argument `--config-dir=DIR`."""
     result: list[str] = []
     for arg in args:
@@ -32,12 +32,12 @@ def joined(args: Iterable[str]) -> list[str]:
     return result
 
 
-def split_folders(args: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_config_dirs(args: Sequence[str]) -> tuple[list[str], list[str]]:
     """Split arguments into the ones that name config directories and the rest."""
-    return [arg for arg in args if is_folder_word(arg)], [arg for arg in args if not is_folder_word(arg)]
+    return [arg for arg in args if is_config_dir_arg(arg)], [arg for arg in args if not is_config_dir_arg(arg)]
 
 
-def folders_of(text: str) -> list[Path]:
+def parse_config_dirs(text: str) -> list[Path]:
     """Return the absolute directories that a `--config-dir=` or `hydra.searchpath=` argument names.
 
     Raises:

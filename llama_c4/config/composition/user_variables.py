@@ -11,8 +11,8 @@ from omegaconf import DictConfig, OmegaConf
 
 from llama_c4.config.composition.hydra_compose import Composition
 from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
-from llama_c4.config.dotted_keys import at
-from llama_c4.config.fields import fields_of, leaves
+from llama_c4.config.dotted_keys import get_dotted
+from llama_c4.config.fields import get_fields, leaves
 from llama_c4.config.overrides.aliases import ALIASES
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.validate import FOREIGN_KEY_HINTS, FREE_FORM
@@ -23,7 +23,7 @@ logger = get_logger(__name__)
 
 def list_extra_nodes(config: DictConfig) -> list[str]:
     """List the top-level keys that this package does not define."""
-    built_in = {*fields_of(RunConfig), "hydra", "preset", CONTROL, LAUNCH, WIDEN, FREE_FORM}
+    built_in = {*get_fields(RunConfig), "hydra", "preset", CONTROL, LAUNCH, WIDEN, FREE_FORM}
     return [str(name) for name in config if name not in built_in]
 
 
@@ -61,7 +61,7 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
             path, _, key = override.key.rpartition(".")
             if (
                 not override.prefix
-                and isinstance(parent := at(defined, path), dict | None)
+                and isinstance(parent := get_dotted(defined, path), dict | None)
                 and key not in (parent or ())
             ):
                 errors.append(f"{override.text}: unknown setting. To add it, use +{override.text}.")
@@ -81,7 +81,7 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
 
 def resembles_section(name: str) -> bool:
     """Check whether a top-level key is probably a misspelled section, such as `trainig`."""
-    return bool(get_close_matches(name, fields_of(RunConfig), cutoff=0.8))
+    return bool(get_close_matches(name, get_fields(RunConfig), cutoff=0.8))
 
 
 def _resembles_setting(name: str) -> bool:

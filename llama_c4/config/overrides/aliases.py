@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable
 
 from llama_c4.config.conf_files import group_choices
-from llama_c4.config.formatting import typed
+from llama_c4.config.formatting import to_hydra_value
 
 ALIASES = {
     "optimizer": "optim",
@@ -45,4 +45,4 @@ def translate_python_value(text: str) -> str:
         value = ast.literal_eval(text)
     except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
         return text
-    return text if isinstance(value, tuple) else typed(value)  # a tuple is a sweep of lists
+    return text if isinstance(value, tuple) else to_hydra_value(value)  # a tuple is a sweep of lists

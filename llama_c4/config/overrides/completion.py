@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from llama_c4.config.composition.search_path import folders_of, split_folders
-from llama_c4.config.conf_files import choices_of, group_choices
+from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
+from llama_c4.config.conf_files import group_choices, list_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import branches, leaves, nullable_branches
 
@@ -27,10 +27,10 @@ def complete_override(prefix: str, before: Sequence[str] = ()) -> list[str]:
 def _list_values(key: str, before: Sequence[str]) -> list[str]:
     if key in group_choices():
         folders = []
-        for argument in split_folders(before)[0]:
+        for argument in split_config_dirs(before)[0]:
             with suppress(ConfigError):
-                folders += folders_of(argument)
-        return list(choices_of(key, folders))
+                folders += parse_config_dirs(argument)
+        return list(list_choices(key, folders))
     if key in nullable_branches():
         return ["null"]
     return list(dict.fromkeys(choice for leaf in leaves().get(key, ()) for choice in leaf.choices))

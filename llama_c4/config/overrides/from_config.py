@@ -5,20 +5,20 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, cast
 
-from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, defaults_of
-from llama_c4.config.conf_files import SHAPE, group_choices, model_names
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.compose import FIT_MICRO_BATCH, compose_config, compose_defaults
+from llama_c4.config.conf_files import SHAPE_FIELDS, group_choices, model_names
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import typed
-from llama_c4.config.overrides.group_choices import choice_for
+from llama_c4.config.formatting import to_hydra_value
+from llama_c4.config.overrides.group_choices import find_variant_choice
 from llama_c4.config.schema import PackedConfig, RunConfig, TopologyConfig
-from llama_c4.config.validation.exclusive_keys import displaced
+from llama_c4.config.validation.exclusive_keys import list_displaced_keys
 
 _FOLDER_KEYS = "run."
 _LEGACY_WANDB_DEFAULTS = {"logging.wandb.mode": "off", "logging.wandb.project": "llama-c4"}
 
 
-def overrides_of(config: RunConfig) -> list[str]:
+def to_overrides(config: RunConfig) -> list[str]:
     """List overrides that compose to `config`, except for `run.*`: group choices first, then the values that differ.
 
     Returns:
@@ -28,16 +28,16 @@ def overrides_of(config: RunConfig) -> list[str]:
         ConfigError: A value cannot be expressed as an override.
     """
     choices = _infer_choices(config)
-    defaults, settings = flat(defaults_of(choices)), flat(dataclasses.asdict(cast("Any", config)))
+    defaults, settings = flatten_keys(compose_defaults(choices)), flatten_keys(dataclasses.asdict(cast("Any", config)))
     if defaults.get("training.micro_batch_size") != config.training.micro_batch_size:
         defaults[FIT_MICRO_BATCH] = False  # the default once the size is an override
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
         settings |= {key: defaults[key] for key in _LEGACY_WANDB_DEFAULTS}
     changed = [key for key, value in settings.items() if key not in defaults or not _is_same(defaults[key], value)]
-    implied = displaced({key: settings[key] for key in changed if settings[key] is not None})
+    implied = list_displaced_keys({key: settings[key] for key in changed if settings[key] is not None})
     kept = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in implied]
-    overrides = [*choices, *(override(key, settings[key]) for key in kept)]
-    composed = flat(dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))))
+    overrides = [*choices, *(format_override(key, settings[key]) for key in kept)]
+    composed = flatten_keys(dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))))
     mismatched = [
         key for key, value in settings.items() if not key.startswith(_FOLDER_KEYS) and composed.get(key) != value
     ]
@@ -46,14 +46,14 @@ def overrides_of(config: RunConfig) -> list[str]:
     return overrides
 
 
-def override(key: str, value: Any) -> str:
+def format_override(key: str, value: Any) -> str:
     """Format one override in Hydra's grammar, without shell quoting."""
-    return f"{key}={typed(value)}"
+    return f"{key}={to_hydra_value(value)}"
 
 
 def _infer_choices(config: RunConfig) -> list[str]:
     """Select each group's closest choice: the model by its shape, and the other groups by their variant name."""
-    shape = tuple(getattr(config.model, field) for field in SHAPE)
+    shape = tuple(getattr(config.model, field) for field in SHAPE_FIELDS)
     names = {
         "model": model_names().get(shape, "llama"),
         "optim": config.optim.name,
@@ -72,7 +72,7 @@ def _infer_topology_choice(topology: TopologyConfig) -> str:
     if topology.adaptive_consensus is not None:
         return "adaptive_consensus"
     preset = f"packed{topology.num_workers}_{topology.scheme}"
-    return preset if preset in group_choices()["topology"] else choice_for("topology", topology.name)
+    return preset if preset in group_choices()["topology"] else find_variant_choice("topology", topology.name)
 
 
 def _is_same(a: Any, b: Any) -> bool:

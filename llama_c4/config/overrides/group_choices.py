@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from llama_c4.config.composition.search_path import CONFIG_DIR
-from llama_c4.config.conf_files import CONTROL, choices_of, group_choices, sweeps_dir
-from llama_c4.config.fields import branches, fields_of, variants_of
-from llama_c4.config.formatting import path_word, show
+from llama_c4.config.conf_files import CONTROL, group_choices, list_choices, sweeps_dir
+from llama_c4.config.fields import branches, get_fields, get_variants
+from llama_c4.config.formatting import format_value, quote_path
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
 from llama_c4.config.schema import RunConfig
@@ -38,9 +38,9 @@ def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None
         return f"{choice.text}: unknown config group {name}. Available: {', '.join(sorted(group_choices()))}."
     if group not in group_choices() or value.startswith("["):
         return None
-    names = choices_of(group, folders)
+    names = list_choices(group, folders)
     if choice.prefix == "~":
-        is_required = group in fields_of(RunConfig)
+        is_required = group in get_fields(RunConfig)
         return f"{choice.text}: {group} is required. Choose one of {', '.join(names)}." if is_required else None
     if value in names:
         return None
@@ -61,7 +61,7 @@ def explain_defaults(entries: Any, file_group: str, folders: Sequence[Path]) -> 
         yield "defaults must be a list with one choice per line, such as `- override /model: tiny`"
         return
     for entry in entries:
-        text = ": ".join(map(show, *entry.items())) if isinstance(entry, dict) else str(entry)
+        text = ": ".join(map(format_value, *entry.items())) if isinstance(entry, dict) else str(entry)
         if not (match := _ENTRY.fullmatch(text)):
             continue
         is_override, group, choice = match.groups()
@@ -86,7 +86,7 @@ def explain_sections(tree: dict[str, Any], file_group: str, folders: Sequence[Pa
         elif key == "logger" and value is None:
             yield "`logger: null`: to turn the loggers off, write `defaults: [override /logger: none]`"
         elif key in branches() and not isinstance(value, dict) and "${" not in str(value):
-            yield f"`{key}: {show(value)}`: {key} is a section. Write `{key}.KEY: VALUE`, or remove it."
+            yield f"`{key}: {format_value(value)}`: {key} is a section. Write `{key}.KEY: VALUE`, or remove it."
 
 
 def _suggest_entry(group: str, choice: str, file_group: str, folders: Sequence[Path], template: str) -> str:
@@ -102,7 +102,7 @@ def _explain_campaign(group: str, name: str, folders: Sequence[Path]) -> str:
     for folder in (sweeps_dir(), *folders):
         path = folder / f"{name}.yaml"
         if group in ("experiment", "sweep") and path.is_file() and re.search("^stages:", path.read_text(), re.M):
-            config_dir = f" {CONFIG_DIR} {path_word(folder)}" if folder in folders else ""
+            config_dir = f" {CONFIG_DIR} {quote_path(folder)}" if folder in folders else ""
             return (
                 f"this is a campaign. Run `llama-c4 campaign {name}{config_dir} hydra/launcher=submitit_slurm` "
                 "(or submitit_local)."
@@ -119,12 +119,12 @@ def _suggest_choice(group: str, value: str, choices: Sequence[str]) -> str:
     """Suggest a replacement for an unknown choice: a similar choice, or a variant that is selected by `GROUP.name`."""
     if (group, value) == ("runtime", "tuned"):
         return "; to create it, run `llama-c4 benchmark` with this run's overrides"
-    info = fields_of(RunConfig).get(group)
-    names = [name for name in variants_of(info) if name is not None] if info is not None else []
+    info = get_fields(RunConfig).get(group)
+    names = [name for name in get_variants(info) if name is not None] if info is not None else []
     if value in names:
-        return f"; use {way_to(group, value)}"
+        return f"; use {format_variant_overrides(group, value)}"
     if similar := _find_nearest_sizes(value, choices) or get_close_matches(value, [*choices, *names], n=1):
-        return f"; did you mean {' or '.join(way_to(group, name) for name in similar)}?"
+        return f"; did you mean {' or '.join(format_variant_overrides(group, name) for name in similar)}?"
     name_only = [name for name in names if name not in choices]
     return f"; with {group}={STARTING_CHOICES[group]}, also {group}.name={'|'.join(name_only)}" if name_only else ""
 
@@ -139,12 +139,12 @@ def _find_nearest_sizes(value: str, choices: Sequence[str]) -> list[str]:
     return list(dict.fromkeys(sizes[s] for s in neighbors if s is not None))
 
 
-def choice_for(group: str, name: str) -> str:
+def find_variant_choice(group: str, name: str) -> str:
     """Return the group choice whose file provides the keys of the named variant."""
     return name if name in group_choices()[group] else STARTING_CHOICES.get(group, name)
 
 
-def way_to(group: str, name: str) -> str:
+def format_variant_overrides(group: str, name: str) -> str:
     """Format the overrides that select a variant: `lr_schedule=wsd`, `topology=packed4_awc topology.name=complete`."""
-    choice = choice_for(group, name)
+    choice = find_variant_choice(group, name)
     return f"{group}={choice}" if choice == name else f"{group}={choice} {group}.name={name}"

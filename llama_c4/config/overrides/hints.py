@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from difflib import get_close_matches
 
 from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
-from llama_c4.config.fields import branches, is_text_key, leaves, nullable_branches, setting_of
-from llama_c4.config.formatting import odd_characters, visible
+from llama_c4.config.fields import branches, is_text_key, leaves, nullable_branches, to_schema_key
+from llama_c4.config.formatting import find_confusable_characters, reveal_confusable_characters
 
 # Key of `preset` → the setting that interpolates it.
 PRESET_KEYS = {
@@ -37,9 +37,15 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
         return f"{text}: {key!r} is not a valid key. Use GROUP=CHOICE or a dotted key such as optim.lr=0.001."
     if text.endswith("\r"):
-        return f"{visible(text)}: ends with a carriage return. Save the script with Unix line endings."
-    if not is_text_key(key) and (confusable := odd_characters(text)):
-        return f"{visible(text)}: {' and '.join(confusable.values())} cannot be part of a value. Retype it in ASCII."
+        return (
+            f"{reveal_confusable_characters(text)}: ends with a carriage return. "
+            f"Save the script with Unix line endings."
+        )
+    if not is_text_key(key) and (confusable := find_confusable_characters(text)):
+        return (
+            f"{reveal_confusable_characters(text)}: {' and '.join(confusable.values())} cannot be part of a value. "
+            f"Retype it in ASCII."
+        )
     lines = [line for line in str(error).splitlines() if not line.startswith(("See ", "Error parsing"))]
     reason = (lines or [type(error).__name__])[0].split(" expecting ")[0][:200]  # without the parser's token names
     may_be_text = is_text_key(key) or key not in leaves()
@@ -68,7 +74,7 @@ def explain_unassignable(key: str) -> str | None:
         return f"a control's settings come from its file. Select {CONTROL}=NAME."
     if key in branches().keys() - nullable_branches():
         return f"{key} is a section. Set its keys: {', '.join(k for k in leaves() if k.startswith(f'{key}.'))}"
-    leaf = next((k for k in leaves() if key.startswith(f"{k}.") and k != setting_of(key)), None)
+    leaf = next((k for k in leaves() if key.startswith(f"{k}.") and k != to_schema_key(key)), None)
     return None if leaf is None else f"{leaf} is a single value, not a section. Use {leaf}=VALUE."
 
 

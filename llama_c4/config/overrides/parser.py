@@ -19,14 +19,14 @@ from hydra.errors import HydraException
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from llama_c4.config.composition.search_path import folders_of, split_folders
+from llama_c4.config.composition.search_path import parse_config_dirs, split_config_dirs
 from llama_c4.config.conf_files import LAUNCH, group_choices
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import branches, coerce_value, is_text_key, is_text_list, leaves, nullable_branches
-from llama_c4.config.formatting import typed
+from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias, translate_python_value
 from llama_c4.config.overrides.hints import explain_spaces, explain_syntax, explain_unassignable
-from llama_c4.config.validation.exclusive_keys import displaced
+from llama_c4.config.validation.exclusive_keys import list_displaced_keys
 
 SWEEP_PARAMS = "hydra.sweeper.params"
 _HYDRA_GROUP = re.compile(r"hydra/(launcher|sweeper|output|callbacks|env|(hydra_)?help|(hydra|job)_logging)")
@@ -101,14 +101,14 @@ class Request:
         choices: Config group → override.
         values: Dotted key → override.
         hydra: Overrides of Hydra's own groups and settings.
-        faults: An error message for each invalid override, which the other attributes omit.
+        errors: An error message for each invalid override, which the other attributes omit.
     """
 
     folders: list[Path] = field(default_factory=list)
     choices: dict[str, Override] = field(default_factory=dict)
     values: dict[str, Override] = field(default_factory=dict)
     hydra: list[Override] = field(default_factory=list)
-    faults: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
 
     @property
     def task(self) -> list[Override]:
@@ -119,29 +119,29 @@ class Request:
     def displaced(self) -> list[str]:
         """The keys that become null because an alternative is set, such as another unit of the budget."""
         values = {key: o.value.strip() for key, o in self.values.items()}
-        return displaced({key: None if value.lower() == "null" else value for key, value in values.items()})
+        return list_displaced_keys({key: None if value.lower() == "null" else value for key, value in values.items()})
 
 
 def read_overrides(arguments: Iterable[str]) -> Request:
     """Parse a command's overrides and collect all errors."""
     request = Request()
-    folder_arguments, texts = split_folders(list(arguments))
+    folder_arguments, texts = split_config_dirs(list(arguments))
     for text in folder_arguments:
         try:
-            request.folders += folders_of(text)
+            request.folders += parse_config_dirs(text)
         except ConfigError as error:
-            request.faults += error.faults
+            request.errors += error.messages
     errors: list[str] = []
     for text in texts:
         try:
             _add_override(request, text)
         except ConfigError as error:
-            errors += error.faults
+            errors += error.messages
     if errors:
-        request.faults += explain_spaces(texts) or errors
+        request.errors += explain_spaces(texts) or errors
     for section in sorted(nullable_branches() & request.values.keys()):
         inside = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
-        request.faults += [f"{text}: {request.values[section].text} also sets it. Remove one." for text in inside]
+        request.errors += [f"{text}: {request.values[section].text} also sets it. Remove one." for text in inside]
     return request
 
 
@@ -150,7 +150,7 @@ def _add_override(request: Request, text: str) -> None:
     key, value = override.key, override.parse().value()
     if isinstance(value, dict) and (key == "hydra" or key in branches().keys() - nullable_branches()):
         for name, item in value.items():  # Hydra merges a dictionary into its section
-            _add_override(request, f"{key}.{name}={typed(item)}")
+            _add_override(request, f"{key}.{name}={to_hydra_value(item)}")
     elif override.is_hydra:
         request.hydra.append(override)
     elif override.is_group:
@@ -186,7 +186,7 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     if prefix == "~" and (key in leaves() or key in nullable_branches()):  # every setting exists, so it becomes null
         return Override(text, key, "null")
     if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":
-        value = typed(value)
+        value = to_hydra_value(value)
     return Override(text, key, value, prefix)
 
 

@@ -18,11 +18,11 @@ TOKENIZER = "data.tokenizer"
 REVISION = "data.tokenizer_revision"
 
 
-def displaced(given: Mapping[str, Any]) -> list[str]:
+def list_displaced_keys(given: Mapping[str, Any]) -> list[str]:
     """List the keys that become null because an alternative to them is given.
 
     Args:
-        given: Dotted key → value. A null value displaces nothing. Conflicts are left to `exactly_one`.
+        given: Dotted key → value. A null value displaces nothing. Conflicts are left to `check_exactly_one`.
     """
     tokenizer = given.get(TOKENIZER)
     is_unversioned = isinstance(tokenizer, str) and not is_on_hub(tokenizer.strip("'\""))
@@ -45,7 +45,7 @@ def is_local_tokenizer(tokenizer: str) -> bool:
     return tokenizer.endswith((".json", "/")) or tokenizer.startswith(("/", "./", "../", "~"))
 
 
-def exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
+def check_exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterator[str]:
     """Yield an error for each quantity that is set by no key or by several."""
     for quantity, keys in ALTERNATIVES.items():
         values = {key: attrgetter(key)(config) for key in keys}

@@ -11,8 +11,8 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from llama_c4.config.fields import Leaf, leaves_of
-from llama_c4.config.formatting import show, visible
+from llama_c4.config.fields import Leaf, list_leaves
+from llama_c4.config.formatting import format_value, reveal_confusable_characters
 
 UNKNOWN_KEY = "unexpected_keyword_argument"
 """Pydantic's error type for a key that a dataclass does not have."""
@@ -32,7 +32,7 @@ def translate_validation_error(
         values: Field name → value, as validated.
         prefix: Prepended to the field names in the messages, such as `analysis.`.
     """
-    leaves = {leaf.key.removeprefix(prefix): leaf for leaf in leaves_of(schema, prefix)}
+    leaves = {leaf.key.removeprefix(prefix): leaf for leaf in list_leaves(schema, prefix)}
     messages = {}
     for name in dict.fromkeys(str(details["loc"][0]) for details in error.errors()):
         if name not in leaves:
@@ -60,7 +60,11 @@ def format_invalid_value(leaf: Leaf, value: Any, *, raw: str | None = None, deta
     """
     text = raw
     if text is None:
-        text = f'"{value}"' if isinstance(value, str) and _NEEDS_QUOTES.fullmatch(value) else visible(show(value))
+        text = (
+            f'"{value}"'
+            if isinstance(value, str) and _NEEDS_QUOTES.fullmatch(value)
+            else reveal_confusable_characters(format_value(value))
+        )
     expected = f"{leaf.rule} ({detail})" if detail else leaf.rule
     return f"{leaf.key}={text}: expected {expected}. {_suggest_fix(leaf, value, is_override=raw is not None)}".rstrip()
 

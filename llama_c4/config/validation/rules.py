@@ -13,7 +13,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import get_args
 
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import (
     AdamWConfig,
     C4FilesConfig,
@@ -33,7 +33,7 @@ from llama_c4.config.schema import (
     TrainerConfig,
     WsdConfig,
 )
-from llama_c4.config.validation.exclusive_keys import exactly_one, is_on_hub
+from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_on_hub
 from llama_c4.config.validation.worker_rules import (
     check_batch_size,
     check_mixing,
@@ -62,7 +62,7 @@ def check_rules(
         overridden: Keys given on the command line, which determine the suggested fix.
         invalid_keys: Keys that do not hold the value the user intended. Messages that mention them are dropped.
     """
-    messages = [*exactly_one(config, overridden), *(message for rule in RULES for message in rule(config))]
+    messages = [*check_exactly_one(config, overridden), *(message for rule in RULES for message in rule(config))]
     return [message for message in messages if not _find_keys(message) & set(invalid_keys)]
 
 
@@ -78,9 +78,12 @@ def check_dependent_keys(config: RunConfig) -> Iterator[str]:
         group, name = key.split(".")
         value, actual = getattr(getattr(config, group), name, None), attrgetter(switch)(config)
         if actual == required and example is not None and value in (None, ()):
-            yield f"{key}={show(value)}: {switch}={actual} requires a value. Set {key}={example}."
+            yield f"{key}={format_value(value)}: {switch}={actual} requires a value. Set {key}={example}."
         elif actual != required and value is not None:
-            yield f"{key}={show(value)} has no effect with {switch}={actual}. Set {key}=null or {switch}={required}."
+            yield (
+                f"{key}={format_value(value)} has no effect with {switch}={actual}. "
+                f"Set {key}=null or {switch}={required}."
+            )
 
 
 def check_attention(config: RunConfig) -> Iterator[str]:
@@ -123,12 +126,13 @@ def check_attention(config: RunConfig) -> Iterator[str]:
         )
     if windows is not None and len(windows) > model.num_layers:
         yield (
-            f"model.window_blocks={show(windows)} has {len(windows)} entries for model.num_layers={model.num_layers}. "
+            f"model.window_blocks={format_value(windows)} has {len(windows)} entries for "
+            f"model.num_layers={model.num_layers}. "
             f"Give at most {model.num_layers}."
         )
     if windows is not None and 128 * min(windows) >= length - 1:
         yield (
-            f"model.window_blocks={show(windows)} (blocks of 128 tokens) has no effect with "
+            f"model.window_blocks={format_value(windows)} (blocks of 128 tokens) has no effect with "
             f"model.context_length={length}. Use a smaller window, or null."
         )
 
@@ -258,8 +262,8 @@ def check_determinism(config: RunConfig) -> Iterator[str]:
         value = getattr(config.runtime, name)
         if config.runtime.deterministic and value not in values:
             yield (
-                f"runtime.{name}={show(value)} is not deterministic, but runtime.deterministic=true. "
-                f"Set runtime.{name}={show(values[0])} or auto, or runtime.deterministic=false."
+                f"runtime.{name}={format_value(value)} is not deterministic, but runtime.deterministic=true. "
+                f"Set runtime.{name}={format_value(values[0])} or auto, or runtime.deterministic=false."
             )
 
 
@@ -289,19 +293,19 @@ def check_kernels(config: RunConfig) -> Iterator[str]:
     )
     if runtime.attention == "flex" and runtime.device != "cpu" and not (is_compiled or runtime.deterministic):
         yield (
-            f"runtime.attention=flex needs torch.compile, but runtime.compile={show(runtime.compile)}. "
+            f"runtime.attention=flex needs torch.compile, but runtime.compile={format_value(runtime.compile)}. "
             "Set runtime.compile=true or runtime.attention=auto."
         )
     if runtime.compile_mode != "default" and not is_compiled:
         yield (
             f"runtime.compile_mode={runtime.compile_mode} has no effect, because nothing is compiled with "
-            f"runtime.device={runtime.device} runtime.compile={show(runtime.compile)} "
-            f"runtime.deterministic={show(runtime.deterministic)}. "
+            f"runtime.device={runtime.device} runtime.compile={format_value(runtime.compile)} "
+            f"runtime.deterministic={format_value(runtime.deterministic)}. "
             "Set runtime.compile=true or runtime.compile_mode=default."
         )
 
 
-def unrecordable(config: RunConfig) -> Iterator[str]:
+def list_cuda_graph_obstacles(config: RunConfig) -> Iterator[str]:
     """List the reasons why this run's updates cannot be captured as a CUDA graph."""
     runtime = config.runtime
     has_compiler_graphs = runtime.compile_mode in ("reduce-overhead", "max-autotune")
@@ -318,7 +322,7 @@ def unrecordable(config: RunConfig) -> Iterator[str]:
 
 def check_cuda_graph(config: RunConfig) -> Iterator[str]:
     if config.runtime.cuda_graph is True:
-        for reason in unrecordable(config):
+        for reason in list_cuda_graph_obstacles(config):
             yield f"runtime.cuda_graph=true: {reason}. Set runtime.cuda_graph=false."
 
 
@@ -375,7 +379,7 @@ def check_loader(config: RunConfig) -> Iterator[str]:
         **({"prefetch": "false"} if data.prefetch and data.loader == "v1" else {}),
     }
     if fixes:
-        settings = " ".join(f"data.{name}={show(getattr(data, name))}" for name in fixes)
+        settings = " ".join(f"data.{name}={format_value(getattr(data, name))}" for name in fixes)
         hint = " ".join(f"data.{name}={value}" for name, value in fixes.items())
         yield (
             f"data.loader={data.loader} is incompatible with {settings}. Select the loader with loader=v1 or "

@@ -13,21 +13,21 @@ from typing import Any, NamedTuple
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.conf_files import LAUNCH, conf_dir, group_choices
-from llama_c4.config.dotted_keys import at
+from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import (
     Leaf,
     branches,
-    fields_of,
-    leaf_of,
+    find_leaf,
+    get_fields,
+    get_variants,
     leaves,
     nullable_branches,
-    setting_of,
-    variants_of,
+    to_schema_key,
 )
-from llama_c4.config.formatting import show, visible
+from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.aliases import resolve_alias
-from llama_c4.config.overrides.group_choices import choice_for, way_to
+from llama_c4.config.overrides.group_choices import find_variant_choice, format_variant_overrides
 from llama_c4.config.overrides.hints import suggest_keys
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.messages import UNKNOWN_KEY, format_invalid_value, format_missing_value
@@ -135,11 +135,11 @@ class TreeValidator:
     def _check_variants(self) -> set[str]:
         """Reject each `GROUP.name` that does not match the variant of the selected file. Return the reported keys."""
         reported: set[str] = set()
-        for group, info in fields_of(RunConfig).items():
-            variants, section = variants_of(info), self.tree.get(group)
+        for group, info in get_fields(RunConfig).items():
+            variants, section = get_variants(info), self.tree.get(group)
             if None in variants or not isinstance(section, dict):
                 continue
-            name, selected = section.get("name"), at(self.fallback, f"{group}.name")
+            name, selected = section.get("name"), get_dotted(self.fallback, f"{group}.name")
             base = name if selected is None else selected
             compatible = [str(n) for n in variants if isinstance(base, str) and variants[n] is variants.get(base)]
             if not isinstance(name, str) or name not in compatible:
@@ -164,14 +164,14 @@ class TreeValidator:
             elif key not in leaves():
                 self.errors.append(_explain_invalid_section(key, section[name]))
             else:
-                leaf = leaf_of(key, at(self.tree, f"{key.split('.')[0]}.name")) or leaves()[key][0]
+                leaf = find_leaf(key, get_dotted(self.tree, f"{key.split('.')[0]}.name")) or leaves()[key][0]
                 self.errors.append(self._explain_invalid_value(leaf, section[name], entry))
         for key, (kind, section, name, _) in schema_errors.items():
             if (parent := _parent(key)) in nullable_branches():  # replace the whole section
-                key, section, name = parent, at(self.tree, _parent(parent)), parent.rpartition(".")[2]
+                key, section, name = parent, get_dotted(self.tree, _parent(parent)), parent.rpartition(".")[2]
             elif kind == UNKNOWN_KEY:
                 continue
-            section[name] = copy.deepcopy(at(self.fallback, key))
+            section[name] = copy.deepcopy(get_dotted(self.fallback, key))
             self.invalid_keys.add(key)
 
     def _explain_missing(self, key: str) -> str:
@@ -183,19 +183,19 @@ class TreeValidator:
         return format_missing_value(leaves()[key][0]) + hint
 
     def _explain_unknown(self, key: str) -> str:
-        text = f"{key}={self.overrides[key]}" if key in self.overrides else visible(key)
+        text = f"{key}={self.overrides[key]}" if key in self.overrides else reveal_confusable_characters(key)
         variants, group = _find_variants_with_key(key), key.split(".")[0]
-        if key not in self.overrides and group in group_choices() and group not in fields_of(RunConfig):
+        if key not in self.overrides and group in group_choices() and group not in get_fields(RunConfig):
             return (
                 f"{text}: {group} is not a config section. Start the file with the same `# @package` line as the "
                 "other files of its group."
             )
-        if at(self.tree, f"{group}.name") == "custom":
+        if get_dotted(self.tree, f"{group}.name") == "custom":
             argument = f"{group}.init_args.{key.removeprefix(f'{group}.')}"
             return f"{text}: unknown setting. To pass it to the class, use {argument}; otherwise remove it."
-        if variants and at(self.tree, f"{group}.name") is not None:
+        if variants and get_dotted(self.tree, f"{group}.name") is not None:
             listed = " and ".join(", ".join(names[:3]) + (", …" if len(names) > 3 else "") for names in variants)
-            choices = " or ".join(f"{group}={choice_for(group, names[0])}" for names in variants)
+            choices = " or ".join(f"{group}={find_variant_choice(group, names[0])}" for names in variants)
             return (
                 f"{text}: applies only to {listed}, but {group}.name={self.tree[group]['name']}. Select {choices}, or "
                 "remove the key."
@@ -207,18 +207,18 @@ class TreeValidator:
         is_resource = key in read_tree(conf_dir() / LAUNCH / "slurm.yaml")
         if similar := f"hydra.launcher.{key}" if is_resource else suggest_keys(key):
             return f"{text}: unknown setting; did you mean {similar}?"
-        if group in fields_of(RunConfig):
+        if group in get_fields(RunConfig):
             return f"{text}: unknown setting. Remove it."
         return f"{text}: unknown setting. Remove it, or rename it to {FREE_FORM}.{key} to record it with the run."
 
     def _explain_invalid_value(self, leaf: Leaf, value: Any, entry: int | None) -> str:
-        raw, default = self.overrides.get(leaf.key), at(self.fallback, leaf.key)
+        raw, default = self.overrides.get(leaf.key), get_dotted(self.fallback, leaf.key)
         details = []
         if entry is not None and len(value) > 1:
-            details.append(f"entry {entry + 1} is {show(value[entry])}")
+            details.append(f"entry {entry + 1} is {format_value(value[entry])}")
         has_default = default is not None or _parent(leaf.key) not in nullable_branches()
         if raw is not None and has_default:
-            details.append(f"{'saved value' if self.is_saved else 'default'}: {show(default)}")
+            details.append(f"{'saved value' if self.is_saved else 'default'}: {format_value(default)}")
         return format_invalid_value(leaf, value, raw=raw, detail="; ".join(details))
 
 
@@ -232,7 +232,7 @@ def _validate_schema(tree: Tree) -> tuple[RunConfig | None, dict[str, _SchemaErr
     for details in pydantic_errors:
         # Pydantic's location includes the variant after a group's name, and the union member after a setting's name.
         name, *rest = map(str, details["loc"])
-        info, key, section = fields_of(RunConfig).get(name), name, tree
+        info, key, section = get_fields(RunConfig).get(name), name, tree
         for part in rest[1:] if info is not None and info.discriminator else rest:
             if key in leaves():
                 break
@@ -258,7 +258,7 @@ def _fill_missing(tree: Tree, fallback: Tree, prefix: str = "") -> None:
 
 def _find_variants_with_key(key: str) -> list[tuple[str, ...]]:
     """List the names of each variant that has this setting or section."""
-    key = setting_of(key)
+    key = to_schema_key(key)
     matches = [leaf for k, group in leaves().items() if k == key or k.startswith(f"{key}.") for leaf in group]
     return list(dict.fromkeys(leaf.variants for leaf in matches if leaf.variants))
 
@@ -286,20 +286,27 @@ def _explain_variant(group: str, name: Any, selected: Any, names: list[str], com
         compatible: The names that take the same keys as `selected`.
     """
     if isinstance(name, str) and name in names:
-        return f"{group}.name={name}: {name} needs different keys than {selected}. Select {way_to(group, name)}."
+        return (
+            f"{group}.name={name}: {name} needs different keys than {selected}. "
+            f"Select {format_variant_overrides(group, name)}."
+        )
     is_switchable = len(compatible) > 1
     valid = compatible if is_switchable else names
     hint = "" if is_switchable else f", selected with {group}=CHOICE"
     if similar := get_close_matches(str(name), valid, n=1):
-        hint += f"; did you mean {f'{group}.name={similar[0]}' if is_switchable else way_to(group, similar[0])}?"
+        suggestion = f"{group}.name={similar[0]}" if is_switchable else format_variant_overrides(group, similar[0])
+        hint += f"; did you mean {suggestion}?"
     else:
         hint += "."
-    subject = f"{group}.name is missing" if name is None else f"{group}.name={show(name)}"
+    subject = f"{group}.name is missing" if name is None else f"{group}.name={format_value(name)}"
     return f"{subject}: expected one of {', '.join(valid)}{hint}"
 
 
 def _explain_invalid_section(key: str, value: Any) -> str:
     if key not in nullable_branches():
-        return f"{key}={visible(show(value))}: expected a section with keys. Write {key}.KEY: VALUE."
+        return (
+            f"{key}={reveal_confusable_characters(format_value(value))}: expected a section with keys. "
+            f"Write {key}.KEY: VALUE."
+        )
     keys = ",".join(f"{leaf.rpartition('.')[2]}:VALUE" for leaf in leaves() if leaf.startswith(f"{key}."))
-    return f"{key}={show(value)}: expected null or a mapping. Set {key}={{{keys}}}."
+    return f"{key}={format_value(value)}: expected null or a mapping. Set {key}={{{keys}}}."

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import PackedConfig, RunConfig
 
 
@@ -16,13 +16,13 @@ def check_per_worker_lists(config: RunConfig) -> Iterator[str]:
         lists["runtime.seed"] = seed  # otherwise `check_worker_streams` rejects a list of any length
     if not isinstance(topology, PackedConfig):
         if lists:
-            settings = ", ".join(f"{key}={show(value)}" for key, value in lists.items())
+            settings = ", ".join(f"{key}={format_value(value)}" for key, value in lists.items())
             yield (
                 f"{settings}: a list gives one value per packed worker, but topology.name={topology.name} trains one "
                 "model. Set a single value, or select topology=packed4_awc. To sweep, use -m and omit the brackets."
             )
     elif mismatched := {key: value for key, value in lists.items() if len(value) != topology.num_workers}:
-        settings = ", ".join(f"{key}={show(value)} (length {len(value)})" for key, value in mismatched.items())
+        settings = ", ".join(f"{key}={format_value(value)} (length {len(value)})" for key, value in mismatched.items())
         lengths = {len(value) for value in lists.values()}
         alternative = f", or set topology.num_workers={max(lengths)}" if len(lengths) == 1 and lengths != {0} else ""
         yield (
@@ -77,11 +77,13 @@ def check_worker_streams(config: RunConfig) -> Iterator[str]:
     elif topology.streams == "separate" and not isinstance(seed, tuple):
         yield (
             f"runtime.seed={seed}: topology.streams=separate needs one seed per worker. "
-            f"Set runtime.seed={show(tuple(range(seed, seed + topology.num_workers)))} or topology.streams=shared."
+            f"Set runtime.seed={format_value(tuple(range(seed, seed + topology.num_workers)))} or "
+            f"topology.streams=shared."
         )
     elif topology.streams != "separate" and isinstance(seed, tuple):
         yield (
-            f"runtime.seed={show(seed)}: topology.streams={topology.streams} uses one stream and needs a single seed. "
+            f"runtime.seed={format_value(seed)}: "
+            f"topology.streams={topology.streams} uses one stream and needs a single seed. "
             f"Set runtime.seed={seed[0] if seed else 'NUMBER'}, or topology.name=identity topology.streams=separate."
         )
 
@@ -90,7 +92,7 @@ def check_mixing(config: RunConfig) -> Iterator[str]:
     topology = config.topology
     if not isinstance(topology, PackedConfig):
         return
-    if error := num_workers_fault(topology.name, topology.num_workers):
+    if error := check_num_workers(topology.name, topology.num_workers):
         yield error
     if topology.name == "identity" and (adaptive := topology.adaptive_consensus) is not None:
         yield (
@@ -99,7 +101,7 @@ def check_mixing(config: RunConfig) -> Iterator[str]:
         )
 
 
-def num_workers_fault(name: str, num_workers: int) -> str | None:
+def check_num_workers(name: str, num_workers: int) -> str | None:
     """Return an error message if a topology does not support this number of workers. All support a single worker."""
     if name == "reciprocal_ring" and num_workers % 2 and num_workers > 1:
         expected, nearest = "an even number", (num_workers - 1, num_workers + 1)

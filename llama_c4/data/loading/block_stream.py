@@ -14,7 +14,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from llama_c4.config.errors import CheckpointError
 from llama_c4.data.batch import Batch, BatchBuffer
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.digest import digest_of
+from llama_c4.data.loading.digest import compute_stream_digest
 from llama_c4.data.loading.shuffle_order import Order, PassOrder, Span
 
 Identity = dict[str, int | str | None]
@@ -37,7 +37,7 @@ READ_TOKENS = 1 << 22
 class _LoadedSpan:
     """A span in memory: its blocks as windows over the buffer, uint16 [num_blocks, T + 1], and their order."""
 
-    place: int
+    span_index: int
     span: Span
     buffer: np.ndarray
     blocks: np.ndarray
@@ -77,20 +77,20 @@ class ShuffledStream:
         identity: Identity,
     ) -> None:
         self._split, self._context_length, self._device = cache.train, context_length, device
-        self._distance = cache.train.distance(context_length)
+        self._distance = cache.train.block_stride(context_length)
         self._ancestors, self._identity = cache.ancestors, identity
         self._num_positions, self._prefetch = num_positions, prefetch
-        self._take(order)
+        self._set_order(order)
         self._active: _LoadedSpan | None = None
-        self._ahead: _Prefetch | None = None
-        self._free: list[np.ndarray] = []
+        self._pending_read: _Prefetch | None = None
+        self._free_buffers: list[np.ndarray] = []
         self._closed = False
 
-    def _take(self, order: Order) -> None:
+    def _set_order(self, order: Order) -> None:
         self._order, self.capacity = order, order.capacity
         if isinstance(order, PassOrder):
             self._identity = {**self._identity, "pass_blocks": order.pass_blocks}
-        self._last_ahead = order.place_of(self._num_positions - 1) if self._prefetch else -1
+        self._last_prefetched_span = order.find_span(self._num_positions - 1) if self._prefetch else -1
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the blocks at positions [first, first + count), in order.
@@ -112,23 +112,26 @@ class ShuffledStream:
 
     def digest(self, num_blocks: int) -> str:
         """Compute the digest of the first `num_blocks` blocks."""
-        return digest_of(
-            self._split, self._pieces(num_blocks), num_blocks=num_blocks, context_length=self._context_length
+        return compute_stream_digest(
+            self._split,
+            self._iter_block_indices(num_blocks),
+            num_blocks=num_blocks,
+            context_length=self._context_length,
         )
 
-    def _pieces(self, num_blocks: int) -> Iterator[np.ndarray]:
-        for span_index in range(self._order.place_of(num_blocks - 1) + 1):
+    def _iter_block_indices(self, num_blocks: int) -> Iterator[np.ndarray]:
+        for span_index in range(self._order.find_span(num_blocks - 1) + 1):
             span = self._order.span(span_index)
             yield span.first_block + self._order.rows(span)[: num_blocks - span.first_position]
 
     def close(self) -> None:
         """Stop the background thread and free the buffers. Idempotent."""
         self._closed = True
-        prefetch, self._ahead = self._ahead, None
+        prefetch, self._pending_read = self._pending_read, None
         if prefetch is not None:
             prefetch.cancel()
         self._active = None
-        self._free.clear()
+        self._free_buffers.clear()
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
         """Return the cursor (blocks consumed so far) and the scalars that determine the order."""
@@ -140,13 +143,13 @@ class ShuffledStream:
         If the cache was extended, a multi-pass run keeps its original number of blocks per pass.
         """
         saved, version = state.get("version"), self._identity["version"]
-        if not self._continues("version", saved, version):
+        if not self._is_compatible("version", saved, version):
             raise CheckpointError(
                 f"data.loader: the checkpoint was written with loader v{saved}, but this run uses v{version}, which "
                 f"has a different order. Resume with loader=v{saved}, or start a new run."
             )
         if isinstance(self._order, PassOrder) and type(saved_pass_blocks := state.get("pass_blocks")) is int:
-            self._go_on_over(saved_pass_blocks)
+            self._restore_pass_length(saved_pass_blocks)
         identity = dict(self._identity)
         if "pass_blocks" not in state:  # a single-pass run has the same order as the first of several passes
             identity.pop("pass_blocks", None)
@@ -156,7 +159,7 @@ class ShuffledStream:
                 f"{', '.join(mismatched)}"
             )
         for key, current in identity.items():
-            if not self._continues(key, state[key], current):
+            if not self._is_compatible(key, state[key], current):
                 raise CheckpointError(
                     f"{_IDENTITY_LABELS[key]} is {current!r} in this run and {state[key]!r} in the checkpoint. "
                     "Resume with the saved value, or start a new run."
@@ -167,9 +170,9 @@ class ShuffledStream:
                 f"the checkpoint's stream cursor {cursor!r} is outside the {self.capacity} blocks of the stream"
             )
 
-    def _go_on_over(self, pass_blocks: int) -> None:
+    def _restore_pass_length(self, pass_blocks: int) -> None:
         assert isinstance(self._order, PassOrder)
-        shorter = self._order.over(pass_blocks) if pass_blocks < self._order.pass_blocks else None
+        shorter = self._order.truncate(pass_blocks) if pass_blocks < self._order.pass_blocks else None
         if shorter is None:
             return
         if shorter.capacity < self._num_positions:
@@ -178,9 +181,9 @@ class ShuffledStream:
                 f"the cache had when the run started. Set data.passes={-(-self._num_positions // pass_blocks)}, or "
                 "start a new run."
             )
-        self._take(shorter)
+        self._set_order(shorter)
 
-    def _continues(self, key: str, saved: Any, current: int | str | None) -> bool:
+    def _is_compatible(self, key: str, saved: Any, current: int | str | None) -> bool:
         if key == "cache_identity" and saved in self._ancestors:
             return True
         return type(saved) is type(current) and saved == current  # True and 1.0 must not match 1
@@ -189,7 +192,7 @@ class ShuffledStream:
         buffer = BatchBuffer(count, context_length=self._context_length, device=self._device)
         num_copied = 0
         while num_copied < count:
-            loaded = self._load(self._order.place_of(first + num_copied))
+            loaded = self._load(self._order.find_span(first + num_copied))
             offset = first + num_copied - loaded.span.first_position
             rows = loaded.rows[offset : offset + count - num_copied]
             buffer.put(num_copied, loaded.blocks[rows])
@@ -198,28 +201,30 @@ class ShuffledStream:
 
     def _load(self, span_index: int) -> _LoadedSpan:
         """Make a span active, and start prefetching the next span."""
-        if self._active is None or self._active.place != span_index:
+        if self._active is None or self._active.span_index != span_index:
             if self._active is not None:
-                self._free.append(self._active.buffer)
+                self._free_buffers.append(self._active.buffer)
                 self._active = None
-            self._active = self._take_ahead(span_index) or self._read(span_index, self._buffer(), threading.Event())
-            if span_index < self._last_ahead:
-                self._ahead = _Prefetch(self._read, span_index + 1, self._buffer())
+            self._active = self._take_prefetched(span_index) or self._read(
+                span_index, self._acquire_buffer(), threading.Event()
+            )
+            if span_index < self._last_prefetched_span:
+                self._pending_read = _Prefetch(self._read, span_index + 1, self._acquire_buffer())
         return self._active
 
-    def _take_ahead(self, span_index: int) -> _LoadedSpan | None:
+    def _take_prefetched(self, span_index: int) -> _LoadedSpan | None:
         """Return the prefetched span if it is the requested span. Otherwise cancel the read and reuse its buffer."""
-        prefetch, self._ahead = self._ahead, None
+        prefetch, self._pending_read = self._pending_read, None
         if prefetch is None:
             return None
-        if prefetch.place == span_index:
+        if prefetch.span_index == span_index:
             return prefetch.wait()
-        self._free.append(prefetch.cancel())
+        self._free_buffers.append(prefetch.cancel())
         return None
 
-    def _buffer(self) -> np.ndarray:
-        if self._free:
-            return self._free.pop()
+    def _acquire_buffer(self) -> np.ndarray:
+        if self._free_buffers:
+            return self._free_buffers.pop()
         longest = max(self._order.span(span_index).num_blocks for span_index in range(self._order.num_spans))
         return np.empty((longest - 1) * self._distance + self._context_length + 1, dtype=np.uint16)
 
@@ -242,7 +247,7 @@ class _Prefetch:
     def __init__(
         self, read: Callable[[int, np.ndarray, threading.Event], _LoadedSpan], span_index: int, buffer: np.ndarray
     ) -> None:
-        self.place = span_index
+        self.span_index = span_index
         self._buffer = buffer
         self._cancelled = threading.Event()
         self._loaded: _LoadedSpan | None = None
@@ -254,7 +259,7 @@ class _Prefetch:
 
     def _run(self) -> None:
         try:
-            self._loaded = self._read(self.place, self._buffer, self._cancelled)
+            self._loaded = self._read(self.span_index, self._buffer, self._cancelled)
         except BaseException as error:  # re-raised by `wait`
             self._error = error
 

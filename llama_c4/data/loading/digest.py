@@ -10,7 +10,9 @@ import numpy as np
 from llama_c4.data.cache import TokenSplit
 
 
-def digest_of(split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: int, context_length: int) -> str:
+def compute_stream_digest(
+    split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: int, context_length: int
+) -> str:
     """Hash the ordered block indices and the checksums of their shards into 16 hex digits of SHA-256.
 
     Extending the cache after the last block does not change the digest.
@@ -27,7 +29,7 @@ def digest_of(split: TokenSplit, blocks: Iterable[np.ndarray], *, num_blocks: in
         last_block = max(last_block, int(piece.max()))
     start = 0
     for shard in split.shards:
-        if start >= (last_block + 1) * split.distance(context_length):
+        if start >= (last_block + 1) * split.block_stride(context_length):
             break
         digest.update(shard.sha256.encode())
         start += shard.num_tokens

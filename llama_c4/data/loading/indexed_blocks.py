@@ -14,15 +14,15 @@ _READ_TOKENS = 1 << 24
 """Maximum number of tokens in one read of consecutive blocks."""
 
 
-def num_blocks_with_rest(split: TokenSplit, context_length: int) -> int:
+def count_blocks_with_remainder(split: TokenSplit, context_length: int) -> int:
     """Count the blocks of a split, including a partial final block. Packed rows leave no partial block."""
     num_full = split.num_blocks(context_length)
-    return num_full + (num_full * split.distance(context_length) < split.num_tokens - 1)
+    return num_full + (num_full * split.block_stride(context_length) < split.num_tokens - 1)
 
 
-def even_blocks(num_blocks: int, *, wanted: int) -> np.ndarray:
+def select_evenly_spaced_blocks(num_blocks: int, *, max_blocks: int) -> np.ndarray:
     """Choose n = min(wanted, num_blocks) blocks, floor(i · num_blocks / n) for i = 0, 1, …: ascending int64."""
-    count = min(wanted, num_blocks)
+    count = min(max_blocks, num_blocks)
     return np.arange(count) * num_blocks // count
 
 
@@ -47,7 +47,7 @@ def read_blocks(
     return _to_batch(rows, num_targets, device)
 
 
-class KeptBlocks:
+class InMemoryBlocks:
     """Blocks that are read once, in a single pass over the split, and kept in memory as uint16.
 
     Args:
@@ -60,7 +60,7 @@ class KeptBlocks:
         self._rows, self._num_targets = _read_rows(split, indices, context_length)
 
     @classmethod
-    def of_rows(cls, rows: np.ndarray) -> KeptBlocks:
+    def from_rows(cls, rows: np.ndarray) -> InMemoryBlocks:
         """Wrap full blocks that are already in memory or memory-mapped, uint16 [B, T + 1]."""
         blocks = cls.__new__(cls)
         blocks._rows, blocks._num_targets = rows, np.full(len(rows), rows.shape[1] - 1)
@@ -80,7 +80,7 @@ class KeptBlocks:
             part = slice(start, start + batch_size)
             yield _to_batch(self._rows[part], self._num_targets[part], device)
 
-    def at(self, positions: np.ndarray, *, device: torch.device) -> Batch:
+    def gather(self, positions: np.ndarray, *, device: torch.device) -> Batch:
         """Return a batch of the blocks at the given positions in this collection."""
         return _to_batch(self._rows[positions], self._num_targets[positions], device)
 
@@ -90,14 +90,14 @@ def _read_rows(
 ) -> tuple[np.ndarray, np.ndarray]:
     """Read zero-padded rows, uint16 [B, T + 1], and the number of targets in each row, int64 [B]."""
     blocks = np.asarray(indices, dtype=np.int64)
-    available = num_blocks_with_rest(split, context_length)
+    available = count_blocks_with_remainder(split, context_length)
     if blocks.size and (blocks.min() < 0 or blocks.max() >= available):
         raise IndexError(
             f"blocks {blocks.min()} to {blocks.max()} exceed the {available} blocks of the {split.name} split "
             f"({split.num_tokens} tokens, context_length {context_length})"
         )
     rows = np.zeros((len(blocks), context_length + 1), dtype=np.uint16)
-    starts = blocks * split.distance(context_length)
+    starts = blocks * split.block_stride(context_length)
     num_targets = np.minimum(context_length, split.num_tokens - 1 - starts)
     is_first = np.diff(blocks, prepend=blocks[:1] - 2) != 1
     is_first[:: max(1, _READ_TOKENS // context_length)] = True  # avoids a second copy of a large fixed set

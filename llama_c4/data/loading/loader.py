@@ -19,7 +19,7 @@ from llama_c4.config.errors import DataError
 from llama_c4.config.schema import DataConfig
 from llama_c4.data.batch import Batch
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import capacity_fault
+from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.fixed_set import FixedSetStream
 from llama_c4.data.loading.loader_v1 import open_range_stream
 from llama_c4.data.loading.loader_v2 import open_group_stream
@@ -49,23 +49,23 @@ class BlockStream(Protocol):
         """Stop the background thread and free the buffers. Idempotent."""
 
 
-class PartOfStream:
+class StreamWrapper:
     """Base class for streams that distribute another stream's blocks and delegate their state to it."""
 
     def __init__(self, stream: BlockStream) -> None:
-        self.whole = stream
+        self.stream = stream
 
     def state_dict(self, cursor: int) -> dict[str, Any]:
-        return self.whole.state_dict(cursor)
+        return self.stream.state_dict(cursor)
 
     def check_state(self, state: Mapping[str, Any]) -> None:
-        self.whole.check_state(state)
+        self.stream.check_state(state)
 
     def digest(self, num_blocks: int) -> str:
-        return self.whole.digest(num_blocks)
+        return self.stream.digest(num_blocks)
 
     def close(self) -> None:
-        self.whole.close()
+        self.stream.close()
 
 
 def build_stream(
@@ -77,7 +77,7 @@ def build_stream(
     total_blocks: int,
     device: torch.device,
     num_workers: int = 1,
-    takes_whole_set: bool = False,
+    is_full_batch: bool = False,
 ) -> BlockStream:
     """Open the training stream: a fixed set if there is one, otherwise the loader that `data.loader` selects.
 
@@ -89,11 +89,11 @@ def build_stream(
         total_blocks: Number of blocks that training will read.
         device: Device of the batches.
         num_workers: Number of workers that share the blocks.
-        takes_whole_set: Whether every update uses the entire fixed set, which is then read in file order.
+        is_full_batch: Whether every update uses the entire fixed set, which is then read in file order.
     Raises:
         DataError: The cache has too few blocks. The message shows how to prepare enough.
     """
-    error = capacity_fault(
+    error = find_capacity_error(
         cache, data, needed_blocks=total_blocks, context_length=context_length, num_workers=num_workers
     )
     if error is not None:
@@ -104,7 +104,7 @@ def build_stream(
             cache,
             num_blocks=data.fixed_tokens // context_length,
             context_length=context_length,
-            seed=None if takes_whole_set else seed,
+            seed=None if is_full_batch else seed,
             device=device,
         )
     if data.loader == "v1":

@@ -9,7 +9,7 @@ import torch
 
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.block_stream import Identity, ShuffledStream
-from llama_c4.data.loading.shuffle_order import RangeOrder, in_passes
+from llama_c4.data.loading.shuffle_order import RangeOrder, build_multi_pass_order
 
 VERSION = 1
 
@@ -48,7 +48,7 @@ def open_range_stream(
             pass_index=pass_index,
         )
 
-    order = in_passes(build_order, passes)
+    order = build_multi_pass_order(build_order, passes)
     identity: Identity = {
         "version": VERSION,
         "cache_identity": cache.identity,

@@ -6,7 +6,7 @@ import torch
 
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.block_stream import Identity, ShuffledStream
-from llama_c4.data.loading.shuffle_order import GroupOrder, in_passes
+from llama_c4.data.loading.shuffle_order import GroupOrder, build_multi_pass_order
 
 VERSION = 2
 
@@ -44,10 +44,10 @@ def open_group_stream(
             seed=seed,
             complete=split.complete,
             pass_index=pass_index,
-            distance=split.distance(context_length),
+            stride=split.block_stride(context_length),
         )
 
-    order = in_passes(build_order, passes)
+    order = build_multi_pass_order(build_order, passes)
     identity: Identity = {
         "version": VERSION,
         "cache_identity": cache.identity,

@@ -7,11 +7,11 @@ from typing import final
 import torch
 
 from llama_c4.data.batch import Batch
-from llama_c4.data.loading.loader import BlockStream, PartOfStream
+from llama_c4.data.loading.loader import BlockStream, StreamWrapper
 
 
 @final
-class RankStream(PartOfStream):
+class RankStream(StreamWrapper):
     """The `BlockStream` of one data-parallel rank.
 
     From the blocks [first, first + count), rank r gets [first + r·B, first + (r + 1)·B). These are the micro-batches
@@ -26,12 +26,12 @@ class RankStream(PartOfStream):
 
     def __init__(self, stream: BlockStream, *, rank: int, micro_batch_size: int, context_length: int) -> None:
         super().__init__(stream)
-        self._rank, self._size = rank, micro_batch_size
+        self._rank, self._micro_batch_size = rank, micro_batch_size
         empty = torch.empty((0, context_length), dtype=torch.int64)
-        self._nothing = Batch(empty, empty, 0)
+        self._empty_batch = Batch(empty, empty, 0)
 
     def batch(self, first: int, count: int) -> Batch:
         """Return this rank's share of a global micro-step, [b, T] with 0 <= b <= B."""
-        start = first + self._rank * self._size
-        num_rows = min(self._size, first + count - start)
-        return self.whole.batch(start, num_rows) if num_rows > 0 else self._nothing
+        start = first + self._rank * self._micro_batch_size
+        num_rows = min(self._micro_batch_size, first + count - start)
+        return self.stream.batch(start, num_rows) if num_rows > 0 else self._empty_batch

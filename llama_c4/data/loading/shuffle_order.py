@@ -26,14 +26,14 @@ MIB = 1 << 20
 
 
 def group_tokens_needed(
-    total_blocks: int, *, shard_tokens: int, group_size: int, context_length: int, distance: int | None = None
+    total_blocks: int, *, shard_tokens: int, group_size: int, context_length: int, stride: int | None = None
 ) -> int:
     """Compute the tokens that loader v2 needs for `total_blocks`: full groups, plus the rest of the last block."""
-    distance = distance or context_length
+    stride = stride or context_length
     group_tokens = group_size * shard_tokens
-    groups = (total_blocks - 1) * distance // group_tokens + 1  # the last block starts in the last group
-    blocks = -(-groups * group_tokens // distance)
-    return (blocks - 1) * distance + context_length + 1
+    groups = (total_blocks - 1) * stride // group_tokens + 1  # the last block starts in the last group
+    blocks = -(-groups * group_tokens // stride)
+    return (blocks - 1) * stride + context_length + 1
 
 
 def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -> int:
@@ -56,7 +56,7 @@ def tokens_needed(data: DataConfig, *, total_blocks: int, context_length: int) -
         shard_tokens=data.shard_tokens,
         group_size=data.shuffle_group_size,
         context_length=context_length,
-        distance=stride,
+        stride=stride,
     )
 
 
@@ -130,7 +130,7 @@ class GroupOrder:
         seed: int | None,
         complete: bool,
         pass_index: int = 0,
-        distance: int | None = None,
+        stride: int | None = None,
     ) -> None:
         _check_positive(group_size=group_size, context_length=context_length)
         self.seed, self.pass_index = seed, pass_index
@@ -139,9 +139,9 @@ class GroupOrder:
         group_ends = [
             token_ends[min(i, len(shard_tokens))] for i in range(group_size, len(shard_tokens) + group_size, group_size)
         ]
-        distance = distance or context_length
-        block_ends = [-(-end // distance) for end in group_ends]
-        full_blocks = max((num_tokens - context_length - 1) // distance + 1, 0)
+        stride = stride or context_length
+        block_ends = [-(-end // stride) for end in group_ends]
+        full_blocks = max((num_tokens - context_length - 1) // stride + 1, 0)
         self._ends = [end for end in block_ends if end <= full_blocks]
         if complete and full_blocks > self.capacity:
             self._ends.append(full_blocks)
@@ -156,7 +156,7 @@ class GroupOrder:
         """Number of blocks in all usable groups."""
         return self._ends[-1] if self._ends else 0
 
-    def first(self, blocks: int) -> GroupOrder | None:
+    def truncate(self, blocks: int) -> GroupOrder | None:
         """Return the order from when the cache had only `blocks` blocks; None if that is not a group boundary."""
         if blocks not in self._ends:
             return None
@@ -171,7 +171,7 @@ class GroupOrder:
             index=span_index, first_block=first, num_blocks=self._ends[span_index] - first, first_position=first
         )
 
-    def place_of(self, position: int) -> int:
+    def find_span(self, position: int) -> int:
         """Return the index of the group that contains a stream position."""
         return bisect_right(self._ends, position)
 
@@ -209,7 +209,7 @@ class RangeOrder:
         lengths = np.minimum(self.range_blocks, total_blocks - self._order * self.range_blocks)
         self._ends = np.cumsum(lengths).tolist()
 
-    def first(self, blocks: int) -> RangeOrder:
+    def truncate(self, blocks: int) -> RangeOrder:
         """Return the order from when the cache had only `blocks` blocks."""
         return RangeOrder(blocks, **self._sizes, seed=self.seed, pass_index=self.pass_index)
 
@@ -223,7 +223,7 @@ class RangeOrder:
             first_position=first,
         )
 
-    def place_of(self, position: int) -> int:
+    def find_span(self, position: int) -> int:
         """Return the index, in the shuffled order, of the range that contains a stream position."""
         return bisect_right(self._ends, position)
 
@@ -243,35 +243,35 @@ class PassOrder:
     def __init__(self, build_order: Callable[[int], GroupOrder | RangeOrder], *, passes: int) -> None:
         _check_positive(passes=passes)
         first_order = build_order(0)
-        self._order_of, self._passes = lru_cache(maxsize=2)(build_order), passes
+        self._build_order, self._passes = lru_cache(maxsize=2)(build_order), passes
         self.pass_blocks = first_order.capacity
         self.capacity = passes * first_order.capacity
         self.num_spans = first_order.num_spans
         """Number of spans per pass."""
 
-    def over(self, pass_blocks: int) -> PassOrder | None:
+    def truncate(self, pass_blocks: int) -> PassOrder | None:
         """Restrict every pass to the first `pass_blocks` blocks; None if that is not a group boundary."""
-        shorter = [self._order_of(k).first(pass_blocks) for k in range(self._passes)]
+        shorter = [self._build_order(k).truncate(pass_blocks) for k in range(self._passes)]
         orders = [order for order in shorter if order is not None]
         return PassOrder(orders.__getitem__, passes=self._passes) if orders else None
 
     def span(self, span_index: int) -> Span:
         """Return a span by its index, counted over all passes."""
         k, offset = divmod(span_index, self.num_spans)
-        span = self._order_of(k).span(offset)
+        span = self._build_order(k).span(offset)
         return replace(span, first_position=k * self.pass_blocks + span.first_position)
 
-    def place_of(self, position: int) -> int:
+    def find_span(self, position: int) -> int:
         """Return the index, counted over all passes, of the span that contains a stream position."""
         k, offset = divmod(position, self.pass_blocks)
-        return k * self.num_spans + self._order_of(k).place_of(offset)
+        return k * self.num_spans + self._build_order(k).find_span(offset)
 
     def rows(self, span: Span) -> np.ndarray:
         """Return the shuffled block offsets within a span, int64 [num_blocks]."""
-        return self._order_of(span.first_position // self.pass_blocks).rows(span)
+        return self._build_order(span.first_position // self.pass_blocks).rows(span)
 
 
-def in_passes(build_order: Callable[[int], GroupOrder | RangeOrder], passes: int) -> Order:
+def build_multi_pass_order(build_order: Callable[[int], GroupOrder | RangeOrder], passes: int) -> Order:
     """Chain the orders of `passes` passes. A single pass needs no `PassOrder`."""
     return build_order(0) if passes == 1 else PassOrder(build_order, passes=passes)
 

@@ -15,12 +15,12 @@ from typing import Any, final
 import torch
 
 from llama_c4.config.errors import CheckpointError
-from llama_c4.data.batch import Batch, for_workers
-from llama_c4.data.loading.loader import BlockStream, PartOfStream
+from llama_c4.data.batch import Batch, split_among_workers
+from llama_c4.data.loading.loader import BlockStream, StreamWrapper
 
 
 @final
-class SplitStream(PartOfStream):
+class SplitStream(StreamWrapper):
     """A `BlockStream` that assigns the blocks of one stream to the workers round-robin."""
 
     def __init__(self, stream: BlockStream, num_workers: int) -> None:
@@ -31,12 +31,12 @@ class SplitStream(PartOfStream):
         """Return the blocks [first, first + count) as [N, count / N, T]. Both arguments must be multiples of N."""
         if first % self._num_workers:
             raise ValueError(f"position {first} is not a multiple of {self._num_workers} workers")
-        batch = for_workers(self.whole.batch(first, count), self._num_workers)
+        batch = split_among_workers(self.stream.batch(first, count), self._num_workers)
         return Batch(batch.tokens.contiguous(), batch.targets.contiguous(), batch.num_targets)
 
 
 @final
-class SharedStream(PartOfStream):
+class SharedStream(StreamWrapper):
     """A `BlockStream` that gives every worker the same blocks."""
 
     def __init__(self, stream: BlockStream, num_workers: int) -> None:
@@ -45,7 +45,7 @@ class SharedStream(PartOfStream):
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the blocks [first, first + count), repeated for every worker, [N, count, T]."""
-        batch = self.whole.batch(first, count)
+        batch = self.stream.batch(first, count)
         tokens, targets = (x.expand(self._num_workers, *x.shape).contiguous() for x in (batch.tokens, batch.targets))
         return Batch(tokens, targets, batch.num_targets * self._num_workers)
 
@@ -59,7 +59,7 @@ class SeparateStreams:
 
     def batch(self, first: int, count: int) -> Batch:
         """Return the blocks [first, first + count) of each worker's stream, [N, count, T]."""
-        batch_by_stream = {id(stream): stream.batch(first, count) for stream in self._distinct()}
+        batch_by_stream = {id(stream): stream.batch(first, count) for stream in self._list_distinct_streams()}
         batches = [batch_by_stream[id(stream)] for stream in self._streams]
         return Batch(
             torch.stack([batch.tokens for batch in batches]),
@@ -81,11 +81,11 @@ class SeparateStreams:
 
     def digest(self, num_blocks: int) -> str:
         """Join the distinct digests of the workers' streams."""
-        return " ".join(dict.fromkeys(stream.digest(num_blocks) for stream in self._distinct()))
+        return " ".join(dict.fromkeys(stream.digest(num_blocks) for stream in self._list_distinct_streams()))
 
     def close(self) -> None:
-        for stream in self._distinct():
+        for stream in self._list_distinct_streams():
             stream.close()
 
-    def _distinct(self) -> list[BlockStream]:
+    def _list_distinct_streams(self) -> list[BlockStream]:
         return list({id(stream): stream for stream in self._streams}.values())

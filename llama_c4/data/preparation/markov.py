@@ -8,11 +8,11 @@ import numpy as np
 
 from llama_c4.config.schema import MarkovConfig
 from llama_c4.data.cache import FORMAT, VERSION, TokenCache
-from llama_c4.data.cache_match import is_enough, refuse, setting_differences
+from llama_c4.data.cache_match import compare_settings, has_enough_tokens, reject_differences
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter
-from llama_c4.data.sources.build import markov_settings
+from llama_c4.data.sources.build import build_markov_settings
 from llama_c4.data.sources.markov import build_chain
 
 
@@ -22,15 +22,15 @@ class MarkovPreparation:
     def __init__(self, data: MarkovConfig, *, vocab_size: int, display: PreparationDisplay) -> None:
         self._data = data
         self._chain = build_chain(data, vocab_size=vocab_size)
-        self._settings = markov_settings(data, vocab_size=vocab_size)
+        self._settings = build_markov_settings(data, vocab_size=vocab_size)
         self._display = display
 
     def is_enough(self, cache: TokenCache) -> bool:
         """Check that both splits are complete. Their lengths are settings, which `check_base` compares."""
-        return is_enough(cache.train, None) and is_enough(cache.validation, None)
+        return has_enough_tokens(cache.train, None) and has_enough_tokens(cache.validation, None)
 
     def check_base(self, cache: TokenCache) -> None:
-        refuse(cache, setting_differences(cache.manifest, self._settings))
+        reject_differences(cache, compare_settings(cache.manifest, self._settings))
         cache.verify()
 
     def build(self, work: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:

@@ -19,15 +19,15 @@ import numpy as np
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import TextConfig, TokenFilesConfig
 from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache, Tokens, TokenSplit
-from llama_c4.data.cache_match import file_differences, is_enough, refuse, setting_differences
-from llama_c4.data.preparation.partial_cache import INNER, WorkingFolder, claim_working_folder
+from llama_c4.data.cache_match import compare_files, compare_settings, has_enough_tokens, reject_differences
+from llama_c4.data.preparation.partial_cache import TEXT_CACHE_FOLDER, WorkingFolder, claim_working_folder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.sequence_packing import pack_stream
-from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter, disk_faults
-from llama_c4.data.preparation.text import TextPreparation, ancestors_of, train_target
+from llama_c4.data.preparation.shards import EncodedBatch, FullShards, SplitWriter, translate_write_errors
+from llama_c4.data.preparation.text import TextPreparation, build_ancestors, resolve_train_target
 from llama_c4.data.preparation.text_split import reaches_target
 from llama_c4.data.provenance import read_provenance
-from llama_c4.data.sources.build import row_settings, token_file_settings
+from llama_c4.data.sources.build import build_row_settings, build_token_file_settings
 from llama_c4.data.token_files import TokenFiles
 
 _PIECE_TOKENS = 1 << 24
@@ -58,17 +58,19 @@ class TokenFilesPreparation:
         }
 
     def is_enough(self, cache: TokenCache) -> bool:
-        return all(is_enough(split, self._targets[split.name]) for split in (cache.train, cache.validation))
+        return all(has_enough_tokens(split, self._targets[split.name]) for split in (cache.train, cache.validation))
 
     def check_base(self, cache: TokenCache) -> None:
-        settings = token_file_settings(self._data, vocab_size=self._vocab_size)
-        rows = row_settings(self._data, context_length=self._context_length)
-        source = self._source()
-        refuse(cache, setting_differences(cache.manifest, settings | rows) + file_differences(cache, source.files))
+        settings = build_token_file_settings(self._data, vocab_size=self._vocab_size)
+        rows = build_row_settings(self._data, context_length=self._context_length)
+        source = self._open_source()
+        reject_differences(
+            cache, compare_settings(cache.manifest, settings | rows) + compare_files(cache, source.files)
+        )
         cache.verify()
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        settings, source = token_file_settings(self._data, vocab_size=self._vocab_size), self._source()
+        settings, source = build_token_file_settings(self._data, vocab_size=self._vocab_size), self._open_source()
         working_folder.resume({"settings": settings}, base=None)
         is_packed = self._data.longest_document is not None
         source.check_metadata(self._display.warn)
@@ -78,23 +80,23 @@ class TokenFilesPreparation:
                 working_folder, "train", source.rows() if is_packed else source.stream("train"), source
             ),
         }
-        overlap = asdict(working_folder.overlap(splits, self._data.document_begin))
+        overlap = asdict(working_folder.measure_overlap(splits, self._data.document_begin))
         skipped = source.selection.skipped_names()
         working_folder.write_provenance({"overlap": overlap, "packing": source.packing, "skipped_files": skipped})
         return {
             **settings,
-            **(row_settings(self._data, context_length=self._context_length) if is_packed else {}),
+            **(build_row_settings(self._data, context_length=self._context_length) if is_packed else {}),
             "format": FORMAT,
             "version": VERSION,
             "eos_id": self._data.document_begin,
             "tokenizer": None,
             "entropy_floor": None,
-            "ancestors": ancestors_of(base),
+            "ancestors": build_ancestors(base),
             "validation_complete": self._targets["validation"] is None,
             "splits": splits,
         }
 
-    def _source(self) -> TokenFiles:
+    def _open_source(self) -> TokenFiles:
         return TokenFiles(self._data, vocab_size=self._vocab_size, context_length=self._context_length)
 
     def _write(
@@ -103,7 +105,9 @@ class TokenFilesPreparation:
         record = write_tokens(
             working_folder, split, pieces, self._data.shard_tokens, self._targets[split], self._display
         )
-        files = [{"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in source.read[split]]
+        files = [
+            {"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in source.opened_files[split]
+        ]
         return {**record, "files": files}
 
 
@@ -120,16 +124,16 @@ class PackedTextPreparation:
         display: PreparationDisplay,
     ) -> None:
         self._data, self._vocab_size, self._display = data, vocab_size, display
-        self._rows = row_settings(data, context_length=context_length)
-        self._target = train_target(data, train_tokens_needed)
-        self._text = self._preparation(self._target)
+        self._rows = build_row_settings(data, context_length=context_length)
+        self._target = resolve_train_target(data, train_tokens_needed)
+        self._text_preparation = self._build_text_preparation(self._target)
 
     def is_enough(self, cache: TokenCache) -> bool:
-        return self._text.is_enough(cache)
+        return self._text_preparation.is_enough(cache)
 
     def check_base(self, cache: TokenCache) -> None:
-        refuse(cache, setting_differences(cache.manifest, self._rows))
-        self._text.check_base(cache)
+        reject_differences(cache, compare_settings(cache.manifest, self._rows))
+        self._text_preparation.check_base(cache)
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
         data_settings = {
@@ -139,7 +143,7 @@ class PackedTextPreparation:
             "prepare_processes": None,
         }
         working_folder.resume({**self._rows, "data": data_settings, "vocab_size": self._vocab_size}, base=None)
-        text_cache = self._prepared(working_folder.path / INNER, self._target)
+        text_cache = self._prepare_text_cache(working_folder.path / TEXT_CACHE_FOLDER, self._target)
         fingerprint = text_cache.manifest["tokenizer"]["fingerprint"]
         if (
             base is not None
@@ -154,28 +158,28 @@ class PackedTextPreparation:
         while not reaches_target(train, self._target):  # packing dropped the ends of documents
             assert self._target is not None
             growth_factor = self._target / max(train["tokens"], self._target // 2)
-            text_cache = self._prepared(
-                working_folder.path / INNER, math.ceil(text_cache.train.num_tokens * growth_factor)
+            text_cache = self._prepare_text_cache(
+                working_folder.path / TEXT_CACHE_FOLDER, math.ceil(text_cache.train.num_tokens * growth_factor)
             )
             train = self._pack(working_folder, text_cache)
-        with disk_faults(working_folder.path):
+        with translate_write_errors(working_folder.path):
             for name in (TOKENIZER, *(shard.path.name for shard in text_cache.validation.shards)):
                 shutil.copyfile(text_cache.path / name, working_folder.path / name)
         packing = {"read": text_cache.train.num_tokens, "kept": train["tokens"]}
         working_folder.write_provenance({**read_provenance(text_cache.path), "packing": packing})
         manifest = {key: value for key, value in text_cache.manifest.items() if key != "identity"}
         splits = {"validation": manifest["splits"]["validation"], "train": train}
-        return {**manifest, **self._rows, "ancestors": ancestors_of(base), "splits": splits}
+        return {**manifest, **self._rows, "ancestors": build_ancestors(base), "splits": splits}
 
-    def _preparation(self, train_tokens: int | None) -> TextPreparation:
+    def _build_text_preparation(self, train_tokens: int | None) -> TextPreparation:
         data = replace(cast("Any", self._data), train_tokens=train_tokens)
         return TextPreparation(
             data, vocab_size=self._vocab_size, train_tokens_needed=train_tokens, display=self._display
         )
 
-    def _prepared(self, folder: Path, train_tokens: int | None) -> TokenCache:
+    def _prepare_text_cache(self, folder: Path, train_tokens: int | None) -> TokenCache:
         """Tokenize the corpus into an unpacked cache with at least `train_tokens` training tokens."""
-        preparation = self._preparation(train_tokens)
+        preparation = self._build_text_preparation(train_tokens)
         text_cache = TokenCache.open(folder) if folder.exists() else None
         if text_cache is not None and preparation.is_enough(text_cache):
             return text_cache

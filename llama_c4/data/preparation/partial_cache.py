@@ -11,14 +11,14 @@ from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import MANIFEST, TOKENIZER, Shard, TokenCache, manifest_identity, partial_path
-from llama_c4.data.preparation.shards import FullShards, disk_faults
+from llama_c4.data.preparation.shards import FullShards, translate_write_errors
 from llama_c4.data.provenance import PROVENANCE
 from llama_c4.data.split_overlap import Overlap, measure_overlap
-from llama_c4.runtime.atomic_io import json_text, move, replace_file, sync_folder
-from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusy, FolderLock
+from llama_c4.runtime.atomic_io import atomic_write, format_strict_json, move, sync_folder
+from llama_c4.runtime.folder_lock import LOCK_FILE, FolderBusyError, FolderLock
 
 _JOURNAL = "progress.json"
-INNER = "text"
+TEXT_CACHE_FOLDER = "text"
 """Subfolder for the intermediate, unpacked cache that sequence packing reads."""
 
 
@@ -54,7 +54,7 @@ class WorkingFolder:
         expected = {"settings": settings, "base": base}
         try:
             self._journal = json.loads((self.path / _JOURNAL).read_bytes())
-            usable = all(self._journal.get(key) == value for key, value in expected.items()) and self._is_unharmed()
+            usable = all(self._journal.get(key) == value for key, value in expected.items()) and self._verify_shards()
         except (OSError, ValueError, KeyError, TypeError, DataError):
             usable = False
         if not usable:
@@ -62,11 +62,11 @@ class WorkingFolder:
             self._save({**expected, "full_shards": {}, "finished": {}})
         return usable
 
-    def tokenizer(self) -> dict[str, Any] | None:
+    def get_tokenizer_record(self) -> dict[str, Any] | None:
         """Return the manifest record of the saved tokenizer, or None if none was saved yet."""
         return self._journal.get("tokenizer")
 
-    def keep_tokenizer(self, content: bytes, record: dict[str, Any]) -> None:
+    def save_tokenizer(self, content: bytes, record: dict[str, Any]) -> None:
         """Save a copy of the tokenizer for the cache."""
         _write(self.path / TOKENIZER, content)
         self._save({**self._journal, "tokenizer": record})
@@ -76,32 +76,32 @@ class WorkingFolder:
         """The dataset commit that was resolved because the config specifies no revision."""
         return self._journal.get("commit")
 
-    def keep_commit(self, commit: str) -> None:
+    def save_commit(self, commit: str) -> None:
         """Record the resolved dataset commit."""
         self._save({**self._journal, "commit": commit})
 
-    def full_shards(self, split: str) -> FullShards | None:
+    def get_full_shards(self, split: str) -> FullShards | None:
         """Return the full shards written for a split and the cursor after them, or None if there are none yet."""
         record = self._journal["full_shards"].get(split)
         return FullShards.from_json(record) if record is not None else None
 
-    def keep_full_shards(self, split: str, shards: FullShards) -> None:
+    def save_full_shards(self, split: str, shards: FullShards) -> None:
         """Record that these shards of a split are synced to disk."""
-        self._keep("full_shards", split, shards.to_json())
+        self._save_split_record("full_shards", split, shards.to_json())
 
-    def finished(self, split: str) -> dict[str, Any] | None:
+    def get_finished_split(self, split: str) -> dict[str, Any] | None:
         """Return the manifest record of a split, or None if the split is unfinished."""
         return self._journal["finished"].get(split)
 
-    def keep_finished(self, split: str, record: dict[str, Any]) -> None:
+    def save_finished_split(self, split: str, record: dict[str, Any]) -> None:
         """Record that a split is finished."""
-        self._keep("finished", split, record)
+        self._save_split_record("finished", split, record)
 
     def write_provenance(self, record: dict[str, Any]) -> None:
         """Write the `provenance.json` that is published with the cache."""
         _write_json(self.path / PROVENANCE, record)
 
-    def overlap(self, splits: dict[str, Any], separator: int | None) -> Overlap:
+    def measure_overlap(self, splits: dict[str, Any], separator: int | None) -> Overlap:
         """Count duplicates between the finished splits, given their manifest records."""
         train, validation = (map(self._locate, splits[name]["shards"]) for name in ("train", "validation"))
         return measure_overlap(train, validation, separator)
@@ -116,7 +116,7 @@ class WorkingFolder:
         manifest = {**manifest, "identity": manifest_identity(manifest)}
         shards = {shard["file"] for split in manifest["splits"].values() for shard in split["shards"]}
         self._clear(keep={*shards, TOKENIZER, PROVENANCE, _JOURNAL})
-        with disk_faults(self._cache_path):
+        with translate_write_errors(self._cache_path):
             if (self._cache_path / MANIFEST).exists():
                 self._move_into_cache(shards, manifest)
             else:
@@ -129,7 +129,7 @@ class WorkingFolder:
     @property
     def num_shards(self) -> int:
         """Number of synced shards in this folder, excluding the shards of the cache being extended."""
-        return sum((self.path / shard["file"]).exists() for shard in self._shards()) if self._journal else 0
+        return sum((self.path / shard["file"]).exists() for shard in self._list_shards()) if self._journal else 0
 
     def discard(self) -> None:
         """Remove the folder."""
@@ -138,7 +138,7 @@ class WorkingFolder:
     def discard_if_empty(self) -> None:
         """Remove the folder unless it contains work to resume from."""
         has_work = any(self._journal.get(key) for key in ("tokenizer", "full_shards", "finished"))
-        if not has_work and not any(self.path.glob(f"{INNER}*")):
+        if not has_work and not any(self.path.glob(f"{TEXT_CACHE_FOLDER}*")):
             self.discard()
 
     def _move_into_cache(self, shards: Collection[str], manifest: dict[str, Any]) -> None:
@@ -150,9 +150,9 @@ class WorkingFolder:
         _write_json(self._cache_path / MANIFEST, manifest)
         self.discard()
 
-    def _is_unharmed(self) -> bool:
+    def _verify_shards(self) -> bool:
         """Hash the journal's shards, which a machine crash may have corrupted. Raises DataError on a mismatch."""
-        for record in self._shards():
+        for record in self._list_shards():
             shard = Shard(self._locate(record), record["tokens"], record["sha256"])
             shard.check_size()
             shard.check_hash()
@@ -163,12 +163,12 @@ class WorkingFolder:
         path = self.path / shard["file"]
         return path if path.exists() else self._cache_path / shard["file"]
 
-    def _shards(self) -> Collection[dict[str, Any]]:
+    def _list_shards(self) -> Collection[dict[str, Any]]:
         """Return the manifest records of all shards in the journal."""
         records = [*self._journal["full_shards"].values(), *self._journal["finished"].values()]
         return {shard["file"]: shard for record in records for shard in record["shards"]}.values()
 
-    def _keep(self, section: str, split: str, record: dict[str, Any]) -> None:
+    def _save_split_record(self, section: str, split: str, record: dict[str, Any]) -> None:
         self._save({**self._journal, section: {**self._journal[section], split: record}})
 
     def _save(self, journal: dict[str, Any]) -> None:
@@ -187,12 +187,12 @@ class WorkingFolder:
 
 
 def _write_json(path: Path, value: dict[str, Any]) -> None:
-    _write(path, json_text(value, sort_keys=True).encode())
+    _write(path, format_strict_json(value, sort_keys=True).encode())
 
 
 def _write(path: Path, content: bytes) -> None:
     """Write a file atomically. Raises DataError on failure."""
-    with disk_faults(path), replace_file(path) as file:
+    with translate_write_errors(path), atomic_write(path) as file:
         file.write(content)
 
 
@@ -204,11 +204,11 @@ def claim_working_folder(cache_path: Path) -> Generator[WorkingFolder, None, Non
         DataError: Another process holds the lock, or the folder cannot be created.
     """
     path = partial_path(cache_path)
-    with disk_faults(path):
+    with translate_write_errors(path):
         path.mkdir(parents=True, exist_ok=True)
     try:
         lock = FolderLock(path)
-    except FolderBusy as busy:
+    except FolderBusyError as busy:
         raise DataError(
             f"{path}: is being prepared by {busy.holder}. Wait for it, or choose another data.cache_dir."
         ) from None

@@ -16,22 +16,22 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Protocol
 
-from llama_c4.config.composition.cache_defaults import PLACE_KEYS, PLACES
+from llama_c4.config.composition.cache_defaults import SOURCE_PATH_KEYS, SOURCE_PATHS_FILE
 from llama_c4.config.errors import DataError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.schema import DataConfig, MarkovConfig, TextConfig, TokenFilesConfig
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import capacity_fault, check_cache
+from llama_c4.data.cache_match import check_cache, find_capacity_error
 from llama_c4.data.preparation.markov import MarkovPreparation
 from llama_c4.data.preparation.packed_rows import PackedTextPreparation, TokenFilesPreparation
 from llama_c4.data.preparation.partial_cache import WorkingFolder, claim_working_folder
 from llama_c4.data.preparation.progress import PreparationDisplay
-from llama_c4.data.preparation.shards import DiskFull, disk_faults
+from llama_c4.data.preparation.shards import DiskFullError, translate_write_errors
 from llama_c4.data.preparation.text import TextPreparation
-from llama_c4.runtime.atomic_io import json_text, write_text
+from llama_c4.runtime.atomic_io import format_strict_json, write_text
 from llama_c4.runtime.stop_signals import EXIT_STOPPED
 
-__all__ = ["capacity_fault", "check_cache", "exit_on_sigterm", "prepare"]
+__all__ = ["check_cache", "exit_on_sigterm", "find_capacity_error", "prepare"]
 
 
 def prepare(
@@ -95,7 +95,7 @@ def prepare(
         if verify or (cache is not None and preparation.is_enough(cache)):
             cache = cache or TokenCache.open(path)  # raises the error for a missing cache
             preparation.check_base(cache)
-            skip_locations = verify or (path / PLACES).exists() or not os.access(path, os.W_OK)
+            skip_locations = verify or (path / SOURCE_PATHS_FILE).exists() or not os.access(path, os.W_OK)
         else:
             cache, skip_locations = _build_cache(path, preparation), False
         if not skip_locations and not isinstance(data, MarkovConfig):
@@ -110,9 +110,12 @@ def prepare(
 
 def _save_source_locations(path: Path, data: TextConfig | TokenFilesConfig) -> None:
     """Record the corpus and tokenizer paths, so that `data.cache_dir` is enough to extend the cache."""
-    names = [key.removeprefix("data.") for key in PLACE_KEYS]
-    with disk_faults(path):
-        write_text(path / PLACES, json_text({name: getattr(data, name) for name in names if hasattr(data, name)}))
+    names = [key.removeprefix("data.") for key in SOURCE_PATH_KEYS]
+    with translate_write_errors(path):
+        write_text(
+            path / SOURCE_PATHS_FILE,
+            format_strict_json({name: getattr(data, name) for name in names if hasattr(data, name)}),
+        )
 
 
 class _Preparation(Protocol):
@@ -144,13 +147,13 @@ def _build_cache(path: Path, preparation: _Preparation) -> TokenCache:
                 return base
         try:
             return working_folder.publish(preparation.build(working_folder, base))
-        except DiskFull as error:
+        except DiskFullError as error:
             working_folder.discard_if_empty()
             if not working_folder.num_shards:
                 raise
             to_move = "that folder" if base is None else "that folder and the cache"
             raise DataError(
-                f"{error} Preparation resumes after the {counted(working_folder.num_shards, 'shard')} in "
+                f"{error} Preparation resumes after the {format_count(working_folder.num_shards, 'shard')} in "
                 f"{working_folder.path}. To resume on another disk, move {to_move} there first."
             ) from error
         except BaseException:
@@ -166,17 +169,17 @@ def exit_on_sigterm(*, owns_process: bool = False) -> Generator[None, None, None
         owns_process: Keep ignoring SIGTERM after that exit, so that a repeated signal cannot change the exit code.
             Otherwise the previous handler is always restored.
     """
-    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) is _exit:
+    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGTERM) is _exit_stopped:
         yield
         return
-    previous = signal.signal(signal.SIGTERM, _exit)
+    previous = signal.signal(signal.SIGTERM, _exit_stopped)
     try:
         yield
     finally:
-        if not owns_process or signal.getsignal(signal.SIGTERM) is _exit:
+        if not owns_process or signal.getsignal(signal.SIGTERM) is _exit_stopped:
             signal.signal(signal.SIGTERM, signal.SIG_DFL if previous is None else previous)
 
 
-def _exit(signum: int, frame: FrameType | None) -> None:
+def _exit_stopped(signum: int, frame: FrameType | None) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a second signal would interrupt the cleanup
     raise SystemExit(EXIT_STOPPED)

@@ -11,9 +11,9 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from llama_c4.config.formatting import duration
+from llama_c4.config.formatting import format_duration
 from llama_c4.log import get_logger
-from llama_c4.runtime.progress_line import live_line, progress_line
+from llama_c4.runtime.progress_line import build_live_line, render_progress_line
 
 logger = get_logger(__name__)
 
@@ -36,7 +36,7 @@ class PreparationDisplay:
         self._first_tokens: int | None = None
         self._live: Live | None = None
         if enabled and self._console.is_terminal:
-            self._live = live_line(self._console, self._render, descriptor=sys.stderr.fileno, transient=True)
+            self._live = build_live_line(self._console, self._render, descriptor=sys.stderr.fileno, transient=True)
 
     def start(self, split: str) -> None:
         """Start the progress display for a split."""
@@ -63,7 +63,7 @@ class PreparationDisplay:
         self._fields = [] if documents is None else [(3, f"{documents:,} documents")]
         self._fields += [(1, f"{tokens:,} tokens"), (2, f"{rate:,.0f} tokens/s")]
         if fraction and rate:
-            self._fields.append((0, f"{duration((tokens / fraction - tokens) / rate)} left"))
+            self._fields.append((0, f"{format_duration((tokens / fraction - tokens) / rate)} left"))
         if self._live is None:
             self._last_printed = now
             self._console.print(
@@ -93,4 +93,6 @@ class PreparationDisplay:
         if not self._split:
             return Text()
         can_draw = not self._console.options.ascii_only
-        return progress_line(self._fraction, self._fields, width=width, label=self._split, can_draw=can_draw)
+        return render_progress_line(
+            self._fraction, self._fields, width=width, label=self._split, supports_unicode=can_draw
+        )

@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.cache import Tokens, unknown_tokens
-from llama_c4.data.sources.documents import Document, Seen
-from llama_c4.runtime.atomic_io import FULL, flush_to_disk, move
+from llama_c4.data.cache import Tokens, count_unknown_tokens
+from llama_c4.data.sources.documents import Document, ReadSnapshot
+from llama_c4.runtime.atomic_io import DISK_FULL_ERRNOS, flush_to_disk, move
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class EncodedBatch:
     ends: NDArray[np.int64]
     start: int = 0
 
-    def first(self, num_documents: int) -> EncodedBatch:
+    def keep_documents(self, num_documents: int) -> EncodedBatch:
         """Return a batch with only the first `num_documents` documents."""
         end = int(self.ends[num_documents - 1])
         return replace(
@@ -44,7 +44,7 @@ class EncodedBatch:
             ends=self.ends[:num_documents],
         )
 
-    def without_first(self, num_tokens: int) -> EncodedBatch:
+    def drop_tokens(self, num_tokens: int) -> EncodedBatch:
         """Return a batch without the first `num_tokens` tokens of the first document."""
         return replace(
             self, tokens=self.tokens[num_tokens:], ends=self.ends - num_tokens, start=self.start - num_tokens
@@ -67,7 +67,7 @@ class Cursor:
     text_bytes: int = 0
     text_chain: str = ""
 
-    def after(self, document: Document) -> Cursor:
+    def advance(self, document: Document) -> Cursor:
         """Return the cursor at the start of the next document, extending the chain with SHA-256(chain, text)."""
         chain = hashlib.sha256(self.text_chain.encode())
         chain.update(document.text)
@@ -93,7 +93,7 @@ class FullShards:
         return {"shards": list(self.shards), "cursor": asdict(self.cursor)}
 
     @classmethod
-    def of_record(cls, record: dict[str, Any], shard_tokens: int) -> FullShards:
+    def from_manifest_record(cls, record: dict[str, Any], shard_tokens: int) -> FullShards:
         """Extract the full shards from the manifest record of a split, dropping a partial last shard."""
         shards = tuple(shard for shard in record["shards"] if shard["tokens"] == shard_tokens)
         return cls(shards, Cursor(**record["cursor"]))
@@ -135,20 +135,20 @@ class SplitWriter:
         self._on_full_shard = on_full_shard
         self._unknown_id = unknown_id
         self._shard_unknown = 0
-        self._full = start
+        self._full_shards = start
         self._shard: _OpenShard | None = None
-        self._next = replace(start.cursor, offset=0)  # the first document that has not been added completely
+        self._next_document = replace(start.cursor, offset=0)  # the first document that has not been added completely
         self.num_tokens = start.num_tokens
-        self.seen = Seen()
+        self.snapshot = ReadSnapshot()
 
     @property
     def num_documents(self) -> int:
-        return self._next.documents
+        return self._next_document.documents
 
     @property
     def num_unknown(self) -> int:
         """Number of unknown tokens written so far."""
-        return unknown_tokens(self._full.shards) + self._shard_unknown
+        return count_unknown_tokens(self._full_shards.shards) + self._shard_unknown
 
     def add(self, batch: EncodedBatch) -> None:
         """Append a batch. Its first document may have started in the previous shard (see `Cursor.offset`)."""
@@ -165,24 +165,24 @@ class SplitWriter:
             self.num_tokens += length
             now_complete = int(np.searchsorted(batch.ends, num_written, side="right"))
             for document in batch.documents[num_complete:now_complete]:
-                self._next = self._next.after(document)
-                self.seen = document.seen
+                self._next_document = self._next_document.advance(document)
+                self.snapshot = document.snapshot
             num_complete = now_complete
             if shard.num_tokens == self._shard_tokens:
                 start = int(batch.ends[num_complete - 1]) if num_complete else batch.start
-                self._close_full(replace(self._next, offset=num_written - start))
+                self._close_full(replace(self._next_document, offset=num_written - start))
 
     def finish(self) -> dict[str, Any]:
         """Close the partial last shard and return the manifest record of the split."""
-        shards = list(self._full.shards)
+        shards = list(self._full_shards.shards)
         if self._shard is not None:
             shards.append(self._close(self._shard, f"{self._name}-{len(shards):05d}-{self._shard.num_tokens}.bin"))
         return {
             "tokens": self.num_tokens,
-            "documents": self._next.documents,
-            "text_bytes": self._next.text_bytes,
+            "documents": self._next_document.documents,
+            "text_bytes": self._next_document.text_bytes,
             "shards": shards,
-            "cursor": asdict(self._full.cursor),
+            "cursor": asdict(self._full_shards.cursor),
         }
 
     def abort(self) -> None:
@@ -193,7 +193,7 @@ class SplitWriter:
 
     def _open_shard(self) -> _OpenShard:
         if self._shard is None:
-            self._shard = _OpenShard(self._folder / f"{self._name}-{len(self._full.shards):05d}.writing")
+            self._shard = _OpenShard(self._folder / f"{self._name}-{len(self._full_shards.shards):05d}.writing")
         return self._shard
 
     def _close(self, shard: _OpenShard, name: str) -> dict[str, Any]:
@@ -205,9 +205,9 @@ class SplitWriter:
 
     def _close_full(self, cursor: Cursor) -> None:
         assert self._shard is not None
-        record = self._close(self._shard, f"{self._name}-{len(self._full.shards):05d}.bin")
-        self._full = FullShards((*self._full.shards, record), cursor)
-        self._on_full_shard(self._full)
+        record = self._close(self._shard, f"{self._name}-{len(self._full_shards.shards):05d}.bin")
+        self._full_shards = FullShards((*self._full_shards.shards, record), cursor)
+        self._on_full_shard(self._full_shards)
 
 
 class _OpenShard:
@@ -217,19 +217,19 @@ class _OpenShard:
         self.path = path
         self.num_tokens = 0
         self._digest = hashlib.sha256()
-        with disk_faults(path):
+        with translate_write_errors(path):
             self.file: BinaryIO = path.open("wb")
 
     def write(self, tokens: Tokens) -> None:
         data = tokens.astype("<u2", copy=False).tobytes()
         self._digest.update(data)
         self.num_tokens += len(tokens)
-        with disk_faults(self.path):
+        with translate_write_errors(self.path):
             self.file.write(data)
 
     def close(self, name: str) -> dict[str, Any]:
         """Sync and rename the file, and return its manifest record."""
-        with disk_faults(self.path):
+        with translate_write_errors(self.path):
             try:
                 flush_to_disk(self.file)
             finally:
@@ -244,18 +244,18 @@ class _OpenShard:
         self.path.unlink(missing_ok=True)
 
 
-class DiskFull(DataError):
+class DiskFullError(DataError):
     """The disk ran out of space during preparation."""
 
 
 @contextmanager
-def disk_faults(path: Path) -> Iterator[None]:
+def translate_write_errors(path: Path) -> Iterator[None]:
     """Convert an OSError from a write into a DataError with a hint."""
     try:
         yield
     except OSError as error:
-        if error.errno in FULL:
-            raise DiskFull(
+        if error.errno in DISK_FULL_ERRNOS:
+            raise DiskFullError(
                 f"{path}: no space left on the device. Free some space, or set data.cache_dir to another disk, and "
                 "run the same command again."
             ) from error

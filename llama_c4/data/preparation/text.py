@@ -12,22 +12,22 @@ from llama_c4.config.schema import C4Config, FilesConfig, HubConfig, TextConfig
 from llama_c4.data.cache import FORMAT, TOKENIZER, VERSION, TokenCache
 from llama_c4.data.cache_match import (
     check_tokenizer_file,
-    file_differences,
-    is_enough,
-    refuse,
-    setting_differences,
-    tokenizer_differences,
+    compare_files,
+    compare_settings,
+    compare_tokenizer,
+    has_enough_tokens,
+    reject_differences,
 )
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.text_split import TextSplitBuilder
 from llama_c4.data.provenance import is_legacy
 from llama_c4.data.sources.build import (
+    build_row_settings,
     build_source,
+    build_text_settings,
     load_tokenizer,
-    row_settings,
-    text_settings,
-    tokenizer_origin,
+    resolve_tokenizer_origin,
 )
 from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import (
@@ -38,8 +38,8 @@ from llama_c4.data.sources.hub_corpus import HubCorpus
 from llama_c4.data.sources.local_corpus import FilesCorpus
 from llama_c4.data.sources.plain_text import matches_legacy_rule
 from llama_c4.data.tokenization.encode_pool import build_encoder
-from llama_c4.data.tokenization.tokenizer import Tokenizer, file_fingerprint, kept_tokenizer
-from llama_c4.runtime.hardware.cpu_cores import usable_cores
+from llama_c4.data.tokenization.tokenizer import Tokenizer, compute_file_fingerprint, load_cached_tokenizer
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
 
 SPLITS = ("validation", "train")
 """In order of preparation, so that errors surface in the small split first."""
@@ -57,44 +57,46 @@ class TextPreparation:
         self._data = data
         self._vocab_size = vocab_size
         self._targets = {
-            "train": train_target(data, train_tokens_needed),
+            "train": resolve_train_target(data, train_tokens_needed),
             "validation": data.validation_tokens,
         }
         self._display = display
         self._legacy = is_legacy(Path(data.cache_dir))
 
     def is_enough(self, cache: TokenCache) -> bool:
-        return is_enough(cache.train, self._targets["train"]) and is_enough(
+        return has_enough_tokens(cache.train, self._targets["train"]) and has_enough_tokens(
             cache.validation, self._targets["validation"]
         )
 
     def check_base(self, cache: TokenCache) -> None:
         check_tokenizer_file(cache, self._data)
-        source = build_source(self._data, working=Path(), legacy=self._legacy)
-        settings = text_settings(self._data, source, vocab_size=self._vocab_size)
-        differences = setting_differences(cache.manifest, settings | row_settings(self._data))
-        differences += tokenizer_differences(cache.manifest, self._data, fetch=True)
+        source = build_source(self._data, temporary_dir=Path(), legacy=self._legacy)
+        settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
+        differences = compare_settings(cache.manifest, settings | build_row_settings(self._data))
+        differences += compare_tokenizer(cache.manifest, self._data, fetch=True)
         if isinstance(source, HubCorpus) and source.folder is not None and not differences:
-            differences = self._dataset_differences(cache, source)
-        refuse(cache, differences + file_differences(cache, source.files))
+            differences = self._compare_dataset_files(cache, source)
+        reject_differences(cache, differences + compare_files(cache, source.files))
         cache.verify()
-        kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+        load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
 
     def build(self, working_folder: WorkingFolder, base: TokenCache | None) -> dict[str, Any]:
-        source = build_source(self._data, working=working_folder.path / "corpus", legacy=self._legacy)
-        settings = text_settings(self._data, source, vocab_size=self._vocab_size)
-        request = {**settings, "tokenizer": self._request()}
+        source = build_source(self._data, temporary_dir=working_folder.path / "corpus", legacy=self._legacy)
+        settings = build_text_settings(self._data, source, vocab_size=self._vocab_size)
+        request = {**settings, "tokenizer": self._describe_requested_tokenizer()}
         # Journals of version 0.1.0 have no file signature.
         if not (working_folder.was_started_with(request) and self._matches_legacy_reading(source)):
             request |= _file_signature(source)
         if working_folder.resume(request, base=base.identity if base is not None else None):
             self._display.note(f"resuming preparation in {working_folder.path}")
         if isinstance(self._data, HubConfig) and self._data.revision is None:
-            data = replace(cast("Any", self._data), revision=self._commit(self._data.dataset, working_folder, base))
-            source = build_source(data, working=working_folder.path, legacy=self._legacy)
-            settings = text_settings(data, source, vocab_size=self._vocab_size)
-        tokenizer, record = self._tokenizer(working_folder, base, source)
-        with build_encoder(tokenizer, processes=self._processes()) as encoder:
+            data = replace(
+                cast("Any", self._data), revision=self._resolve_commit(self._data.dataset, working_folder, base)
+            )
+            source = build_source(data, temporary_dir=working_folder.path, legacy=self._legacy)
+            settings = build_text_settings(data, source, vocab_size=self._vocab_size)
+        tokenizer, record = self._load_tokenizer(working_folder, base, source)
+        with build_encoder(tokenizer, processes=self._count_processes()) as encoder:
             splits = {
                 name: TextSplitBuilder(
                     name,
@@ -115,7 +117,7 @@ class TextPreparation:
             "eos_id": tokenizer.eos_id,
             "tokenizer": record,
             "entropy_floor": None,
-            "ancestors": ancestors_of(base),
+            "ancestors": build_ancestors(base),
             "validation_complete": splits["validation"]["complete"],
             "splits": splits,
         }
@@ -133,10 +135,10 @@ class TextPreparation:
             return False
         return True
 
-    def _dataset_differences(self, cache: TokenCache, source: HubCorpus) -> list[str]:
+    def _compare_dataset_files(self, cache: TokenCache, source: HubCorpus) -> list[str]:
         """Compare a local `data=hub` folder with the cache. Without recorded hashes, only timestamps are known."""
         if not self._legacy:
-            return file_differences(cache, source.local_files)
+            return compare_files(cache, source.local_files)
         prepared_ns = min(shard.path.stat().st_mtime_ns for shard in cache.validation.shards)
         paths = (file.path for split in SPLITS for file in source.local_files(split))
         if newer := next((path for path in paths if path and path.stat().st_mtime_ns > prepared_ns), None):
@@ -149,7 +151,7 @@ class TextPreparation:
         self, working_folder: WorkingFolder, source: DocumentSource, splits: dict[str, Any], eos_id: int
     ) -> None:
         """Record files and duplicates. The duplicate limit applies only to a new cache, which no run depends on."""
-        data, overlap = self._data, working_folder.overlap(splits, eos_id)
+        data, overlap = self._data, working_folder.measure_overlap(splits, eos_id)
         is_new = not (Path(data.cache_dir) / TOKENIZER).exists()
         if is_new and isinstance(data, FilesConfig | HubConfig) and overlap.share > data.max_duplicates:
             working_folder.reset()
@@ -167,21 +169,21 @@ class TextPreparation:
             }
         working_folder.write_provenance(record)
 
-    def _commit(self, dataset: str, working_folder: WorkingFolder, base: TokenCache | None) -> str | None:
+    def _resolve_commit(self, dataset: str, working_folder: WorkingFolder, base: TokenCache | None) -> str | None:
         """Return the previously resolved dataset commit, or else the latest commit. A local folder has none."""
         if base is not None:
             return base.manifest["source"].get("revision")
         if Path(dataset).expanduser().is_dir():
             return None
         if working_folder.commit is None:
-            working_folder.keep_commit(fetch_latest_commit(dataset))
+            working_folder.save_commit(fetch_latest_commit(dataset))
             self._display.note(f"{dataset}: commit {working_folder.commit}")
         return working_folder.commit
 
-    def _request(self) -> dict[str, Any]:
+    def _describe_requested_tokenizer(self) -> dict[str, Any]:
         """Identify the configured tokenizer without loading it."""
-        origin, revision = tokenizer_origin(self._data)
-        fingerprint = file_fingerprint(self._data.tokenizer) if origin == "file" else None
+        origin, revision = resolve_tokenizer_origin(self._data)
+        fingerprint = compute_file_fingerprint(self._data.tokenizer) if origin == "file" else None
         return {
             "origin": origin,
             "revision": revision,
@@ -189,21 +191,21 @@ class TextPreparation:
             "fingerprint": fingerprint,
         }
 
-    def _tokenizer(
+    def _load_tokenizer(
         self, working_folder: WorkingFolder, base: TokenCache | None, source: DocumentSource
     ) -> tuple[Tokenizer, dict[str, Any]]:
         """Load the tokenizer saved by the cache or an interrupted preparation, or else the configured tokenizer."""
         if base is not None:
-            tokenizer = kept_tokenizer(base.path, base.manifest["tokenizer"], name=self._data.tokenizer)
+            tokenizer = load_cached_tokenizer(base.path, base.manifest["tokenizer"], name=self._data.tokenizer)
             if tokenizer.is_whole is False:
                 self._display.note(
                     f"{base.path}: was prepared without the tokenizer's added tokens and is extended without them. "
                     "To use them, prepare a new data.cache_dir."
                 )
             return tokenizer, base.manifest["tokenizer"]
-        record = working_folder.tokenizer()
+        record = working_folder.get_tokenizer_record()
         if record is not None:
-            return kept_tokenizer(working_folder.path, record, name=self._data.tokenizer), record
+            return load_cached_tokenizer(working_folder.path, record, name=self._data.tokenizer), record
         self._display.note(f"tokenizer: {self._data.tokenizer}")
         tokenizer, origin = load_tokenizer(self._data, source, vocab_size=self._vocab_size)
         if tokenizer.may_lose_text:
@@ -223,11 +225,11 @@ class TextPreparation:
             "eos_token": tokenizer.eos_token,
             **({"whole": True} if tokenizer.is_whole else {}),
         }
-        working_folder.keep_tokenizer(tokenizer.data, record)
+        working_folder.save_tokenizer(tokenizer.data, record)
         return tokenizer, record
 
-    def _processes(self) -> int:
-        return self._data.prepare_processes or usable_cores()
+    def _count_processes(self) -> int:
+        return self._data.prepare_processes or count_usable_cores()
 
 
 def _file_signature(source: DocumentSource) -> dict[str, str]:
@@ -244,7 +246,7 @@ def _file_signature(source: DocumentSource) -> dict[str, str]:
     return {"validation_files": hashlib.sha256(repr(files).encode()).hexdigest()}
 
 
-def train_target(data: TextConfig, train_tokens_needed: int | None) -> int | None:
+def resolve_train_target(data: TextConfig, train_tokens_needed: int | None) -> int | None:
     """Return the number of training tokens to prepare; None means the entire corpus."""
     if data.train_tokens is not None or not isinstance(data, C4Config | HubConfig):
         return data.train_tokens
@@ -253,7 +255,7 @@ def train_target(data: TextConfig, train_tokens_needed: int | None) -> int | Non
     return train_tokens_needed
 
 
-def ancestors_of(base: TokenCache | None) -> list[dict[str, Any]]:
+def build_ancestors(base: TokenCache | None) -> list[dict[str, Any]]:
     """Build the manifest's `ancestors` list for a cache that extends `base`."""
     if base is None:
         return []

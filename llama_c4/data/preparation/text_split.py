@@ -16,17 +16,17 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.preparation.progress import PreparationDisplay
 from llama_c4.data.preparation.shards import Cursor, EncodedBatch, FullShards, SplitWriter
-from llama_c4.data.sources.build import no_document
+from llama_c4.data.sources.build import build_empty_split_error
 from llama_c4.data.sources.documents import (
     SHUFFLE_BYTES,
-    ByteBound,
     Document,
     DocumentSource,
-    Reading,
-    Seen,
+    ReadProgress,
+    ReadSnapshot,
+    ShuffleByteLimit,
     shuffle_documents,
 )
-from llama_c4.data.tokenization.encode_pool import Encoder, batches_of, warn_of_forced_cuts
+from llama_c4.data.tokenization.encode_pool import Encoder, batch_documents, warn_of_forced_cuts
 
 UNKNOWN_CHECK_TOKENS = 1_000_000
 """After this many tokens, a corpus with too many unknown tokens is rejected without reading it to the end."""
@@ -62,14 +62,16 @@ class TextSplitBuilder:
         """
         name, working_folder = self._name, self._working_folder
         base_record = base.manifest["splits"][name] if base is not None else None
-        for record in (working_folder.finished(name), base_record):
+        for record in (working_folder.get_finished_split(name), base_record):
             if record is not None and reaches_target(record, self._target):
                 return record
         base_shards = (
-            FullShards() if base_record is None else FullShards.of_record(base_record, self._data.shard_tokens)
+            FullShards()
+            if base_record is None
+            else FullShards.from_manifest_record(base_record, self._data.shard_tokens)
         )
         try:
-            record = self._write(base_record, start=working_folder.full_shards(name) or base_shards)
+            record = self._write(base_record, start=working_folder.get_full_shards(name) or base_shards)
         except CorpusChangedError:
             if base_record is not None:
                 raise DataError(
@@ -78,20 +80,20 @@ class TextSplitBuilder:
                 ) from None
             self._display.note(f"{name}: the corpus has changed since the interruption; restarting this split")
             record = self._write(base_record, start=base_shards)
-        working_folder.keep_finished(name, record)
+        working_folder.save_finished_split(name, record)
         return record
 
     def _write(self, base_record: dict[str, Any] | None, *, start: FullShards) -> dict[str, Any]:
         """Write the tokens after the full shards in `start`, up to the target or the end of the corpus."""
         name, tokenizer = self._name, self._encoder.tokenizer
         self._display.start(name)
-        reading, bound = Reading(self._data.max_skipped), _restore_shuffle_bound(base_record)
+        reading, bound = ReadProgress(self._data.max_skipped), _restore_shuffle_bound(base_record)
         writer = SplitWriter(
             self._working_folder.path,
             name,
             shard_tokens=self._data.shard_tokens,
             start=start,
-            on_full_shard=lambda shards: self._working_folder.keep_full_shards(name, shards),
+            on_full_shard=lambda shards: self._working_folder.save_full_shards(name, shards),
             unknown_id=tokenizer.unknown_id,
         )
         try:
@@ -101,21 +103,23 @@ class TextSplitBuilder:
                     size, seed = self._data.shuffle_documents, self._data.shuffle_seed
                     stream = shuffle_documents(stream, buffer_size=size, seed=seed, bound=bound)
                 _skip_to_cursor(stream, start.cursor)
-                with closing(self._encoder.encode_in_order(batches_of(stream))) as batches:
+                with closing(self._encoder.encode_in_order(batch_documents(stream))) as batches:
                     complete = self._add_batches(writer, batches, reading, start.cursor.offset)
             tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_tokens)
             record = writer.finish()
         finally:
             writer.abort()
-        snapshot = reading.seen if complete else writer.seen
+        snapshot = reading.snapshot if complete else writer.snapshot
         if record["documents"] == 0:
-            raise no_document(self._data, name)
-        if bound.acted_after is not None and bound.acted_after < record["documents"]:
+            raise build_empty_split_error(self._data, name)
+        if bound.first_exceeded_at is not None and bound.first_exceeded_at < record["documents"]:
             record["shuffle_bytes"] = bound.limit
         has_files = self._source.files(name) is not None
         return {**record, "complete": complete, **_build_source_record(snapshot, has_files=has_files)}
 
-    def _add_batches(self, writer: SplitWriter, batches: Iterator[EncodedBatch], reading: Reading, offset: int) -> bool:
+    def _add_batches(
+        self, writer: SplitWriter, batches: Iterator[EncodedBatch], reading: ReadProgress, offset: int
+    ) -> bool:
         """Add batches until the target is reached.
 
         Args:
@@ -128,10 +132,10 @@ class TextSplitBuilder:
             if offset:
                 if offset >= batch.ends[0]:
                     raise CorpusChangedError
-                batch, offset = batch.without_first(offset), 0
+                batch, offset = batch.drop_tokens(offset), 0
             reached = target is not None and writer.num_tokens + int(batch.ends[-1]) >= target
             if target is not None and reached:
-                batch = batch.first(int(np.searchsorted(batch.ends, target - writer.num_tokens)) + 1)
+                batch = batch.keep_documents(int(np.searchsorted(batch.ends, target - writer.num_tokens)) + 1)
             writer.add(batch)
             if writer.num_tokens >= UNKNOWN_CHECK_TOKENS:
                 self._encoder.tokenizer.check_unknown(writer.num_unknown, tokens=writer.num_tokens)
@@ -154,25 +158,25 @@ def reaches_target(record: dict[str, Any], target: int | None) -> bool:
     return record["complete"] or (target is not None and record["tokens"] >= target)
 
 
-def _restore_shuffle_bound(base_record: dict[str, Any] | None) -> ByteBound:
+def _restore_shuffle_bound(base_record: dict[str, Any] | None) -> ShuffleByteLimit:
     """Return the shuffle buffer limit that an existing split was built with, or the default for a new split."""
     if base_record is None:
-        return ByteBound(SHUFFLE_BYTES)
+        return ShuffleByteLimit(SHUFFLE_BYTES)
     if "shuffle_bytes" in base_record:
-        return ByteBound(base_record["shuffle_bytes"])
-    return ByteBound(SHUFFLE_BYTES, unless_before=base_record["documents"])
+        return ShuffleByteLimit(base_record["shuffle_bytes"])
+    return ShuffleByteLimit(SHUFFLE_BYTES, legacy_documents=base_record["documents"])
 
 
 def _skip_to_cursor(documents: Iterator[Document], cursor: Cursor) -> None:
     """Skip the documents that are already in full shards, and check that they are unchanged."""
     position = Cursor()
     for document in itertools.islice(documents, cursor.documents):
-        position = position.after(document)
+        position = position.advance(document)
     if position != replace(cursor, offset=0):
         raise CorpusChangedError
 
 
-def _estimate_progress(writer: SplitWriter, reading: Reading, target: int | None) -> float | None:
+def _estimate_progress(writer: SplitWriter, reading: ReadProgress, target: int | None) -> float | None:
     """Estimate the completed fraction of a split, relative to its target or to the corpus if that ends first."""
     fractions = [] if target is None else [writer.num_tokens / target]
     if reading.fraction and reading.documents:
@@ -180,7 +184,7 @@ def _estimate_progress(writer: SplitWriter, reading: Reading, target: int | None
     return min(1.0, max(fractions)) if fractions else None
 
 
-def _build_source_record(snapshot: Seen, *, has_files: bool) -> dict[str, Any]:
+def _build_source_record(snapshot: ReadSnapshot, *, has_files: bool) -> dict[str, Any]:
     """Build the `files` and `skipped` entries of a split's manifest record."""
     files = [{"name": file.name, "bytes": file.num_bytes, "sha256": file.sha256} for file in snapshot.files]
     skipped = {name: dict(kinds) for name, kinds in snapshot.skipped.items()}

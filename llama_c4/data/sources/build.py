@@ -22,7 +22,7 @@ from llama_c4.config.validation.exclusive_keys import is_local_tokenizer
 from llama_c4.data.cache import DTYPE
 from llama_c4.data.sources.c4_files import find_c4_files
 from llama_c4.data.sources.custom import CustomCorpus
-from llama_c4.data.sources.documents import DocumentSource, Reading
+from llama_c4.data.sources.documents import DocumentSource, ReadProgress
 from llama_c4.data.sources.hub import HubDataset, download_tokenizer
 from llama_c4.data.sources.hub_corpus import HubCorpus
 from llama_c4.data.sources.local_corpus import FilesCorpus
@@ -34,12 +34,12 @@ OPTIONAL_SETTINGS = {"split_by_name": True, "holdout_fraction": None, "raw_token
 """Source settings that a manifest omits at these values, which keeps cache identities stable across versions."""
 
 
-def build_source(data: TextConfig, *, working: Path, legacy: bool = False) -> DocumentSource:
+def build_source(data: TextConfig, *, temporary_dir: Path, legacy: bool = False) -> DocumentSource:
     """Build the document source of a data config.
 
     Args:
         data: The data config.
-        working: Folder for files that are needed only while the corpus is read.
+        temporary_dir: Folder for files that are needed only while the corpus is read.
         legacy: See `provenance.is_legacy`.
     Raises:
         DataError: Local files are missing.
@@ -54,7 +54,9 @@ def build_source(data: TextConfig, *, working: Path, legacy: bool = False) -> Do
         return FilesCorpus(data, legacy=legacy)
     if isinstance(data, CustomDataConfig):
         return CustomCorpus(data)
-    return SampleCorpus(document_bytes=data.document_bytes, holdout_every=data.holdout_every, working=working)
+    return SampleCorpus(
+        document_bytes=data.document_bytes, holdout_every=data.holdout_every, temporary_dir=temporary_dir
+    )
 
 
 def load_tokenizer(
@@ -71,9 +73,9 @@ def load_tokenizer(
     Raises:
         DataError: The tokenizer is unavailable, unsupported, or has a different vocabulary size.
     """
-    origin, revision = tokenizer_origin(data)
+    origin, revision = resolve_tokenizer_origin(data)
     if origin == "train":
-        tokenizer = _train(source, data, vocab_size=vocab_size)
+        tokenizer = _train_on_corpus(source, data, vocab_size=vocab_size)
     elif origin == "file":
         tokenizer = read_tokenizer(Path(data.tokenizer).expanduser(), eos_token=data.eos_token)
     else:
@@ -83,7 +85,7 @@ def load_tokenizer(
     return tokenizer, {"origin": origin, "revision": revision}
 
 
-def tokenizer_origin(data: TextConfig) -> tuple[str, str | None]:
+def resolve_tokenizer_origin(data: TextConfig) -> tuple[str, str | None]:
     """Return the tokenizer's origin (`train`, `file` or a Hub repository) and the requested Hub revision."""
     if data.tokenizer == "train":
         return "train", None
@@ -92,15 +94,15 @@ def tokenizer_origin(data: TextConfig) -> tuple[str, str | None]:
     return data.tokenizer, data.tokenizer_revision
 
 
-def _train(source: DocumentSource, data: TextConfig, *, vocab_size: int) -> Tokenizer:
-    with closing(sample_texts(source.documents("train", Reading(data.max_skipped)))) as texts:
+def _train_on_corpus(source: DocumentSource, data: TextConfig, *, vocab_size: int) -> Tokenizer:
+    with closing(sample_texts(source.documents("train", ReadProgress(data.max_skipped)))) as texts:
         first = next((text for text in texts if text), None)
         if first is None:
-            raise no_document(data, "train")
+            raise build_empty_split_error(data, "train")
         return train_tokenizer(itertools.chain([first], texts), vocab_size=vocab_size, eos_token=data.eos_token)
 
 
-def no_document(data: TextConfig, split: str) -> DataError:
+def build_empty_split_error(data: TextConfig, split: str) -> DataError:
     """Build the error for a split without any text."""
     if isinstance(data, FilesConfig) and data.validation_files is None and data.holdout_fraction is None:
         hint = "At least two documents are required"
@@ -115,7 +117,7 @@ def no_document(data: TextConfig, split: str) -> DataError:
     return DataError(f"{setting}: the {split} split has no document with text. {hint}")
 
 
-def text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:
+def build_text_settings(data: TextConfig, source: DocumentSource, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a text cache's tokens, apart from the tokenizer and the files."""
     return {
         "dtype": DTYPE,
@@ -131,7 +133,7 @@ def _select_optional_settings(data: TextConfig | TokenFilesConfig) -> dict[str, 
     return {name: value for name, value in values.items() if value != OPTIONAL_SETTINGS[name]}
 
 
-def row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | None = None) -> dict[str, Any]:
+def build_row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | None = None) -> dict[str, Any]:
     """Build the manifest's sequence packing settings. Manifests of unpacked caches omit them.
 
     Args:
@@ -143,7 +145,7 @@ def row_settings(data: TextConfig | TokenFilesConfig, *, context_length: int | N
     return {"rows": rows}
 
 
-def token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str, Any]:
+def build_token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a token-file cache's tokens, apart from the files."""
     return {
         "dtype": DTYPE,
@@ -154,7 +156,7 @@ def token_file_settings(data: TokenFilesConfig, *, vocab_size: int) -> dict[str,
     }
 
 
-def markov_settings(data: MarkovConfig, *, vocab_size: int) -> dict[str, Any]:
+def build_markov_settings(data: MarkovConfig, *, vocab_size: int) -> dict[str, Any]:
     """Build the manifest settings that determine a synthetic cache's tokens."""
     source = {
         "kind": "markov",

@@ -7,9 +7,9 @@ from collections.abc import Generator
 from pathlib import Path
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.documents import Document, Reading, SourceFile
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
 from llama_c4.data.sources.split_names import FileSelection, relative_names, select_by_name
-from llama_c4.data.sources.text_files import TextForm, check_file, documents_of_files, find_files, readable
+from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents, translate_read_errors
 
 _HUB_NAME = re.compile(r"c4-(train|validation)\.(\d+)-of-(\d+)\.json\.gz")
 
@@ -33,12 +33,12 @@ class C4Files:
     def files(self, split: str) -> list[SourceFile] | None:
         return [SourceFile(path.name, path.stat().st_size, path=path) for path in self._paths[split]]
 
-    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split in file and line order."""
-        yield from documents_of_files([(path.name, path) for path in self._paths[split]], reading, TextForm())
+        yield from read_documents([(path.name, path) for path in self._paths[split]], reading, TextFormat())
 
 
-@readable("data.files")
+@translate_read_errors("data.files")
 def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bool = False) -> C4Files:
     """Find the files of both splits.
 
@@ -82,7 +82,7 @@ def find_c4_files(files: str | None, validation_files: str | None, *, legacy: bo
             f"{location}: no validation files found. Set data.validation_files to a glob of held-out files."
         )
     for path in (*train, *validation):
-        check_file(path, TextForm())
+        check_file(path, TextFormat())
     return C4Files(train=train, validation=validation, skipped=selection.skipped)
 
 

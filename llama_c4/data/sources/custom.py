@@ -6,9 +6,9 @@ import json
 from collections.abc import Generator, Iterable
 from typing import Protocol, final, runtime_checkable
 
-from llama_c4.config.class_path import custom_class
+from llama_c4.config.class_path import load_custom_class
 from llama_c4.config.schema import CustomDataConfig
-from llama_c4.data.sources.documents import Document, Reading, SourceFile, documents_of_rows
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
 
 
 @runtime_checkable
@@ -38,7 +38,7 @@ class CustomCorpus:
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split. Raises ConfigError if the class or its arguments are invalid."""
-        corpus: Corpus = custom_class(self._data, Corpus, given={})()
-        yield from documents_of_rows(({"text": text} for text in corpus.texts(split)), split, reading)
+        corpus: Corpus = load_custom_class(self._data, Corpus, reserved={})()
+        yield from parse_documents(({"text": text} for text in corpus.texts(split)), split, reading)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.split_names import File, FileSelection, infer_split, relative_names
-from llama_c4.data.sources.text_files import has_row_suffix, readable
+from llama_c4.data.sources.text_files import has_row_suffix, translate_read_errors
 
 _METADATA_FILE = re.compile(
     r"(readme([-_]\w+)?|licen[cs]e|copying|notice|citation|changelog|requirements|(md5|sha256|check)sums)"
@@ -20,7 +20,7 @@ _METADATA_FILE = re.compile(
 )
 
 
-def find_side_files(names: Mapping[Path, str]) -> list[Path]:
+def find_metadata_files(names: Mapping[Path, str]) -> list[Path]:
     """Return the documentation, metadata and scripts in a folder that has row files, a training split or a card.
 
     In other folders, such as a collection of Markdown pages or source code, these files are part of the corpus.
@@ -70,7 +70,7 @@ def read_card_splits(folder: Path) -> dict[str, list[Path]] | None:
 
 def _read_front_matter(folder: Path) -> str:
     card = folder / "README.md"
-    with readable(card):
+    with translate_read_errors(card):
         text = card.read_text("utf-8", "replace").lstrip() if card.is_file() else ""
     return text.partition("\n---")[0] if text.startswith("---") else ""
 

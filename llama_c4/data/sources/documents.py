@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from llama_c4.data.sources.json_rows import SkippedRow, SkippedRows, text_of_row
+from llama_c4.data.sources.json_rows import RowCounts, SkippedRow, extract_row_text
 
 SHUFFLE_BYTES = 1 << 30
 """Maximum bytes of text in the shuffle buffer. The default 100,000 C4 documents use about a quarter."""
@@ -34,7 +34,7 @@ class SourceFile:
 
 
 @dataclass(frozen=True)
-class Seen:
+class ReadSnapshot:
     """The files that a source had opened and the rows it had skipped when it yielded a document.
 
     Documents share a snapshot until a file starts or ends or a row is skipped. When preparation stops early, the
@@ -56,18 +56,18 @@ class Seen:
         unfinished = (replace(file, sha256=None) for file in self._files[self._num_finished : self._num_opened])
         return (*self._files[: self._num_finished], *unfinished)
 
-    def skip(self, file: str, kind: str) -> Seen:
+    def with_skipped_row(self, file: str, kind: str) -> ReadSnapshot:
         """Return a snapshot with one more skipped row of this file and kind."""
         kinds = dict(self.skipped.get(file, {}))
         kinds[kind] = kinds.get(kind, 0) + 1
         return replace(self, skipped={**self.skipped, file: kinds})
 
-    def begin(self, file: SourceFile) -> Seen:
+    def with_opened_file(self, file: SourceFile) -> ReadSnapshot:
         """Return a snapshot with a newly opened file."""
         self._files.append(file)
         return replace(self, _num_opened=self._num_opened + 1)
 
-    def finish(self, sha256: str) -> Seen:
+    def with_finished_file(self, sha256: str) -> ReadSnapshot:
         """Return a snapshot in which the latest file has been read to its end."""
         self._files[-1] = replace(self._files[-1], sha256=sha256)
         return replace(self, _num_finished=self._num_opened)
@@ -80,45 +80,45 @@ class Document(NamedTuple):
     """
 
     text: bytes
-    seen: Seen
+    snapshot: ReadSnapshot
 
 
-class Reading:
+class ReadProgress:
     """The progress of a source, which it updates while yielding documents.
 
     Args:
         max_skipped: Maximum fraction of a file's rows without usable text.
     Attributes:
-        seen: Files and skipped rows so far; final once the documents are exhausted.
+        snapshot: Files and skipped rows so far; final once the documents are exhausted.
         documents: Number of documents yielded so far.
         fraction: Fraction of the source that was read, in [0, 1]; None if unknown.
     """
 
     def __init__(self, max_skipped: float = 1.0) -> None:
-        self.seen = Seen()
+        self.snapshot = ReadSnapshot()
         self.documents = 0
         self.fraction: float | None = None
         self._max_skipped = max_skipped
-        self._tally = SkippedRows()
+        self._row_counts = RowCounts()
 
-    def take(self, text: bytes) -> Document:
+    def add_document(self, text: bytes) -> Document:
         """Count a text and return it as a document."""
         self.documents += 1
-        self._tally.rows += 1
-        return Document(text, self.seen)
+        self._row_counts.num_rows += 1
+        return Document(text, self.snapshot)
 
     def skip(self, file: str, row: SkippedRow) -> None:
         """Count a row without usable text. Raises DataError once the file is far over the limit."""
-        self.seen = self.seen.skip(file, row.kind)
-        self._tally.add(row)
-        if self._tally.number > _SKIPPED_ROWS_SLACK + self._max_skipped * self._tally.rows:
-            self._tally.refuse(file, self._max_skipped)
+        self.snapshot = self.snapshot.with_skipped_row(file, row.kind)
+        self._row_counts.add(row)
+        if self._row_counts.num_skipped > _SKIPPED_ROWS_SLACK + self._max_skipped * self._row_counts.num_rows:
+            self._row_counts.raise_error(file, self._max_skipped)
 
     def end_file(self, file: str) -> None:
         """Finish the row count of a file. Raises DataError if too many of its rows were skipped."""
-        if self._tally.number > self._max_skipped * self._tally.rows:
-            self._tally.refuse(file, self._max_skipped)
-        self._tally = SkippedRows()
+        if self._row_counts.num_skipped > self._max_skipped * self._row_counts.num_rows:
+            self._row_counts.raise_error(file, self._max_skipped)
+        self._row_counts = RowCounts()
 
 
 class DocumentSource(Protocol):
@@ -132,26 +132,28 @@ class DocumentSource(Protocol):
         """List the files of a split in reading order; None if the source is not based on local files."""
         ...
 
-    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split in order, updating `reading`. Close the generator to stop early."""
         ...
 
 
-def documents_of_rows(
-    rows: Iterable[Mapping[str, object]], split: str, reading: Reading, *, text_field: str = "text"
+def parse_documents(
+    rows: Iterable[Mapping[str, object]], split: str, reading: ReadProgress, *, text_field: str = "text"
 ) -> Iterator[Document]:
     """Yield the documents in parsed rows, skipping and counting rows without usable text."""
     for row in rows:
         try:
-            text = text_of_row(row, text_field)
+            text = extract_row_text(row, text_field)
         except SkippedRow as skipped:
             reading.skip(split, skipped)
             continue
-        yield reading.take(text)
+        yield reading.add_document(text)
     reading.end_file(split)
 
 
-def part_of(documents: Iterator[Document], split: str, reading: Reading, *, holdout_every: int) -> Iterator[Document]:
+def select_split_documents(
+    documents: Iterator[Document], split: str, reading: ReadProgress, *, holdout_every: int
+) -> Iterator[Document]:
     """Yield the documents of one split, where validation gets the first of every `holdout_every` documents."""
     for index, document in enumerate(documents):
         if (index % holdout_every == 0) == (split == "validation"):
@@ -161,32 +163,32 @@ def part_of(documents: Iterator[Document], split: str, reading: Reading, *, hold
 
 
 @dataclass
-class ByteBound:
+class ShuffleByteLimit:
     """The byte limit of a shuffle buffer.
 
     Attributes:
         limit: In bytes.
-        unless_before: Number of documents in an existing cache that records no limit. If the limit is exceeded among
+        legacy_documents: Number of documents in an existing cache that records no limit. If the limit is exceeded among
             them, the cache was built without a limit, so the limit is dropped.
-        acted_after: Number of documents yielded when the limit was first exceeded; None if it never was.
+        first_exceeded_at: Number of documents yielded when the limit was first exceeded; None if it never was.
     """
 
     limit: float = SHUFFLE_BYTES
-    unless_before: int = 0
-    acted_after: int | None = None
+    legacy_documents: int = 0
+    first_exceeded_at: int | None = None
 
-    def is_broken(self, buffered_bytes: int, num_yielded: int) -> bool:
+    def is_exceeded(self, buffered_bytes: int, num_yielded: int) -> bool:
         """Check whether the buffer must release a document, and record the first time that it must."""
-        if buffered_bytes > self.limit and self.acted_after is None:
-            if num_yielded < self.unless_before:
+        if buffered_bytes > self.limit and self.first_exceeded_at is None:
+            if num_yielded < self.legacy_documents:
                 self.limit = math.inf
             else:
-                self.acted_after = num_yielded
+                self.first_exceeded_at = num_yielded
         return buffered_bytes > self.limit
 
 
 def shuffle_documents(
-    documents: Iterator[Document], *, buffer_size: int, seed: int, bound: ByteBound | None = None
+    documents: Iterator[Document], *, buffer_size: int, seed: int, bound: ShuffleByteLimit | None = None
 ) -> Iterator[Document]:
     """Shuffle a stream with a buffer of `buffer_size` documents; 0 keeps the order.
 
@@ -201,10 +203,10 @@ def shuffle_documents(
         yield from documents
         return
     rng = np.random.default_rng(np.random.SeedSequence([seed, 2]))
-    bound = bound or ByteBound()
+    bound = bound or ShuffleByteLimit()
     buffer: list[bytes] = []
     indices: list[int] = []
-    snapshot = Seen()
+    snapshot = ReadSnapshot()
     buffered_bytes = num_yielded = 0
     for text, snapshot in documents:
         buffered_bytes += len(text)
@@ -217,7 +219,7 @@ def shuffle_documents(
             yield Document(buffer[index], snapshot)
             buffered_bytes, num_yielded = buffered_bytes - len(buffer[index]), num_yielded + 1
             buffer[index] = text
-        while len(buffer) > 1 and bound.is_broken(buffered_bytes, num_yielded):
+        while len(buffer) > 1 and bound.is_exceeded(buffered_bytes, num_yielded):
             index = int(rng.integers(len(buffer)))
             yield Document(buffer[index], snapshot)
             buffered_bytes, num_yielded = buffered_bytes - len(buffer[index]), num_yielded + 1

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, final
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.documents import Document, Reading, SourceFile, documents_of_rows
-from llama_c4.runtime.atomic_io import UNWRITABLE, disk_fault
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents
+from llama_c4.runtime.atomic_io import UNWRITABLE_ERRNOS, describe_disk_error
 
 OPEN_DELAYS_SECONDS = (1.0,)
 """Delays before reopening a stream that has yielded no rows. The Hub client has already retried by then."""
@@ -37,15 +37,15 @@ _OFFLINE_HINT = (
 class _RetryLogFilter(logging.Filter):
     """Replaces the clients' multi-line retry messages with a single line."""
 
-    _LOGGED = re.compile(r"thrown while requesting|retry", re.IGNORECASE)
-    _is_told = False
+    _RETRY_MESSAGE = re.compile(r"thrown while requesting|retry", re.IGNORECASE)
+    _has_logged = False
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if not self._LOGGED.search(record.getMessage()):
+        if not self._RETRY_MESSAGE.search(record.getMessage()):
             return True
-        if self._is_told:
+        if self._has_logged:
             return False
-        record.msg, record.args, self._is_told = "the Hugging Face Hub is not responding; retrying", (), True
+        record.msg, record.args, self._has_logged = "the Hugging Face Hub is not responding; retrying", (), True
         return True
 
 
@@ -95,16 +95,18 @@ class HubDataset:
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
         """Yield each document of a split exactly once, in file order, resuming after network failures.
 
         Raises:
             DataError: The Hub is unreachable at the start, or stays unreachable for minutes after a failure.
         """
-        with contextlib.closing(stream_rows(lambda: self._open(split), self._name(split), self._sleep)) as rows:
-            yield from documents_of_rows(rows, split, reading)
+        with contextlib.closing(
+            stream_rows(lambda: self._open(split), self._describe_split(split), self._sleep)
+        ) as rows:
+            yield from parse_documents(rows, split, reading)
 
-    def _name(self, split: str) -> str:
+    def _describe_split(self, split: str) -> str:
         return f"{self._dataset} ({self._config}, {split}, revision {self._revision})"
 
     def _open(self, split: str) -> Any:
@@ -128,7 +130,7 @@ def stream_rows(
     failures = 0
     with _use_client("datasets"):
         while True:
-            rows_before = position.given
+            rows_before = position.num_yielded
             try:
                 yield from position.rows(open_stream())
                 return
@@ -137,10 +139,10 @@ def stream_rows(
             except DataError:
                 raise
             except Exception as error:  # HTTP, fsspec and Arrow errors share no base class; retried or re-raised
-                failures = 1 if position.given > rows_before else failures + 1
-                delays = READ_DELAYS_SECONDS if position.given else OPEN_DELAYS_SECONDS
+                failures = 1 if position.num_yielded > rows_before else failures + 1
+                delays = READ_DELAYS_SECONDS if position.num_yielded else OPEN_DELAYS_SECONDS
                 if not _is_transient(error) or failures > len(delays):
-                    raise DataError(_format_error(name, position.given, error)) from error
+                    raise DataError(_format_error(name, position.num_yielded, error)) from error
                 sleep(delays[failures - 1])
 
 
@@ -161,11 +163,11 @@ class _StreamPosition:
     """The read position of a stream, with a bookmark for resuming without rereading everything before it.
 
     Attributes:
-        given: Number of rows yielded.
+        num_yielded: Number of rows yielded.
     """
 
     def __init__(self) -> None:
-        self.given = 0
+        self.num_yielded = 0
         self._bookmark: _Bookmark | None = None
 
     def rows(self, stream: Any) -> Iterator[DatasetRow]:
@@ -180,19 +182,19 @@ class _StreamPosition:
             stream.load_state_dict(bookmark.state)
         first = bookmark.row if bookmark is not None else 0
         for index, row in enumerate(stream, start=first):
-            if bookmark is not None and index == first and _digest(row) != bookmark.digest:
+            if bookmark is not None and index == first and _hash_row(row) != bookmark.digest:
                 self._bookmark = None
                 raise _ResumeMismatchError
             if state is not None:
-                self._bookmark, state = _Bookmark(index, state, _digest(row)), None
-            if index >= self.given:
-                self.given = index + 1
+                self._bookmark, state = _Bookmark(index, state, _hash_row(row)), None
+            if index >= self.num_yielded:
+                self.num_yielded = index + 1
                 yield row
             if resumable and (index + 1) % BOOKMARK_ROWS == 0:
                 state = stream.state_dict()
 
 
-def _digest(row: DatasetRow) -> str:
+def _hash_row(row: DatasetRow) -> str:
     return hashlib.sha256(repr(row).encode("utf-8", "surrogatepass")).hexdigest()
 
 
@@ -213,14 +215,14 @@ def _is_transient(error: Exception) -> bool:
     ):
         return False
     if isinstance(error, OSError):
-        return error.errno not in UNWRITABLE
+        return error.errno not in UNWRITABLE_ERRNOS
     return next(cls for cls in classes if cls.__module__ == "builtins") in (Exception, EOFError)
 
 
 def _format_error(name: str, num_rows: int, error: Exception) -> str:
     cause = f"{type(error).__name__}: {' '.join(str(error).split())[:300]}"
-    if isinstance(error, OSError) and error.errno in UNWRITABLE:
-        return f"{name}: {disk_fault(error)}. HF_HOME sets the location of the Hub cache."
+    if isinstance(error, OSError) and error.errno in UNWRITABLE_ERRNOS:
+        return f"{name}: {describe_disk_error(error)}. HF_HOME sets the location of the Hub cache."
     if "zstd not supported" in cause:
         return f"{name}: its files are compressed with zstd. Run `pip install zstandard`."
     class_names = {kind.__name__ for kind in type(error).__mro__}

@@ -13,11 +13,11 @@ from typing import Any
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import HubConfig
-from llama_c4.data.sources.dataset_folder import find_side_files, read_saved_splits, select_declared
-from llama_c4.data.sources.documents import Document, Reading, SourceFile, documents_of_rows, part_of
+from llama_c4.data.sources.dataset_folder import find_metadata_files, read_saved_splits, select_declared
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, parse_documents, select_split_documents
 from llama_c4.data.sources.hub import stream_rows
 from llama_c4.data.sources.split_names import FileSelection, relative_names
-from llama_c4.data.sources.text_files import find_files, readable
+from llama_c4.data.sources.text_files import find_files, translate_read_errors
 
 _MIN_HASHED_BYTES = 1 << 30
 
@@ -49,26 +49,26 @@ class HubCorpus:
     def files(self, split: str) -> list[SourceFile] | None:
         return None
 
-    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split in file order. See `stream_rows` for errors."""
         data = self._data
         name = f"{data.dataset} ({data.dataset_config or 'default'}, {split}, revision {data.revision})"
         with contextlib.closing(stream_rows(lambda: self._open(split), name, self._sleep)) as rows:
-            documents = documents_of_rows(rows, split, reading, text_field=data.text_field)
+            documents = parse_documents(rows, split, reading, text_field=data.text_field)
             if data.holdout_every is None:
                 yield from documents
             else:
-                yield from part_of(documents, split, reading, holdout_every=data.holdout_every)
+                yield from select_split_documents(documents, split, reading, holdout_every=data.holdout_every)
 
     @cached_property
     def selection(self) -> FileSelection[str]:
         """The paths or URLs of each split. Skipped files of a local folder include those that `datasets` ignores."""
         # A one-row stream gives the listing the same retries and error messages as reading.
-        (splits,) = stream_rows(lambda: [self._builder().config.data_files], self._data.dataset, self._sleep)
+        (splits,) = stream_rows(lambda: [self._load_builder().config.data_files], self._data.dataset, self._sleep)
         selection = self._select(splits)
         if self.folder is not None:
             files = find_files(str(self.folder))
-            selection.skip_others(map(str, find_side_files(relative_names(files))), "side file")
+            selection.skip_others(map(str, find_metadata_files(relative_names(files))), "side file")
             selection.skip_others(map(str, files), "in no split (see data.dataset_files)")
         return selection
 
@@ -95,13 +95,13 @@ class HubCorpus:
         for file in self.local_files(split):
             digest = None
             if text_bytes is None or offset < _MIN_HASHED_BYTES + 4 * text_bytes:
-                with readable(file.name), (self.folder / file.name).open("rb") as content:
+                with translate_read_errors(file.name), (self.folder / file.name).open("rb") as content:
                     digest = hashlib.file_digest(content, "sha256").hexdigest()
             records.append({"name": file.name, "bytes": file.num_bytes, "sha256": digest})
             offset += file.num_bytes
         return records
 
-    def _builder(self) -> Any:
+    def _load_builder(self) -> Any:
         import datasets
 
         data = self._data
@@ -138,7 +138,7 @@ class HubCorpus:
     def _open(self, split: str) -> Any:
         from datasets.data_files import DataFilesDict, DataFilesList
 
-        builder = self._builder()
+        builder = self._load_builder()
         declared = builder.config.data_files
         selection, metadata = self._select(declared), next(iter(declared.values())).origin_metadata
         builder.config.data_files = DataFilesDict(

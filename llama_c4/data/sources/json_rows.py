@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NoReturn
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.data.sources import utf8
 
 SKIP_REASONS = {
@@ -48,7 +48,7 @@ class SkippedRow(ValueError):
         self.fields = tuple(fields)
 
 
-def values_of_line(line: bytes) -> list[object]:
+def parse_line(line: bytes) -> list[object]:
     """Parse the JSON values in a line, normally exactly one. Invalid input ends the list with a `SkippedRow`.
 
     Uses Python's JSON parser line by line, because columnar readers reject an entire file for one bad row.
@@ -70,10 +70,10 @@ def _parse(line: bytes) -> list[object]:
     except RecursionError:
         return [SkippedRow("not_json")]
     except ValueError:
-        return _values(text)
+        return _parse_sequence(text)
 
 
-def _values(text: str) -> list[object]:
+def _parse_sequence(text: str) -> list[object]:
     """Parse concatenated JSON values, with optional commas between and after them."""
     values: list[object] = []
     position = _skip_separators(text, 0)
@@ -92,16 +92,16 @@ def _skip_separators(text: str, position: int) -> int:
     return match.end() if match else position
 
 
-def text_of_value(value: object, text_field: str) -> bytes:
+def extract_value_text(value: object, text_field: str) -> bytes:
     """Return the UTF-8 text of a JSON value. Raises SkippedRow if it has no usable text."""
     if isinstance(value, SkippedRow):
         raise value
     if not isinstance(value, dict):
         raise SkippedRow("not_an_object")
-    return text_of_row(value, text_field)
+    return extract_row_text(value, text_field)
 
 
-def text_of_row(row: Mapping[str, object], text_field: str) -> bytes:
+def extract_row_text(row: Mapping[str, object], text_field: str) -> bytes:
     """Return the UTF-8 text of a parsed row.
 
     Raises:
@@ -130,41 +130,42 @@ def _validate_utf8(text: bytes) -> bytes:
     return text
 
 
-class SkippedRows:
+class RowCounts:
     """Counts the total and skipped rows of a file.
 
     Attributes:
-        rows: Number of rows.
-        number: Number of skipped rows.
+        num_rows: Number of rows.
+        num_skipped: Number of skipped rows.
     """
 
     def __init__(self) -> None:
-        self.rows = 0
-        self.number = 0
+        self.num_rows = 0
+        self.num_skipped = 0
         self._kinds: Counter[str] = Counter()
         self._first: dict[str, tuple[int, SkippedRow]] = {}
 
     def add(self, row: SkippedRow) -> None:
         """Count a skipped row."""
-        self.rows += 1
-        self.number += 1
+        self.num_rows += 1
+        self.num_skipped += 1
         self._kinds[row.kind] += 1
-        self._first.setdefault(row.kind, (self.rows, row))
+        self._first.setdefault(row.kind, (self.num_rows, row))
 
-    def refuse(self, file: str, limit: float) -> NoReturn:
+    def raise_error(self, file: str, limit: float) -> NoReturn:
         """Raise a DataError that describes the skipped rows and suggests a fix."""
         kind = self._kinds.most_common(1)[0][0]
         row_number, row = self._first[kind]
         fields = f" and has the fields {', '.join(map(str, row.fields[:12]))}" if row.fields else ""
-        sufficient_limit = -(-100 * self.number // self.rows) / 100
+        sufficient_limit = -(-100 * self.num_skipped // self.num_rows) / 100
         raise DataError(
-            f"{file}: {self.number} of {self.rows} rows have no usable text ({format_skip_counts(self._kinds)}), "
+            f"{file}: {self.num_skipped} of {self.num_rows} rows have no usable text "
+            f"({format_skip_counts(self._kinds)}), "
             f"more than data.max_skipped={limit:g} allows. The first is row {row_number}{fields}. "
             f"{_HINTS.get(kind, 'Fix the file')}, or skip them with data.max_skipped={sufficient_limit:g}."
         )
 
 
-def skipped_rows(manifest: Mapping[str, Any]) -> str | None:
+def describe_skipped_rows(manifest: Mapping[str, Any]) -> str | None:
     """Summarize a cache's skipped rows in one line; None if no rows were skipped."""
     files = {name: kinds for split in manifest["splits"].values() for name, kinds in split.get("skipped", {}).items()}
     if not files:
@@ -172,7 +173,7 @@ def skipped_rows(manifest: Mapping[str, Any]) -> str | None:
     listed = [f"{file} ({format_skip_counts(kinds)})" for file, kinds in list(files.items())[:_MAX_LISTED_FILES]]
     remainder = [f"{len(files) - _MAX_LISTED_FILES:,} more files"] if len(files) > _MAX_LISTED_FILES else []
     num_skipped = sum(sum(kinds.values()) for kinds in files.values())
-    return f"{counted(num_skipped, 'row')} without usable text skipped: {', '.join([*listed, *remainder])}"
+    return f"{format_count(num_skipped, 'row')} without usable text skipped: {', '.join([*listed, *remainder])}"
 
 
 def format_skip_counts(kinds: Mapping[str, int]) -> str:

@@ -8,10 +8,15 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import FilesConfig
-from llama_c4.data.sources.dataset_folder import find_side_files, read_card_splits, read_saved_splits, select_declared
-from llama_c4.data.sources.documents import Document, Reading, SourceFile, part_of
+from llama_c4.data.sources.dataset_folder import (
+    find_metadata_files,
+    read_card_splits,
+    read_saved_splits,
+    select_declared,
+)
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile, select_split_documents
 from llama_c4.data.sources.split_names import FileSelection, relative_names, select_by_name
-from llama_c4.data.sources.text_files import TextForm, check_file, documents_of_files, find_files
+from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents
 from llama_c4.data.sources.utf8 import character_start
 
 
@@ -26,22 +31,22 @@ class FilesCorpus:
     def __init__(self, data: FilesConfig, *, legacy: bool = False) -> None:
         self._data = data
         self._by_name = data.split_by_name and not legacy
-        self._form = TextForm(field=data.text_field, plain=True, separator=data.separator, legacy=legacy)
+        self._format = TextFormat(field=data.text_field, plain=True, separator=data.separator, legacy=legacy)
 
     def settings(self) -> dict[str, object]:
         held_out = {"holdout_every": self._data.holdout_every} if self._data.validation_files is None else {}
-        return {"kind": "files", "text_field": self._form.field, "separator": self._form.separator, **held_out}
+        return {"kind": "files", "text_field": self._format.field, "separator": self._format.separator, **held_out}
 
     def files(self, split: str) -> list[SourceFile] | None:
-        return [SourceFile(name, path.stat().st_size, path=path) for name, path in self._named(split)]
+        return [SourceFile(name, path.stat().st_size, path=path) for name, path in self._list_named_files(split)]
 
-    def documents(self, split: str, reading: Reading) -> Generator[Document, None, None]:
+    def documents(self, split: str, reading: ReadProgress) -> Generator[Document, None, None]:
         """Yield the documents of a split, reading the files in natural sort order."""
-        documents = documents_of_files(self._named(split), reading, self._form)
+        documents = read_documents(self._list_named_files(split), reading, self._format)
         if self.selection.validation:
             yield from documents
         elif self._data.holdout_fraction is None:
-            yield from part_of(documents, split, reading, holdout_every=self._data.holdout_every)
+            yield from select_split_documents(documents, split, reading, holdout_every=self._data.holdout_every)
         else:
             for text, seen in documents:
                 end = character_start(text, int(len(text) * (1 - self._data.holdout_fraction)))
@@ -71,7 +76,7 @@ class FilesCorpus:
                 "validation data. Remove the setting, or select only training files."
             )
         for path in (*selection.train, *selection.validation):
-            check_file(path, self._form)
+            check_file(path, self._format)
         return selection
 
     def _select(self, key: str, location: str, held_out: set[Path] | None) -> FileSelection[Path]:
@@ -87,7 +92,7 @@ class FilesCorpus:
         names = {path: name for path, name in relative_names(files).items() if path.resolve() not in (held_out or ())}
         has_layout = self._by_name and folder.is_dir()
         declared = (read_saved_splits(folder) or read_card_splits(folder)) if has_layout else None
-        metadata_files = dict.fromkeys(find_side_files(names) if has_layout else [], "side file")
+        metadata_files = dict.fromkeys(find_metadata_files(names) if has_layout else [], "side file")
         names = {path: name for path, name in names.items() if path not in metadata_files}
         if declared:
             selection = select_declared(declared)
@@ -106,5 +111,5 @@ class FilesCorpus:
         selection.skip_others(names, "in no split")
         return selection
 
-    def _named(self, split: str) -> list[tuple[str, Path]]:
+    def _list_named_files(self, split: str) -> list[tuple[str, Path]]:
         return [(name, path) for path, name in relative_names(self.selection.files(split)).items()]

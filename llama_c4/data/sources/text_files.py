@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.documents import Document, Reading, SourceFile
-from llama_c4.data.sources.json_rows import SkippedRow, text_of_value, values_of_line
+from llama_c4.data.sources.documents import Document, ReadProgress, SourceFile
+from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
 from llama_c4.data.sources.plain_text import split_documents
 from llama_c4.data.sources.utf8 import concatenate
 
@@ -56,7 +56,7 @@ _GLOB_HINT = ". To select other files, use a glob: data.files='FOLDER/**/*.txt'"
 
 
 @dataclass(frozen=True)
-class TextForm:
+class TextFormat:
     """Options for extracting documents from files.
 
     Attributes:
@@ -73,7 +73,7 @@ class TextForm:
 
 
 @contextmanager
-def readable(path: Path | str) -> Iterator[None]:
+def translate_read_errors(path: Path | str) -> Iterator[None]:
     """Convert read and decompression errors into a DataError with the file name and a hint."""
     try:
         yield
@@ -106,7 +106,7 @@ def find_files(location: str) -> list[Path]:
 
 def _is_file(path: Path) -> bool:
     """Raise DataError for an inaccessible path, for which `Path.is_file` returns False since Python 3.14."""
-    with readable(path):
+    with translate_read_errors(path):
         try:
             return stat.S_ISREG(path.stat().st_mode)
         except ValueError:  # a null byte in the name
@@ -123,11 +123,11 @@ def _natural_sort_key(path: Path) -> list[tuple[int, int, str]]:
     return [(1, int(part), part) if part.isdigit() else (0, 0, part) for part in parts]
 
 
-def check_file(path: Path, text_format: TextForm) -> None:
+def check_file(path: Path, text_format: TextFormat) -> None:
     """Reject a file whose first bytes show that it has no text, instead of failing hours later when it is read."""
-    with readable(path), path.open("rb") as file:
+    with translate_read_errors(path), path.open("rb") as file:
         head = file.read(_HEAD_BYTES)
-    if text_format.plain and uncompressed_name(path.name).endswith((".csv", ".tsv")):
+    if text_format.plain and strip_compression_suffix(path.name).endswith((".csv", ".tsv")):
         raise DataError(f"{path}: is a table. Save it as parquet or JSON Lines, or use data=hub{_GLOB_HINT}")
     if path.suffix == ".bin" and b"\0" in head and not _detect_container(head):
         raise DataError(f"{path}: is neither text nor a known archive. For token files, use data=tokens{_GLOB_HINT}")
@@ -135,8 +135,8 @@ def check_file(path: Path, text_format: TextForm) -> None:
         _check_head(path, head, text_format)
 
 
-def documents_of_files(
-    files: Sequence[tuple[str, Path]], reading: Reading, text_format: TextForm
+def read_documents(
+    files: Sequence[tuple[str, Path]], reading: ReadProgress, text_format: TextFormat
 ) -> Generator[Document, None, None]:
     """Yield the documents of files, in order.
 
@@ -151,20 +151,20 @@ def documents_of_files(
     total_bytes = sum(path.stat().st_size for _, path in files) or 1
     finished_bytes = 0
     for name, path in files:
-        with readable(path), path.open("rb") as raw:
-            reading.seen = reading.seen.begin(SourceFile(name, path.stat().st_size))
+        with translate_read_errors(path), path.open("rb") as raw:
+            reading.snapshot = reading.snapshot.with_opened_file(SourceFile(name, path.stat().st_size))
             file = _HashedFile(raw)
             for value in _read_values(path, file, text_format):
                 reading.fraction = (finished_bytes + file.num_bytes) / total_bytes
                 try:
-                    text = value if isinstance(value, bytes) else text_of_value(value, text_format.field)
+                    text = value if isinstance(value, bytes) else extract_value_text(value, text_format.field)
                 except SkippedRow as row:
                     reading.skip(name, row)
                     continue
-                yield reading.take(text)
+                yield reading.add_document(text)
             reading.end_file(name)
             file.read_up_to(None)
-        reading.seen = reading.seen.finish(file.hexdigest())
+        reading.snapshot = reading.snapshot.with_finished_file(file.hexdigest())
         finished_bytes += file.num_bytes
     reading.fraction = 1.0
 
@@ -201,7 +201,7 @@ def _detect_container(head: bytes) -> str | None:
     return next((kind for magic, kind in _CONTAINER_MAGIC.items() if head.startswith(magic)), None)
 
 
-def _check_head(path: Path, head: bytes, text_format: TextForm) -> None:
+def _check_head(path: Path, head: bytes, text_format: TextFormat) -> None:
     """Raise DataError unless a file without a known container format looks like text."""
     problem = next((problem for magic, problem in _UNSUPPORTED_MAGIC.items() if head.startswith(magic)), None)
     if path.name.endswith(_CONTAINER_SUFFIXES):
@@ -216,7 +216,7 @@ def _check_head(path: Path, head: bytes, text_format: TextForm) -> None:
         raise DataError(f"{path}: is {problem}{_GLOB_HINT}")
 
 
-def _read_values(path: Path, file: _HashedFile, text_format: TextForm) -> Iterator[object]:
+def _read_values(path: Path, file: _HashedFile, text_format: TextFormat) -> Iterator[object]:
     """Yield a file's rows as JSON values, invalid rows as `SkippedRow`, and plain-text documents as bytes."""
     with path.open("rb") as raw:
         head = raw.read(_HEAD_BYTES)
@@ -236,12 +236,12 @@ def _read_values(path: Path, file: _HashedFile, text_format: TextForm) -> Iterat
             path, itertools.chain([first], lines), text_format.separator, legacy=text_format.legacy
         )
     elif first.lstrip()[:1] == b"[" or first.strip() == b"{":  # one value over many lines
-        values = values_of_line(concatenate(itertools.chain([first], lines)))
+        values = parse_line(concatenate(itertools.chain([first], lines)))
         yield from values[0] if len(values) == 1 and isinstance(values[0], list) else values
     else:
         for line in itertools.chain([first], lines):
             if line.strip():
-                yield from values_of_line(line)
+                yield from parse_line(line)
 
 
 def _decompress(file: _HashedFile, container: str | None) -> Any:
@@ -294,10 +294,10 @@ def _has_rows(path: Path, first: bytes) -> bool:
 
 def has_row_suffix(name: str) -> bool:
     """Check whether a file name indicates JSON, parquet or Arrow rows."""
-    return uncompressed_name(name).endswith(_ROW_SUFFIXES)
+    return strip_compression_suffix(name).endswith(_ROW_SUFFIXES)
 
 
-def uncompressed_name(name: str) -> str:
+def strip_compression_suffix(name: str) -> str:
     """Remove compression suffixes such as `.gz` from a file name."""
     for ending in _COMPRESSED_SUFFIXES:
         name = name.removesuffix(ending)

@@ -20,11 +20,17 @@ from tokenizers import normalizers
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import Tokens
 from llama_c4.data.sources.utf8 import decode_chunks
-from llama_c4.data.tokenization.text_pieces import MAX_PIECE_LENGTH, PIECE_LENGTH, ForcedPiece, border_of, cut
-from llama_c4.data.tokenization.tokenizer_json import MAX_VOCAB_SIZE, Settings, unreadable
-from llama_c4.data.tokenization.word_encoder import WordEncoder, WordRule, word_rule
+from llama_c4.data.tokenization.text_pieces import (
+    MAX_PIECE_LENGTH,
+    PIECE_LENGTH,
+    ForcedPiece,
+    cut,
+    find_boundary_pattern,
+)
+from llama_c4.data.tokenization.tokenizer_json import MAX_VOCAB_SIZE, Settings, format_unreadable_error
+from llama_c4.data.tokenization.word_encoder import WordEncoder, WordRule, build_word_rule
 
-AMBIGUOUS = "Document boundaries would be ambiguous. Choose another data.eos_token or tokenizer."
+AMBIGUOUS_EOS_HINT = "Document boundaries would be ambiguous. Choose another data.eos_token or tokenizer."
 
 
 @dataclass(frozen=True)
@@ -49,13 +55,15 @@ class EncoderSettings:
     name: str
 
     @classmethod
-    def of(cls, settings: Settings, *, vocab_size: int, eos_id: int, eos_token: str, name: str) -> EncoderSettings:
+    def from_tokenizer_json(
+        cls, settings: Settings, *, vocab_size: int, eos_id: int, eos_token: str, name: str
+    ) -> EncoderSettings:
         """Build the settings from a tokenizer.json that was prepared for plain text."""
-        rule = word_rule(settings)
+        rule = build_word_rule(settings)
         return cls(
             text_tokenizer_json=json.dumps(settings),
-            boundary=border_of(settings),
-            word_tokenizer_json=None if rule is None else json.dumps(rule.of_words(settings)),
+            boundary=find_boundary_pattern(settings),
+            word_tokenizer_json=None if rule is None else json.dumps(rule.adapt_for_words(settings)),
             rule=rule,
             vocab_size=vocab_size,
             eos_id=eos_id,
@@ -69,12 +77,12 @@ class DocumentEncoder:
 
     def __init__(self, settings: EncoderSettings) -> None:
         self._settings = settings
-        self._words: WordEncoder | None = None
+        self._word_encoder: WordEncoder | None = None
         if settings.rule is None or settings.word_tokenizer_json is None:
             _ = self._library  # rejects an invalid tokenizer.json immediately
         else:
             library = self._open(settings.word_tokenizer_json)
-            self._words = WordEncoder(
+            self._word_encoder = WordEncoder(
                 settings.rule,
                 lambda words: self._encode(library, [words], is_pretokenized=True)[0],
                 compose=normalizers.NFC().normalize_str,
@@ -90,7 +98,7 @@ class DocumentEncoder:
         Raises:
             DataError: An id is outside the vocabulary, or a document contains an EOS.
         """
-        short = iter(self.ids([text.decode() for text in texts if len(text) <= PIECE_LENGTH]))
+        short = iter(self.encode_texts([text.decode() for text in texts if len(text) <= PIECE_LENGTH]))
         settings, buffer, ends = self._settings, io.BytesIO(), list[int]()
         eos = np.uint16(settings.eos_id).tobytes()
         for text in texts:
@@ -109,20 +117,21 @@ class DocumentEncoder:
         parts = np.array_split(tokens, 1 + len(tokens) // MAX_PIECE_LENGTH)  # bounds the size of the mask
         if sum(np.count_nonzero(part == settings.eos_id) for part in parts) != len(texts):
             raise DataError(
-                f"data.tokenizer={settings.name}: produced {settings.eos_token!r} inside a document. {AMBIGUOUS}"
+                f"data.tokenizer={settings.name}: produced {settings.eos_token!r} inside a document. "
+                f"{AMBIGUOUS_EOS_HINT}"
             )
         return tokens, np.array(ends, np.int64)
 
-    def ids(self, texts: Sequence[str]) -> list[bytes]:
+    def encode_texts(self, texts: Sequence[str]) -> list[bytes]:
         """Encode each text as uint16 bytes, without EOS."""
-        word_encoder = self._words
+        word_encoder = self._word_encoder
         if word_encoder is None:
-            return self._whole(texts)
+            return self._encode_in_pieces(texts)
         uncovered = {index: text for index, text in enumerate(texts) if not word_encoder.covers([text])}
         if not uncovered:
             return word_encoder.encode(texts)
         ids = word_encoder.encode(["" if index in uncovered else text for index, text in enumerate(texts)])
-        for index, text_ids in zip(uncovered, self._whole(list(uncovered.values())), strict=True):
+        for index, text_ids in zip(uncovered, self._encode_in_pieces(list(uncovered.values())), strict=True):
             ids[index] = text_ids
         return ids
 
@@ -132,20 +141,23 @@ class DocumentEncoder:
 
     def _cut_document(self, text: bytes) -> tuple[Iterator[str], Callable[[list[str]], list[bytes]]]:
         """Return the pieces of a long document, decoded lazily, and the function that encodes them."""
-        if self._words is not None and self._words.covers(decode_chunks(text)):
-            return self._words.pieces(decode_chunks(text)), self._words.encode_pieces
-        return cut(decode_chunks(text), self._settings.boundary, PIECE_LENGTH), self._by_library
+        if self._word_encoder is not None and self._word_encoder.covers(decode_chunks(text)):
+            return self._word_encoder.pieces(decode_chunks(text)), self._word_encoder.encode_pieces
+        return cut(decode_chunks(text), self._settings.boundary, PIECE_LENGTH), self._encode_with_library
 
-    def _whole(self, texts: Sequence[str]) -> list[bytes]:
+    def _encode_in_pieces(self, texts: Sequence[str]) -> list[bytes]:
         """Encode with the library, cutting long texts because it needs about 125 times the input size in memory."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
-            return self._by_library(texts)
-        return [b"".join(ids for piece in self._pieces(text) for ids in self._by_library([piece])) for text in texts]
+            return self._encode_with_library(texts)
+        return [
+            b"".join(ids for piece in self._cut_text(text) for ids in self._encode_with_library([piece]))
+            for text in texts
+        ]
 
-    def _pieces(self, text: str) -> Iterator[str]:
+    def _cut_text(self, text: str) -> Iterator[str]:
         return cut([text], self._settings.boundary, PIECE_LENGTH)
 
-    def _by_library(self, texts: Sequence[str]) -> list[bytes]:
+    def _encode_with_library(self, texts: Sequence[str]) -> list[bytes]:
         return [_as_uint16(np.array(ids, np.uint32)).tobytes() for ids in self._encode(self._library, texts)]
 
     def _encode(self, library: tokenizers.Tokenizer, texts: Sequence[Any], **options: bool) -> list[list[int]]:
@@ -166,7 +178,7 @@ class DocumentEncoder:
         try:
             library = tokenizers.Tokenizer.from_str(content)
         except Exception as error:  # the library raises bare Exception
-            raise DataError(unreadable(self._settings.name, error)) from None
+            raise DataError(format_unreadable_error(self._settings.name, error)) from None
         library.encode_special_tokens = True  # treats special tokens in the input as plain text
         return library
 

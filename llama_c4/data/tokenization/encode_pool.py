@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import Tokens
 from llama_c4.data.preparation.shards import EncodedBatch
-from llama_c4.data.sources.documents import Document, Reading
+from llama_c4.data.sources.documents import Document, ReadProgress
 from llama_c4.data.tokenization.text_pieces import MAX_PIECE_LENGTH
 from llama_c4.data.tokenization.tokenizer import Tokenizer
 
@@ -157,7 +157,7 @@ class _Worker:
         try:
             kind, value = pickle.load(self._process.stdout)
         except EOFError:
-            raise DataError(self._death()) from None
+            raise DataError(self._describe_exit()) from None
         if kind == "error":
             raise DataError(value)
         return value
@@ -168,9 +168,9 @@ class _Worker:
             pickle.dump(value, self._process.stdin, protocol=5)
             self._process.stdin.flush()
         except BrokenPipeError:
-            raise DataError(self._death()) from None
+            raise DataError(self._describe_exit()) from None
 
-    def _death(self) -> str:
+    def _describe_exit(self) -> str:
         return (
             f"a tokenizer process exited with status {self._process.wait()} (-9 means killed, often out of memory). "
             "Run the same command again, perhaps with fewer data.prepare_processes."
@@ -203,7 +203,7 @@ def _wait_for_oldest(pending: deque[tuple[list[Document], Future[Encoding]]]) ->
     return _build_batch(batch, future.result())
 
 
-def batches_of(documents: Iterator[Document]) -> Iterator[list[Document]]:
+def batch_documents(documents: Iterator[Document]) -> Iterator[list[Document]]:
     """Group documents into batches of about `BATCH_BYTES`; documents are never split."""
     batch: list[Document] = []
     size = 0
@@ -218,12 +218,12 @@ def batches_of(documents: Iterator[Document]) -> Iterator[list[Document]]:
 
 
 def warn_of_forced_cuts(
-    documents: Iterator[Document], tokenizer: Tokenizer, split: str, reading: Reading, warn: Callable[[str], None]
+    documents: Iterator[Document], tokenizer: Tokenizer, split: str, reading: ReadProgress, warn: Callable[[str], None]
 ) -> Iterator[Document]:
     """Pass documents through, and warn about each document that cannot be cut at word boundaries."""
     for document in documents:
         if len(document.text) > MAX_PIECE_LENGTH and tokenizer.encoder.needs_forced_cuts(document.text):
-            file = reading.seen.files[-1].name if reading.seen.files else f"the {split} split"
+            file = reading.snapshot.files[-1].name if reading.snapshot.files else f"the {split} split"
             warn(
                 f"{file}: document {reading.documents} of {split} has over {MAX_PIECE_LENGTH:,} characters without a "
                 "known token boundary. It is encoded in pieces, so ids next to a cut may differ from the tokenizer's."

@@ -21,7 +21,7 @@ FORCED_PIECE_LENGTH = 1 << 16
 WHITESPACE = "\t-\r \x85\xa0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 """Unicode whitespace, for a character class. Python's own class also includes U+001C to U+001F."""
 
-_BORDER = re.compile("[!-~](?= )")
+_BOUNDARY = re.compile("[!-~](?= )")
 _LOCAL_NORMALIZERS = {
     "BertNormalizer", "Lowercase", "NFC", "NFD", "NFKC", "NFKD", "Nmt", "Precompiled", "StripAccents",
 }  # fmt: skip
@@ -64,7 +64,7 @@ def cut(chunks: Iterable[str], boundary: re.Pattern[str] | None, length: int) ->
     yield text
 
 
-def border_of(settings: Mapping[str, Any]) -> re.Pattern[str] | None:
+def find_boundary_pattern(settings: Mapping[str, Any]) -> re.Pattern[str] | None:
     """Return a pattern for the character before a safe boundary; None if this tokenizer has no known boundary."""
     splitters = _flatten(settings.get("pre_tokenizer"), "pretokenizers")
     first = next((splitter for splitter in splitters if splitter["type"] not in _FINER_SPLITTERS), None)
@@ -75,7 +75,7 @@ def border_of(settings: Mapping[str, Any]) -> re.Pattern[str] | None:
         and all(_is_local(part, first["type"]) for part in _flatten(settings.get("normalizer"), "normalizers"))
         and not any(map(_may_span_boundary, settings.get("added_tokens") or []))
     )
-    return _BORDER if is_exact else None
+    return _BOUNDARY if is_exact else None
 
 
 def _flatten(part: Mapping[str, Any] | None, children_key: str) -> list[Mapping[str, Any]]:

@@ -15,24 +15,24 @@ from tokenizers import decoders, models, pre_tokenizers, trainers
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TOKENIZER, Tokens
 from llama_c4.data.tokenization.detokenize import stream_text
-from llama_c4.data.tokenization.document_encoder import AMBIGUOUS, DocumentEncoder, EncoderSettings
+from llama_c4.data.tokenization.document_encoder import AMBIGUOUS_EOS_HINT, DocumentEncoder, EncoderSettings
 from llama_c4.data.tokenization.tokenizer_json import (
     MAX_VOCAB_SIZE,
+    adapt_for_plain_text,
     as_utf8,
-    for_texts,
+    detect_model_type,
+    find_unknown_id,
+    list_non_special_tokens,
     may_lose_text,
-    model_type,
-    ordinary_tokens,
     parse,
-    unknown_id,
-    vocabulary_of,
-    without_added_tokens,
+    read_vocabulary,
+    remove_added_tokens,
 )
 
 MAX_UNKNOWN = 0.1
 """Maximum fraction of unknown tokens in a split. English text has a few per thousand, code a few per hundred."""
 
-UNUSED = "<unused"
+UNUSED_PREFIX = "<unused"
 """Prefix of the filler entries that pad a trained vocabulary to its requested size."""
 
 
@@ -67,20 +67,22 @@ class Tokenizer:
         self.eos_token = eos_token
         self.name = name
         settings = parse(self.data, name)
-        vocabulary = vocabulary_of(settings, name)
+        vocabulary = read_vocabulary(settings, name)
         self.vocab_size = len(vocabulary)
         if eos_token not in vocabulary:
             raise DataError(
                 f"data.eos_token={eos_token!r}: not in the vocabulary of {name}. Set it to the end-of-text token."
             )
         self.eos_id = vocabulary[eos_token]
-        self.num_unused = sum(entry.startswith(UNUSED) for entry in vocabulary)
-        self.unknown_id = unknown_id(settings)
+        self.num_unused = sum(entry.startswith(UNUSED_PREFIX) for entry in vocabulary)
+        self.unknown_id = find_unknown_id(settings)
         self.may_lose_text = may_lose_text(settings)
-        text_settings = for_texts(settings, eos_token=eos_token)
-        self.is_whole = whole if model_type(settings) == "Unigram" or ordinary_tokens(text_settings) else None
-        self.encoder_settings = EncoderSettings.of(
-            text_settings if whole else without_added_tokens(settings),
+        text_settings = adapt_for_plain_text(settings, eos_token=eos_token)
+        self.is_whole = (
+            whole if detect_model_type(settings) == "Unigram" or list_non_special_tokens(text_settings) else None
+        )
+        self.encoder_settings = EncoderSettings.from_tokenizer_json(
+            text_settings if whole else remove_added_tokens(settings),
             vocab_size=self.vocab_size,
             eos_id=self.eos_id,
             eos_token=eos_token,
@@ -99,15 +101,15 @@ class Tokenizer:
             text.encode()
         except UnicodeEncodeError as error:
             raise DataError(f"{text!r}: is not valid text ({error.reason}). Enter it in UTF-8.") from None
-        return np.frombuffer(self.encoder.ids([text])[0], np.uint16).tolist()
+        return np.frombuffer(self.encoder.encode_texts([text])[0], np.uint16).tolist()
 
     def decode(self, tokens: Sequence[int] | Tokens) -> str:
         """Decode token ids, skipping special tokens."""
         return self._library.decode([int(token) for token in tokens], skip_special_tokens=True)
 
-    def pieces(self, tokens: Iterable[int], *, behind: Sequence[int] = ()) -> Iterator[str]:
-        """Decode `tokens` incrementally, as the continuation of `behind`; see `stream_text`."""
-        return stream_text(self._library, tokens, behind)
+    def decode_stream(self, tokens: Iterable[int], *, prompt: Sequence[int] = ()) -> Iterator[str]:
+        """Decode `tokens` incrementally, as the continuation of `prompt`; see `stream_text`."""
+        return stream_text(self._library, tokens, prompt)
 
     def check_vocabulary(self, vocab_size: int) -> None:
         """Raise DataError unless the model's vocabulary size equals the tokenizer's."""
@@ -127,8 +129,8 @@ class Tokenizer:
 
     def _check_eos_text_stays_text(self) -> None:
         for text in (self.eos_token, f"a{self.eos_token}b", f"a {self.eos_token} b"):
-            if self.eos_id in np.frombuffer(self.encoder.ids([text])[0], np.uint16):
-                raise DataError(f"data.tokenizer={self.name}: encodes the text {text!r} as EOS. {AMBIGUOUS}")
+            if self.eos_id in np.frombuffer(self.encoder.encode_texts([text])[0], np.uint16):
+                raise DataError(f"data.tokenizer={self.name}: encodes the text {text!r} as EOS. {AMBIGUOUS_EOS_HINT}")
 
 
 def read_tokenizer(path: Path, *, eos_token: str, whole: bool = True) -> Tokenizer:
@@ -142,7 +144,7 @@ def read_tokenizer(path: Path, *, eos_token: str, whole: bool = True) -> Tokeniz
     return Tokenizer(data, eos_token=eos_token, name=str(path), whole=whole)
 
 
-def kept_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str | None = None) -> Tokenizer:
+def load_cached_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str | None = None) -> Tokenizer:
     """Load the copy of the tokenizer that is stored in a cache and reproduces its ids.
 
     Args:
@@ -153,7 +155,7 @@ def kept_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str | None 
         DataError: The file is missing or has a different fingerprint.
     """
     file = folder / TOKENIZER
-    fingerprint = file_fingerprint(file, known=record["fingerprint"])
+    fingerprint = compute_file_fingerprint(file, expected=record["fingerprint"])
     if fingerprint != record["fingerprint"]:
         problem = "is missing" if fingerprint is None else f"has sha256 {fingerprint}, expected {record['fingerprint']}"
         raise DataError(f"{file}: {problem}. The cache is corrupt. Delete its folder and prepare it again.")
@@ -161,12 +163,12 @@ def kept_tokenizer(folder: Path, record: Mapping[str, Any], *, name: str | None 
     return Tokenizer(file.read_bytes(), eos_token=record["eos_token"], name=name or str(file), whole=whole)
 
 
-def file_fingerprint(path: Path | str, *, known: str | None = None) -> str | None:
+def compute_file_fingerprint(path: Path | str, *, expected: str | None = None) -> str | None:
     """Compute the fingerprint of a tokenizer.json; None if the file does not exist.
 
     Args:
         path: The file or its folder.
-        known: A stored fingerprint. Older caches hashed the raw file with its byte-order mark, so the raw hash is
+        expected: A stored fingerprint. Older caches hashed the raw file with its byte-order mark, so the raw hash is
             returned if it matches.
     """
     file = _resolve_json_file(Path(path).expanduser())
@@ -174,7 +176,7 @@ def file_fingerprint(path: Path | str, *, known: str | None = None) -> str | Non
         return None
     data = file.read_bytes()
     raw_fingerprint = hashlib.sha256(data).hexdigest()
-    return raw_fingerprint if raw_fingerprint == known else hashlib.sha256(as_utf8(data)).hexdigest()
+    return raw_fingerprint if raw_fingerprint == expected else hashlib.sha256(as_utf8(data)).hexdigest()
 
 
 def _resolve_json_file(path: Path) -> Path:
@@ -205,5 +207,7 @@ def train_tokenizer(texts: Iterable[str], *, vocab_size: int, eos_token: str) ->
         vocab_size=vocab_size, special_tokens=[eos_token], initial_alphabet=alphabet, show_progress=False
     )
     tokenizer.train_from_iterator(texts, trainer)
-    tokenizer.add_special_tokens([f"{UNUSED}{number}>" for number in range(tokenizer.get_vocab_size(), vocab_size)])
+    tokenizer.add_special_tokens(
+        [f"{UNUSED_PREFIX}{number}>" for number in range(tokenizer.get_vocab_size(), vocab_size)]
+    )
     return Tokenizer(tokenizer.to_str().encode(), eos_token=eos_token, name="train")

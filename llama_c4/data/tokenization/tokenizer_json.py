@@ -33,10 +33,10 @@ def parse(data: bytes, name: str) -> dict[str, Any]:
     try:
         settings = json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise DataError(unreadable(name, f"invalid JSON: {error}")) from None
+        raise DataError(format_unreadable_error(name, f"invalid JSON: {error}")) from None
     model = settings.get("model") if isinstance(settings, dict) else None
     if not isinstance(model, dict) or not isinstance(model.get("vocab"), dict | list):
-        raise DataError(unreadable(name, "the JSON has no model.vocab"))
+        raise DataError(format_unreadable_error(name, "the JSON has no model.vocab"))
     if model.get("dropout"):
         raise DataError(
             f"data.tokenizer={name}: BPE dropout makes encoding random. Set model.dropout to null in the file."
@@ -44,12 +44,12 @@ def parse(data: bytes, name: str) -> dict[str, Any]:
     return settings
 
 
-def unreadable(name: str, reason: object) -> str:
+def format_unreadable_error(name: str, reason: object) -> str:
     """Format the error message for an invalid tokenizer.json."""
     return f"data.tokenizer={name}: not a valid tokenizer.json ({reason}). Choose another file."
 
 
-def vocabulary_of(settings: Settings, name: str) -> dict[str, int]:
+def read_vocabulary(settings: Settings, name: str) -> dict[str, int]:
     """Map each token, including added tokens, to its id. Raises DataError unless ids are 0 … V - 1 and fit uint16."""
     entries = settings["model"]["vocab"]  # Unigram lists [piece, score]
     try:
@@ -59,7 +59,7 @@ def vocabulary_of(settings: Settings, name: str) -> dict[str, int]:
         pieces = vocabulary = {"": None}
     pairs = (*pieces.items(), *vocabulary.items())
     if not all(isinstance(entry, str) and type(index) is int and index >= 0 for entry, index in pairs):
-        raise DataError(unreadable(name, "its vocabulary does not map tokens to ids"))
+        raise DataError(format_unreadable_error(name, "its vocabulary does not map tokens to ids"))
     largest = max(vocabulary.values(), default=-1)
     if len(vocabulary) > MAX_VOCAB_SIZE or largest >= MAX_VOCAB_SIZE:
         raise DataError(
@@ -73,7 +73,7 @@ def vocabulary_of(settings: Settings, name: str) -> dict[str, int]:
     return vocabulary
 
 
-def model_type(settings: Settings) -> str:
+def detect_model_type(settings: Settings) -> str:
     """Return `BPE`, `Unigram`, `WordPiece` or `WordLevel`, inferring the type for old files that omit it."""
     model = settings["model"]
     if "type" in model:
@@ -83,10 +83,10 @@ def model_type(settings: Settings) -> str:
     return "BPE" if "merges" in model else "WordPiece" if "continuing_subword_prefix" in model else "WordLevel"
 
 
-def unknown_id(settings: Settings) -> int | None:
+def find_unknown_id(settings: Settings) -> int | None:
     """Return the id of the unknown token, or None if there is none."""
     model = settings["model"]
-    if model_type(settings) == "Unigram":
+    if detect_model_type(settings) == "Unigram":
         return model.get("unk_id")
     return model["vocab"].get(model.get("unk_token"))
 
@@ -94,19 +94,19 @@ def unknown_id(settings: Settings) -> int | None:
 def may_lose_text(settings: Settings) -> bool:
     """Check whether characters can be dropped silently: a BPE with neither all bytes nor an unknown token."""
     model = settings["model"]
-    if model_type(settings) != "BPE" or model.get("unk_token") is not None:
+    if detect_model_type(settings) != "BPE" or model.get("unk_token") is not None:
         return False
     has_bytes = model.get("byte_fallback") and all(f"<0x{byte:02X}>" in model["vocab"] for byte in range(256))
     is_byte_level = '"ByteLevel"' in json.dumps([settings.get("pre_tokenizer"), settings.get("normalizer")])
     return not has_bytes and not (is_byte_level and set(model["vocab"]) >= BYTE_ALPHABET)
 
 
-def ordinary_tokens(settings: Settings) -> list[dict[str, Any]]:
+def list_non_special_tokens(settings: Settings) -> list[dict[str, Any]]:
     """List the added tokens that are not special, and are therefore matched in text."""
     return [token for token in _list_added_tokens(settings) if not token.get("special")]
 
 
-def for_texts(settings: Settings, *, eos_token: str) -> dict[str, Any]:
+def adapt_for_plain_text(settings: Settings, *, eos_token: str) -> dict[str, Any]:
     """Remove the template, truncation and padding, and keep special tokens from being matched in text.
 
     As in SentencePiece, the special pieces of a Unigram model are excluded from segmentation; otherwise text that
@@ -118,7 +118,7 @@ def for_texts(settings: Settings, *, eos_token: str) -> dict[str, Any]:
         for token in _list_added_tokens(settings)
     ]
     model = settings["model"]
-    if model_type(settings) == "Unigram":
+    if detect_model_type(settings) == "Unigram":
         special = {eos_token, *(token["content"] for token in added if token["special"])}
         hidden = {piece for piece, _ in model["vocab"] if piece in special}
         # An empty piece never matches, but keeps its index and score. Added tokens that are missing from the model get
@@ -128,12 +128,12 @@ def for_texts(settings: Settings, *, eos_token: str) -> dict[str, Any]:
     return {**_remove_post_processing(settings), "model": model, "added_tokens": added}
 
 
-def without_added_tokens(settings: Settings) -> dict[str, Any]:
+def remove_added_tokens(settings: Settings) -> dict[str, Any]:
     """Remove the added tokens, template, truncation and padding."""
     return {**_remove_post_processing(settings), "added_tokens": []}
 
 
-def for_transformers(settings: Settings, *, eos_token: str, eos_id: int) -> dict[str, Any]:
+def adapt_for_transformers(settings: Settings, *, eos_token: str, eos_id: int) -> dict[str, Any]:
     """Add a template that prefixes every text with EOS, which preceded each document in training."""
     eos = {"SpecialToken": {"id": eos_token, "type_id": 0}}
     first, second = ({"Sequence": {"id": name, "type_id": 0}} for name in "AB")

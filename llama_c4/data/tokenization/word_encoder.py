@@ -25,7 +25,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from llama_c4.data.tokenization.text_pieces import WHITESPACE, cut
-from llama_c4.data.tokenization.tokenizer_json import BYTE_ALPHABET, model_type, ordinary_tokens, without_added_tokens
+from llama_c4.data.tokenization.tokenizer_json import (
+    BYTE_ALPHABET,
+    detect_model_type,
+    list_non_special_tokens,
+    remove_added_tokens,
+)
 
 _METASPACE = "▁"
 
@@ -61,9 +66,9 @@ class WordRule:
     added: tuple[str, ...] = ()
     composed: bool = False
 
-    def of_words(self, settings: Mapping[str, Any]) -> dict[str, Any]:
+    def adapt_for_words(self, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Adapt a tokenizer.json for encoding pre-split words."""
-        plain = {**without_added_tokens(settings), "normalizer": None}
+        plain = {**remove_added_tokens(settings), "normalizer": None}
         return {**plain, "pre_tokenizer": None} if self.normalizes else plain
 
 
@@ -82,9 +87,9 @@ class WordEncoder:
         self._rule = rule
         self._compose = compose
         self._encode_words = encode_words
-        self._words = re.compile(f"[{rule.space_class}]*[^{rule.space_class}]+|[{rule.space_class}]+")
-        self._border = re.compile(f"[^{rule.space_class}](?=[{rule.space_class}])")
-        self._table = _WordCache()
+        self._word_pattern = re.compile(f"[{rule.space_class}]*[^{rule.space_class}]+|[{rule.space_class}]+")
+        self._boundary = re.compile(f"[^{rule.space_class}](?=[{rule.space_class}])")
+        self._cache = _WordCache()
 
     def covers(self, chunks: Iterable[str]) -> bool:
         """Check whether a text, given in consecutive chunks, can be encoded word by word."""
@@ -104,10 +109,10 @@ class WordEncoder:
     def encode(self, texts: Sequence[str]) -> list[bytes]:
         """Encode texts that pass `covers`, as uint16 bytes in native byte order. An empty text has no ids."""
         if all(len(text) <= PIECE_LENGTH for text in texts):
-            return self.encode_pieces([self._normalized(text) for text in texts])
+            return self.encode_pieces([self._normalize(text) for text in texts])
         return [b"".join(ids for piece in self.pieces([text]) for ids in self.encode_pieces([piece])) for text in texts]
 
-    def _normalized(self, text: str) -> str:
+    def _normalize(self, text: str) -> str:
         rule = self._rule
         normalized = text.replace(" ", rule.space)
         needs_prefix = text and (rule.always_prefixed or not normalized.startswith(rule.prefix))
@@ -116,20 +121,20 @@ class WordEncoder:
     def pieces(self, chunks: Iterable[str]) -> Iterator[str]:
         """Normalize a text, given in consecutive chunks, and cut it at word boundaries."""
         rest = iter(chunks)
-        first = self._normalized(next(rest, ""))
+        first = self._normalize(next(rest, ""))
         normalized = itertools.chain([first], (chunk.replace(" ", self._rule.space) for chunk in rest))
-        return cut(normalized, self._border, PIECE_LENGTH)
+        return cut(normalized, self._boundary, PIECE_LENGTH)
 
     def encode_pieces(self, pieces: list[str]) -> list[bytes]:
         """Encode normalized pieces as uint16 bytes."""
-        words = [self._words.findall(piece) for piece in pieces]
-        uncached = {word for piece_words in words for word in piece_words if word not in self._table}
-        self._table.fresh = self._encoded_words(list(uncached)) if uncached else {}
-        ids = [b"".join(map(self._table.__getitem__, piece_words)) for piece_words in words]
-        self._table.keep_fresh()
+        words = [self._word_pattern.findall(piece) for piece in pieces]
+        uncached = {word for piece_words in words for word in piece_words if word not in self._cache}
+        self._cache.pending = self._encode_new_words(list(uncached)) if uncached else {}
+        ids = [b"".join(map(self._cache.__getitem__, piece_words)) for piece_words in words]
+        self._cache.store_pending()
         return ids
 
-    def _encoded_words(self, words: list[str]) -> dict[str, bytes]:
+    def _encode_new_words(self, words: list[str]) -> dict[str, bytes]:
         """Encode many words in one library call, and divide the resulting ids among them."""
         ids = np.array(self._encode_words(words), np.uint32)
         token_ends = np.cumsum(self._rule.piece_bytes[ids])
@@ -144,28 +149,28 @@ class WordEncoder:
 class _WordCache(dict[str, bytes]):
     """Word → ids. Lookups fall back to the new words of the current batch."""
 
-    fresh: Mapping[str, bytes]
+    pending: Mapping[str, bytes]
 
     def __missing__(self, word: str) -> bytes:
-        return self.fresh[word]
+        return self.pending[word]
 
-    def keep_fresh(self) -> None:
+    def store_pending(self) -> None:
         """Cache the short words of the current batch while there is capacity."""
-        for word, ids in self.fresh.items():
+        for word, ids in self.pending.items():
             if len(self) >= MAX_WORDS:
                 break
             if len(word) <= MAX_WORD_LENGTH:
                 self[word] = ids
-        self.fresh = {}
+        self.pending = {}
 
 
-def word_rule(settings: Mapping[str, Any]) -> WordRule | None:
+def build_word_rule(settings: Mapping[str, Any]) -> WordRule | None:
     """Build the rule for a tokenizer.json; None if word-level encoding may not be exact."""
     model = settings["model"]
     variants = ("dropout", "ignore_merges", "continuing_subword_prefix", "end_of_word_suffix")
-    if model_type(settings) != "BPE" or any(model.get(key) for key in variants):
+    if detect_model_type(settings) != "BPE" or any(model.get(key) for key in variants):
         return None
-    added = [token["content"] for token in ordinary_tokens(settings)]
+    added = [token["content"] for token in list_non_special_tokens(settings)]
     if _is_sentencepiece(settings):
         return WordRule(
             normalizes=True,

@@ -24,7 +24,7 @@ def tensor_dots(layout: FlatLayout, a: Tensor, b: Tensor) -> dict[str, float]:
     return block_dots(layout, by_tensor(layout), a, b)
 
 
-def summed(dots: Mapping[str, float], partition: Partition) -> dict[str, float]:
+def sum_by_block(dots: Mapping[str, float], partition: Partition) -> dict[str, float]:
     """Sum per-tensor inner products over each block of a partition."""
     return {block: math.fsum(dots[name] for name in names) for block, names in partition.items()}
 

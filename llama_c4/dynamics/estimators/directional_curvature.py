@@ -82,7 +82,7 @@ def curvature_by_block(hessian: MatVec, layout: FlatLayout, partition: Partition
     Raises:
         ValueError: The blocks do not contain every tensor exactly once.
     """
-    if sorted(name for names in partition.values() for name in names) != sorted(layout.places):
+    if sorted(name for names in partition.values() for name in names) != sorted(layout.slices):
         raise ValueError("the partition must contain every tensor exactly once")
     total, within = torch.zeros_like(direction), dict[str, float]()
     for block, names in partition.items():

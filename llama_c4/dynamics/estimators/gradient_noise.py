@@ -150,7 +150,7 @@ class AntiAlignment:
     deviation: float
 
 
-def anti_aligned(alignments: np.ndarray, mean_alignment: float) -> AntiAlignment:
+def measure_anti_alignment(alignments: np.ndarray, mean_alignment: float) -> AntiAlignment:
     """Compute the fraction of micro-batch gradients that point against an earlier gradient.
 
     Args:

@@ -35,14 +35,14 @@ from llama_c4.dynamics.linear_operators import MatVec, random_direction
 class Ball(Protocol):
     """Unit ball of a norm. Its extreme points must all have the same Euclidean norm."""
 
-    def furthest(self, direction: Tensor) -> Tensor:
+    def extreme_point(self, direction: Tensor) -> Tensor:
         """Return the point d of the ball that maximizes <d, direction>, [D] → [D]."""
 
 
 class Cube:
     """Unit ball of the max norm, |x_i| ≤ 1, for sign descent."""
 
-    def furthest(self, direction: Tensor) -> Tensor:
+    def extreme_point(self, direction: Tensor) -> Tensor:
         """Return the signs, mapping 0 to +1 so that the result is a corner of the cube."""
         return torch.where(direction < 0, -1.0, 1.0).to(direction)
 
@@ -58,7 +58,7 @@ class SpectralBalls:
     def __init__(self, layout: FlatLayout, radii: Mapping[str, float | Tensor]) -> None:
         self._layout, self._radii = layout, radii
 
-    def furthest(self, direction: Tensor) -> Tensor:
+    def extreme_point(self, direction: Tensor) -> Tensor:
         """Return radius · U V' for each matrix with the SVD U Σ V'."""
         point = torch.zeros_like(direction)
         for name, radius in self._radii.items():
@@ -115,7 +115,7 @@ def norm_sharpness(
 
 def dual_norm(ball: Ball, gradient: Tensor) -> float:
     """Compute the dual norm |g|_*, the maximum of d'g over the ball."""
-    return dot(ball.furthest(gradient), gradient)
+    return dot(ball.extreme_point(gradient), gradient)
 
 
 def _ascend(
@@ -123,14 +123,14 @@ def _ascend(
 ) -> None:
     """Ascend to a local maximum, storing the current point, its HVP and its value in `search` after every HVP."""
     if "point" not in search:
-        point = ball.furthest(start)
+        point = ball.extreme_point(start)
         product = hessian(point)
         sizes = {"value": dot(point, product), "squared": dot(point, point)}
         search |= {"point": point, "product": product, "shift": 0.0, "products": 1, **sizes}
     point, product = search["point"].to(start), search["product"].to(start)
     while search["products"] < max_products:
         value, shift = search["value"], search["shift"]
-        candidate = ball.furthest(torch.add(product, point, alpha=shift))
+        candidate = ball.extreme_point(torch.add(product, point, alpha=shift))
         if torch.equal(candidate, point):
             return
         candidate_product = hessian(candidate)

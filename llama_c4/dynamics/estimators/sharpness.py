@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor
 
 from llama_c4.dynamics.lanczos import Extremes, Ritz, extreme_eigenvalues
-from llama_c4.dynamics.linear_operators import MatVec, Scaled
+from llama_c4.dynamics.linear_operators import MatVec, ScaledOperator
 
 
 def relative_sharpness(
@@ -24,7 +24,7 @@ def relative_sharpness(
     tolerance: float = 1e-3,
     max_products: int = 60,
     seed: int = 0,
-    known: Sequence[Tensor] = (),
+    warm_start: Sequence[Tensor] = (),
     state: dict[str, Any] | None = None,
 ) -> tuple[Extremes, list[Tensor]]:
     """Compute λ_max(S H S) and its eigenvector with the Lanczos algorithm.
@@ -34,18 +34,18 @@ def relative_sharpness(
         scale: Diagonal of S, [D]. If it contains NaN, as for AdamW before its first update, the result is NaN and no
             Hessian-vector product is computed.
         tolerance: See `extreme_eigenvalues`, also for `max_products` and `seed`.
-        known: Approximate eigenvectors to start from, such as those of the previous measurement.
+        warm_start: Approximate eigenvectors to start from, such as those of the previous measurement.
         state: Lanczos state, updated in place. Pass the dict of an interrupted call to resume it.
     """
     if scale.isnan().any():
         return Extremes((Ritz(math.nan, math.nan, math.nan),), (), 0, math.nan, False), []
     return extreme_eigenvalues(
-        Scaled(hessian, scale),
+        ScaledOperator(hessian, scale),
         top=1,
         bottom=0,
         tolerance=tolerance,
         max_products=max_products,
         seed=seed,
-        known=known,
+        known=warm_start,
         standing=state,
     )

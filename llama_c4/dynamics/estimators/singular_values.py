@@ -43,7 +43,7 @@ class SingularValueSummary:
     participation_ratio: float
     quantiles: tuple[float, ...]
 
-    def numbers(self) -> dict[str, float]:
+    def to_scalars(self) -> dict[str, float]:
         """Return the statistics by name, with quantiles named like `quantile_05`."""
         scalars = {name: value for name, value in asdict(self).items() if name != "quantiles"}
         names = [f"quantile_{round(100 * q):02d}" for q in QUANTILES]

@@ -38,7 +38,7 @@ class Estimate:
     error: float
 
     @classmethod
-    def of(cls, samples: Sequence[float]) -> Estimate:
+    def from_samples(cls, samples: Sequence[float]) -> Estimate:
         """Compute the mean and its standard error."""
         std = statistics.stdev(samples) if len(samples) > 1 else math.nan
         return cls(statistics.fmean(samples), std / math.sqrt(len(samples)))
@@ -47,7 +47,7 @@ class Estimate:
 def trace(operator: MatVec, *, samples: int, seed: int = 0) -> Estimate:
     """Estimate tr A with Hutchinson's estimator, using one matrix-vector product per sample."""
     probes = (random_signs(operator, seed, index) for index in range(samples))
-    return Estimate.of([dot(z, operator(z)) for z in probes])
+    return Estimate.from_samples([dot(z, operator(z)) for z in probes])
 
 
 @dataclass(frozen=True, eq=False)
@@ -64,7 +64,7 @@ class SpectralDensity:
 
     def mean(self, function: Callable[[Tensor], Tensor]) -> Estimate:
         """Estimate tr f(A) / D, the mean of f over all eigenvalues."""
-        return Estimate.of([float(weights @ function(nodes)) for nodes, weights in self.samples])
+        return Estimate.from_samples([float(weights @ function(nodes)) for nodes, weights in self.samples])
 
     def smoothed(self, grid: Tensor, *, width: float) -> tuple[Tensor, Tensor]:
         """Return the density on a grid and its standard error, using Gaussian kernels of standard deviation `width`."""

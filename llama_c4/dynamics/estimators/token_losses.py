@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from llama_c4.data.loading.indexed_blocks import KeptBlocks
+from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.runtime.stop_signals import Stopped
@@ -23,7 +23,7 @@ from llama_c4.runtime.torch_modes import preserve_state
 
 def token_losses(
     model: LanguageModel,
-    blocks: KeptBlocks,
+    blocks: InMemoryBlocks,
     *,
     batch_size: int,
     runtime: Runtime,
@@ -56,6 +56,6 @@ def token_losses(
                     state["rows"] = torch.from_numpy(losses[:first])
                 raise Stopped
             rows = np.arange(first, min(first + batch_size, len(blocks)))
-            batch = blocks.at(rows, device=runtime.device)
+            batch = blocks.gather(rows, device=runtime.device)
             losses[rows] = model.token_losses(batch.tokens, batch.targets).half().cpu().numpy()
     return losses

@@ -21,17 +21,17 @@ from llama_c4.dynamics.flat_params import FlatLayout, Partition, by_layer
 from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.objective import Objective
-from llama_c4.dynamics.recording.micro_batches import ProbeMicroBatches
+from llama_c4.dynamics.recording.micro_batches import MicroBatchStats
 from llama_c4.dynamics.recording.partial_result import PartialResult
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.model.language_model import LanguageModel
 
-WHOLE = ""
+WHOLE_MODEL = ""
 """Name of the block that contains all parameters."""
 
 
 @dataclass(frozen=True)
-class Found:
+class StatisticResult:
     """Output of one statistic.
 
     Attributes:
@@ -39,21 +39,21 @@ class Found:
         arrays: Arrays for the update's .npz file.
     """
 
-    numbers: dict[str, float] = field(default_factory=dict)
+    scalars: dict[str, float] = field(default_factory=dict)
     arrays: dict[str, np.ndarray] = field(default_factory=dict)
 
     def state_dict(self) -> dict[str, Any]:
         """Convert the result for a checkpoint, with arrays as tensors."""
-        return {"numbers": self.numbers, "arrays": {key: torch.from_numpy(a) for key, a in self.arrays.items()}}
+        return {"numbers": self.scalars, "arrays": {key: torch.from_numpy(a) for key, a in self.arrays.items()}}
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> Found:
+    def from_state(cls, state: dict[str, Any]) -> StatisticResult:
         """Rebuild a result from `state_dict`."""
         return cls(state["numbers"], {key: tensor.cpu().numpy() for key, tensor in state["arrays"].items()})
 
 
 @dataclass(frozen=True, eq=False)
-class Moment:
+class UpdateContext:
     """Everything that a statistic needs to measure one update.
 
     The model has the weights from before the optimizer step and is configured for second derivatives if needed.
@@ -74,9 +74,9 @@ class Moment:
     """
 
     snapshot: Snapshot
-    earlier: Snapshot | None
-    micro_batches: ProbeMicroBatches | None
-    is_exact: bool
+    previous: Snapshot | None
+    micro_batches: MicroBatchStats | None
+    is_full_batch: bool
     model: LanguageModel
     objective: Objective
     optimizer: torch.optim.Optimizer
@@ -103,13 +103,13 @@ class Moment:
         return self.snapshot.change
 
 
-Statistic = Callable[[Moment], Found]
+Statistic = Callable[[UpdateContext], StatisticResult]
 
 
-def blocks_of(layout: FlatLayout) -> Partition:
+def build_blocks(layout: FlatLayout) -> Partition:
     """Build the blocks that statistics are reported for: the whole model and each layer."""
-    return {WHOLE: tuple(layout.places), **by_layer(layout)}
+    return {WHOLE_MODEL: tuple(layout.slices), **by_layer(layout)}
 
 
-def key_of(name: str, block: str) -> str:
+def format_key(name: str, block: str) -> str:
     return f"{name}/{block}" if block else name

@@ -37,7 +37,7 @@ from llama_c4.dynamics.probe_files import save_probe_set
 from llama_c4.dynamics.recording.units import UNITS
 from llama_c4.metrics.records import Record, from_line
 from llama_c4.metrics.sinks import JsonlSink
-from llama_c4.runtime.atomic_io import make_folder, remove_side_files, replace_file, write_failure
+from llama_c4.runtime.atomic_io import atomic_write, describe_write_error, make_folder, remove_temp_files
 
 FOLDERS = (ARRAYS_FOLDER, GRADIENTS_FOLDER, UPDATES_FOLDER, TOKEN_LOSSES_FOLDER)
 
@@ -58,14 +58,14 @@ class DynamicsFiles:
         self.scalars = run_dir / SCALARS_FILE
         self._scalars: JsonlSink | None = None
 
-    def cut(self, last_update: int) -> int:
+    def truncate(self, last_update: int) -> int:
         """Delete the rows and files of updates after `last_update`, and temporary files left by a killed writer.
 
         Returns:
             The number of remaining rows.
         """
         for folder in (self._dir / name for name in (SCALARS_FILE.parent, *FOLDERS)):
-            remove_side_files(folder)
+            remove_temp_files(folder)
             for path in folder.glob("update_*"):
                 if (name := _UPDATE_FILE_PATTERN.fullmatch(path.name)) and int(name[1]) > last_update:
                     path.unlink()
@@ -108,11 +108,12 @@ class DynamicsFiles:
         try:
             for parent in (path.parent.parent, path.parent):
                 make_folder(parent)
-            with replace_file(path) as file:
+            with atomic_write(path) as file:
                 write(file)
         except OSError as error:
             raise TrainingError(
-                f"{write_failure(path, error, needed_bytes=0)}. Free some space and run the same command to resume "
+                f"{describe_write_error(path, error, needed_bytes=0)}. "
+                f"Free some space and run the same command to resume "
                 "from the last checkpoint, or record less (dynamics=off)."
             ) from error
 
@@ -127,6 +128,6 @@ class DynamicsFiles:
             self._scalars.close(0)
 
 
-def has_measured(run_dir: Path) -> bool:
+def has_dynamics_files(run_dir: Path) -> bool:
     """Check whether any attempt of the run has written dynamics files."""
     return any((run_dir / name).exists() for name in (SCALARS_FILE.parent, *FOLDERS))

@@ -12,46 +12,46 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from llama_c4.dynamics.estimators.alignment import cosine, ratio, summed, tensor_dots
-from llama_c4.dynamics.estimators.gradient_noise import NoiseScale, anti_aligned, noise_scale
+from llama_c4.dynamics.estimators.alignment import cosine, ratio, sum_by_block, tensor_dots
+from llama_c4.dynamics.estimators.gradient_noise import NoiseScale, measure_anti_alignment, noise_scale
 from llama_c4.dynamics.estimators.line_probe import Line, LineFit, probe_blocks, probe_line
 from llama_c4.dynamics.estimators.secant import Secant
 from llama_c4.dynamics.estimators.singular_values import singular_values, summarize
 from llama_c4.dynamics.flat_params import by_kind, by_layer, dot, norm
-from llama_c4.dynamics.recording.context import WHOLE, Found, Moment, blocks_of, key_of
-from llama_c4.dynamics.recording.micro_batches import MicroBatchRows, ProbeMicroBatches
-from llama_c4.dynamics.recording.second_order import curvature_of_blocks
+from llama_c4.dynamics.recording.context import WHOLE_MODEL, StatisticResult, UpdateContext, build_blocks, format_key
+from llama_c4.dynamics.recording.micro_batches import MicroBatchRows, MicroBatchStats
+from llama_c4.dynamics.recording.second_order import measure_block_curvature
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.weight_decay import decay_rates
 
 # --- norms, cosines, ratios -------------------------------------------------------------------------------------------
 
 
-def norms(context: Moment) -> Found:
+def measure_norms(context: UpdateContext) -> StatisticResult:
     """Measure the norms of the gradient, the update and the weights.
 
     If the previous update is available, also measure cosine similarities to it and, in full-batch runs, the secant.
     """
-    layout, snapshot, previous = context.layout, context.snapshot, context.earlier
+    layout, snapshot, previous = context.layout, context.snapshot, context.previous
     vectors = {"grad": snapshot.gradient, "update": context.change, "weight": context.weights}
     squares = {name: tensor_dots(layout, v, v) for name, v in vectors.items()}
     descent = tensor_dots(layout, snapshot.gradient, context.change)
     scalars: dict[str, float] = {}
     for name, dots in squares.items():
-        for block, total in summed(dots, blocks_of(layout)).items():
-            scalars[key_of(f"norm/{name}", block)] = math.sqrt(total)
-    for block, names in blocks_of(layout).items():
+        for block, total in sum_by_block(dots, build_blocks(layout)).items():
+            scalars[format_key(f"norm/{name}", block)] = math.sqrt(total)
+    for block, names in build_blocks(layout).items():
         gg, uu, ww, gu = (math.fsum(d[n] for n in names) for d in (*squares.values(), descent))
-        scalars[key_of("ratio/update_over_weight", block)] = ratio(uu, ww)
-        scalars[key_of("cos/update_descent", block)] = cosine(-gu, gg, uu)
+        scalars[format_key("ratio/update_over_weight", block)] = ratio(uu, ww)
+        scalars[format_key("cos/update_descent", block)] = cosine(-gu, gg, uu)
     scalars |= _measure_without_decay(context)
     if previous is not None:
         scalars |= _compare_with_previous(context, previous, squares)
     arrays = {f"norm/{name}": np.sqrt(list(dots.values())) for name, dots in squares.items()}
-    return Found(scalars, arrays)
+    return StatisticResult(scalars, arrays)
 
 
-def _measure_without_decay(context: Moment) -> dict[str, float]:
+def _measure_without_decay(context: UpdateContext) -> dict[str, float]:
     """Measure the update's norm and its cosine with the descent direction, excluding weight decay."""
     rates = decay_rates(context.optimizer, context.objective.parameters)
     if rates is None:
@@ -66,7 +66,7 @@ def _measure_without_decay(context: Moment) -> dict[str, float]:
 
 
 def _compare_with_previous(
-    context: Moment, previous: Snapshot, squares: dict[str, dict[str, float]]
+    context: UpdateContext, previous: Snapshot, squares: dict[str, dict[str, float]]
 ) -> dict[str, float]:
     """Measure cosine similarities to the previous update and, in full-batch runs, the secant along it."""
     assert previous.change is not None
@@ -80,16 +80,16 @@ def _compare_with_previous(
             tensor_dots(layout, vector, previous_vector),
             tensor_dots(layout, previous_vector, previous_vector),
         )
-        for block, names in blocks_of(layout).items():
-            scalars[key_of(key, block)] = cosine(
+        for block, names in build_blocks(layout).items():
+            scalars[format_key(key, block)] = cosine(
                 *(math.fsum(d[n] for n in names) for d in (cross_dots, current_squares, previous_squares))
             )
-    if context.is_exact:
-        scalars |= _secant_scalars(secant_of(context.snapshot, previous))
+    if context.is_full_batch:
+        scalars |= _secant_scalars(build_secant(context.snapshot, previous))
     return scalars
 
 
-def secant_of(snapshot: Snapshot, previous: Snapshot) -> Secant:
+def build_secant(snapshot: Snapshot, previous: Snapshot) -> Secant:
     """Build the secant along the previous update from two gradients of the same loss."""
     assert previous.change is not None
     return Secant(
@@ -116,7 +116,7 @@ def _secant_scalars(secant: Secant) -> dict[str, float]:
 # --- gradient noise ---------------------------------------------------------------------------------------------------
 
 
-def noise(context: Moment) -> Found:
+def measure_noise(context: UpdateContext) -> StatisticResult:
     """Measure the gradient noise scale and the anti-aligned fraction.
 
     Uses the update's micro-batches if the engine exposes them, and the batches of the probe set otherwise.
@@ -125,19 +125,19 @@ def noise(context: Moment) -> Found:
     if micro_batches is None:
         micro_batches, gradient = _probe_micro_batches(context)
     if len(micro_batches) < 2:
-        return Found()
+        return StatisticResult()
     layout, scalars = context.layout, dict[str, float]()
-    columns = {name: column for column, name in enumerate(layout.places)}
+    columns = {name: column for column, name in enumerate(layout.slices)}
     mean_squares = tensor_dots(layout, gradient, gradient)
-    for block, names in blocks_of(layout).items():
+    for block, names in build_blocks(layout).items():
         squared_norms = micro_batches.squared_norms[:, [columns[name] for name in names]].sum(axis=1)
         squared_mean = math.fsum(mean_squares[name] for name in names)
         scale = noise_scale(squared_norms, micro_batches.num_targets, squared_mean)
-        if block == WHOLE:
+        if block == WHOLE_MODEL:
             context.noise.add(scale)
         scalars |= _noise_scale_scalars(scale, block)
         if micro_batches is context.micro_batches:  # G is the true gradient of the set: no bias correction
-            key, square = key_of("gns/b_simple_of_set", block), squared_mean or math.nan
+            key, square = format_key("gns/b_simple_of_set", block), squared_mean or math.nan
             scalars |= {key: scale.trace / square, f"{key}_error": scale.trace_error / square}
     scalars |= {
         "gns/b_simple_sequences": scalars["gns/b_simple"] / context.context_length,
@@ -147,8 +147,10 @@ def noise(context: Moment) -> Found:
         "gns/micro_batches": float(len(micro_batches)),
         "gns/micro_batch_targets": float(micro_batches.num_targets.mean()),
     }
-    if context.earlier is not None:
-        anti_alignment = anti_aligned(micro_batches.alignments.sum(axis=1), dot(gradient, context.earlier.gradient))
+    if context.previous is not None:
+        anti_alignment = measure_anti_alignment(
+            micro_batches.alignments.sum(axis=1), dot(gradient, context.previous.gradient)
+        )
         scalars |= {
             "gns/anti_aligned": anti_alignment.share,
             "gns/anti_aligned_expected": anti_alignment.expected,
@@ -161,30 +163,30 @@ def noise(context: Moment) -> Found:
         "micro/squared_norm": micro_batches.squared_norms,
         "micro/alignment": micro_batches.alignments.sum(axis=1),
     }
-    return Found(scalars, arrays)
+    return StatisticResult(scalars, arrays)
 
 
 def _noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float]:
-    b_simple, trace = key_of("gns/b_simple", block), key_of("gns/trace", block)
+    b_simple, trace = format_key("gns/b_simple", block), format_key("gns/trace", block)
     return {
         b_simple: scale.b_simple,
         f"{b_simple}_error": scale.b_simple_error,
         trace: scale.trace,
         f"{trace}_error": scale.trace_error,
-        key_of("gns/squared_gradient", block): scale.squared_gradient,
+        format_key("gns/squared_gradient", block): scale.squared_gradient,
     }
 
 
-def _probe_micro_batches(context: Moment) -> tuple[ProbeMicroBatches, Tensor]:
+def _probe_micro_batches(context: UpdateContext) -> tuple[MicroBatchStats, Tensor]:
     """Treat the probe set's batches as micro-batches, and return their statistics and mean gradient [D]."""
     objective, rows, total = context.objective, MicroBatchRows(), context.objective.zeros()
-    previous = None if context.earlier is None else context.layout.views(context.earlier.gradient)
+    previous = None if context.previous is None else context.layout.views(context.previous.gradient)
     for index, batch in enumerate(objective.probe_set.batches):
         with torch.enable_grad():
             loss = context.model.loss_sum(batch.tokens, batch.targets)
             gradients = torch.autograd.grad(loss, objective.parameters)
         rows.add(index, gradients, loss, batch.num_targets, previous)
-        objective.add(total, gradients, over=objective.probe_set.num_targets)
+        objective.add(total, gradients, divisor=objective.probe_set.num_targets)
     micro_batches = rows.table()
     assert micro_batches is not None
     return micro_batches, total
@@ -193,12 +195,12 @@ def _probe_micro_batches(context: Moment) -> tuple[ProbeMicroBatches, Tensor]:
 # --- line probes ------------------------------------------------------------------------------------------------------
 
 
-def line(context: Moment) -> Found:
+def measure_line(context: UpdateContext) -> StatisticResult:
     """Measure the loss at seven points along the update, and fit a cubic and a quartic."""
-    return along(probe_line(context.objective, context.change, context.model.token_losses))
+    return summarize_line(probe_line(context.objective, context.change, context.model.token_losses))
 
 
-def along(probe: Line, block: str = WHOLE) -> Found:
+def summarize_line(probe: Line, block: str = WHOLE_MODEL) -> StatisticResult:
     """Convert a line probe along one block's update to scalars and arrays."""
     cubic = probe.fit(3)
     full_step = list(probe.points).index(1.0)
@@ -215,15 +217,15 @@ def along(probe: Line, block: str = WHOLE) -> Found:
         "line/change_error": float(probe.errors[full_step]),
     }
     arrays = {"line/points": probe.points, "line/changes": probe.changes, "line/errors": probe.errors}
-    return Found(
+    return StatisticResult(
         {_add_block_to_key(key, block): value for key, value in scalars.items()},
-        {key_of(key, block): values for key, values in arrays.items()},
+        {format_key(key, block): values for key, values in arrays.items()},
     )
 
 
 def _add_block_to_key(key: str, block: str) -> str:
     name = key.removesuffix("_error")
-    return f"{key_of(name, block)}{key.removeprefix(name)}"
+    return f"{format_key(name, block)}{key.removeprefix(name)}"
 
 
 def _fit_with_error(
@@ -235,19 +237,19 @@ def _fit_with_error(
     return {key: estimate.value, f"{key}_error": estimate.error}
 
 
-def blocks(context: Moment) -> Found:
+def measure_blocks(context: UpdateContext) -> StatisticResult:
     """Measure the loss change and curvature from each layer's update separately, and the interaction between layers."""
     changes = probe_blocks(context.objective, context.change, context.model.token_losses, by_layer(context.layout))
     scalars = {"line/interaction": changes.interaction, "line/interaction_error": changes.errors["interaction"]}
     for block, change in changes.blocks.items():
         scalars |= {f"line/change/{block}": change, f"line/change/{block}_error": changes.errors[block]}
-    return Found(scalars | curvature_of_blocks(context))
+    return StatisticResult(scalars | measure_block_curvature(context))
 
 
 # --- singular values --------------------------------------------------------------------------------------------------
 
 
-def spectra(context: Moment) -> Found:
+def measure_singular_values(context: UpdateContext) -> StatisticResult:
     """Measure the singular values of the weight, gradient and update matrices.
 
     Scalars are averaged over the matrices with the same role across layers, or over the matrices in a bank.
@@ -262,14 +264,14 @@ def spectra(context: Moment) -> Found:
             }
             arrays |= {f"spec/sv/{vector_name}/{name}": sigma.cpu().numpy() for name, sigma in values.items()}
             summaries = [
-                summarize(row).numbers() for sigma in values.values() for row in sigma.view(-1, sigma.shape[-1])
+                summarize(row).to_scalars() for sigma in values.values() for row in sigma.view(-1, sigma.shape[-1])
             ]
             for name in summaries[0] if summaries else ():
                 scalars[f"spec/sv/{vector_name}/{name}/{kind}"] = math.fsum(s[name] for s in summaries) / len(summaries)
-    return Found(scalars, arrays)
+    return StatisticResult(scalars, arrays)
 
 
-def _iter_matrices(context: Moment, vector: Tensor, name: str) -> Iterator[Tensor]:
+def _iter_matrices(context: UpdateContext, vector: Tensor, name: str) -> Iterator[Tensor]:
     """Yield the named tensor of a flat vector [D] if it is a matrix, or the used matrices [K, m, n] if it is a bank.
 
     In a model with banks (stacked matrices), the other 2D tensors are lookup tables and are skipped.

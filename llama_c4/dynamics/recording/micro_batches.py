@@ -15,7 +15,7 @@ from torch import Tensor
 
 
 @dataclass(frozen=True, eq=False)
-class ProbeMicroBatches:
+class MicroBatchStats:
     """Gradient statistics with one row per micro-batch, in order. Micro-batches without valid targets are omitted.
 
     Attributes:
@@ -72,7 +72,7 @@ class MicroBatchRows:
         """Discard the rows before the next update."""
         self._rows = {}
 
-    def table(self) -> ProbeMicroBatches | None:
+    def table(self) -> MicroBatchStats | None:
         """Return the statistics of the whole update, or None if the engine reported no micro-batches.
 
         The table is empty if rows are missing because noise measurement was enabled mid-update.
@@ -81,13 +81,13 @@ class MicroBatchRows:
         if not rows:
             return None
         if sorted(rows) != list(range(len(rows))):
-            return ProbeMicroBatches(np.zeros(0, int), np.zeros(0), np.zeros((0, 0)), np.zeros((0, 0)))
+            return MicroBatchStats(np.zeros(0, int), np.zeros(0), np.zeros((0, 0)), np.zeros((0, 0)))
         counts = np.array([rows[index][0] for index in range(len(rows))])
         table = torch.stack([rows[index][1] for index in range(len(rows))]).cpu().numpy()[counts > 0]
         counts = counts[counts > 0]
         squares, dots = np.split(table[:, 1:], 2, axis=1)
         divisor = counts[:, None].astype(np.float64)
-        return ProbeMicroBatches(counts, table[:, 0] / counts, squares / divisor**2, dots / divisor)
+        return MicroBatchStats(counts, table[:, 0] / counts, squares / divisor**2, dots / divisor)
 
     def state_dict(self) -> dict[str, Any]:
         """Return each row's index and target count ("places"), and the stacked rows (None if there are none)."""

@@ -21,14 +21,14 @@ class PartialResult:
         self._done = dict[str, dict[str, float]]()
         self._name, self._state = "", SearchState()
 
-    def numbers(self, name: str, search: Callable[[SearchState], dict[str, float]]) -> dict[str, float]:
+    def get_or_compute(self, name: str, search: Callable[[SearchState], dict[str, float]]) -> dict[str, float]:
         """Return the cached result of a search, running or resuming the search if it is unfinished."""
         if name not in self._done:
-            self._done[name] = search(self.state_of(name))
+            self._done[name] = search(self.get_search_state(name))
             self._state = {}
         return self._done[name]
 
-    def state_of(self, name: str) -> SearchState:
+    def get_search_state(self, name: str) -> SearchState:
         """Make the named search active and return its state. Any other search's state is discarded."""
         if name != self._name:
             self._name, self._state = name, {}

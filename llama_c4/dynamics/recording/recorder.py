@@ -26,17 +26,30 @@ from llama_c4.config.errors import TrainingError
 from llama_c4.config.schema import DynamicsConfig
 from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage
 from llama_c4.dynamics.flat_params import FlatLayout, dot
-from llama_c4.dynamics.hvp_backends import HESSIANS, measured_by
+from llama_c4.dynamics.hvp_backends import HESSIANS, use_hvp_backend
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording.cadence import is_due
-from llama_c4.dynamics.recording.context import Found, Moment, Statistic
+from llama_c4.dynamics.recording.context import Statistic, StatisticResult, UpdateContext
 from llama_c4.dynamics.recording.files import DynamicsFiles
-from llama_c4.dynamics.recording.first_order import blocks, line, noise, norms, secant_of, spectra
+from llama_c4.dynamics.recording.first_order import (
+    build_secant,
+    measure_blocks,
+    measure_line,
+    measure_noise,
+    measure_norms,
+    measure_singular_values,
+)
 from llama_c4.dynamics.recording.micro_batches import MicroBatchRows
 from llama_c4.dynamics.recording.partial_result import PartialResult, SearchState
 from llama_c4.dynamics.recording.progress import MeasurementProgress
-from llama_c4.dynamics.recording.second_order import DENSITY_SAMPLES, DENSITY_STEPS, curvature, sharpness, spectrum
-from llama_c4.dynamics.recording.update_snapshot import Snapshot, weights_at
+from llama_c4.dynamics.recording.second_order import (
+    DENSITY_SAMPLES,
+    DENSITY_STEPS,
+    measure_curvature,
+    measure_sharpness,
+    measure_spectrum,
+)
+from llama_c4.dynamics.recording.update_snapshot import Snapshot, swap_weights
 from llama_c4.metrics.records import Record
 from llama_c4.model.language_model import LanguageModel
 from llama_c4.optim.build import set_lr
@@ -45,14 +58,14 @@ from llama_c4.runtime.torch_modes import preserve_state
 from llama_c4.training_plan import Progress, Update
 
 STATISTICS: dict[str, Statistic] = {
-    "norms": norms,
-    "noise": noise,
-    "line": line,
-    "curvature": curvature,
-    "blocks": blocks,
-    "sharpness": sharpness,
-    "spectrum": spectrum,
-    "singular_values": spectra,
+    "norms": measure_norms,
+    "noise": measure_noise,
+    "line": measure_line,
+    "curvature": measure_curvature,
+    "blocks": measure_blocks,
+    "sharpness": measure_sharpness,
+    "spectrum": measure_spectrum,
+    "singular_values": measure_singular_values,
 }
 """Statistic for each `dynamics.*` setting, in the order of the keys in a row."""
 FILES = ("gradients", "updates", "token_losses")
@@ -78,10 +91,10 @@ class RunContext:
 
     probe_set: Callable[[], ProbeSet]
     optimizer: torch.optim.Optimizer
-    is_exact: bool
+    is_full_batch: bool
     token_losses: Callable[[LanguageModel, SearchState], np.ndarray]
     stop_requested: Callable[[], bool]
-    not_training: Callable[[], AbstractContextManager[object]]
+    pause_training_timer: Callable[[], AbstractContextManager[object]]
 
 
 class DynamicsRecorder:
@@ -94,17 +107,17 @@ class DynamicsRecorder:
     def __init__(self, config: DynamicsConfig, model: LanguageModel, files: DynamicsFiles, run: RunContext) -> None:
         self._config, self._model, self._files, self._run = config, model, files, run
         self.rows = 0
-        self._parameters, self._layout = list(model.parameters()), FlatLayout.of_model(model)
+        self._parameters, self._layout = list(model.parameters()), FlatLayout.from_model(model)
         self._device = self._parameters[0].device
-        self._seen: Snapshot | None = None
-        self._earlier: Snapshot | None = None
-        self._rows = MicroBatchRows()
-        self._found: dict[str, Found] = {}  # finished statistics of the current update, kept across a stop
-        self._unfinished = PartialResult()  # progress of the interrupted statistic
+        self._snapshot: Snapshot | None = None
+        self._previous: Snapshot | None = None
+        self._micro_batch_rows = MicroBatchRows()
+        self._results: dict[str, StatisticResult] = {}  # finished statistics of the current update, kept across a stop
+        self._partial_result = PartialResult()  # progress of the interrupted statistic
         self._noise = NoiseAverage(AVERAGE_DECAY)
         self._mean_loss: float | None = None
         self._seconds: dict[str, float] = {}
-        self._waiting = MeasurementProgress(lambda text: None)
+        self._progress = MeasurementProgress(lambda text: None)
         self._show: Callable[[Record], None] = lambda row: None
         self._warn: Callable[[str], None] = warnings.warn
 
@@ -116,22 +129,22 @@ class DynamicsRecorder:
             log: Receives warnings and progress messages.
             show: Receives every new row.
         """
-        if (rows := self._files.cut(progress.observed)) < self.rows:
+        if (rows := self._files.truncate(progress.observed)) < self.rows:
             log(
                 f"warning: {self._files.scalars} is missing measurements up to update {progress.observed} (found "
                 f"{rows} of {self.rows} rows). They will not be measured again. If you have a copy, prepend the "
                 "missing rows after the run has finished."
             )
         self.rows = max(self.rows, rows)  # older checkpoints do not store the row count
-        self._waiting, self._show, self._warn = MeasurementProgress(log), show, log
+        self._progress, self._show, self._warn = MeasurementProgress(log), show, log
 
     # --- during an update ---------------------------------------------------------------------------------------------
 
     def wants(self, update: Update) -> bool:
         """Check whether to capture an update: it or the next update may be measured (cosines and secants need both)."""
-        return bool(self._may_measure(update.number) or self._may_measure(update.number + 1))
+        return bool(self._list_candidates(update.number) or self._list_candidates(update.number + 1))
 
-    def _may_measure(self, number: int) -> list[str]:
+    def _list_candidates(self, number: int) -> list[str]:
         """List the settings that are scheduled for this update or that an event could trigger."""
         events = self._config.on_event
         return [name for name in (*STATISTICS, *FILES) if name in events or is_due(getattr(self._config, name), number)]
@@ -140,36 +153,36 @@ class DynamicsRecorder:
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
     ) -> None:
         """Record a micro-batch gradient's norms and its alignment with the previous update's gradient."""
-        if "noise" not in self._may_measure(update.number):
+        if "noise" not in self._list_candidates(update.number):
             return
-        with self._aside("noise"):
-            previous, number = self._seen, update.number
+        with self._timed_overhead("noise"):
+            previous, number = self._snapshot, update.number
             has_previous = previous is not None and previous.number == number - 1
             previous_gradient = self._layout.views(previous.gradient) if previous is not None and has_previous else None
-            self._rows.add(index, gradients, loss_sum, num_targets, previous_gradient)
+            self._micro_batch_rows.add(index, gradients, loss_sum, num_targets, previous_gradient)
 
     def before_step(self, update: Update, gradients: Sequence[Tensor], lr: float, loss: float) -> None:
         """Copy the gradient and the weights."""
-        with self._aside("copies"):
-            is_consecutive = self._seen is not None and self._seen.number == update.number - 1
-            self._earlier = self._seen if is_consecutive else None
+        with self._timed_overhead("copies"):
+            is_consecutive = self._snapshot is not None and self._snapshot.number == update.number - 1
+            self._previous = self._snapshot if is_consecutive else None
             gradient, weights = self._layout.flatten(gradients), self._layout.flatten(self._parameters)
-            self._seen = Snapshot(update.number, update.end_targets - update.targets, lr, loss, gradient, weights)
+            self._snapshot = Snapshot(update.number, update.end_targets - update.targets, lr, loss, gradient, weights)
 
     def after_step(self, update: Update) -> None:
         """Store the weight update."""
-        snapshot = self._seen
+        snapshot = self._snapshot
         assert snapshot is not None and snapshot.weights is not None
-        with self._aside("copies"):
+        with self._timed_overhead("copies"):
             snapshot.change = self._layout.flatten(self._parameters).sub_(snapshot.weights)
         if not self.due(update):
-            self._let_go(snapshot)
+            self._release(snapshot)
 
     # --- after an update ----------------------------------------------------------------------------------------------
 
     def due(self, update: Update) -> bool:
         """Check whether the update may need measuring. Events are only detected later, in `measure`."""
-        return bool(self._may_measure(update.number))
+        return bool(self._list_candidates(update.number))
 
     def measure(self, engine: object, progress: Progress) -> None:
         """Measure the last update, then write its files and finally its row.
@@ -178,33 +191,33 @@ class DynamicsRecorder:
             Stopped: A stop was requested. The remaining statistics are measured after the run resumes.
             TrainingError: A file cannot be written.
         """
-        snapshot = self._seen
+        snapshot = self._snapshot
         if snapshot is None or snapshot.number != progress.update or snapshot.weights is None:
             return  # resumed from a checkpoint that was saved without a recorder
         with self._timed("norms"):
-            events = self._events(snapshot) if self._config.on_event else []
+            events = self._detect_events(snapshot) if self._config.on_event else []
         cadences = {name: is_due(getattr(self._config, name), snapshot.number) for name in (*STATISTICS, *FILES)}
         names = [name for name, due in cadences.items() if due or (events and name in self._config.on_event)]
         if names:
             self._record(snapshot, names, events)
         self._mean_loss = snapshot.loss if self._mean_loss is None else _update_ema(self._mean_loss, snapshot.loss)
-        self._let_go(snapshot)
+        self._release(snapshot)
 
-    def _let_go(self, snapshot: Snapshot) -> None:
+    def _release(self, snapshot: Snapshot) -> None:
         """Free everything that the next update does not need."""
-        snapshot.weights, self._earlier = None, None
-        self._rows.clear()
-        self._found, self._unfinished = {}, PartialResult()
+        snapshot.weights, self._previous = None, None
+        self._micro_batch_rows.clear()
+        self._results, self._partial_result = {}, PartialResult()
 
-    def _events(self, snapshot: Snapshot) -> list[str]:
+    def _detect_events(self, snapshot: Snapshot) -> list[str]:
         """Detect the events that trigger the statistics in `dynamics.on_event`."""
         events = []
         if self._mean_loss is not None and snapshot.loss > self._mean_loss + self._config.loss_spike:
             events.append("loss_spike")
-        if self._earlier is not None:
-            if dot(snapshot.gradient, self._earlier.gradient) < 0:
+        if self._previous is not None:
+            if dot(snapshot.gradient, self._previous.gradient) < 0:
                 events.append("gradient_turned")
-            if self._run.is_exact and secant_of(snapshot, self._earlier).stability_ratio > 1:
+            if self._run.is_full_batch and build_secant(snapshot, self._previous).stability_ratio > 1:
                 events.append("unstable")
         return events
 
@@ -212,32 +225,32 @@ class DynamicsRecorder:
         assert snapshot.weights is not None
         failed: list[str] = []
         set_lr(self._run.optimizer, snapshot.lr)  # a no-op except after resuming
-        with preserve_state(self._model), weights_at(self._parameters, self._layout, snapshot.weights):
-            if pending := [name for name in names if name in STATISTICS and name not in self._found]:
-                context = self._moment(snapshot)
+        with preserve_state(self._model), swap_weights(self._parameters, self._layout, snapshot.weights):
+            if pending := [name for name in names if name in STATISTICS and name not in self._results]:
+                context = self._build_context(snapshot)
                 # Switching backends runs a self-check, which would dominate the cost of cheap statistics like norms.
                 with (
-                    measured_by(self._config.hessian, self._model)
+                    use_hvp_backend(self._config.hessian, self._model)
                     if _needs_forward_pass(pending, context)
                     else nullcontext()
                 ):
                     for name in pending:
                         self._raise_if_stopped()
                         steps = DENSITY_SAMPLES * DENSITY_STEPS if name == "spectrum" else None
-                        self._waiting.begin(f"{name} of update {snapshot.number}", steps=steps)
+                        self._progress.begin(f"{name} of update {snapshot.number}", steps=steps)
                         with self._timed(name), self._skip_on_error(name, snapshot.number, failed):
-                            self._found[name] = STATISTICS[name](context)
+                            self._results[name] = STATISTICS[name](context)
             if "token_losses" in names:
                 with self._timed("token_losses"), self._skip_on_error("token_losses", snapshot.number, failed):
-                    losses = self._run.token_losses(self._model, self._unfinished.state_of("token_losses"))
+                    losses = self._run.token_losses(self._model, self._partial_result.get_search_state("token_losses"))
                     self._files.write_token_losses(snapshot.number, losses)
         with self._timed("files"):
             scalars, arrays = dict[str, float](), dict[str, np.ndarray]()
-            for name in filter(self._found.__contains__, STATISTICS):
-                scalars |= self._found[name].numbers
-                arrays |= self._found[name].arrays
-            self._write(snapshot, names, arrays)
-            row = self._head(snapshot, events) | scalars
+            for name in filter(self._results.__contains__, STATISTICS):
+                scalars |= self._results[name].scalars
+                arrays |= self._results[name].arrays
+            self._write_files(snapshot, names, arrays)
+            row = self._build_row_header(snapshot, events) | scalars
             if failed:
                 row["failed"] = " ".join(failed)
             self._files.add_row(row)
@@ -261,14 +274,14 @@ class DynamicsRecorder:
 
     def _before_product(self) -> None:
         self._raise_if_stopped()
-        self._waiting.step()
+        self._progress.step()
 
-    def _moment(self, snapshot: Snapshot) -> Moment:
-        return Moment(
+    def _build_context(self, snapshot: Snapshot) -> UpdateContext:
+        return UpdateContext(
             snapshot=snapshot,
-            earlier=self._earlier,
-            micro_batches=self._rows.table(),
-            is_exact=self._run.is_exact,
+            previous=self._previous,
+            micro_batches=self._micro_batch_rows.table(),
+            is_full_batch=self._run.is_full_batch,
             model=self._model,
             objective=Objective(self._model, self._run.probe_set()),
             optimizer=self._run.optimizer,
@@ -276,12 +289,12 @@ class DynamicsRecorder:
             context_length=self._model.config.context_length,
             before_product=self._before_product,
             hessian=HESSIANS[self._config.hessian],
-            partial_result=self._unfinished,
+            partial_result=self._partial_result,
         )
 
-    def _write(self, snapshot: Snapshot, names: Collection[str], arrays: dict[str, np.ndarray]) -> None:
+    def _write_files(self, snapshot: Snapshot, names: Collection[str], arrays: dict[str, np.ndarray]) -> None:
         if arrays:
-            tensors = np.array(list(self._layout.places))
+            tensors = np.array(list(self._layout.slices))
             self._files.write_arrays(snapshot.number, {"tensors": tensors, **arrays})
         dtype = getattr(torch, self._config.stored_dtype)
         for name, folder, vector in (
@@ -297,7 +310,7 @@ class DynamicsRecorder:
                 }
                 self._files.write_tensors(folder, snapshot.number, selected)
 
-    def _head(self, snapshot: Snapshot, events: Collection[str]) -> dict[str, Any]:
+    def _build_row_header(self, snapshot: Snapshot, events: Collection[str]) -> dict[str, Any]:
         probe_set = self._run.probe_set()
         return {
             "kind": "dynamics",
@@ -323,9 +336,9 @@ class DynamicsRecorder:
             self._add_seconds(name, start)
 
     @contextmanager
-    def _aside(self, name: str) -> Iterator[None]:
+    def _timed_overhead(self, name: str) -> Iterator[None]:
         """Time work inside a step, including device synchronization, and exclude it from the training time."""
-        with self._run.not_training():
+        with self._run.pause_training_timer():
             start = time.perf_counter()
             yield
         self._add_seconds(name, start)
@@ -342,11 +355,11 @@ class DynamicsRecorder:
         self._files.sync()
         return {
             "rows_written": self.rows,
-            "seen": None if self._seen is None else self._seen.state_dict(),
-            "earlier": None if self._earlier is None else self._earlier.state_dict(),
-            "rows": self._rows.state_dict(),
-            "found": {name: result.state_dict() for name, result in self._found.items()},
-            "unfinished": self._unfinished.state_dict(),
+            "seen": None if self._snapshot is None else self._snapshot.state_dict(),
+            "earlier": None if self._previous is None else self._previous.state_dict(),
+            "rows": self._micro_batch_rows.state_dict(),
+            "found": {name: result.state_dict() for name, result in self._results.items()},
+            "unfinished": self._partial_result.state_dict(),
             "noise": self._noise.state_dict(),
             "mean_loss": self._mean_loss,
             "seconds": dict(self._seconds),
@@ -357,17 +370,19 @@ class DynamicsRecorder:
         snapshot, previous = (
             None if state[key] is None else Snapshot.from_state(state[key], self._device) for key in ("seen", "earlier")
         )
-        self._seen, self._earlier = snapshot, previous
-        self._rows.load_state_dict(state["rows"], self._device)
-        self._found = {name: Found.from_state(result) for name, result in state["found"].items()}
+        self._snapshot, self._previous = snapshot, previous
+        self._micro_batch_rows.load_state_dict(state["rows"], self._device)
+        self._results = {name: StatisticResult.from_state(result) for name, result in state["found"].items()}
         # Older checkpoints lack "rows_written" and "unfinished".
         self.rows = state.get("rows_written", 0)
-        self._unfinished = PartialResult.from_state(state["unfinished"]) if "unfinished" in state else PartialResult()
+        self._partial_result = (
+            PartialResult.from_state(state["unfinished"]) if "unfinished" in state else PartialResult()
+        )
         self._noise.load_state_dict(state["noise"])
         self._mean_loss, self._seconds = state["mean_loss"], dict(state["seconds"])
 
 
-def _needs_forward_pass(names: Collection[str], context: Moment) -> bool:
+def _needs_forward_pass(names: Collection[str], context: UpdateContext) -> bool:
     """Check whether any statistic needs to evaluate the model, rather than only the captured update."""
     snapshot_only = {"norms", "singular_values"} | ({"noise"} if context.micro_batches is not None else set())
     return not snapshot_only.issuperset(names)

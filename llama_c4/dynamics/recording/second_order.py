@@ -19,9 +19,9 @@ from llama_c4.dynamics.estimators.sharpness import relative_sharpness
 from llama_c4.dynamics.estimators.spectrum import SpectralDensity, spectral_density
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer, dot, norm
 from llama_c4.dynamics.lanczos import extreme_eigenvalues
-from llama_c4.dynamics.linear_operators import MatVec, Watched
+from llama_c4.dynamics.linear_operators import HookedOperator, MatVec
 from llama_c4.dynamics.objective import Objective
-from llama_c4.dynamics.recording.context import Found, Moment, key_of
+from llama_c4.dynamics.recording.context import StatisticResult, UpdateContext, format_key
 from llama_c4.dynamics.recording.partial_result import SearchState
 from llama_c4.optim.matrix_optimizer import MatrixOptimizer
 from llama_c4.optim.stability_threshold import preconditioner, stability_scale
@@ -40,7 +40,7 @@ KERNEL_WIDTH = 0.3
 """Standard deviation of the density's Gaussian kernel, as a fraction of the mean spacing of one sample's nodes."""
 
 
-def curvature(context: Moment) -> Found:
+def measure_curvature(context: UpdateContext) -> StatisticResult:
     """Measure the curvature along the update and the gradient, the stability ratio and the predicted loss change."""
     step, gradient, lr = context.change, context.snapshot.gradient, context.snapshot.lr
     squared_norms = {"update": norm(step) ** 2, "grad": norm(gradient) ** 2}
@@ -63,10 +63,10 @@ def curvature(context: Moment) -> Found:
             "curv/grad_times_lr": lr * normalized["curv/grad"],
         }
 
-    return Found(_measure_on_halves(context, compute_forms, derive_scalars) | {"curv/hessian_products": 2.0})
+    return StatisticResult(_measure_on_halves(context, compute_forms, derive_scalars) | {"curv/hessian_products": 2.0})
 
 
-def curvature_of_blocks(context: Moment) -> Scalars:
+def measure_block_curvature(context: UpdateContext) -> Scalars:
     """Measure u_B'H u_B for each layer's update u_B, and the fraction of u'Hu that comes from cross-layer terms."""
     layout = context.layout
     parts = {block: layout.masked(context.change, names) for block, names in by_layer(layout).items()}
@@ -76,7 +76,7 @@ def curvature_of_blocks(context: Moment) -> Scalars:
         return dict(zip(("", *parts), values, strict=True))
 
     def derive_scalars(values: Mapping[str, float]) -> Scalars:
-        within = {key_of("curv/within", block): values[block] for block in parts}
+        within = {format_key("curv/within", block): values[block] for block in parts}
         total = values[""]
         return within | {"curv/cross_share": 1 - math.fsum(within.values()) / total if total else math.nan}
 
@@ -86,7 +86,7 @@ def curvature_of_blocks(context: Moment) -> Scalars:
 
 
 def _measure_on_halves(
-    context: Moment,
+    context: UpdateContext,
     compute_forms: Callable[[Objective], Scalars],
     derive_scalars: Callable[[Mapping[str, float]], Scalars],
 ) -> Scalars:
@@ -107,7 +107,7 @@ def _add_split_half_errors(whole: Scalars, even: Scalars, odd: Scalars) -> Scala
     return whole | {f"{key}_error": abs(even[key] - odd[key]) / 2 for key in whole}
 
 
-def sharpness(context: Moment) -> Found:
+def measure_sharpness(context: UpdateContext) -> StatisticResult:
     """Measure the extreme Hessian eigenvalues and the optimizer's distance from the edge of stability."""
     scalars, diagnostics = _run_searches(context, context.objective)
     if len(context.objective.probe_set.batches) > 1:
@@ -117,24 +117,24 @@ def sharpness(context: Moment) -> Found:
         half_results = list(halves)
         scalars = _add_split_half_errors(scalars, *(half_scalars for half_scalars, _ in half_results))
         diagnostics[PRODUCTS_KEY] += sum(half_diagnostics[PRODUCTS_KEY] for _, half_diagnostics in half_results)
-    return Found(scalars | diagnostics)
+    return StatisticResult(scalars | diagnostics)
 
 
-def _run_searches(context: Moment, objective: Objective) -> tuple[Scalars, Scalars]:
+def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars, Scalars]:
     """Run all sharpness searches, and return their estimates and their convergence diagnostics separately."""
-    hessian = Watched(context.hessian(objective), context.before_product)
+    hessian = HookedOperator(context.hessian(objective), context.before_product)
     scalars, diagnostics = Scalars(), {PRODUCTS_KEY: 0.0}
     for search in (_extremes, _relative, _preconditioned, _norm):
         # The function and class names are checkpoint keys: do not rename them.
         name = f"{search.__name__} {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
-        result = dict(context.partial_result.numbers(name, partial(search, context, objective, hessian)))
+        result = dict(context.partial_result.get_or_compute(name, partial(search, context, objective, hessian)))
         diagnostics[PRODUCTS_KEY] += result.pop(PRODUCTS_KEY, 0.0)
         diagnostics |= {key: result.pop(key) for key in tuple(result) if key.endswith(("residual", "asymmetry"))}
         scalars |= result
     return scalars, diagnostics
 
 
-def _extremes(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
     extremes, _ = extreme_eigenvalues(hessian, tolerance=TOLERANCE, max_products=MAX_PRODUCTS, standing=state)
     top, bottom = extremes.top[0], extremes.bottom[0]
     return {
@@ -148,7 +148,7 @@ def _extremes(context: Moment, objective: Objective, hessian: MatVec, state: Sea
     }
 
 
-def _relative(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
     """Measure the sharpness relative to the stability threshold. Returns {} if the threshold is unknown."""
     try:
         scale = stability_scale(context.optimizer, objective.parameters)
@@ -169,7 +169,7 @@ def _relative(context: Moment, objective: Objective, hessian: MatVec, state: Sea
     }
 
 
-def _preconditioned(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
     """Measure the preconditioned sharpness if the parameters differ in learning rate or momentum.
 
     Otherwise `_relative` derives it from the relative sharpness, and this returns {}.
@@ -185,12 +185,12 @@ def _preconditioned(context: Moment, objective: Objective, hessian: MatVec, stat
     }
 
 
-def _norm(context: Moment, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
+def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
     """Measure the generalized sharpness under the optimizer's norm. Returns {} if the optimizer has no norm ball.
 
     Uses the gradient on the probe set, to match the Hessian.
     """
-    ball = ball_of(context.optimizer, context.layout, objective.parameters)
+    ball = build_norm_ball(context.optimizer, context.layout, objective.parameters)
     if ball is None:
         return {}
     gradient = objective.gradient()
@@ -199,17 +199,17 @@ def _norm(context: Moment, objective: Objective, hessian: MatVec, state: SearchS
     return {"sharpness/norm": relative, PRODUCTS_KEY: float(result.products)}
 
 
-def spectrum(context: Moment) -> Found:
+def measure_spectrum(context: UpdateContext) -> StatisticResult:
     """Estimate the Hessian's trace and spectral density by stochastic Lanczos quadrature."""
     objective = context.objective
-    hessian = Watched(context.hessian(objective), context.before_product)
-    state = context.partial_result.state_of(
+    hessian = HookedOperator(context.hessian(objective), context.before_product)
+    state = context.partial_result.get_search_state(
         f"spectrum {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
     )
-    return described(spectral_density(hessian, samples=DENSITY_SAMPLES, steps=DENSITY_STEPS, state=state))
+    return summarize_density(spectral_density(hessian, samples=DENSITY_SAMPLES, steps=DENSITY_STEPS, state=state))
 
 
-def described(density: SpectralDensity) -> Found:
+def summarize_density(density: SpectralDensity) -> StatisticResult:
     """Convert a spectral density to scalars with standard errors, and to a smoothed curve on a grid."""
     mean, negative = density.mean(lambda nodes: nodes), density.mean(lambda nodes: (nodes < 0).double())
     nodes = torch.cat([sample_nodes for sample_nodes, _ in density.samples])
@@ -226,10 +226,12 @@ def described(density: SpectralDensity) -> Found:
         "spectrum/negative_share_error": negative.error,
         "spectrum/hessian_products": float(sum(len(sample_nodes) for sample_nodes, _ in density.samples)),
     }
-    return Found(scalars, {f"spectrum/{name}": np.asarray(values) for name, values in arrays.items()})
+    return StatisticResult(scalars, {f"spectrum/{name}": np.asarray(values) for name, values in arrays.items()})
 
 
-def ball_of(optimizer: torch.optim.Optimizer, layout: FlatLayout, parameters: Sequence[nn.Parameter]) -> Ball | None:
+def build_norm_ball(
+    optimizer: torch.optim.Optimizer, layout: FlatLayout, parameters: Sequence[nn.Parameter]
+) -> Ball | None:
     """Build the unit ball whose extreme points are the optimizer's updates at lr = 1 without momentum.
 
     Returns None for optimizers other than sign descent and Muon.
@@ -238,7 +240,7 @@ def ball_of(optimizer: torch.optim.Optimizer, layout: FlatLayout, parameters: Se
     if semantics == {"sign"}:
         return Cube()
     if isinstance(optimizer, MatrixOptimizer) and semantics == {"muon"}:
-        radii = optimizer.update_lengths()
-        names = zip(layout.places, parameters, strict=True)
+        radii = optimizer.step_sizes()
+        names = zip(layout.slices, parameters, strict=True)
         return SpectralBalls(layout, {name: radii[p] for name, p in names if p in radii})
     return None

@@ -51,7 +51,7 @@ class Snapshot:
 
 
 @contextmanager
-def weights_at(parameters: Sequence[nn.Parameter], layout: FlatLayout, weights: Tensor) -> Iterator[None]:
+def swap_weights(parameters: Sequence[nn.Parameter], layout: FlatLayout, weights: Tensor) -> Iterator[None]:
     """Temporarily load flat weights [D] into the parameters. They are restored bit-exactly, even after an error."""
     originals = [p.detach().clone() for p in parameters]
     try:

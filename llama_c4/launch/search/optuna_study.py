@@ -10,7 +10,7 @@ from hydra.utils import get_object, instantiate
 from omegaconf import DictConfig
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.identity import differences, settings_of_kind
+from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.sweep import Job
 from llama_c4.launch.search.search_space import SearchSpace
 
@@ -37,9 +37,9 @@ def _list_changes(reference: dict[str, Any], space: SearchSpace) -> Sequence[str
     try:
         config = space.plan(reference["point"], reference["number"]).config
     except ConfigError as error:
-        return error.faults
+        return error.messages
     added = space.dimensions.keys() - {override.lstrip("+").partition("=")[0] for override in reference["point"]}
-    changes = differences(reference["recipe"], settings_of_kind(config, "recipe"))
+    changes = diff_settings(reference["recipe"], select_settings(config, "recipe"))
     return [text for key, text in changes.items() if not added & {key, key.partition(".")[0]}]
 
 
@@ -72,7 +72,7 @@ def reopen_study(sweeper: DictConfig, space: SearchSpace, example: Job) -> Histo
         )
     trials = study.trials
     if REFERENCE not in study.user_attrs or not any(trial.state is TrialState.COMPLETE for trial in trials):
-        point, recipe = example.overrides[len(space.fixed) :], settings_of_kind(example.config, "recipe")
+        point, recipe = example.overrides[len(space.fixed) :], select_settings(example.config, "recipe")
         study.set_user_attr(REFERENCE, {"point": point, "number": example.hydra_job_num, "recipe": recipe})
     elif changes := _list_changes(study.user_attrs[REFERENCE], space):
         raise ConfigError(

@@ -28,10 +28,10 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.compose import load_config, to_yaml
-from llama_c4.config.composition.hydra_files import hydra_started
+from llama_c4.config.composition.hydra_files import initialize_hydra
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.sweep import Job
@@ -44,8 +44,8 @@ from llama_c4.launch.sweeps.cost_forecast import check_data
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.job import read_loss
 from llama_c4.run.hydra.settings import importable_launch_directory
-from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
-from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED, ended_by_signals
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.runtime.stop_signals import STOP_EXIT_CODES, exit_on_stop_signal
 
 logger = get_logger(__name__)
 
@@ -132,7 +132,7 @@ class Search:
         return f"search-{hashlib.sha256(json.dumps(content, sort_keys=True, default=str).encode()).hexdigest()[:8]}"
 
     def _build_sweeper(self) -> Sweeper:
-        with hydra_started(read_overrides(self._space.fixed).folders), importable_launch_directory():
+        with initialize_hydra(read_overrides(self._space.fixed).folders), importable_launch_directory():
             context = HydraContext(config_loader=GlobalHydra.instance().config_loader(), callbacks=Callbacks())
             return Plugins.instance().instantiate_sweeper(
                 hydra_context=context, task_function=cast("Any", self), config=self._config
@@ -149,10 +149,10 @@ class Search:
         self._run_batch = run_batch
         if not self.folder.exists() and (errors := check_data(self._examples)):
             raise ConfigError(*errors)
-        with ended_by_signals(), ExitStack() as stack:
+        with exit_on_stop_signal(), ExitStack() as stack:
             try:
                 stack.enter_context(FolderLock(self.folder, f".{self._name}.lock"))
-            except FolderBusy as error:
+            except FolderBusyError as error:
                 raise ConfigError(
                     f"{self.folder}: another process is running this search. Wait for it or stop it; for parallel "
                     "trials, set hydra.sweeper.n_jobs."
@@ -175,7 +175,7 @@ class Search:
         sweeper.study_name = sweeper.study_name or self._name
         self._first_number, completed = reopen_study(sweeper, self._space, self._examples[0])
         logger.info(
-            f"study {sweeper.study_name}: {counted(len(completed), 'completed trial')}, {sweeper.n_trials} to run"
+            f"study {sweeper.study_name}: {format_count(len(completed), 'completed trial')}, {sweeper.n_trials} to run"
         )
         for number, (point, loss) in completed.items():
             self._trials.append(trial := _Trial(number, point, loss=loss))
@@ -221,7 +221,7 @@ class Search:
             return []
         # A cluster finds its earlier submission by the whole batch, and skips the jobs that have ended.
         code, failures = self._run_batch(pending if self._resources is None else jobs)
-        if code in EXITS_OF_STOPPED:
+        if code in STOP_EXIT_CODES:
             raise SystemExit(code)
         is_detached = self._resources is not None and self._resources.detach and not code
         if is_detached and any(read_loss(job.config) is None for job in pending):
@@ -253,7 +253,7 @@ class Search:
         return result
 
     def _report_best(self) -> None:
-        total = counted(len(self._trials), "trial")
+        total = format_count(len(self._trials), "trial")
         finite = [trial for trial in self._trials if trial.loss is not None and math.isfinite(trial.loss)]
         if not finite:
             raise TrainingError(f"no finite loss in {total}: all diverged, failed or were invalid.")

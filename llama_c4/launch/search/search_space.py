@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from hydra.core.override_parser.types import IntervalSweep, Override, RangeSweep, ValueType
 
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.sweep import Job, expand_sweep, plan_jobs
@@ -56,7 +56,7 @@ class SearchSpace:
         try:
             (job,) = plan_jobs([[*self.fixed, *sampled]], check=check_job, job_nums=[number])
         except ConfigError as error:
-            raise ConfigError(*(message.removeprefix("every job: ") for message in error.faults)) from error
+            raise ConfigError(*(message.removeprefix("every job: ") for message in error.messages)) from error
         if not job.config.evaluation.full_at_end:
             raise ConfigError(
                 "evaluation.full_at_end=false: a search needs each trial's final validation loss. Set it to true."
@@ -66,9 +66,9 @@ class SearchSpace:
 
 def read_search_space(overrides: Sequence[str]) -> SearchSpace:
     """Parse overrides, including those from `hydra.sweeper.params`; raise ConfigError if one is malformed."""
-    request, folders = read_overrides(overrides), split_folders(overrides)[0]
-    if request.faults:
-        raise ConfigError(*request.faults)
+    request, folders = read_overrides(overrides), split_config_dirs(overrides)[0]
+    if request.errors:
+        raise ConfigError(*request.errors)
     dimensions, fixed = {}, [*folders, *(override.text for override in request.hydra)]
     for override in request.task:
         parsed = override.parse()
@@ -135,7 +135,9 @@ def plan_examples(space: SearchSpace) -> list[Job]:
         return errors
 
     def list_shared(errors: Sequence[ConfigError]) -> list[str]:
-        return [text for first in errors[:1] for text in first.faults if all(text in error.faults for error in errors)]
+        return [
+            text for first in errors[:1] for text in first.messages if all(text in error.messages for error in errors)
+        ]
 
     if errors := find_valid({}):
         raise ConfigError(

@@ -16,7 +16,7 @@ from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show
+from llama_c4.config.formatting import format_value
 from llama_c4.run.hydra.settings import importable_launch_directory
 
 BASIC_SWEEPER = "hydra._internal.core_plugins.basic_sweeper.BasicSweeper"
@@ -36,7 +36,8 @@ def check_plugin(config: DictConfig, kind: str) -> None:
     plugin = next((cls for cls in installed if f"{cls.__module__}.{cls.__name__}" == target), None)
     if plugin is None:
         raise ConfigError(
-            f"hydra.{kind}._target_={show(target)}: not an installed {kind} plugin. Install the plugin and select it "
+            f"hydra.{kind}._target_={format_value(target)}: not an installed {kind} plugin. "
+            f"Install the plugin and select it "
             f"with hydra/{kind}=NAME."
         )
     parameters = inspect.signature(plugin).parameters
@@ -62,7 +63,7 @@ def check_sweeper(config: DictConfig) -> None:
     except OmegaConfBaseException as error:
         raise ConfigError(f"{error.full_key}: {str(error).splitlines()[0]}. Set it to a valid value.") from error
     errors = [
-        f"hydra.sweeper.{key}={show(value)}: expected an integer >= 1."
+        f"hydra.sweeper.{key}={format_value(value)}: expected an integer >= 1."
         for key in ("max_batch_size", "n_trials", "n_jobs")
         if (value := settings.get(key)) is not None and (type(value) is not int or value < 1)
     ]
@@ -73,10 +74,12 @@ def check_sweeper(config: DictConfig) -> None:
             )
         rate, direction = settings.get("max_failure_rate", 0), settings.get("direction", "minimize")
         if not isinstance(rate, int | float) or not 0 <= rate <= 1:
-            errors.append(f"hydra.sweeper.max_failure_rate={show(rate)}: expected a number from 0 to 1.")
+            errors.append(f"hydra.sweeper.max_failure_rate={format_value(rate)}: expected a number from 0 to 1.")
         sampler = settings.get("sampler") or {}
         if (seed := sampler.get("seed")) is not None and not (isinstance(seed, int) and 0 <= seed < 2**32):
-            errors.append(f"hydra.sweeper.sampler.seed={show(seed)}: expected an integer from 0 to {2**32 - 1}.")
+            errors.append(
+                f"hydra.sweeper.sampler.seed={format_value(seed)}: expected an integer from 0 to {2**32 - 1}."
+            )
         if function := settings.get("custom_search_space"):
             try:
                 with importable_launch_directory():

@@ -10,15 +10,15 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_command, compose_hydra, current_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
-from llama_c4.config.composition.search_path import is_folder_word, split_folders
+from llama_c4.config.composition.search_path import is_config_dir_arg, split_config_dirs
 from llama_c4.config.conf_files import LAUNCH, group_choices
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.fields import fields_of
-from llama_c4.config.formatting import show
+from llama_c4.config.fields import get_fields
+from llama_c4.config.formatting import format_value
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
-from llama_c4.launch.allocation import ANY
+from llama_c4.launch.allocation import ANY_ARCHITECTURE
 from llama_c4.launch.clusters import CLUSTERS
 from llama_c4.launch.settings.launcher_config import (
     GROUP,
@@ -32,7 +32,7 @@ from llama_c4.log import get_logger
 
 logger = get_logger(__name__)
 
-CHOOSE = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or a custom launcher file"
+LAUNCHER_HINT = f"Use {GROUP}=submitit_slurm, {GROUP}=submitit_local or a custom launcher file"
 _ENVIRONMENT = "hydra.job.env_set"
 _SUPPORTED_PREFIXES = (
     *("hydra.launcher", f"{LAUNCH}.", "hydra.mode", "hydra.job.name", _ENVIRONMENT, "hydra.job.env_copy"),
@@ -57,7 +57,7 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
         key = parse_key(override)
         if (key == GROUP or override in custom) and set(override) & set(",("):
             errors.append(f"{override}: expected one launcher.")
-        elif key == GROUP or override in custom or is_launcher_setting(override) or is_folder_word(override):
+        elif key == GROUP or override in custom or is_launcher_setting(override) or is_config_dir_arg(override):
             launcher.append(override)
         elif key.startswith(("hydra.", "hydra/")):
             errors.append(f"{override}: has no effect on this command. Remove it; job resources are in {LAUNCHER}*.")
@@ -66,7 +66,7 @@ def split_launcher_overrides(overrides: Sequence[str], on: str | None) -> tuple[
     if errors:
         raise ConfigError(*errors)
     if custom:
-        _reject_run_settings(split_folders(overrides)[0], custom)
+        _reject_run_settings(split_config_dirs(overrides)[0], custom)
     if on is not None and GROUP not in map(parse_key, launcher):
         launcher.append(f"{GROUP}={on}")
     return launcher, others
@@ -86,9 +86,9 @@ def _reject_run_settings(folders: Sequence[str], choices: Sequence[str]) -> None
     defaults, default_files = _flatten(baseline.config), {file.path for file in baseline.defaults.files}
     explicit = {key for file in composition.defaults.files if file.path not in default_files for key in file.settings}
     if settings := [
-        f"{key}={show(value)}"
+        f"{key}={format_value(value)}"
         for key, value in _flatten(composition.config).items()
-        if key.partition(".")[0] in fields_of(RunConfig) and (key in explicit or value != defaults.get(key))
+        if key.partition(".")[0] in get_fields(RunConfig) and (key in explicit or value != defaults.get(key))
     ]:
         raise ConfigError(
             f"{' '.join(choices)}: sets {', '.join(settings)}, but this command takes only launcher settings from a "
@@ -100,7 +100,7 @@ def check_backend(name: str | None, overrides: Sequence[str], on: str | None) ->
     """Return the launcher's name if it can run arbitrary jobs and agrees with `--on`; raise ConfigError otherwise."""
     choice = next((override for override in reversed(overrides) if parse_key(override) == GROUP), None)
     if name is None or name not in CLUSTERS:
-        raise ConfigError(f"{choice or GROUP}: expected a launcher with a job queue. {CHOOSE}.")
+        raise ConfigError(f"{choice or GROUP}: expected a launcher with a job queue. {LAUNCHER_HINT}.")
     if on not in (None, name):
         raise ConfigError(f"--on {on}: conflicts with {choice}, which runs jobs on {name}. Remove --on.")
     return name
@@ -128,7 +128,7 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
     baseline = compose_hydra([])
     defaults = _flatten(baseline)
     errors = [
-        f"{key}={show(value)}: applies only to training. Move it from the launcher file to an experiment file."
+        f"{key}={format_value(value)}: applies only to training. Move it from the launcher file to an experiment file."
         for key, value in _flatten(config).items()
         if value != defaults.get(key) and key.partition(".")[0] in baseline and not key.startswith(_SUPPORTED_PREFIXES)
     ]
@@ -144,9 +144,9 @@ def select_work_launcher(overrides: Sequence[str], on: str | None) -> SelectedLa
         environment = selected.resources.environment
         if environment is None:
             raise ConfigError(f"{_ENVIRONMENT}: not supported by the {selected.name} launcher. Export the variables.")
-        environment[ANY] = variables | environment.get(ANY, {})
+        environment[ANY_ARCHITECTURE] = variables | environment.get(ANY_ARCHITECTURE, {})
     return selected
 
 
 def _flatten(config: DictConfig) -> Mapping[str, Any]:
-    return flat(cast("dict[str, Any]", OmegaConf.to_container(config)))
+    return flatten_keys(cast("dict[str, Any]", OmegaConf.to_container(config)))

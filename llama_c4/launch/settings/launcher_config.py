@@ -19,10 +19,10 @@ from omegaconf.errors import OmegaConfBaseException
 
 from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
-from llama_c4.config.composition.search_path import split_folders
+from llama_c4.config.composition.search_path import split_config_dirs
 from llama_c4.config.conf_files import LAUNCH, WIDEN, conf_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show, visible
+from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.overrides.parser import quote_text, read_overrides
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.clusters import CLUSTERS
@@ -77,7 +77,7 @@ def read_launcher(overrides: Sequence[str], jobs: Iterable[Sequence[str]] = ()) 
     """Collect the launcher's settings without validating their values; see `select_launcher`."""
     typed = [override for override in overrides if is_launcher_setting(override)]
     jobs = [*jobs] or [overrides]
-    folders = read_overrides(split_folders(jobs[0])[0]).folders
+    folders = read_overrides(split_config_dirs(jobs[0])[0]).folders
     first, *others = (_read_config(config, typed, folders) for config in _compose_distinct(jobs, typed))
     for other in others:
         if other.name != first.name:
@@ -148,7 +148,7 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
         given = {f"{prefix}{key}": value for prefix, settings in sources for key, value in settings.items()}
         reason = f"not supported by the {choice} launcher. Add {GROUP}=submitit_slurm or {GROUP}=submitit_local"
         if errors := [
-            f"{key}={show(value)}: {reason}, or remove it." for key, value in given.items() if value is not None
+            f"{key}={format_value(value)}: {reason}, or remove it." for key, value in given.items() if value is not None
         ]:
             raise ConfigError(*errors)
         return LauncherSettings(name, {}, {})
@@ -156,7 +156,7 @@ def _read_config(config: DictConfig, overrides: Sequence[str], folders: Sequence
     paths = [path for folder in folders if (path := folder / LAUNCH / f"{name}.yaml").is_file()][:1]
     sources = [
         (LAUNCHER, inherited),
-        *((f"{path}: ", _resolve(config, LAUNCH, read_tree(path, way=_FILE_HINT))) for path in paths),
+        *((f"{path}: ", _resolve(config, LAUNCH, read_tree(path, hint=_FILE_HINT))) for path in paths),
         *sources[:2],
     ]
     files = merge_layers(*(read_layer(name, settings, prefix) for prefix, settings in sources))
@@ -173,7 +173,7 @@ def _find_built_in(choice: str | None, folders: Sequence[Path], visited: tuple[s
     Hydra does not load it if the user's file has the same name, or names it in `override /hydra/launcher`.
     """
     paths = [path for folder in folders if (path := folder / GROUP / f"{choice}.yaml").is_file()]
-    defaults = read_tree(paths[0], way=_FILE_HINT).get("defaults") if paths and choice not in visited else None
+    defaults = read_tree(paths[0], hint=_FILE_HINT).get("defaults") if paths and choice not in visited else None
     for entry in defaults or ():
         parents = [value for key, value in entry.items() if GROUP in key] if isinstance(entry, dict) else [entry]
         for parent in parents:
@@ -203,13 +203,13 @@ def _parse_value(override: str, name: str) -> Any:
     if "=" not in override and not override.startswith("~"):
         raise ConfigError(f"{override}: expected {key}=VALUE.")
     text = "null" if override.startswith("~") or override.partition("=")[2] == "None" else override.partition("=")[2]
-    hint = f"To pass it as text, quote it twice: {key}='\"{visible(text)}\"'"
+    hint = f"To pass it as text, quote it twice: {key}='\"{reveal_confusable_characters(text)}\"'"
     if name in FIELDS and FIELDS[name].is_text:
         text = quote_text(text, lists=FIELDS[name].is_list)
     try:
         parsed = OverridesParser.create().parse_overrides([f"value={text}"])[0]
     except (HydraException, ValueError, RecursionError) as error:
-        raise ConfigError(f"{visible(override)}: cannot parse the value. {hint}") from error
+        raise ConfigError(f"{reveal_confusable_characters(override)}: cannot parse the value. {hint}") from error
     if parsed.is_sweep_override():
         raise ConfigError(f"{override}: has several values, but all jobs get the same resources. {hint}")
     return parsed.value()

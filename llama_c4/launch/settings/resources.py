@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from llama_c4.config.conf_files import LAUNCH, conf_dir
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import show, visible
+from llama_c4.config.formatting import format_value, reveal_confusable_characters
 from llama_c4.config.yaml_io import read_tree
 from llama_c4.launch.settings.schema import FIELDS, LAUNCHER, LaunchConfig, load_resources, split_gres
 from llama_c4.launch.slurm.sbatch import OPTION_FIELDS, explain_rejection
@@ -59,7 +59,7 @@ class Setting(NamedTuple):
         return self.key.rpartition(".")[2]
 
     def __str__(self) -> str:
-        return visible(f"{self.key}={show(self.written)}")
+        return reveal_confusable_characters(f"{self.key}={format_value(self.written)}")
 
 
 Layer = dict[str, Setting]
@@ -212,7 +212,7 @@ def _check_values(layer: Layer, defaults: Mapping[str, Any]) -> Iterator[tuple[s
         value = setting.value
         if value is None:
             if defaults.get(field) not in (None, [], {}):
-                yield field, f"{setting}: expected a value (default: {show(defaults[field])})."
+                yield field, f"{setting}: expected a value (default: {format_value(defaults[field])})."
         elif "." in field:
             if reason := explain_rejection(field.partition(".")[2], value):
                 yield field, f"{setting}: {reason}. Remove it or set it to null."

@@ -11,8 +11,8 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, TypeAdapter
 
 from llama_c4.config.conf_files import LAUNCH
-from llama_c4.config.fields import leaves_of
-from llama_c4.config.formatting import show
+from llama_c4.config.fields import list_leaves
+from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, frozen, observation
 from llama_c4.log import get_logger
 
@@ -114,10 +114,10 @@ class LaunchConfig:
 
     def describe(self, field: str) -> str:
         """Format a field as `KEY=VALUE`, in the user's spelling if the user set it."""
-        return self.sources.get(field) or f"{field}={show(getattr(self, field))}"
+        return self.sources.get(field) or f"{field}={format_value(getattr(self, field))}"
 
 
-FIELDS = {leaf.key: leaf for leaf in leaves_of(LaunchConfig, "") if leaf.key != "sources"}
+FIELDS = {leaf.key: leaf for leaf in list_leaves(LaunchConfig, "") if leaf.key != "sources"}
 
 
 def load_resources(record: Mapping[str, Any]) -> LaunchConfig:

@@ -15,18 +15,18 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import path_word, spans
+from llama_c4.config.formatting import format_ranges, quote_path
 from llama_c4.launch.manifest import (
     Submission,
-    latest,
-    new_submission,
-    note,
-    note_submitting,
+    create_submission,
+    find_latest_submission,
     read_manifest,
+    record_event,
+    record_submitting,
 )
-from llama_c4.launch.monitor import Changes
+from llama_c4.launch.monitor import StatusLogger
 from llama_c4.launch.paths import (
-    SlotPlace,
+    SlotPaths,
     jobs_folder,
     locate_submitit_folder,
     make_folders,
@@ -34,25 +34,25 @@ from llama_c4.launch.paths import (
     read_record,
 )
 from llama_c4.launch.slurm import limits, scheduler
-from llama_c4.launch.slurm.environment import cluster_of
-from llama_c4.launch.slurm.job_states import Observed, see
-from llama_c4.launch.slurm.scheduler import Queued, SchedulerError
-from llama_c4.launch.stages import DONE, ENDED, GOOD, SlotStatus, Stage, hindrance
-from llama_c4.runtime.code_version import source_sha256
+from llama_c4.launch.slurm.environment import read_target_cluster
+from llama_c4.launch.slurm.job_states import Observation, resolve_status
+from llama_c4.launch.slurm.scheduler import QueueEntry, SchedulerError
+from llama_c4.launch.stages import DONE, ENDED, SUCCESSFUL, SlotStatus, Stage, find_blocker
+from llama_c4.runtime.code_version import compute_source_sha256
 from llama_c4.runtime.folder_lock import FolderLock
 
 FIRST_POLL_SECONDS = 0.5
 LAST_POLL_SECONDS = 15.0
-PATIENCE_SECONDS = 60.0
+ACCOUNTING_TIMEOUT_SECONDS = 60.0
 """Time to wait for the final state of a job that has left the queue. Accounting and shared file systems lag behind."""
 
 
 class SlurmCluster:
     """A `Cluster` that submits job arrays to SLURM."""
 
-    is_here = False
+    is_local = False
 
-    def __init__(self, *, accounting_timeout_seconds: float = PATIENCE_SECONDS) -> None:
+    def __init__(self, *, accounting_timeout_seconds: float = ACCOUNTING_TIMEOUT_SECONDS) -> None:
         self._accounting_timeout = accounting_timeout_seconds
 
     def check_stages(self, stages: Sequence[Stage]) -> list[str]:
@@ -73,7 +73,7 @@ class SlurmCluster:
             make_submitit_folder(folder, stage.resources)
         with FolderLock(jobs_folder(folder)):
             _reconcile(folder)
-            code_hash = source_sha256()
+            code_hash = compute_source_sha256()
             earlier_names = {submission.name for submission in read_manifest(folder)}
             try:
                 for stage in stages:
@@ -86,7 +86,7 @@ class SlurmCluster:
                     f"{error}; {_describe_unsubmitted(folder, stages, new)}", reason=error.reason
                 ) from error
 
-    def statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
+    def read_statuses(self, folder: Path, stages: Sequence[Stage]) -> list[SlotStatus]:
         """Read the status of every job. The jobs of a stage that can never start are reported as cancelled."""
         return [observation.status for observation in _cancel_blocked(_observe(folder, stages), stages)]
 
@@ -105,28 +105,28 @@ class SlurmCluster:
         live: dict[str, list[int]] = {}
         for observation in _observe(folder, stages):
             if observation.is_live is not False and observation.status.state not in ENDED:
-                submission = latest(submissions, observation.status.stage, observation.status.slot)
+                submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
                 assert submission is not None
                 live.setdefault(submission.name, []).append(observation.status.slot)
         for submission in submissions:
             slots = live.get(submission.name, [])
             is_whole_array = set(slots) == set(submission.slots)
-            jobs = [submission.job] if is_whole_array else [submission.job_of(slot) for slot in slots]
+            jobs = [submission.job] if is_whole_array else [submission.format_job_id(slot) for slot in slots]
             scheduler.cancel([job for job in jobs if job is not None], submission.slurm_cluster)
             if slots:
-                note(folder, "cancelled", submission, slots=list(slots))
+                record_event(folder, "cancelled", submission, slots=list(slots))
 
-    def leave(self, folder: Path) -> None:
+    def detach(self, folder: Path) -> None:
         """Do nothing: SLURM jobs do not depend on this process."""
 
     def wait(self, folder: Path, stages: Sequence[Stage], *, log_prefix: str = "") -> None:
         """Poll with exponential backoff. Give up on a job that left the queue without a result after a timeout."""
-        progress, pause = Changes(log_prefix), FIRST_POLL_SECONDS
+        progress, pause = StatusLogger(log_prefix), FIRST_POLL_SECONDS
         gone_since: dict[tuple[str, int], float] = {}
         while True:
             now = time.monotonic()
             observations = _cancel_blocked(_observe(folder, stages), stages)
-            progress.look([observation.status for observation in observations])
+            progress.update([observation.status for observation in observations])
             unfinished = [observation for observation in observations if observation.status.state not in ENDED]
             gone = [
                 (observation.status.stage, observation.status.slot)
@@ -145,11 +145,13 @@ def _check_commands() -> list[str]:
     return [f"{', '.join(missing)}: not found. Is this machine part of a SLURM cluster?"] if missing else []
 
 
-def _cancel_blocked(observations: Sequence[Observed], stages: Sequence[Stage]) -> list[Observed]:
+def _cancel_blocked(observations: Sequence[Observation], stages: Sequence[Stage]) -> list[Observation]:
     """Report jobs as cancelled if they were never submitted because a failed dependency blocks their stage."""
-    reasons = {stage.name: hindrance(stage, [observation.status for observation in observations]) for stage in stages}
+    reasons = {
+        stage.name: find_blocker(stage, [observation.status for observation in observations]) for stage in stages
+    }
 
-    def cancel_if_blocked(observation: Observed) -> Observed:
+    def cancel_if_blocked(observation: Observation) -> Observation:
         reason = reasons[observation.status.stage]
         if observation.status.job is not None or not reason:
             return observation
@@ -163,19 +165,19 @@ def _cancel_blocked(observations: Sequence[Observed], stages: Sequence[Stage]) -
 def _submit_stage(folder: Path, stage: Stage, stages: Sequence[Stage], code_hash: str) -> None:
     observations = _observe(folder, stages, require_squeue=True)
     slots_to_submit = _list_unsubmitted(observations, stage)
-    if not slots_to_submit or hindrance(stage, [_assume_pending(observation) for observation in observations]):
+    if not slots_to_submit or find_blocker(stage, [_assume_pending(observation) for observation in observations]):
         return
     submissions = read_manifest(folder)
     cluster = _choose_cluster(stage, observations, submissions)
-    size = stage.resources.max_array_size or scheduler.max_array_size(cluster)
-    dependencies = dependency(stage, observations, submissions)
+    size = stage.resources.max_array_size or scheduler.query_max_array_size(cluster)
+    dependencies = build_dependency(stage, observations, submissions)
     jobs: list[str] = []
-    for slots, parallel, predecessor in chunks(slots_to_submit, size, stage.resources.parallel):
+    for slots, parallel, predecessor in split_into_arrays(slots_to_submit, size, stage.resources.parallel):
         conditions = [*dependencies, *([] if predecessor is None else [f"afterany:{jobs[predecessor]}"])]
         jobs.append(_submit(folder, stage, slots, parallel, ",".join(conditions) or None, code_hash, cluster))
 
 
-def _list_unsubmitted(observations: Sequence[Observed], stage: Stage) -> list[int]:
+def _list_unsubmitted(observations: Sequence[Observation], stage: Stage) -> list[int]:
     """List the slots of a stage that are neither queued nor done."""
     in_stage = [observation for observation in observations if observation.status.stage == stage.name]
     return [
@@ -195,23 +197,23 @@ def _describe_unsubmitted(folder: Path, stages: Sequence[Stage], new: Sequence[S
         stage.name: [slot for slot in _list_unsubmitted(observations, stage) if (stage.name, slot) not in submitted]
         for stage in stages
     }
-    listing = ", ".join(f"{name} {spans(slots)}" for name, slots in unsubmitted.items() if slots)
+    listing = ", ".join(f"{name} {format_ranges(slots)}" for name, slots in unsubmitted.items() if slots)
     return (
-        f"these jobs were not submitted: {listing}. The others continue (see `llama-c4 jobs {path_word(folder)}`). "
+        f"these jobs were not submitted: {listing}. The others continue (see `llama-c4 jobs {quote_path(folder)}`). "
         "Run the same command to submit the missing jobs."
     )
 
 
-def _choose_cluster(stage: Stage, observations: Sequence[Observed], submissions: Sequence[Submission]) -> str | None:
+def _choose_cluster(stage: Stage, observations: Sequence[Observation], submissions: Sequence[Submission]) -> str | None:
     """Choose the SLURM cluster for a stage. A job can depend only on jobs of the same cluster."""
     for observation in observations:
-        submission = latest(submissions, observation.status.stage, observation.status.slot)
+        submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
         if observation.is_live and observation.status.stage in stage.after and submission is not None:
             return submission.slurm_cluster
-    return cluster_of(os.environ)
+    return read_target_cluster(os.environ)
 
 
-def chunks(
+def split_into_arrays(
     slots: Sequence[int], size: int, parallel: int | None
 ) -> Iterator[tuple[Sequence[int], int | None, int | None]]:
     """Split slots into job arrays of at most `size` tasks, with at most `parallel` concurrent tasks in total.
@@ -230,7 +232,7 @@ def chunks(
         yield part, share, number - chains if number >= chains else None
 
 
-def dependency(stage: Stage, observations: Sequence[Observed], submissions: Sequence[Submission]) -> list[str]:
+def build_dependency(stage: Stage, observations: Sequence[Observation], submissions: Sequence[Submission]) -> list[str]:
     """Build sbatch's `--dependency` on the jobs of earlier stages that are still in the queue.
 
     Jobs that have ended are left out, because the caller has already checked them. If part of an array has ended or was
@@ -240,7 +242,7 @@ def dependency(stage: Stage, observations: Sequence[Observed], submissions: Sequ
     live: dict[str, list[int]] = {}
     for observation in observations:
         if observation.status.stage in stage.after and observation.is_live:
-            submission = latest(submissions, observation.status.stage, observation.status.slot)
+            submission = find_latest_submission(submissions, observation.status.stage, observation.status.slot)
             assert submission is not None
             live.setdefault(submission.name, []).append(observation.status.slot)
     jobs: list[str] = []
@@ -249,13 +251,13 @@ def dependency(stage: Stage, observations: Sequence[Observed], submissions: Sequ
         if set(slots) == set(submission.slots) and submission.job is not None:
             jobs.append(submission.job)
         else:
-            jobs += [job for slot in slots if (job := submission.job_of(slot)) is not None]
+            jobs += [job for slot in slots if (job := submission.format_job_id(slot)) is not None]
     return [f"{dependency_type}:{':'.join(jobs)}"] if jobs else []
 
 
-def _assume_pending(observation: Observed) -> SlotStatus:
+def _assume_pending(observation: Observation) -> SlotStatus:
     """Treat a queued job as pending: it may still succeed, whatever an earlier attempt recorded."""
-    if observation.is_live and observation.status.state not in GOOD:
+    if observation.is_live and observation.status.state not in SUCCESSFUL:
         return dataclasses.replace(observation.status, state="pending")
     return observation.status
 
@@ -271,8 +273,8 @@ def _submit(
 ) -> str:
     from llama_c4.launch.slurm.submitit_adapter import submit_held
 
-    submission = new_submission(folder, stage, slots, cluster="slurm", code=code_hash, slurm_cluster=cluster)
-    note_submitting(folder, submission)
+    submission = create_submission(folder, stage, slots, cluster="slurm", code=code_hash, slurm_cluster=cluster)
+    record_submitting(folder, submission)
     try:
         job = submit_held(
             folder,
@@ -289,7 +291,7 @@ def _submit(
         _reconcile_submission(folder, submission, _query_queue([submission]), reason=str(error))
         raise
     scheduler.release(job, cluster)
-    note(folder, "submitted", submission, job=job)
+    record_event(folder, "submitted", submission, job=job)
     return job
 
 
@@ -308,29 +310,29 @@ def _reconcile(folder: Path) -> None:
         )
 
 
-def _reconcile_submission(folder: Path, submission: Submission, rows: Sequence[Queued], *, reason: str) -> None:
+def _reconcile_submission(folder: Path, submission: Submission, rows: Sequence[QueueEntry], *, reason: str) -> None:
     if rows and not all(row.is_held for row in rows if row.is_live):
-        note(folder, "submitted", submission, job=_parse_array_id(rows[0]))
+        record_event(folder, "submitted", submission, job=_parse_array_id(rows[0]))
         return
     job_id = _find_recorded_job_id(folder, submission)
     if job_id is not None:
-        note(folder, "submitted", submission, job=job_id)
+        record_event(folder, "submitted", submission, job=job_id)
         return
     scheduler.cancel(sorted({_parse_array_id(row) for row in rows if row.is_live}), submission.slurm_cluster)
-    note(folder, "abandoned", submission, reason="was never released" if rows else reason)
+    record_event(folder, "abandoned", submission, reason="was never released" if rows else reason)
 
 
-def _query_queue(submissions: Iterable[Submission]) -> list[Queued]:
+def _query_queue(submissions: Iterable[Submission]) -> list[QueueEntry]:
     """Query squeue for the submissions' jobs, on the cluster of each submission."""
     groups = _group_by_cluster(submissions).items()
-    return [row for cluster, group in groups for row in scheduler.queue([s.name for s in group], cluster)]
+    return [row for cluster, group in groups for row in scheduler.query_queue([s.name for s in group], cluster)]
 
 
 def _query_accounting(submissions: Iterable[Submission]) -> dict[str, str]:
     """Return job id → latest state in the accounting database of its cluster."""
     states: dict[str, str] = {}
     for cluster, group in _group_by_cluster(submissions).items():
-        states |= scheduler.accounting([s.job for s in group if s.job is not None], cluster)
+        states |= scheduler.query_accounting([s.job for s in group if s.job is not None], cluster)
     return states
 
 
@@ -341,37 +343,39 @@ def _group_by_cluster(submissions: Iterable[Submission]) -> dict[str | None, lis
     return groups
 
 
-def _parse_array_id(row: Queued) -> str:
+def _parse_array_id(row: QueueEntry) -> str:
     return row.job.split("_")[0]
 
 
 def _find_recorded_job_id(folder: Path, submission: Submission) -> str | None:
     """Return the array's job id from the record of any of its jobs, or None if none has started."""
     for slot in submission.slots:
-        record = read_record(SlotPlace(folder, submission.stage, slot))
+        record = read_record(SlotPaths(folder, submission.stage, slot))
         if record is not None and record.submission == submission.name and record.job is not None:
             return record.job.split("_")[0]
     return None
 
 
-def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = False) -> list[Observed]:
+def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = False) -> list[Observation]:
     """Determine the status of every job from its record and squeue, and from sacct where those are inconclusive."""
     submissions = read_manifest(folder)
     slots = [(stage.name, slot) for stage in stages for slot in range(stage.num_slots)]
-    submission_by_slot = {key: latest(submissions, *key) for key in slots}
+    submission_by_slot = {key: find_latest_submission(submissions, *key) for key in slots}
     by_name = {submission.name: submission for submission in submission_by_slot.values() if submission is not None}
-    queue: Mapping[str, Queued] | None
+    queue: Mapping[str, QueueEntry] | None
     try:
         queue = {row.job: row for row in _query_queue(by_name.values())}
     except SchedulerError:
         if require_squeue:
             raise
         queue = None
-    records = {key: read_record(SlotPlace(folder, *key)) for key in slots}
+    records = {key: read_record(SlotPaths(folder, *key)) for key in slots}
 
-    def observe_all(accounting: Mapping[str, str]) -> list[Observed]:
+    def observe_all(accounting: Mapping[str, str]) -> list[Observation]:
         observations = [
-            see(*key, submission=submission_by_slot[key], record=records[key], queue=queue, accounts=accounting)
+            resolve_status(
+                *key, submission=submission_by_slot[key], record=records[key], queue=queue, accounts=accounting
+            )
             for key in slots
         ]
         return [
@@ -388,19 +392,19 @@ def _observe(folder: Path, stages: Sequence[Stage], *, require_squeue: bool = Fa
     return observe_all(_query_accounting(unresolved.values())) if unresolved else observations
 
 
-def _add_log_hint(folder: Path, observation: Observed, submission: Submission | None) -> Observed:
+def _add_log_hint(folder: Path, observation: Observation, submission: Submission | None) -> Observation:
     """Point to SLURM's output file if a job failed before llama_c4 started, for example because of a missing module."""
     if submission is None:
         return observation
     status, stream = observation.status, "out" if submission.resources.stderr_to_stdout else "err"
     slurm_log = locate_submitit_folder(folder, submission.resources) / f"{status.job}_0_log.{stream}"
-    if status.state != "failed" or SlotPlace(folder, status.stage, status.slot).log.exists() or not slurm_log.exists():
+    if status.state != "failed" or SlotPaths(folder, status.stage, status.slot).log.exists() or not slurm_log.exists():
         return observation
     return dataclasses.replace(
         observation, status=dataclasses.replace(status, reason=f"{status.reason}; see {slurm_log}")
     )
 
 
-def _needs_accounting(observation: Observed) -> bool:
+def _needs_accounting(observation: Observation) -> bool:
     """Check whether only sacct can determine the job's final state."""
     return observation.status.state in ("unknown", "stopped") and not observation.is_live

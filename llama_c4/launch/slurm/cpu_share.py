@@ -14,7 +14,7 @@ _GPUS = re.compile(r"(?:^|,)gpu(?::[^:,(]+)?:(\d+)")
 _SITE_DEFAULT = "DefCpuPerGPU"
 
 
-def with_share_of_cores(resources: LaunchConfig, environ: Mapping[str, str], cluster: str | None) -> LaunchConfig:
+def add_cpu_share(resources: LaunchConfig, environ: Mapping[str, str], cluster: str | None) -> LaunchConfig:
     """Return the resources with `cpus` set in proportion to the requested GPUs.
 
     The number of cores per GPU is the minimum over the partition's nodes, so that one job per GPU always fits. Nothing
@@ -28,27 +28,27 @@ def with_share_of_cores(resources: LaunchConfig, environ: Mapping[str, str], clu
     if resources.cpus or resources.cpus_per_gpu or not requested_gpus or "SBATCH_CPUS_PER_GPU" in environ:
         return resources
     shares: list[int] = []
-    for partition in scheduler.partitions_named(environ.get("SBATCH_PARTITION", resources.partition), cluster):
+    for partition in scheduler.query_partitions(environ.get("SBATCH_PARTITION", resources.partition), cluster):
         if _SITE_DEFAULT in partition.get("JobDefaults", ""):
             return resources
-        for node in scheduler.nodes(partition.get("Nodes", ""), cluster):
-            gpus = gpus_of(node)
+        for node in scheduler.query_nodes(partition.get("Nodes", ""), cluster):
+            gpus = count_gpus(node)
             if gpus >= requested_gpus:
                 threads = int(node.get("ThreadsPerCore", 1))  # a core's threads cannot be split between jobs
-                shares.append(max(1, cores_of(node, partition) // gpus // threads * threads))
-    if not shares or _SITE_DEFAULT in scheduler.job_defaults(cluster):
+                shares.append(max(1, count_node_cores(node, partition) // gpus // threads * threads))
+    if not shares or _SITE_DEFAULT in scheduler.query_job_defaults(cluster):
         return resources
     cpus = requested_gpus * min(shares)
     return dataclasses.replace(resources, cpus=cpus)  # type: ignore[type-var]  # a pydantic dataclass, unknown to mypy
 
 
-def cores_of(node: Mapping[str, str], partition: Mapping[str, str]) -> int:
+def count_node_cores(node: Mapping[str, str], partition: Mapping[str, str]) -> int:
     """Count the cores of a node that a partition's jobs can use, excluding those reserved for the system."""
     limit = partition.get("MaxCPUsPerNode", "")
     cores = int(node.get("CPUEfctv") or node["CPUTot"])
     return min(cores, int(limit)) if limit.isdigit() else cores
 
 
-def gpus_of(node: Mapping[str, str]) -> int:
+def count_gpus(node: Mapping[str, str]) -> int:
     """Count the GPUs of a node, given its fields from `scontrol show node`."""
     return sum(map(int, _GPUS.findall(node.get("Gres", ""))))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from llama_c4.launch.allocation import passing_caches
+from llama_c4.launch.allocation import find_temporary_cache_variables
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.runtime.torchrun_env import VARIABLES
@@ -41,7 +41,7 @@ REPLACED_VARIABLES = {
 """sbatch option → the variables, without `SBATCH_`, that it replaces. Other options replace their namesake."""
 
 
-def cluster_of(environ: Mapping[str, str]) -> str | None:
+def read_target_cluster(environ: Mapping[str, str]) -> str | None:
     """Return the target cluster on a multi-cluster site, or None for this machine's cluster.
 
     If the variables list several clusters, the first is used, because job dependencies work only within one cluster.
@@ -51,7 +51,7 @@ def cluster_of(environ: Mapping[str, str]) -> str | None:
     return None if first == "all" else first
 
 
-def for_clients(environ: Mapping[str, str]) -> dict[str, str]:
+def build_client_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Build the environment of the commands that query or modify jobs. They get the cluster through `--clusters`."""
     return {
         name: value
@@ -60,7 +60,9 @@ def for_clients(environ: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def for_sbatch(environ: Mapping[str, str], resources: LaunchConfig, cluster: str | None) -> dict[str, str]:
+def build_sbatch_environment(
+    environ: Mapping[str, str], resources: LaunchConfig, cluster: str | None
+) -> dict[str, str]:
     """Build the environment of sbatch, which its jobs inherit. Inside a job, that job's SLURM variables are removed.
 
     Args:
@@ -71,7 +73,7 @@ def for_sbatch(environ: Mapping[str, str], resources: LaunchConfig, cluster: str
     if resources.num_gpus is not None:
         names += [*GPU_VARIABLES, *(["GRES"] if "gpu" in environ.get("SBATCH_GRES", "") else [])]
     replaced = {f"SBATCH_{name.upper().replace('-', '_')}" for name in names}
-    excluded = {*VARIABLES, *passing_caches(environ), *RESERVED_VARIABLES, *replaced}
+    excluded = {*VARIABLES, *find_temporary_cache_variables(environ), *RESERVED_VARIABLES, *replaced}
     inherited = {
         name: value
         for name, value in environ.items()

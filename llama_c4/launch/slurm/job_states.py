@@ -11,12 +11,12 @@ from dataclasses import dataclass
 
 from llama_c4.launch.manifest import Submission
 from llama_c4.launch.paths import SlotRecord
-from llama_c4.launch.slurm.scheduler import AT_WORK, PREEMPTED, WAITING, Queued
+from llama_c4.launch.slurm.scheduler import PENDING_STATES, PREEMPTED, RUNNING_STATES, QueueEntry
 from llama_c4.launch.stages import ENDED, SlotState, SlotStatus
 
 
 @dataclass(frozen=True)
-class Observed:
+class Observation:
     """A job's status and its presence in the queue.
 
     Attributes:
@@ -27,15 +27,15 @@ class Observed:
     is_live: bool | None
 
 
-def see(
+def resolve_status(
     stage: str,
     slot: int,
     *,
     submission: Submission | None,
     record: SlotRecord | None,
-    queue: Mapping[str, Queued] | None,
+    queue: Mapping[str, QueueEntry] | None,
     accounts: Mapping[str, str],
-) -> Observed:
+) -> Observation:
     """Combine the sources of information about one job into its status.
 
     Args:
@@ -46,8 +46,8 @@ def see(
     """
     starts = 0 if record is None else record.starts
     if submission is None or submission.job is None:
-        return Observed(SlotStatus(stage=stage, slot=slot, state="pending", starts=starts), is_live=False)
-    job = submission.job_of(slot) or ""
+        return Observation(SlotStatus(stage=stage, slot=slot, state="pending", starts=starts), is_live=False)
+    job = submission.format_job_id(slot) or ""
     current_record = record if record is not None and record.submission == submission.name else None
     row = None if queue is None else queue.get(job)
     is_live = None if queue is None else row is not None and row.is_live
@@ -66,17 +66,17 @@ def see(
             )
     else:
         state, reason = _infer_unlisted_state(submission, slot, current_record, has_queue=queue is not None)
-    return Observed(SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=starts, reason=reason), is_live)
+    return Observation(SlotStatus(stage=stage, slot=slot, state=state, job=job, starts=starts, reason=reason), is_live)
 
 
 def _translate_slurm_state(slurm_state: str, current_record: SlotRecord | None) -> tuple[SlotState, str]:
-    if slurm_state in WAITING:
+    if slurm_state in PENDING_STATES:
         return (
             ("pending", "")
             if current_record is None
             else ("stopped", current_record.reason or "waiting for its next attempt")
         )
-    if slurm_state in AT_WORK:
+    if slurm_state in RUNNING_STATES:
         return "running", ""
     if slurm_state == "COMPLETED":
         return "succeeded", ""

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from llama_c4.launch.settings.schema import LAUNCHER, LaunchConfig
 from llama_c4.launch.slurm import scheduler
-from llama_c4.launch.slurm.cpu_share import cores_of, gpus_of, with_share_of_cores
-from llama_c4.launch.slurm.environment import GPU_VARIABLES, cluster_of, for_sbatch
+from llama_c4.launch.slurm.cpu_share import add_cpu_share, count_gpus, count_node_cores
+from llama_c4.launch.slurm.environment import GPU_VARIABLES, build_sbatch_environment, read_target_cluster
 from llama_c4.launch.slurm.sbatch import build_arguments
 from llama_c4.launch.stages import Stage
 from llama_c4.log import get_logger
@@ -71,12 +71,12 @@ def check_stages(stages: Sequence[Stage]) -> list[str]:
 
 
 def _check_resources(names: str, resources: LaunchConfig) -> Iterator[str]:
-    cluster = cluster_of(os.environ)
-    environ = for_sbatch(os.environ, resources, cluster)
-    partitions = scheduler.partitions_named(environ.get("SBATCH_PARTITION", resources.partition), cluster)
-    nodes = [(node, row) for row in partitions for node in scheduler.nodes(row.get("Nodes", ""), cluster)]
-    requested = with_share_of_cores(resources, environ, cluster)
-    rejection = scheduler.refusal(build_arguments(requested), environ)
+    cluster = read_target_cluster(os.environ)
+    environ = build_sbatch_environment(os.environ, resources, cluster)
+    partitions = scheduler.query_partitions(environ.get("SBATCH_PARTITION", resources.partition), cluster)
+    nodes = [(node, row) for row in partitions for node in scheduler.query_nodes(row.get("Nodes", ""), cluster)]
+    requested = add_cpu_share(resources, environ, cluster)
+    rejection = scheduler.check_submission(build_arguments(requested), environ)
     if rejection:
         is_node_error = any(message in rejection for message in TRANSIENT_ERRORS)
         if not (is_node_error and any(_fits_on_node(*node, requested) for node in nodes)):
@@ -92,7 +92,7 @@ def _check_resources(names: str, resources: LaunchConfig) -> Iterator[str]:
     gpus_unspecified = resources.num_gpus is None and not any(
         f"SBATCH_{name}" in environ for name in (*GPU_VARIABLES, "GRES")
     )
-    if gpus_unspecified and any(gpus_of(node) for node, _ in nodes):
+    if gpus_unspecified and any(count_gpus(node) for node, _ in nodes):
         logger.info(
             f"{names}: no GPU was requested, but some nodes have GPUs. "
             f"Set {LAUNCHER}gpus_per_node=1, or 0 for a CPU job."
@@ -102,9 +102,9 @@ def _check_resources(names: str, resources: LaunchConfig) -> Iterator[str]:
     if time is None:
         return
     limit = resources.describe(key) if key == "time" else f"{key}={time}"
-    seconds, qos = seconds_of(time), environ.get("SBATCH_QOS", resources.qos)
+    seconds, qos = parse_time_limit(time), environ.get("SBATCH_QOS", resources.qos)
     # Many clusters accept a job that exceeds its partition's time limit, and then never start it.
-    is_too_long = bool(partitions) and all(seconds_of(row["MaxTime"]) < seconds for row in partitions)
+    is_too_long = bool(partitions) and all(parse_time_limit(row["MaxTime"]) < seconds for row in partitions)
     if is_too_long and not (qos is not None and scheduler.may_exceed_partitions(qos)):
         allowed = ", ".join(f"{row['PartitionName']} allows {row['MaxTime']}" for row in partitions)
         yield (
@@ -127,22 +127,24 @@ def _fits_on_node(node: Mapping[str, str], partition: Mapping[str, str], request
     gpu_types = re.findall(r"([^:,]+):", ",".join(requested.gpu_specs.values()))
     features = set(re.split(r"[][&|,()*]+", requested.constraint or ""))
     return (
-        cores_of(node, partition) >= cpus
-        and gpus_of(node) >= gpus
+        count_node_cores(node, partition) >= cpus
+        and count_gpus(node) >= gpus
         and all(f"gpu:{gpu_type}:" in node.get("Gres", "") for gpu_type in gpu_types)
         and usable_mib >= multiplier * int(memory.rstrip("KMGT")) * _MEBIBYTES.get(memory[-1], 1)
         and (requested.constraint is None or bool(features & set(node["AvailableFeatures"].split(","))))
     )
 
 
-def too_short(resources: LaunchConfig, seconds: float) -> str | None:
+def check_time_budget(resources: LaunchConfig, seconds: float) -> str | None:
     """Return an error if a run that takes `seconds` cannot finish within all permitted attempts; otherwise None."""
     restarts, timeouts = resources.restarts or 0, resources.max_num_timeout
     field, requeues = (
         ("restarts", restarts) if timeouts is None or timeouts > restarts else ("max_num_timeout", timeouts)
     )
     attempts = 1 + requeues
-    if resources.time is None or seconds <= attempts * (seconds_of(resources.time) - (resources.signal_seconds or 0)):
+    if resources.time is None or seconds <= attempts * (
+        parse_time_limit(resources.time) - (resources.signal_seconds or 0)
+    ):
         return None
     return (
         f"a run takes about {seconds / 3600:.3g} hours, more than {resources.describe('time')} "
@@ -150,7 +152,7 @@ def too_short(resources: LaunchConfig, seconds: float) -> str | None:
     )
 
 
-def seconds_of(text: str) -> float:
+def parse_time_limit(text: str) -> float:
     """Convert a SLURM time to seconds. Zero and keywords such as UNLIMITED become infinity."""
     match = re.fullmatch(r"(?:(\d+)-)?(\d+(?::\d+){0,2})", text)
     if match is None:

@@ -7,9 +7,9 @@ import time
 from collections.abc import Mapping
 from datetime import datetime, timedelta
 
-from llama_c4.launch.job import Start
+from llama_c4.launch.job import Attempt
 from llama_c4.launch.slurm import scheduler
-from llama_c4.launch.slurm.limits import seconds_of
+from llama_c4.launch.slurm.limits import parse_time_limit
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.runtime.atomic_io import read_json, write_json
 
@@ -22,7 +22,7 @@ EARLY_SIGNAL_SECONDS = 60
 """SLURM may send the warning signal this much earlier than requested."""
 
 
-def restarts_so_far(environ: Mapping[str, str]) -> int:
+def read_restart_count(environ: Mapping[str, str]) -> int:
     """Return the number of times that SLURM has restarted this job."""
     text = environ.get("SLURM_RESTART_COUNT", "")
     return int(text) if text.isdigit() else 0
@@ -57,7 +57,7 @@ def requeue(job: str, *, pause_seconds: float = PAUSE_SECONDS) -> str:
     return f"the checkpoint is saved, but `scontrol requeue {job}` failed: {reason}; run the same command to resume"
 
 
-def count_timeout(attempt: Start, job: str) -> str:
+def count_timeout(attempt: Attempt, job: str) -> str:
     """Count a stop at the time limit against `max_num_timeout`.
 
     Returns:
@@ -70,9 +70,9 @@ def count_timeout(attempt: Start, job: str) -> str:
     times = re.search(r"\bRunTime=([\d:-]+) TimeLimit=(\S+)", details)
     if times is None or times[1] == "00:00:00" or re.search(r"\bPreemptTime=\d", details):
         return ""
-    if seconds_of(times[2]) - seconds_of(times[1]) > (resources.signal_seconds or 0) + EARLY_SIGNAL_SECONDS:
+    if parse_time_limit(times[2]) - parse_time_limit(times[1]) > (resources.signal_seconds or 0) + EARLY_SIGNAL_SECONDS:
         return ""
-    path, name = attempt.place.record.with_suffix(".timeouts"), attempt.submission.name
+    path, name = attempt.paths.record.with_suffix(".timeouts"), attempt.submission.name
     timeouts = 1 + (read_json(path).get(name, 0) if path.exists() else 0)
     write_json(path, {name: timeouts})
     if timeouts <= resources.max_num_timeout:
@@ -83,7 +83,7 @@ def count_timeout(attempt: Start, job: str) -> str:
 def _show_task(job: str) -> str:
     """Return the job's line of `scontrol show job`; empty if the controller does not respond."""
     try:
-        text = scheduler.show(job)
+        text = scheduler.show_job(job)
     except SchedulerError:
         return ""
     array, _, task = job.partition("_")

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from llama_c4.config.errors import TrainingError
-from llama_c4.launch.slurm.environment import for_clients
+from llama_c4.launch.slurm.environment import build_client_environment
 
 TIMEOUT_SECONDS = 60.0
 ATTEMPTS = 3
@@ -22,7 +22,7 @@ PAUSE_SECONDS = 1.0
 DEFAULT_MAX_ARRAY_SIZE = 1001
 """SLURM's default for MaxArraySize."""
 
-WAITING = (
+PENDING_STATES = (
     "PENDING",
     "REQUEUED",
     "REQUEUE_FED",
@@ -34,7 +34,7 @@ WAITING = (
 )
 PREEMPTED = "PREEMPTED"
 """In squeue, the final state of a job that is not requeued. A requeued job becomes PENDING immediately."""
-AT_WORK = ("RUNNING", "COMPLETING", "CONFIGURING", "SIGNALING", "STAGE_OUT", "RESIZING")
+RUNNING_STATES = ("RUNNING", "COMPLETING", "CONFIGURING", "SIGNALING", "STAGE_OUT", "RESIZING")
 HELD_REASON = "JobHeldUser"
 
 
@@ -47,7 +47,7 @@ class SchedulerError(TrainingError):
 
 
 @dataclass(frozen=True)
-class Queued:
+class QueueEntry:
     """One row of squeue: the job id (`12_3` for an array task), state, reason and job name."""
 
     job: str
@@ -57,14 +57,14 @@ class Queued:
 
     @property
     def is_live(self) -> bool:
-        return self.state in (*WAITING, *AT_WORK)
+        return self.state in (*PENDING_STATES, *RUNNING_STATES)
 
     @property
     def is_held(self) -> bool:
         return self.state == "PENDING" and self.reason == HELD_REASON
 
 
-def queue(names: Collection[str], cluster: str | None = None) -> list[Queued]:
+def query_queue(names: Collection[str], cluster: str | None = None) -> list[QueueEntry]:
     """List the jobs with one of these names that the controller still tracks, including ended jobs.
 
     Raises:
@@ -76,10 +76,10 @@ def queue(names: Collection[str], cluster: str | None = None) -> list[Queued]:
     options = ("--noheader", "--array", "--all", "--states=all", "--format=%i|%T|%r|%j")
     text = _run_command("squeue", *options, f"--name={','.join(sorted(names))}", cluster=cluster)
     rows = [line.strip().split("|", 3) for line in text.splitlines()]
-    return [Queued(*row) for row in rows if len(row) == 4 and row[3] in names and row[1] != "REVOKED"]
+    return [QueueEntry(*row) for row in rows if len(row) == 4 and row[3] in names and row[1] != "REVOKED"]
 
 
-def accounting(jobs: Collection[str], cluster: str | None = None) -> dict[str, str]:
+def query_accounting(jobs: Collection[str], cluster: str | None = None) -> dict[str, str]:
     """Return job id → latest state in sacct, such as `FAILED`. The result is empty if accounting is unavailable.
 
     Args:
@@ -97,14 +97,14 @@ def accounting(jobs: Collection[str], cluster: str | None = None) -> dict[str, s
     return {job: state.split(" ")[0].rstrip("+") for job, state in job_rows if state}
 
 
-def max_array_size(cluster: str | None = None) -> int:
+def query_max_array_size(cluster: str | None = None) -> int:
     """Return the maximum number of tasks per array, or SLURM's default if the controller does not report it."""
     config = _query_config(cluster)
     tasks = re.findall(r"\bmax_array_tasks=(\d+)", config.get("SchedulerParameters", ""))
     return max(1, min(map(int, (config.get("MaxArraySize", DEFAULT_MAX_ARRAY_SIZE), *tasks))))
 
 
-def job_defaults(cluster: str | None = None) -> str:
+def query_job_defaults(cluster: str | None = None) -> str:
     """Return the cluster-wide `JobDefaults`, such as `DefCpuPerGPU=8`, or "" if there are none."""
     return _query_config(cluster).get("JobDefaults", "")
 
@@ -118,7 +118,7 @@ def _query_config(cluster: str | None) -> dict[str, str]:
     return dict(re.findall(r"^(\w+) *= *(.*)$", text, re.MULTILINE))
 
 
-def refusal(options: Sequence[str], environ: Mapping[str, str]) -> str:
+def check_submission(options: Sequence[str], environ: Mapping[str, str]) -> str:
     """Run `sbatch --test-only` with these options, and return its error or "". Nothing is submitted."""
     try:
         _run_command("sbatch", "--test-only", *options, "--wrap=true", environ=environ)
@@ -127,7 +127,7 @@ def refusal(options: Sequence[str], environ: Mapping[str, str]) -> str:
     return ""
 
 
-def partitions_named(names: str | None, cluster: str | None = None) -> list[dict[str, str]]:
+def query_partitions(names: str | None, cluster: str | None = None) -> list[dict[str, str]]:
     """Return the fields of `scontrol show partition` for the given partitions.
 
     Args:
@@ -141,7 +141,7 @@ def partitions_named(names: str | None, cluster: str | None = None) -> list[dict
     ]
 
 
-def nodes(names: str, cluster: str | None = None) -> list[dict[str, str]]:
+def query_nodes(names: str, cluster: str | None = None) -> list[dict[str, str]]:
     """Return the fields of `scontrol show node` for a SLURM host list, such as `n[1-4]`."""
     return [row for row in _query_scontrol("node", names, cluster=cluster) if "NodeName" in row]
 
@@ -169,7 +169,7 @@ def release(job: str, cluster: str | None = None) -> None:
     _run_command("scontrol", "release", job, cluster=cluster, attempts=ATTEMPTS)
 
 
-def show(job: str) -> str:
+def show_job(job: str) -> str:
     """Return `scontrol show job` for a job on this cluster, with one line per task. Raises SchedulerError."""
     return _run_command("scontrol", "--oneliner", "show", "job", job)
 
@@ -190,7 +190,7 @@ def _run_command(
 ) -> str:
     cluster_option = [] if cluster is None else [f"--clusters={cluster}"]
     command = [args[0], *cluster_option, *args[1:]]
-    environ = for_clients(os.environ) if environ is None else environ
+    environ = build_client_environment(os.environ) if environ is None else environ
     for attempt in range(attempts):
         if attempt:
             time.sleep(PAUSE_SECONDS)

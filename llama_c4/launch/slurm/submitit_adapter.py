@@ -16,15 +16,15 @@ from typing import Any
 import submitit
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.launch.allocation import ANY
+from llama_c4.launch.allocation import ANY_ARCHITECTURE
 from llama_c4.launch.entry import slurm_job
 from llama_c4.launch.paths import locate_submitit_folder
 from llama_c4.launch.settings.schema import LaunchConfig
-from llama_c4.launch.slurm.cpu_share import with_share_of_cores
-from llama_c4.launch.slurm.environment import for_sbatch
+from llama_c4.launch.slurm.cpu_share import add_cpu_share
+from llama_c4.launch.slurm.environment import build_sbatch_environment
 from llama_c4.launch.slurm.sbatch import build_options
 from llama_c4.launch.slurm.scheduler import SchedulerError
-from llama_c4.runtime.torchrun_env import environment_with
+from llama_c4.runtime.torchrun_env import override_environment
 
 IGNORE_USR2 = """bash -c 'trap "" USR2; exec "$@"' bash"""
 """Command prefix that ignores the stop signal until Python installs its handler.
@@ -57,8 +57,8 @@ def submit_held(
         SchedulerError: sbatch rejected the job.
         ConfigError: SLURM is not installed on this machine.
     """
-    environ = for_sbatch(os.environ, resources, cluster)
-    resources = with_share_of_cores(resources, environ, cluster)
+    environ = build_sbatch_environment(os.environ, resources, cluster)
+    resources = add_cpu_share(resources, environ, cluster)
     python = f"{IGNORE_USR2} {resources.python or shlex.quote(sys.executable)}"
     if not resources.use_srun:
         python = f"exec {python}"  # replaces the batch shell, which is the only process that gets the signal
@@ -74,7 +74,7 @@ def submit_held(
     job_folder = str(folder.resolve())
     try:
         # submitit has no parameter for the environment of sbatch.
-        with environment_with(dict.fromkeys(os.environ) | environ):
+        with override_environment(dict.fromkeys(os.environ) | environ):
             jobs = executor.map_array(
                 slurm_job, [call] * len(slots), [job_folder] * len(slots), [stage] * len(slots), list(slots)
             )
@@ -115,7 +115,7 @@ def _build_parameters(
 def _build_setup(resources: LaunchConfig) -> list[str]:
     """Build the bash commands that precede srun: the exports for the node's architecture, then the user's `setup`."""
     by_architecture = dict(resources.environment or {})
-    lines = _format_exports(by_architecture.pop(ANY, {}))
+    lines = _format_exports(by_architecture.pop(ANY_ARCHITECTURE, {}))
     if by_architecture:
         cases = [
             line for key, values in by_architecture.items() for line in (f"{key})", *_format_exports(values), ";;")

@@ -10,18 +10,18 @@ from llama_c4.config.errors import TrainingError, UserError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.sweep import Job
 from llama_c4.log import get_logger
-from llama_c4.run.data_checks import Prepared
+from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.hydra.job import HydraJob, describe_job, run_hydra_job
-from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 
 logger = get_logger(__name__)
 
-Train = Callable[[RunConfig, Prepared | None], int]
+Train = Callable[[RunConfig, RunInputs | None], int]
 """Trains one configuration, given its plan and token cache if they are open, and returns the exit code."""
 
 
 def run_basic_sweep(
-    jobs: Sequence[Job], prepared_runs: Sequence[Prepared | None], train: Train
+    jobs: Sequence[Job], prepared_runs: Sequence[RunInputs | None], train: Train
 ) -> tuple[int, list[str]]:
     """Train all jobs, and return the exit code and one line per failed job.
 
@@ -34,7 +34,7 @@ def run_basic_sweep(
         logger.info(f"[{job.number + 1}/{len(jobs)}] {name}: {job.label}")
         hydra_job = describe_job(job.config, job.overrides, job_num=job.hydra_job_num)
         code, reason = try_job(hydra_job, partial(train, job.config, prepared_run))
-        if code in EXITS_OF_STOPPED:
+        if code in STOP_EXIT_CODES:
             logger.error(f"{name} was stopped; run the same command to resume")
             raise SystemExit(code)
         if code:

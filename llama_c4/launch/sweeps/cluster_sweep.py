@@ -19,16 +19,22 @@ from pathlib import Path
 
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.errors import CheckpointError, ConfigError, UserError
-from llama_c4.config.formatting import counted, path_word
+from llama_c4.config.formatting import format_count, quote_path
 from llama_c4.config.identity import recipe_identity, run_folder
 from llama_c4.config.sweep import Job
-from llama_c4.launch.clusters import cluster_named
-from llama_c4.launch.monitor import follow, outcome
-from llama_c4.launch.paths import SlotPlace, make_folders
+from llama_c4.launch.clusters import load_cluster
+from llama_c4.launch.monitor import collect_outcome, submit_and_wait
+from llama_c4.launch.paths import SlotPaths, make_folders
 from llama_c4.launch.settings.schema import LaunchConfig
 from llama_c4.launch.stages import TRAIN_CALL, Cluster, SlotStatus, Stage
 from llama_c4.launch.stored_jobs import store_jobs
-from llama_c4.launch.sweeps.cost_forecast import check_data, expected_device, forecast_table, forecasts, known_rates
+from llama_c4.launch.sweeps.cost_forecast import (
+    check_data,
+    forecast_stages,
+    format_forecast,
+    predict_device,
+    read_throughputs,
+)
 from llama_c4.launch.sweeps.submitted_runs import (
     STAGE,
     SubmittedRun,
@@ -55,7 +61,7 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
         ConfigError: A job cannot run, or its run folder belongs to another recipe.
         TrainingError: The scheduler rejected the jobs.
     """
-    folder, cluster = locate_sweep_folder(jobs, on=on), cluster_named(on)
+    folder, cluster = locate_sweep_folder(jobs, on=on), load_cluster(on)
     stage = Stage(name=STAGE, num_slots=len(jobs), call=TRAIN_CALL, resources=launch)
     _preflight(jobs, stage, cluster)
     submitted = find_submitted(jobs, folder, on=on)
@@ -69,13 +75,13 @@ def run_cluster_sweep(jobs: Sequence[Job], *, on: str, launch: LaunchConfig) -> 
         remaining = _restore_order(folder, remaining)
         write_plan(folder, remaining)
         _link_folder(folder, remaining)
-        statuses = follow(folder, [replace(stage, num_slots=len(remaining))], on=on, cluster=cluster)
+        statuses = submit_and_wait(folder, [replace(stage, num_slots=len(remaining))], on=on, cluster=cluster)
         ended = [(status, remaining[status.slot], folder) for status in statuses]
     if launch.detach and ((remaining and not ended) or any(run.is_active for run in submitted)):
         return 0, []
     for other_folder, slots in other_sweeps.items():
         ended += [(status, slots[status.slot], other_folder) for status in wait_for_slots(other_folder, set(slots))]
-    code, failed = outcome([status for status, _, _ in ended])
+    code, failed = collect_outcome([status for status, _, _ in ended])
     return code, [_format_failure(status, job, owner) for status, job, owner in ended if status in failed]
 
 
@@ -85,14 +91,14 @@ def _report_submitted(submitted: Sequence[SubmittedRun], total: int) -> dict[Pat
     for run in submitted:
         folders.setdefault(run.folder, {})[run.slot] = run.job
     for folder, slots in folders.items():
-        count = f"{len(slots)} of {counted(total, 'job')}"
-        logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {path_word(folder)}`")
+        count = f"{len(slots)} of {format_count(total, 'job')}"
+        logger.info(f"{count} already submitted, with the earlier settings: `llama-c4 jobs {quote_path(folder)}`")
     return folders
 
 
 def _restore_order(folder: Path, jobs: Sequence[Job]) -> list[Job]:
     """Order jobs as in the folder's plan, because the states of slots are stored by index."""
-    paths = SlotPlace(folder, STAGE, 0)
+    paths = SlotPaths(folder, STAGE, 0)
     if not paths.plan.exists():
         return list(jobs)
     by_run = {str(run_folder(job.config)): job for job in jobs}
@@ -119,9 +125,13 @@ def _link_folder(folder: Path, jobs: Sequence[Job]) -> None:
 
 def _preflight(jobs: Sequence[Job], stage: Stage, cluster: Cluster) -> None:
     """Print the cost forecast, and raise ConfigError if any job could not run."""
-    throughputs = known_rates(Path(jobs[0].config.run.output_dir))
-    device = expected_device(is_local=cluster.is_here, gpus=stage.resources.num_gpus)
-    print(forecast_table(forecasts({STAGE: len(jobs)}, {STAGE: jobs}, given={}, history=throughputs, device=device)))
+    throughputs = read_throughputs(Path(jobs[0].config.run.output_dir))
+    device = predict_device(is_local=cluster.is_local, gpus=stage.resources.num_gpus)
+    print(
+        format_forecast(
+            forecast_stages({STAGE: len(jobs)}, {STAGE: jobs}, given={}, history=throughputs, device=device)
+        )
+    )
     errors = [*cluster.check_stages([stage]), *check_data(jobs)]
     for job in jobs:
         try:
@@ -146,7 +156,7 @@ def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
     hydra_jobs = describe_jobs((job.config, job.overrides, job.hydra_job_num) for job in jobs)
     check_jobs(hydra_jobs)
     make_folders(folder, STAGE)
-    paths = SlotPlace(folder, STAGE, 0)
+    paths = SlotPaths(folder, STAGE, 0)
     configs = paths.plan.parent / "configs"
     configs.mkdir(exist_ok=True)
     for slot, job in enumerate(jobs):
@@ -165,7 +175,7 @@ def write_plan(folder: Path, jobs: Sequence[Job]) -> None:
 
 
 def _format_failure(status: SlotStatus, job: Job, folder: Path) -> str:
-    log = SlotPlace(folder, status.stage, status.slot).log
+    log = SlotPaths(folder, status.stage, status.slot).log
     path = log if log.exists() else run_folder(job.config)
     hint = f"; see {path}" if path.exists() else ""
-    return f"job {job.number} ({job.label}): {status.told.splitlines()[0]}{hint}"
+    return f"job {job.number} ({job.label}): {status.description.splitlines()[0]}{hint}"

@@ -13,22 +13,22 @@ from pathlib import Path
 from statistics import median
 from typing import Literal, Protocol
 
-from llama_c4.checkpoint.epoch_policy import export_epochs
+from llama_c4.checkpoint.epoch_policy import select_checkpoint_epochs
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
-from llama_c4.config.formatting import duration
-from llama_c4.config.identity import differences, settings_of_kind
+from llama_c4.config.formatting import format_duration
+from llama_c4.config.identity import diff_settings, select_settings
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.config.workers import num_workers
 from llama_c4.data.cache import TokenCache
 from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.launch.local_gpus import visible_gpus
 from llama_c4.metrics import formatting
-from llama_c4.metrics.formatting import aligned
+from llama_c4.metrics.formatting import align_columns
 from llama_c4.model.accounting import num_non_embedding, num_parameters
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.results.run_summary import RunSummary, scan
-from llama_c4.run.data_checks import Prepared, is_done, prepared
-from llama_c4.run.estimate import memory_bytes, plan_of
+from llama_c4.run.data_checks import RunInputs, is_done, open_run_inputs
+from llama_c4.run.estimate import build_run_plan, estimate_run_memory
 from llama_c4.run.loggers import check_loggers
 
 MOMENTS = {"sgd": 0, "heavy_ball": 1, "nesterov": 1, "sign": 1, "accum_adamw": 3}
@@ -53,12 +53,12 @@ BenchmarkLookup = Callable[[RunConfig], float | None]
 """Returns a run's throughput in targets per second, if it was benchmarked on the jobs' machine."""
 
 
-def never_measured(config: RunConfig) -> float | None:
+def skip_benchmark_lookup(config: RunConfig) -> float | None:
     """Return None. Use this for jobs on another machine, to which local benchmarks do not apply."""
     return None
 
 
-class Planned(Protocol):
+class ForecastRun(Protocol):
     """A run that could be submitted: its config, the overrides that compose it, and its label."""
 
     @property
@@ -100,23 +100,23 @@ class Forecast:
     device: Device
 
     @property
-    def hours_of_a_run(self) -> float | None:
+    def hours_per_run(self) -> float | None:
         return None if self.rate is None else self.targets / self.rate / 3600
 
     @property
     def hours(self) -> float | None:
         """Total hours if the runs train sequentially."""
-        return None if self.hours_of_a_run is None else self.num_jobs * self.hours_of_a_run
+        return None if self.hours_per_run is None else self.num_jobs * self.hours_per_run
 
 
-def forecasts(
+def forecast_stages(
     num_jobs: Mapping[str, int],
-    runs: Mapping[str, Sequence[Planned]],
+    runs: Mapping[str, Sequence[ForecastRun]],
     *,
     given: Mapping[str, float],
     history: Throughputs,
     device: Device,
-    measured: BenchmarkLookup = never_measured,
+    measured: BenchmarkLookup = skip_benchmark_lookup,
 ) -> list[Forecast]:
     """Forecast the cost of each stage.
 
@@ -137,7 +137,7 @@ def forecasts(
     ]
 
 
-def expected_device(*, is_local: bool, gpus: int | None = None) -> Device:
+def predict_device(*, is_local: bool, gpus: int | None = None) -> Device:
     """Predict the device type of local runs, or of remote jobs that request `gpus` GPUs."""
     return "cpu" if gpus == 0 or (is_local and not visible_gpus()) else "cuda"
 
@@ -151,7 +151,7 @@ def _forecast_stage(
     device: Device,
     measured: BenchmarkLookup,
 ) -> Forecast:
-    largest = max(configs, key=lambda config: plan_of(config).total_targets * num_parameters(config.model))
+    largest = max(configs, key=lambda config: build_run_plan(config).total_targets * num_parameters(config.model))
     parameters, workers = num_parameters(largest.model), num_workers(largest.topology) or 1
     rate, source = _choose_throughput(stage, given, history.get((parameters, workers), ()))
     if rate is None and (rate := measured(largest)) is not None:
@@ -164,12 +164,14 @@ def _forecast_stage(
         num_jobs=num_jobs,
         num_parameters=parameters,
         num_workers=workers,
-        targets=plan_of(largest).total_targets,
+        targets=build_run_plan(largest).total_targets,
         rate=rate,
         source=source,
-        disk_bytes=num_jobs * max(kept_bytes(config) for config in configs),
-        working_bytes=max(NUM_RECOVERY_CHECKPOINTS * state_bytes(config, in_update=True) for config in configs),
-        memory_bytes=max(memory_bytes(config, run_device) for config in configs),
+        disk_bytes=num_jobs * max(estimate_disk_bytes(config) for config in configs),
+        working_bytes=max(
+            NUM_RECOVERY_CHECKPOINTS * estimate_checkpoint_bytes(config, in_update=True) for config in configs
+        ),
+        memory_bytes=max(estimate_run_memory(config, run_device) for config in configs),
         device=run_device,
     )
 
@@ -183,7 +185,7 @@ def _choose_throughput(stage: str, given: Mapping[str, float], rates: Sequence[f
     return median(rates), f"median of {len(rates)} finished runs of this size"
 
 
-def rates_of(arguments: Sequence[str]) -> dict[str, float]:
+def parse_rates(arguments: Sequence[str]) -> dict[str, float]:
     """Parse `--rate` values such as `1.6e6` or `20m=1.6e6` into stage ("" for all) → throughput. Raises ConfigError."""
     rates: dict[str, float] = {}
     for argument in arguments:
@@ -200,7 +202,7 @@ def rates_of(arguments: Sequence[str]) -> dict[str, float]:
     return rates
 
 
-def known_rates(folder: Path) -> Throughputs:
+def read_throughputs(folder: Path) -> Throughputs:
     """Read the throughputs of the finished runs below a folder, which may be missing."""
     try:
         runs = scan(folder)
@@ -219,7 +221,7 @@ def _count_workers(run: RunSummary) -> int:
     return int(run.settings.get("topology.num_workers") or 1)
 
 
-def state_bytes(config: RunConfig, *, in_update: bool = False) -> int:
+def estimate_checkpoint_bytes(config: RunConfig, *, in_update: bool = False) -> int:
     """Estimate a checkpoint's size: every worker's weights and optimizer state, plus the gradients mid-update."""
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     values = (1 + MOMENTS.get(config.optim.name, 2) + in_update) * num_parameters(config.model)
@@ -228,22 +230,22 @@ def state_bytes(config: RunConfig, *, in_update: bool = False) -> int:
     return bytes_per_value * values * (num_workers(config.topology) or 1)
 
 
-def kept_bytes(config: RunConfig) -> int:
+def estimate_disk_bytes(config: RunConfig) -> int:
     """Estimate a finished run's size: final.pt and epoch checkpoints (per its policy), plus the dynamics files."""
     training = config.training
-    num_epoch_checkpoints = len(export_epochs(training, num_epochs=plan_of(config).num_epochs))
+    num_epoch_checkpoints = len(select_checkpoint_epochs(training, num_epochs=build_run_plan(config).num_epochs))
     workers = num_workers(config.topology) or 1
     bytes_per_value = 8 if config.runtime.precision == "float64" else 4
     weights = bytes_per_value * num_parameters(config.model) * (1 if workers == 1 else workers + 1)
-    checkpoint_bytes = (training.checkpoint_policy != "none") * state_bytes(config) + num_epoch_checkpoints * (
-        state_bytes(config) + weights
-    )
-    return checkpoint_bytes + dynamics_bytes(config)
+    checkpoint_bytes = (training.checkpoint_policy != "none") * estimate_checkpoint_bytes(
+        config
+    ) + num_epoch_checkpoints * (estimate_checkpoint_bytes(config) + weights)
+    return checkpoint_bytes + estimate_dynamics_bytes(config)
 
 
-def dynamics_bytes(config: RunConfig) -> int:
+def estimate_dynamics_bytes(config: RunConfig) -> int:
     """Estimate the size of the stored gradients, updates and token losses. Other `dynamics` output is negligible."""
-    dynamics, updates = config.dynamics, range(1, plan_of(config).num_updates + 1)
+    dynamics, updates = config.dynamics, range(1, build_run_plan(config).num_updates + 1)
     excluded = sum(
         size for name, size in _count_parameter_elements(config.model).items() if name in dynamics.files_without
     )
@@ -268,37 +270,37 @@ def _count_parameter_elements(model: ModelConfig) -> dict[str, int]:
     return {"embedding.weight": model.vocab_size * width, **layers, "norm.weight": width}
 
 
-def check_data(runs: Sequence[Planned]) -> list[str]:
+def check_data(runs: Sequence[ForecastRun]) -> list[str]:
     """Return the errors that `open_data` finds in the runs' token caches."""
     return open_data(runs)[1]
 
 
-def open_data(runs: Sequence[Planned]) -> tuple[list[Prepared | None], list[str]]:
+def open_data(runs: Sequence[ForecastRun]) -> tuple[list[RunInputs | None], list[str]]:
     """Open the token caches of all unfinished runs. Runs with the same data settings share one open cache.
 
     Returns:
         Each run's plan and token cache (None if the run is finished or its cache is unusable), and one error per
         unusable cache. The error includes the command that prepares the cache for the run that needs the most tokens.
     """
-    prepared_runs: list[Prepared | None] = [None] * len(runs)
+    prepared_runs: list[RunInputs | None] = [None] * len(runs)
     caches: dict[object, TokenCache] = {}
     errors: dict[str, tuple[dict[str, object], str]] = {}
     unfinished = [number for number, run in enumerate(runs) if not is_done(run.config)]
     for logging in dict.fromkeys(runs[number].config.logging for number in unfinished):
         check_loggers(logging)
-    plans = {number: plan_of(runs[number].config) for number in unfinished}
+    plans = {number: build_run_plan(runs[number].config) for number in unfinished}
     for number in sorted(unfinished, key=lambda n: -(runs[n].config.data.fixed_tokens or plans[n].total_targets)):
         config, plan = runs[number].config, plans[number]
         cache_dir, cache_key = config.data.cache_dir, (repr(config.data), config.model, plan.total_blocks)
         try:
-            caches[cache_key] = caches.get(cache_key) or prepared(config, runs[number].overrides).cache
-            prepared_runs[number] = Prepared(plan, caches[cache_key])
+            caches[cache_key] = caches.get(cache_key) or open_run_inputs(config, runs[number].overrides).cache
+            prepared_runs[number] = RunInputs(plan, caches[cache_key])
         except DataError as error:
-            recipe = settings_of_kind(config, "recipe")
+            recipe = select_settings(config, "recipe")
             first_recipe, _ = errors.setdefault(cache_dir, (recipe, str(error)))
             conflicts = [
                 key
-                for key in differences(first_recipe, recipe)
+                for key in diff_settings(first_recipe, recipe)
                 if key.startswith(CACHE_KEY_PREFIXES) and key not in LOADER_KEYS
             ]
             if conflicts:
@@ -309,7 +311,7 @@ def open_data(runs: Sequence[Planned]) -> tuple[list[Prepared | None], list[str]
     return prepared_runs, [message for _, message in errors.values()]
 
 
-def forecast_table(forecasts: Sequence[Forecast]) -> str:
+def format_forecast(forecasts: Sequence[Forecast]) -> str:
     """Format a table of each stage's jobs, model size, targets, time, disk space and memory, with totals."""
     header = ("stage", "jobs", "parameters", "targets/run", "targets/s", "time/run", "time", "disk", "memory/run")
     rows = [header, *(_format_row(f) for f in forecasts)]
@@ -317,13 +319,13 @@ def forecast_table(forecasts: Sequence[Forecast]) -> str:
     total = None if any(h is None for h in hours) else sum(h for h in hours if h is not None)
     jobs = sum(f.num_jobs for f in forecasts)
     targets = sum(f.num_jobs * f.targets for f in forecasts)
-    disk = formatting.memory(sum(f.disk_bytes for f in forecasts))
+    disk = formatting.format_memory(sum(f.disk_bytes for f in forecasts))
     if len(forecasts) > 1:
-        rows.append(("all", str(jobs), "", formatting.count(targets), "", "", _format_hours(total), disk, ""))
+        rows.append(("all", str(jobs), "", formatting.format_compact(targets), "", "", _format_hours(total), disk, ""))
     sources = "; ".join(f"{f.stage}: {f.source}" for f in forecasts)
-    working = formatting.memory(max(f.working_bytes for f in forecasts))
+    working = formatting.format_memory(max(f.working_bytes for f in forecasts))
     return (
-        f"{aligned(rows)}\n"
+        f"{align_columns(rows)}\n"
         f"throughput: {sources}. Times cover training only and assume sequential runs.\n"
         f"disk: finished runs; a run needs up to {working} more while it trains. memory: training tensors on "
         f"{forecasts[0].device}, accurate to within a third."
@@ -331,20 +333,20 @@ def forecast_table(forecasts: Sequence[Forecast]) -> str:
 
 
 def _format_row(f: Forecast) -> tuple[str, ...]:
-    per_run, workers = f.hours_of_a_run, "" if f.num_workers == 1 else f" x {f.num_workers}"
-    size = f"{formatting.count(f.num_parameters)}{workers}"
+    per_run, workers = f.hours_per_run, "" if f.num_workers == 1 else f" x {f.num_workers}"
+    size = f"{formatting.format_compact(f.num_parameters)}{workers}"
     costs = (
         _format_hours(per_run),
         _format_hours(f.hours),
-        formatting.memory(f.disk_bytes),
-        formatting.memory(f.memory_bytes),
+        formatting.format_memory(f.disk_bytes),
+        formatting.format_memory(f.memory_bytes),
     )
-    return (f.stage, str(f.num_jobs), size, formatting.count(f.targets), _format_rate(f.rate), *costs)
+    return (f.stage, str(f.num_jobs), size, formatting.format_compact(f.targets), _format_rate(f.rate), *costs)
 
 
 def _format_rate(rate: float | None) -> str:
-    return "unknown" if rate is None else formatting.count(rate)
+    return "unknown" if rate is None else formatting.format_compact(rate)
 
 
 def _format_hours(hours: float | None) -> str:
-    return "unknown" if hours is None else duration(3600 * hours)
+    return "unknown" if hours is None else format_duration(3600 * hours)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from llama_c4.config.packed_runs import pack_config, pack_key
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.run.estimate import memory_bytes, plan_of
-from llama_c4.runtime.child_process import in_own_process
+from llama_c4.run.estimate import build_run_plan, estimate_run_memory
+from llama_c4.runtime.child_process import run_in_child_process
 
 if TYPE_CHECKING:  # it imports torch, which only the child processes need
     from llama_c4.run.packed_runs import PackedRun
@@ -25,7 +25,7 @@ MAX_FRACTION = 0.9
 
 
 def plan_packs(
-    jobs: Sequence[PackedRun], *, share: MemoryFraction | None = None, trial: MemoryFraction | None = None
+    jobs: Sequence[PackedRun], *, estimate: MemoryFraction | None = None, measure: MemoryFraction | None = None
 ) -> list[list[PackedRun]]:
     """Group compatible runs into packs that fit in memory, keeping the order of the jobs within each pack.
 
@@ -33,14 +33,17 @@ def plan_packs(
     does not fit is split in half.
 
     Args:
-        share: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
-        trial: Measures a pack's memory. By default this runs in a child process on this machine.
+        estimate: Estimates a pack's memory. By default this runs in a child process, because it configures torch.
+        measure: Measures a pack's memory. By default this runs in a child process on this machine.
     """
-    share, trial = share or partial(in_own_process, estimated_share), trial or partial(in_own_process, measured_share)
+    estimate, measure = (
+        estimate or partial(run_in_child_process, estimate_memory_fraction),
+        measure or partial(run_in_child_process, measure_memory_fraction),
+    )
     groups: dict[str, list[PackedRun]] = {}
     for job in jobs:
         groups.setdefault(pack_key(job.config) or job.label, []).append(job)
-    return [pack for group in groups.values() for pack in _split_to_fit(group, share, trial)]
+    return [pack for group in groups.values() for pack in _split_to_fit(group, estimate, measure)]
 
 
 def _split_to_fit(jobs: list[PackedRun], estimate: MemoryFraction, measure: MemoryFraction) -> list[list[PackedRun]]:
@@ -58,35 +61,39 @@ def _fits(config: RunConfig, estimate: MemoryFraction, measure: MemoryFraction) 
     return measured is not None and measured <= MAX_FRACTION
 
 
-def estimated_share(config: RunConfig) -> float | None:
+def estimate_memory_fraction(config: RunConfig) -> float | None:
     """Estimate the fraction of device memory that a pack needs from its tensor sizes."""
     from llama_c4.run.memory_fit import resolve_auto
     from llama_c4.runtime.device_and_precision import build_runtime
-    from llama_c4.runtime.hardware.memory import total_memory_bytes
+    from llama_c4.runtime.hardware.memory import read_total_memory
 
     runtime = build_runtime(config.runtime)
-    available = total_memory_bytes(runtime.device)
-    return None if available is None else memory_bytes(resolve_auto(config, runtime), runtime.device.type) / available
+    available = read_total_memory(runtime.device)
+    return (
+        None
+        if available is None
+        else estimate_run_memory(resolve_auto(config, runtime), runtime.device.type) / available
+    )
 
 
-def measured_share(config: RunConfig) -> float | None:
+def measure_memory_fraction(config: RunConfig) -> float | None:
     """Measure the fraction of device memory with one full update on random tokens; None if it runs out of memory."""
     import torch
 
     from llama_c4.data.batch import Batch
-    from llama_c4.run.build import engine_of
+    from llama_c4.run.build import build_engine
     from llama_c4.runtime.device_and_precision import build_runtime
-    from llama_c4.runtime.hardware.memory import peak_memory_bytes, total_memory_bytes
+    from llama_c4.runtime.hardware.memory import read_peak_memory, read_total_memory
 
-    runtime, plan = build_runtime(config.runtime), plan_of(config)
+    runtime, plan = build_runtime(config.runtime), build_run_plan(config)
     shape = (num_workers(config.topology) or 1, config.training.micro_batch_size, config.model.context_length)
     ids = torch.randint(0, config.model.vocab_size, shape, device=runtime.device)
-    available = total_memory_bytes(runtime.device)
+    available = read_total_memory(runtime.device)
     try:
-        engine = engine_of(config, runtime, plan)
+        engine = build_engine(config, runtime, plan)
         engine.accumulate(Batch(ids, ids, ids.numel()), plan.update(0))
         engine.apply(0.0, plan.update(0))
     except torch.OutOfMemoryError:
         return None
-    peak = peak_memory_bytes(runtime.device)
+    peak = read_peak_memory(runtime.device)
     return None if peak is None or available is None else peak / available

@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from llama_c4.config.errors import TrainingError, UserError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.launch.sweeps.pack_assignment import plan_packs
 from llama_c4.log import get_logger
-from llama_c4.run.data_checks import Prepared
+from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.hydra.description import describe_jobs
 from llama_c4.run.hydra.job import activate_jobs
-from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 
 if TYPE_CHECKING:  # it imports torch, which must follow hydra.job.env_set
     from llama_c4.run.packed_runs import PackedRun
@@ -23,7 +23,7 @@ if TYPE_CHECKING:  # it imports torch, which must follow hydra.job.env_set
 logger = get_logger(__name__)
 
 
-def run_packed_sweep(jobs: Sequence[Job], prepared_runs: Sequence[Prepared | None]) -> tuple[int, list[str]]:
+def run_packed_sweep(jobs: Sequence[Job], prepared_runs: Sequence[RunInputs | None]) -> tuple[int, list[str]]:
     """Train all jobs, packing compatible runs together.
 
     A failed run is reported and the others continue. A stop signal ends the sweep.
@@ -40,7 +40,7 @@ def run_packed_sweep(jobs: Sequence[Job], prepared_runs: Sequence[Prepared | Non
         return _run_packs(jobs, prepared_runs)
 
 
-def _run_packs(jobs: Sequence[Job], prepared_runs: Sequence[Prepared | None]) -> tuple[int, list[str]]:
+def _run_packs(jobs: Sequence[Job], prepared_runs: Sequence[RunInputs | None]) -> tuple[int, list[str]]:
     from llama_c4.run.packed_runs import PackedRun
 
     job_by_label = {job.label: job for job in jobs}
@@ -48,14 +48,14 @@ def _run_packs(jobs: Sequence[Job], prepared_runs: Sequence[Prepared | None]) ->
         [PackedRun(job.label, job.config, prepared_run) for job, prepared_run in zip(jobs, prepared_runs, strict=True)]
     )
     sizes = ", ".join(str(len(pack)) for pack in packs)
-    logger.info(f"{counted(len(jobs), 'run')} in {counted(len(packs), 'pack')} of {sizes}")
+    logger.info(f"{format_count(len(jobs), 'run')} in {format_count(len(packs), 'pack')} of {sizes}")
     failed: list[str] = []
     for pack in packs:
         logger.info(f"pack of {', '.join(f'job {job_by_label[run.label].number}' for run in pack)}")
         codes, reason = _try_pack(pack)
         for run in pack:
             job, code = job_by_label[run.label], codes.get(run.label, 1)
-            if code in EXITS_OF_STOPPED:
+            if code in STOP_EXIT_CODES:
                 logger.error("the sweep was stopped; run the same command to resume")
                 return code, failed
             if code:

@@ -33,7 +33,7 @@ from llama_c4.launch.search.sweeper_config import check_plugin
 from llama_c4.launch.sweeps.basic_sweep import Train, try_job
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.description import describe_jobs
-from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, EXITS_OF_STOPPED, SIGNALS, StopRequest
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED, EXIT_STOPPED, SIGNALS, STOP_EXIT_CODES, StopRequest
 
 logger = get_logger(__name__)
 
@@ -86,9 +86,9 @@ def run_plugin_sweep(jobs: Sequence[Job], train: Train) -> tuple[int, list[str]]
     failed = [
         f"job {job.hydra_job_num} ({job.label}): {reason}"
         for job, (code, reason) in zip(jobs, outcomes, strict=not stop_codes)
-        if code not in (0, *EXITS_OF_STOPPED)
+        if code not in (0, *STOP_EXIT_CODES)
     ]
-    stop_codes += [code for code, _ in outcomes if code in EXITS_OF_STOPPED]
+    stop_codes += [code for code, _ in outcomes if code in STOP_EXIT_CODES]
     if stop_codes:
         logger.error("the sweep was stopped; run the same command to resume")
         return stop_codes[0], failed
@@ -142,7 +142,7 @@ class _Task:
         logger.info(f"[{job.number + 1}/{len(self._jobs)}] job {job.hydra_job_num}: {job.label}")
         code, reason = try_job(hydra_job, partial(self._train, job.config, None))
         sys.stdout.flush()
-        if code in EXITS_OF_STOPPED:
+        if code in STOP_EXIT_CODES:
             self._stop_code = code
             if os.getppid() == self._driver_pid:  # each job gets its own copy of the task, so notify the worker
                 signal.raise_signal(signal.SIGTERM)

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.formatting import path_word
+from llama_c4.config.formatting import quote_path
 from llama_c4.config.identity import recipe_differences, recipe_identity, run_folder
 from llama_c4.config.sweep import Job
-from llama_c4.launch.clusters import cluster_named
+from llama_c4.launch.clusters import load_cluster
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import MANIFEST, SlotPlace, read_record
+from llama_c4.launch.paths import MANIFEST, SlotPaths, read_record
 from llama_c4.launch.slurm import cluster as slurm
 from llama_c4.launch.slurm.scheduler import SchedulerError
 from llama_c4.launch.stages import DONE, SlotStatus
@@ -49,7 +49,7 @@ def list_sweep_dirs(jobs: Sequence[Job]) -> list[Path]:
 
 def read_planned_runs(folder: Path) -> list[dict[str, str]]:
     """Read a sweep's plan, one entry per slot. Raises CheckpointError if it is missing or corrupt."""
-    path = SlotPlace(folder, STAGE, 0).plan
+    path = SlotPaths(folder, STAGE, 0).plan
     with suppress(KeyError, TypeError):
         runs: list[dict[str, str]] = read_json(path)["runs"]
         if runs and all(isinstance(run[key], str) for run in runs for key in ("run", "config")):
@@ -87,8 +87,8 @@ def _match_slots(folder: Path, by_run: dict[Path, Job], on: str) -> Iterator[Sub
         return
     last, plan = submissions[-1], read_planned_runs(folder)
     jobs = {slot: job for slot, run in enumerate(plan) if (job := by_run.get(Path(last.cwd, run["run"]).resolve()))}
-    done = {slot for slot in jobs if (record := read_record(SlotPlace(folder, STAGE, slot))) and record.state in DONE}
-    active = cluster_named(last.cluster).find_active(folder, last.as_stage) - done if jobs.keys() - done else set()
+    done = {slot for slot in jobs if (record := read_record(SlotPaths(folder, STAGE, slot))) and record.state in DONE}
+    active = load_cluster(last.cluster).find_active(folder, last.as_stage) - done if jobs.keys() - done else set()
     for slot, job in jobs.items():
         if slot not in active and not (slot in done and last.cluster == on and _has_result(job)):
             continue
@@ -99,7 +99,7 @@ def _match_slots(folder: Path, by_run: dict[Path, Job], on: str) -> Iterator[Sub
             changes = ", ".join(recipe_differences(load_config(config_file), job.config))
             raise ConfigError(
                 f"{run_folder(job.config)}: a queued or running job trains another recipe there ({changes}). Choose "
-                f"another hydra.sweep.dir or run.name, or run `llama-c4 jobs {path_word(folder)} --cancel`."
+                f"another hydra.sweep.dir or run.name, or run `llama-c4 jobs {quote_path(folder)} --cancel`."
             )
 
 
@@ -110,14 +110,16 @@ def _has_result(job: Job) -> bool:
 def wait_for_slots(folder: Path, slots: set[int]) -> list[SlotStatus]:
     """Wait until some slots of a sweep have left the queue, without starting or waiting for its other slots."""
     last = read_manifest(folder)[-1]
-    cluster, pause, last_active = cluster_named(last.cluster), slurm.FIRST_POLL_SECONDS, time.monotonic()
+    cluster, pause, last_active = load_cluster(last.cluster), slurm.FIRST_POLL_SECONDS, time.monotonic()
     while True:
         with suppress(SchedulerError):  # a busy controller answers a later poll
             if slots & cluster.find_active(folder, last.as_stage):
                 last_active = time.monotonic()
             else:
-                statuses = [status for status in cluster.statuses(folder, [last.as_stage]) if status.slot in slots]
-                is_overdue = time.monotonic() - last_active > slurm.PATIENCE_SECONDS  # accounting lags the queue
+                statuses = [status for status in cluster.read_statuses(folder, [last.as_stage]) if status.slot in slots]
+                is_overdue = (
+                    time.monotonic() - last_active > slurm.ACCOUNTING_TIMEOUT_SECONDS
+                )  # accounting lags the queue
                 if is_overdue or all(status.state != "unknown" for status in statuses):
                     # A local slot stays pending if its driver has died.
                     return [replace(s, state="stopped") if s.state == "pending" else s for s in statuses]

@@ -12,12 +12,12 @@ from pathlib import Path
 from hydra.types import RunMode
 from omegaconf import DictConfig
 
-from llama_c4.config.compose import choices_of, widen_of, with_sweep_axes
+from llama_c4.config.compose import get_selected_choices, read_widen, with_sweep_axes
 from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
 from llama_c4.config.composition.hydra_node import UNSET_DIR
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.sweep import Job, plan_jobs, plan_sweep
 from llama_c4.launch.search.search import Search
 from llama_c4.launch.search.search_space import plan_examples, read_search_space
@@ -28,14 +28,14 @@ from llama_c4.launch.sweeps.basic_sweep import Train, run_basic_sweep
 from llama_c4.launch.sweeps.cluster_sweep import run_cluster_sweep
 from llama_c4.launch.sweeps.cost_forecast import open_data
 from llama_c4.launch.sweeps.plugin_sweep import check_plugin_launcher, run_plugin_sweep
-from llama_c4.launch.sweeps.widen_grid import Widening, split_widen, widening_of, wider
+from llama_c4.launch.sweeps.widen_grid import Widening, extend_grid, read_widening, split_widen
 from llama_c4.log import get_logger
-from llama_c4.run.data_checks import Prepared
+from llama_c4.run.data_checks import RunInputs
 from llama_c4.run.estimate import check_job
 from llama_c4.run.hydra.job import check_job_settings, load_callbacks
 from llama_c4.run.hydra.job_logging import configure_logging
 from llama_c4.run.hydra.settings import read_logging
-from llama_c4.runtime.stop_signals import EXITS_OF_STOPPED
+from llama_c4.runtime.stop_signals import STOP_EXIT_CODES
 
 logger = get_logger(__name__)
 
@@ -78,11 +78,11 @@ def read_sweep(overrides: list[str]) -> Sweep:
         check_sweeper(config)
     space = None if config.hydra.sweeper._target_ == BASIC_SWEEPER else read_search_space(job_overrides)
     jobs = plan_sweep(job_overrides, check=check_job) if space is None else plan_examples(space)
-    if space is not None and str(times := widen or widen_of(jobs[0].overrides) or 0) != "0":
+    if space is not None and str(times := widen or read_widen(jobs[0].overrides) or 0) != "0":
         raise ConfigError(f"widen={times}: applies only to grids. Set widen=0 and search a wider interval.")
-    widening = widening_of(widen, jobs)
+    widening = read_widening(widen, jobs)
     # Jobs with the same group choices have the same Hydra settings.
-    variants = list({tuple(choices_of(job.overrides).items()): job for job in jobs}.values())
+    variants = list({tuple(get_selected_choices(job.overrides).items()): job for job in jobs}.values())
     launcher, launch = selected = select_launcher(overrides, [job.overrides for job in jobs])
     for job in variants:
         job_config = compose_hydra(job.overrides, job_num=job.hydra_job_num)
@@ -135,14 +135,14 @@ def run_sweep(overrides: list[str], *, train: Train) -> int:
 
 
 def _run_grid(sweep: Sweep, train: Train) -> int:
-    logger.info(f"sweep of {counted(len(sweep.jobs), 'job')}; runs that are already finished are skipped")
+    logger.info(f"sweep of {format_count(len(sweep.jobs), 'job')}; runs that are already finished are skipped")
     code, failed = _run_in_batches(sweep, sweep.jobs, train)
     jobs, widening = list(sweep.jobs), sweep.widening
     rounds_left = widening.times if widening else 0
     while (
         widening
-        and code not in EXITS_OF_STOPPED
-        and (new_overrides := wider(jobs, widening.key, may_grow=rounds_left > 0))
+        and code not in STOP_EXIT_CODES
+        and (new_overrides := extend_grid(jobs, widening.key, may_grow=rounds_left > 0))
     ):
         try:
             new_jobs = plan_jobs(new_overrides, check=check_job, earlier=jobs)
@@ -166,7 +166,7 @@ def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[in
     for start in range(0, len(jobs), size):
         batch_code, batch_failed = _run_batch(sweep, train, jobs[start : start + size])
         code, failed = batch_code or code, failed + batch_failed
-        if code in EXITS_OF_STOPPED:
+        if code in STOP_EXIT_CODES:
             break
     return code, failed
 
@@ -174,7 +174,7 @@ def _run_in_batches(sweep: Sweep, jobs: Sequence[Job], train: Train) -> tuple[in
 def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, list[str]]:
     """Run jobs with the sweep's launcher, and return the exit code and one line per failed job."""
     jobs = [replace(job, number=number) for number, job in enumerate(jobs)]
-    logging.getLogger("hydra").info("Launching %s", counted(len(jobs), "job"))
+    logging.getLogger("hydra").info("Launching %s", format_count(len(jobs), "job"))
     if sweep.launcher is not None and sweep.launch is not None:
         return run_cluster_sweep(jobs, on=sweep.launcher, launch=sweep.launch)
     prepared_runs = _open_caches(jobs)
@@ -187,7 +187,7 @@ def _run_batch(sweep: Sweep, train: Train, jobs: Sequence[Job]) -> tuple[int, li
     return run_basic_sweep(jobs, prepared_runs, train)
 
 
-def _open_caches(jobs: Sequence[Job]) -> list[Prepared | None]:
+def _open_caches(jobs: Sequence[Job]) -> list[RunInputs | None]:
     prepared_runs, errors = open_data(jobs)
     if errors:
         raise ConfigError(*errors)

@@ -8,17 +8,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from llama_c4.config.compose import widen_of
+from llama_c4.config.compose import read_widen
 from llama_c4.config.conf_files import WIDEN
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import counted
+from llama_c4.config.formatting import format_count
 from llama_c4.config.identity import run_folder
 from llama_c4.config.sweep import Job
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
-from llama_c4.results.final_losses import final_loss
+from llama_c4.results.final_losses import get_final_loss
 from llama_c4.results.run_summary import SEED, RunSummary, read_run
-from llama_c4.studies.optima import optima
+from llama_c4.studies.optima import estimate_optima
 from llama_c4.studies.optima_output import format_optimum
 
 logger = get_logger(__name__)
@@ -45,7 +45,7 @@ def split_widen(overrides: Sequence[str]) -> tuple[str | None, list[str]]:
     return values[-1] if values else None, [override for override in overrides if not override.startswith(f"{WIDEN}=")]
 
 
-def widening_of(override_value: str | None, jobs: Sequence[Job]) -> Widening | None:
+def read_widening(override_value: str | None, jobs: Sequence[Job]) -> Widening | None:
     """Choose the key to extend: the learning rate if it is swept, else the only swept numeric key. Return None if off.
 
     Args:
@@ -53,7 +53,7 @@ def widening_of(override_value: str | None, jobs: Sequence[Job]) -> Widening | N
     Raises:
         ConfigError: The value is not an integer, no suitable key is swept, or the runs have no final loss.
     """
-    times = widen_of(jobs[0].overrides) if override_value is None else override_value
+    times = read_widen(jobs[0].overrides) if override_value is None else override_value
     if times is None or str(times) == "0":
         return None
     setting = f"{WIDEN}={times}"
@@ -86,7 +86,7 @@ def _is_non_negative(text: str) -> bool:
         return False
 
 
-def wider(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
+def extend_grid(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
     """Print the optimum of each response curve, and return the overrides of the jobs that extend its grid.
 
     Args:
@@ -95,16 +95,18 @@ def wider(jobs: Sequence[Job], key: str, *, may_grow: bool) -> list[list[str]]:
     """
     runs = [run for run in map(_read_finished_run, jobs) if run is not None]
     if len(runs) < len(jobs):
-        missing = counted(len(jobs) - len(runs), "run")
+        missing = format_count(len(jobs) - len(runs), "run")
         logger.info(f"{WIDEN}: {missing} without a final loss; run the same command to resume once they have one")
         return []
-    analysis, new_overrides = optima(runs, key), list[list[str]]()
+    analysis, new_overrides = estimate_optima(runs, key), list[list[str]]()
     for response in analysis.responses:
         best = {run.path for run in response.runs}
         cell = [job for job, run in zip(jobs, runs, strict=True) if run.path in best]
-        new = [_replace_value(job, key, value) for value in response.beyond for job in cell] if may_grow else []
-        label = f"{key} ({formatting.printable(response.others)})" if response.others else key
-        added = f"; {counted(len(new), 'more job')} with {', '.join(map(str, response.beyond))}" if new else ""
+        new = [_replace_value(job, key, value) for value in response.values_outside for job in cell] if may_grow else []
+        label = f"{key} ({formatting.escape_control_characters(response.label)})" if response.label else key
+        added = (
+            f"; {format_count(len(new), 'more job')} with {', '.join(map(str, response.values_outside))}" if new else ""
+        )
         print(f"{label}: optimum {format_optimum(response)}{added}", flush=True)
         new_overrides += new
     return new_overrides
@@ -114,7 +116,7 @@ def _read_finished_run(job: Job) -> RunSummary | None:
     """Read a job's run if it has a final loss or diverged; otherwise return None."""
     folder = run_folder(job.config)
     run = read_run(folder) if (folder / "config.yaml").is_file() else None
-    return None if run is None or final_loss(run) is None else run
+    return None if run is None or get_final_loss(run) is None else run
 
 
 def _replace_value(job: Job, key: str, value: float) -> list[str]:

@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 INIT_SECONDS = 20
 """Timeout of `wandb.init`."""
-FAREWELL_SECONDS = 60
+SHUTDOWN_SECONDS = 60
 """Maximum time by which this process outlives the run."""
 KILLED_EXIT_CODE = 1
 PRIVATE_SETTINGS = {
@@ -33,7 +33,7 @@ PRIVATE_SETTINGS = {
     "x_disable_stats": True,
 }
 """Applied only if the installed wandb supports them: they change between releases, and unknown settings raise."""
-OF_PARTS = re.compile(r"consensus/.+/|dynamics/.+/.+/")
+PER_LAYER_METRIC = re.compile(r"consensus/.+/|dynamics/.+/.+/")
 """Matches per-tensor and per-layer metrics, for which W&B should not create charts automatically."""
 
 
@@ -71,7 +71,7 @@ def serve(lines: queue.Queue[str | None]) -> None:
             exit_code = item["exit_code"]
         else:
             for name in item["values"].keys() - defined:
-                run.define_metric(name, step_metric="global_step", hidden=bool(OF_PARTS.match(name)))
+                run.define_metric(name, step_metric="global_step", hidden=bool(PER_LAYER_METRIC.match(name)))
                 defined.add(name)
             run.log(item["values"], step=item["step"], commit=True)
     run.finish(exit_code=exit_code)
@@ -87,7 +87,7 @@ def drain(lines: queue.Queue[str | None], temporary: str) -> None:
     """Queue stdin continuously, so that the run never blocks on W&B. At its end, start the shutdown timer."""
     for line in sys.stdin:
         lines.put(line)
-    watchdog = threading.Timer(FAREWELL_SECONDS, clean_up_and_exit, args=(temporary, 1))
+    watchdog = threading.Timer(SHUTDOWN_SECONDS, clean_up_and_exit, args=(temporary, 1))
     watchdog.daemon = True
     watchdog.start()
     lines.put(None)

@@ -16,7 +16,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from llama_c4.config.compose import load_config
-from llama_c4.config.dotted_keys import flat, put
+from llama_c4.config.dotted_keys import flatten_keys, set_dotted
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.schema import WandbConfig
 from llama_c4.metrics.wandb.environment import read_mode, read_sweep_parameters, read_tags, read_variable
@@ -160,8 +160,8 @@ def build_init_arguments(run_dir: Path, run: WandbRun, config: Mapping[str, Any]
     arguments, logged = asdict(run), copy.deepcopy(dict(config))
     for key, value in arguments.pop("parameters").items():
         if key in config and isinstance(value, dict):
-            for nested_key, nested_value in flat(value).items():
-                put(logged[key], nested_key, nested_value)
+            for nested_key, nested_value in flatten_keys(value).items():
+                set_dotted(logged[key], nested_key, nested_value)
             continue
         if key in config:
             logged[f"{key}_config"] = logged[key]

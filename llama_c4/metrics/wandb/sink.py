@@ -55,7 +55,7 @@ class WandbSink:
         run: WandbRun,
         *,
         config: Mapping[str, Any],
-        written: Callable[[], int],
+        count_records: Callable[[], int],
         message: Callable[[str], None],
         is_new: bool = False,
         close_seconds: float = CLOSE_SECONDS,
@@ -64,73 +64,73 @@ class WandbSink:
 
         Args:
             run_dir: The run folder; W&B's files go to its `wandb/` unless WANDB_DIR is set.
-            written: Returns the run's record count over all attempts, including the record being sent.
+            count_records: Returns the run's record count over all attempts, including the record being sent.
             message: Called once with a warning if W&B fails.
             is_new: Whether no earlier attempt has logged to this W&B run.
         """
         self._run_dir = run_dir
         self._is_new = is_new
         self._is_sweep_point = run.sweep_id is not None
-        self._written = written
+        self._count_records = count_records
         self._message = message
         self._close_seconds = close_seconds
-        self._feed: Feed | None = None
+        self._pipe: WandbPipe | None = None
         try:
-            self._feed = Feed(build_init_arguments(run_dir, run, config))
+            self._pipe = WandbPipe(build_init_arguments(run_dir, run, config))
         except OSError as error:
-            self._give_up(f"its process cannot be started ({error.strerror})")
+            self._disable(f"its process cannot be started ({error.strerror})")
 
     def backfill(self) -> None:
         """Send the records of earlier attempts to a W&B run that starts in the middle of training."""
-        if self._feed is not None and self._is_new:
+        if self._pipe is not None and self._is_new:
             for number, record in enumerate(read_history(self._run_dir), start=1):
-                self._feed.put(log_item(record, number))
+                self._pipe.put(build_log_item(record, number))
 
     def write(self, record: Record) -> None:
         """Send a record, or drop it if W&B has failed."""
-        if self._feed is not None:
-            self._feed.put(log_item(record, self._written()))
-            self._look()
+        if self._pipe is not None:
+            self._pipe.put(build_log_item(record, self._count_records()))
+            self._check_process()
 
     def close(self, exit_code: int) -> None:
         """Send the exit code and wait briefly for W&B to finish. Idempotent."""
-        if self._feed is None:
+        if self._pipe is None:
             return
-        self._feed.put({"exit_code": exit_code})
+        self._pipe.put({"exit_code": exit_code})
         if self._is_sweep_point and exit_code == 0:  # the search needs this loss to choose its next point
-            self._close_seconds = max(self._close_seconds, wandb_process.FAREWELL_SECONDS)
-        self._feed.finish(self._close_seconds)
-        self._look()
-        if self._feed is not None and self._feed.answer is None:
-            self._give_up(f"it did not finish within {self._close_seconds:g} seconds after the run")
-        self._feed = None
+            self._close_seconds = max(self._close_seconds, wandb_process.SHUTDOWN_SECONDS)
+        self._pipe.finish(self._close_seconds)
+        self._check_process()
+        if self._pipe is not None and self._pipe.result is None:
+            self._disable(f"it did not finish within {self._close_seconds:g} seconds after the run")
+        self._pipe = None
 
-    def _look(self) -> None:
-        assert self._feed is not None
-        error = self._feed.fault()
+    def _check_process(self) -> None:
+        assert self._pipe is not None
+        error = self._pipe.poll_error()
         if error is not None:
-            self._give_up(error)
+            self._disable(error)
 
-    def _give_up(self, reason: str) -> None:
-        if self._feed is not None:
-            self._feed.abandon()
-            self._feed = None
+    def _disable(self, reason: str) -> None:
+        if self._pipe is not None:
+            self._pipe.abandon()
+            self._pipe = None
         self._message(
             f"warning: W&B logging is disabled: {reason}. Training is not affected, metrics.jsonl has every record, "
             "and `llama-c4 wandb-sync` uploads it as a complete W&B run."
         )
 
 
-class Feed:
+class WandbPipe:
     """The pipe to a W&B subprocess. Only `finish` blocks, and only up to its timeout.
 
     Attributes:
-        answer: The subprocess's final report; None while it is running.
+        result: The subprocess's final report; None while it is running.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:
         """Start the subprocess. Raises OSError on failure."""
-        self.answer: dict[str, Any] | None = None
+        self.result: dict[str, Any] | None = None
         # -P: keeps the script's folder off sys.path, where our modules could shadow wandb's imports.
         command = [sys.executable, "-P", wandb_process.__file__]
         # A separate session, so that Ctrl-C and job signals reach only the run, which then closes this pipe.
@@ -147,54 +147,54 @@ class Feed:
         for pipe in (self._input, self._output):
             os.set_blocking(pipe.fileno(), False)
         self._pending = bytearray()
-        self._said = b""
-        self._broken: str | None = None
+        self._received = b""
+        self._pipe_error: str | None = None
         self.put(arguments)
 
     def put(self, item: Mapping[str, Any]) -> None:
         """Queue an item and write as much as the pipe accepts."""
         self._pending += json.dumps(item).encode() + b"\n"  # allows bare NaN, as wandb does
-        self._push()
+        self._flush()
         if len(self._pending) > _MAX_PENDING_BYTES:
-            self._broken = "it stopped accepting records"
+            self._pipe_error = "it stopped accepting records"
 
-    def _push(self) -> None:
+    def _flush(self) -> None:
         try:
             while self._pending:
                 del self._pending[: os.write(self._input.fileno(), self._pending)]
         except BlockingIOError:
             pass
         except OSError as error:
-            self._broken = f"its process has exited ({error.strerror})"
+            self._pipe_error = f"its process has exited ({error.strerror})"
             self._pending.clear()
 
-    def fault(self) -> str | None:
+    def poll_error(self) -> str | None:
         """Return the reason why W&B cannot accept more records, or None."""
         code = self._process.poll()  # poll first: if it has exited, its report is already in the pipe
-        if self.answer is None:
-            self._listen()
-        if self.answer is not None:
-            return self.answer.get("failed")
-        return self._broken if code is None else f"its process exited with code {code}"
+        if self.result is None:
+            self._read_result()
+        if self.result is not None:
+            return self.result.get("failed")
+        return self._pipe_error if code is None else f"its process exited with code {code}"
 
-    def _listen(self) -> None:
+    def _read_result(self) -> None:
         try:
-            self._said += os.read(self._output.fileno(), _READ_BYTES)
+            self._received += os.read(self._output.fileno(), _READ_BYTES)
         except BlockingIOError:
             return
-        if self._said.endswith(b"\n"):
-            self.answer = json.loads(self._said)
+        if self._received.endswith(b"\n"):
+            self.result = json.loads(self._received)
 
     def finish(self, seconds: float) -> None:
         """Flush pending items, close stdin, and wait up to `seconds` for the final report."""
         deadline = time.monotonic() + seconds
-        while self._pending and self.fault() is None and time.monotonic() < deadline:
+        while self._pending and self.poll_error() is None and time.monotonic() < deadline:
             select.select([], [self._input], [], 0.1)
-            self._push()
+            self._flush()
         self._input.close()
-        while self.answer is None and self.fault() is None and time.monotonic() < deadline:
+        while self.result is None and self.poll_error() is None and time.monotonic() < deadline:
             select.select([self._output], [], [], 0.1)
-        if self.answer is not None:
+        if self.result is not None:
             self._process.wait()
             self._output.close()
 
@@ -249,18 +249,18 @@ def upload_records(
     # W&B would silently leave its files in /tmp.
     if run.mode == "offline" and read_variable("dir") is None and not os.access(run_dir, os.W_OK):
         raise TrainingError(f"{run_dir}: is not writable, but offline W&B files go there. Set WANDB_DIR or log online.")
-    pipe = Feed(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
+    pipe = WandbPipe(build_init_arguments(run_dir, run, dataclasses.asdict(cast("Any", load_config(run_dir)))))
     for number, record in enumerate(records, start=1):
-        pipe.put(log_item(record, number))
+        pipe.put(build_log_item(record, number))
     pipe.put({"exit_code": 0})
     pipe.finish(seconds)
-    error = pipe.fault() or (None if pipe.answer else f"it did not finish within {seconds:g} seconds")
+    error = pipe.poll_error() or (None if pipe.result else f"it did not finish within {seconds:g} seconds")
     if error is not None:
         pipe.abandon()
         raise TrainingError(f"{run_dir}: the W&B upload failed: {error}")
 
 
-def log_item(record: Record, record_number: int) -> dict[str, Any]:
+def build_log_item(record: Record, record_number: int) -> dict[str, Any]:
     """Build the subprocess's input for a record: its step and its scalars, named KIND/FIELD.
 
     Args:

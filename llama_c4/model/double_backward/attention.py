@@ -26,9 +26,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from llama_c4.model.ops.linear import refuse_second_derivative
+from llama_c4.model.ops.linear import reject_double_backward
 
-QUERIES = {"cpu": 128, "cuda": 4096}
+QUERIES_PER_SLICE = {"cpu": 128, "cuda": 4096}
 """Query positions per slice, by device type."""
 
 
@@ -81,7 +81,7 @@ class _AttentionBackward(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad_dq: Tensor, grad_dk: Tensor, grad_dv: Tensor) -> tuple[Tensor | None, ...]:
-        refuse_second_derivative("the second derivative of attention")
+        reject_double_backward("the second derivative of attention")
         grad, q, k, v, *probabilities = ctx.saved_tensors
         scale = 1 / math.sqrt(q.shape[-1])
         grad_g, grad_q = torch.empty_like(grad), torch.empty_like(q)
@@ -106,7 +106,7 @@ class _AttentionBackward(torch.autograd.Function):
 
 def _iter_slices(q: Tensor, k: Tensor) -> Iterator[tuple[slice, slice]]:
     """Yield (query slice, slice of the keys it may attend to). Queries align with the last key positions."""
-    length, size = q.shape[-2], QUERIES[q.device.type]
+    length, size = q.shape[-2], QUERIES_PER_SLICE[q.device.type]
     for start in range(0, length, size):
         end = min(start + size, length)
         yield slice(start, end), slice(0, k.shape[-2] - length + end)

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS
-from llama_c4.model.double_backward.linear import is_graph_alone, placeholder
-from llama_c4.model.ops.linear import refuse_second_derivative
+from llama_c4.model.double_backward.linear import is_graph_only, nan_placeholder
+from llama_c4.model.ops.linear import reject_double_backward
 
 IGNORED = -100
 """Label of positions that are excluded from the loss."""
@@ -45,7 +45,7 @@ class _CrossEntropy(torch.autograd.Function):
         for rows in _row_chunks(hidden):
             total += _logits_to_residual_(torch.mm(hidden[rows], weight.mT, out=residual[rows]), labels[rows])
         ctx.save_for_backward(hidden, weight, residual, labels)
-        ctx.graph_only = is_graph_alone()
+        ctx.graph_only = is_graph_only()
         return total
 
     @staticmethod
@@ -63,12 +63,12 @@ class _CrossEntropyBackward(torch.autograd.Function):
     ) -> tuple[Tensor, Tensor]:
         grad_hidden = residual @ weight
         ctx.save_for_backward(grad, hidden, weight, residual, labels, grad_hidden)
-        grad_weight = placeholder(weight) if skip_weight_grad else (residual.mT @ hidden).mul_(grad)
+        grad_weight = nan_placeholder(weight) if skip_weight_grad else (residual.mT @ hidden).mul_(grad)
         return grad_hidden * grad, grad_weight
 
     @staticmethod
     def backward(ctx: Any, hidden_cotangent: Tensor, weight_cotangent: Tensor) -> tuple[Tensor | None, ...]:
-        refuse_second_derivative("the second derivative of the cross-entropy")
+        reject_double_backward("the second derivative of the cross-entropy")
         grad, hidden, weight, residual, labels, residual_times_weight = ctx.saved_tensors
         grad_hidden, grad_weight = residual @ weight_cotangent, torch.zeros_like(weight)
         # Compute a'dz per row without a pass over dz = E dh + dE h.

@@ -1,8 +1,8 @@
 """Linear layers and embeddings that skip computing the weight gradient, for Hessian-vector products (HVPs).
 
-H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside `graph_alone`, the weight gradient
-g'x is therefore a differentiable NaN placeholder, which saves one ninth of an HVP's FLOPs. Weights must be linear in
-the parameters. Any derivative that does read the placeholder becomes NaN.
+H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside `graph_only_gradients`, the weight
+gradient g'x is therefore a differentiable NaN placeholder, which saves one ninth of an HVP's FLOPs. Weights must be
+linear in the parameters. Any derivative that does read the placeholder becomes NaN.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from llama_c4.model.ops.linear import refuse_second_derivative
+from llama_c4.model.ops.linear import reject_double_backward
 
 _GRAPH_ONLY = ContextVar("graph_only", default=False)
 
 
 @contextmanager
-def graph_alone() -> Iterator[None]:
+def graph_only_gradients() -> Iterator[None]:
     """Make weight gradients of the enclosed forward pass NaN placeholders with the correct autograd graph."""
     token = _GRAPH_ONLY.set(True)
     try:
@@ -33,17 +33,17 @@ def graph_alone() -> Iterator[None]:
         _GRAPH_ONLY.reset(token)
 
 
-def is_graph_alone() -> bool:
-    """Check whether `graph_alone` is active. Call it in forward: backward may run in another thread."""
+def is_graph_only() -> bool:
+    """Check whether `graph_only_gradients` is active. Call it in forward: backward may run in another thread."""
     return _GRAPH_ONLY.get()
 
 
-def contexts_of_recomputation() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
+def build_checkpoint_contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
     """Return the `context_fn` contexts that make activation checkpointing rebuild the same autograd graph."""
-    return nullcontext(), graph_alone() if is_graph_alone() else nullcontext()
+    return nullcontext(), graph_only_gradients() if is_graph_only() else nullcontext()
 
 
-def placeholder(weight: Tensor) -> Tensor:
+def nan_placeholder(weight: Tensor) -> Tensor:
     """Return a NaN tensor of the weight's shape that is backed by a single element."""
     return weight.new_full((), torch.nan).expand(weight.shape)
 
@@ -70,21 +70,21 @@ class _Linear(torch.autograd.Function):
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor]:
         x, weight = ctx.saved_tensors
         if torch.is_grad_enabled():
-            return _Gradients.apply(grad, x, weight)
+            return _LinearBackward.apply(grad, x, weight)
         return grad @ weight, grad.flatten(0, -2).mT @ x.flatten(0, -2)  # second backward pass: H v
 
 
-class _Gradients(torch.autograd.Function):
+class _LinearBackward(torch.autograd.Function):
     """The backward pass as a differentiable function: (g · weight, a placeholder for g'x)."""
 
     @staticmethod
     def forward(ctx: Any, grad: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
         ctx.save_for_backward(grad, x, weight)
-        return grad @ weight, placeholder(weight)
+        return grad @ weight, nan_placeholder(weight)
 
     @staticmethod
     def backward(ctx: Any, x_cotangent: Tensor, weight_cotangent: Tensor) -> tuple[Tensor, ...]:
-        refuse_second_derivative("the second derivative of a linear layer")
+        reject_double_backward("the second derivative of a linear layer")
         grad, x, weight = ctx.saved_tensors
         g, rows, dx = grad.flatten(0, -2), x.flatten(0, -2), x_cotangent.flatten(0, -2)
         grad_g = torch.mm(dx, weight.mT).addmm_(rows, weight_cotangent.mT)
@@ -113,9 +113,9 @@ class _EmbeddingBackward(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, grad: Tensor, ids: Tensor, weight: Tensor) -> Tensor:
         ctx.save_for_backward(ids)
-        return placeholder(weight)
+        return nan_placeholder(weight)
 
     @staticmethod
     def backward(ctx: Any, weight_cotangent: Tensor) -> tuple[Tensor, None, None]:
-        refuse_second_derivative("the second derivative of an embedding")
+        reject_double_backward("the second derivative of an embedding")
         return F.embedding(ctx.saved_tensors[0], weight_cotangent), None, None

@@ -11,10 +11,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.ops.linear import refuse_second_derivative
+from llama_c4.model.ops.linear import reject_double_backward
 
 
-def double_backward_gate(gate: Tensor, up: Tensor) -> Tensor:
+def double_backward_swiglu(gate: Tensor, up: Tensor) -> Tensor:
     """Compute silu(gate) · up. Differentiable exactly twice."""
     return _SwiGLU.apply(gate, up)
 
@@ -46,7 +46,7 @@ class _SwiGLUBackward(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, gate_cotangent: Tensor, up_cotangent: Tensor) -> tuple[Tensor, ...]:
-        refuse_second_derivative("the second derivative of the SwiGLU gate")
+        reject_double_backward("the second derivative of the SwiGLU gate")
         grad, gate, up = ctx.saved_tensors
         s = torch.sigmoid(gate)
         f, one_minus_s = gate * s, 1 - s

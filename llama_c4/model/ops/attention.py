@@ -19,7 +19,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.errors import ConfigError
-from llama_c4.model.ops.flex_attention import attend_in_blocks, block_mask
+from llama_c4.model.ops.flex_attention import build_block_mask, run_flex_attention
 from llama_c4.model.ops.linear import emulates_bfloat16
 from llama_c4.runtime.compilation import compile_static
 
@@ -70,7 +70,7 @@ def build_attention(
         return fused_attention
     if name == "flex":
         compiled = compile_static(_causal_flex_attention)
-        _probe(compiled, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
+        _check_kernel(compiled, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
         return flex_or_fused_attention
     backend = BACKENDS[name]
 
@@ -80,7 +80,7 @@ def build_attention(
         with sdpa_kernel(backend):
             return _batched_sdpa(q, k, v, mask)
 
-    _probe(forced_attention, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
+    _check_kernel(forced_attention, name, device=device, dtype=dtype, head_size=head_size, masked=masked)
     return forced_attention
 
 
@@ -95,12 +95,12 @@ def fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None,
 def flex_or_fused_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | BlockMask | None = None, /) -> Tensor:
     """Run FlexAttention if given a BlockMask, which only compiled models create. Otherwise run `fused_attention`."""
     if isinstance(mask, BlockMask):
-        return attend_in_blocks(q, k, v, mask)
+        return run_flex_attention(q, k, v, mask)
     return fused_attention(q, k, v, mask)
 
 
 def _causal_flex_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
-    return attend_in_blocks(q, k, v, block_mask(torch.zeros(q.shape[-2], dtype=torch.int64, device=q.device)))
+    return run_flex_attention(q, k, v, build_block_mask(torch.zeros(q.shape[-2], dtype=torch.int64, device=q.device)))
 
 
 def _batched_sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
@@ -133,7 +133,7 @@ def reference_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = N
         return scores.masked_fill(~mask, -math.inf).softmax(dim=-1) @ v
 
 
-def _probe(
+def _check_kernel(
     attend: CausalAttention, name: str, *, device: torch.device, dtype: torch.dtype, head_size: int, masked: bool
 ) -> None:
     """Raise ConfigError if a forward and backward pass of `attend` fails on a small input."""

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.nn.attention.flex_attention import BlockMask
 
 from llama_c4.config.schema import LlamaConfig
-from llama_c4.model.ops.flex_attention import block_mask
+from llama_c4.model.ops.flex_attention import build_block_mask
 
 Mask = Tensor | BlockMask | None
 """An attention mask; None means plain causal attention."""
@@ -29,12 +29,12 @@ WINDOW_UNIT = 128
 """Positions per unit of `model.window_blocks`."""
 
 
-def sees_whole_past(config: LlamaConfig) -> bool:
+def is_plain_causal(config: LlamaConfig) -> bool:
     """Check whether the model uses neither document masking nor sliding windows, and so needs no mask."""
     return config.document_end is None and config.window_blocks is None
 
 
-def visible_masks(
+def build_layer_masks(
     tokens: Tensor, config: LlamaConfig, *, first_query: int = 0, use_block_mask: bool = False
 ) -> tuple[Mask, ...]:
     """Build the attention masks. Layer i uses `masks[i % len(masks)]`.
@@ -49,20 +49,20 @@ def visible_masks(
         Masks that are True where a query (row) attends to a key (column): [..., 1, Q, T], or [Q, T] without document
         masking. A mask is None for plain causal attention with Q = T.
     """
-    if sees_whole_past(config) and not first_query and not use_block_mask:
+    if is_plain_causal(config) and not first_query and not use_block_mask:
         return (None,)
     starts = torch.zeros_like(tokens[(0,) * (tokens.dim() - 1)])
     if config.document_end is not None:
-        starts = segment_begins(follows(tokens, config.document_end), cap=config.segment_cap)
+        starts = find_segment_starts(find_document_starts(tokens, config.document_end), cap=config.segment_cap)
     windows = config.window_blocks or (None,)
     masks = {}
     for blocks in dict.fromkeys(windows):
-        earliest = earliest_visible(starts, window=None if blocks is None else WINDOW_UNIT * blocks)
-        masks[blocks] = block_mask(earliest) if use_block_mask else _dense_mask(earliest, first_query=first_query)
+        earliest = find_earliest_keys(starts, window=None if blocks is None else WINDOW_UNIT * blocks)
+        masks[blocks] = build_block_mask(earliest) if use_block_mask else _dense_mask(earliest, first_query=first_query)
     return tuple(masks[blocks] for blocks in windows)
 
 
-def earliest_visible(starts: Tensor, *, window: int | None) -> Tensor:
+def find_earliest_keys(starts: Tensor, *, window: int | None) -> Tensor:
     """Return the first key that each position attends to. It attends to all keys from there up to itself.
 
     Args:
@@ -80,12 +80,12 @@ def _dense_mask(earliest: Tensor, *, first_query: int) -> Tensor:
     return visible if visible.dim() == 2 else visible.unsqueeze(-3)
 
 
-def follows(tokens: Tensor, document_end: int) -> Tensor:
+def find_document_starts(tokens: Tensor, document_end: int) -> Tensor:
     """Mark the positions that directly follow an end-of-document token, bool [..., T]."""
     return F.pad(tokens[..., :-1] == document_end, (1, 0))
 
 
-def segment_begins(is_start: Tensor, *, cap: int | None) -> Tensor:
+def find_segment_starts(is_start: Tensor, *, cap: int | None) -> Tensor:
     """Return the first position of each position's segment, int64 [..., T].
 
     Args:

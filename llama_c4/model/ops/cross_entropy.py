@@ -30,11 +30,11 @@ from torch import Tensor
 
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.double_backward.cross_entropy import IGNORED, double_backward_cross_entropy_sum
-from llama_c4.model.ops.linear import cpu_multiplies_bfloat16, linear, product_dtype, refuse_second_derivative
+from llama_c4.model.ops.linear import cpu_supports_bfloat16, get_matmul_dtype, linear, reject_double_backward
 
-LossForm = Literal["plain", "chunked"]
+LossImpl = Literal["plain", "chunked"]
 """The implementations available for training."""
-AnyLossForm = LossForm | Literal["double_backward"]
+AnyLossImpl = LossImpl | Literal["double_backward"]
 
 
 def row_losses_(logits: Tensor, labels: Tensor) -> Tensor:
@@ -55,14 +55,14 @@ def softmax_gradient_(logits: Tensor, labels: Tensor) -> Tensor:
     return losses
 
 
-class SliceKernels(NamedTuple):
+class ChunkKernels(NamedTuple):
     """Implementations of `row_losses_` and `softmax_gradient_`: (logits [rows, V], labels) → losses [rows]."""
 
     losses: Callable[[Tensor, Tensor], Tensor] = row_losses_
     gradient: Callable[[Tensor, Tensor], Tensor] = softmax_gradient_
 
 
-EAGER = SliceKernels()
+EAGER_KERNELS = ChunkKernels()
 
 
 class Softcap(NamedTuple):
@@ -80,7 +80,7 @@ class Softcap(NamedTuple):
         """Cap the logits in place."""
         return logits.add_(self.shift).div_(self.width).sigmoid_().mul_(self.height)
 
-    def over(self, kernels: SliceKernels) -> SliceKernels:
+    def wrap_kernels(self, kernels: ChunkKernels) -> ChunkKernels:
         """Wrap the kernels so that they cap the logits first."""
 
         def losses(logits: Tensor, labels: Tensor) -> Tensor:
@@ -95,7 +95,7 @@ class Softcap(NamedTuple):
                 logits.copy_(z)
             return losses
 
-        return SliceKernels(losses, gradient)
+        return ChunkKernels(losses, gradient)
 
 
 def cross_entropy_sum(
@@ -103,8 +103,8 @@ def cross_entropy_sum(
     weight: Tensor,
     targets: Tensor,
     *,
-    form: AnyLossForm,
-    kernels: SliceKernels = EAGER,
+    impl: AnyLossImpl,
+    kernels: ChunkKernels = EAGER_KERNELS,
     cap: Softcap | None = None,
 ) -> Tensor:
     """Sum the cross-entropy over all non-ignored targets.
@@ -121,12 +121,12 @@ def cross_entropy_sum(
     """
     worker_axis = weight.shape[:-2]
     rows, labels = hidden.flatten(len(worker_axis), -2), targets.flatten(len(worker_axis))
-    if form == "chunked":
-        chunk_kernels = kernels if cap is None else cap.over(kernels)
+    if impl == "chunked":
+        chunk_kernels = kernels if cap is None else cap.wrap_kernels(kernels)
         return chunked_cross_entropy_sum(
             rows, weight, labels, chunk_rows=CHUNK_ROWS[hidden.device.type], kernels=chunk_kernels
         )
-    if form == "double_backward" and cap is None:
+    if impl == "double_backward" and cap is None:
         return double_backward_cross_entropy_sum(rows, weight, labels)
     logits = linear(rows, weight)
     upcast = _upcast(logits)
@@ -139,7 +139,7 @@ def cross_entropy_sum(
 
 
 def chunked_cross_entropy_sum(
-    hidden: Tensor, weight: Tensor, labels: Tensor, *, chunk_rows: int, kernels: SliceKernels = EAGER
+    hidden: Tensor, weight: Tensor, labels: Tensor, *, chunk_rows: int, kernels: ChunkKernels = EAGER_KERNELS
 ) -> Tensor:
     """Sum the cross-entropy without materializing the full logits.
 
@@ -152,7 +152,7 @@ def chunked_cross_entropy_sum(
     Raises:
         RuntimeError: In backward, if `create_graph` is set or backward is called twice.
     """
-    dtype = product_dtype(hidden.device, weight.dtype)
+    dtype = get_matmul_dtype(hidden.device, weight.dtype)
     with torch.autocast(hidden.device.type, enabled=False):
         if torch.is_grad_enabled() and (hidden.requires_grad or weight.requires_grad):
             return _ChunkedCrossEntropy.apply(hidden, weight, labels, chunk_rows, dtype, kernels)
@@ -170,7 +170,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
         labels: Tensor,
         chunk_rows: int,
         dtype: torch.dtype,
-        kernels: SliceKernels,
+        kernels: ChunkKernels,
     ) -> Tensor:
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = hidden.new_empty(weight.shape, dtype=weight.dtype) if ctx.needs_input_grad[1] else None
@@ -195,7 +195,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        refuse_second_derivative("the chunked cross-entropy")
+        reject_double_backward("the chunked cross-entropy")
         if ctx.gradients is None:
             raise RuntimeError("the chunked cross-entropy supports a single backward pass; backward was called twice")
         gradients, ctx.gradients = ctx.gradients, None
@@ -204,7 +204,7 @@ class _ChunkedCrossEntropy(torch.autograd.Function):
 
 
 def _sum_without_gradients(
-    hidden: Tensor, weight: Tensor, labels: Tensor, chunk_rows: int, dtype: torch.dtype, kernels: SliceKernels
+    hidden: Tensor, weight: Tensor, labels: Tensor, chunk_rows: int, dtype: torch.dtype, kernels: ChunkKernels
 ) -> Tensor:
     """Sum the loss without computing gradients, for evaluation."""
     if weight.dim() == 3:
@@ -226,16 +226,16 @@ def target_losses(hidden: Tensor, weight: Tensor, targets: Tensor, *, cap: Softc
     Returns:
         Losses [..., T] in float32 (float64 for float64 inputs), with NaN for ignored targets.
     """
-    dtype = product_dtype(hidden.device, weight.dtype)
+    dtype = get_matmul_dtype(hidden.device, weight.dtype)
     with torch.autocast(hidden.device.type, enabled=False):
         rows, labels, size = hidden.flatten(0, -2), targets.flatten(), CHUNK_ROWS[hidden.device.type]
-        kernels = EAGER if cap is None else cap.over(EAGER)
+        kernels = EAGER_KERNELS if cap is None else cap.wrap_kernels(EAGER_KERNELS)
         losses = torch.cat(list(_iter_row_losses(rows, weight, labels, size, dtype, kernels)))
     return losses.masked_fill_(labels == IGNORED, torch.nan).view(targets.shape)
 
 
 def _iter_row_losses(
-    hidden: Tensor, weight: Tensor, labels: Tensor, chunk_rows: int, dtype: torch.dtype, kernels: SliceKernels
+    hidden: Tensor, weight: Tensor, labels: Tensor, chunk_rows: int, dtype: torch.dtype, kernels: ChunkKernels
 ) -> Iterator[Tensor]:
     """Yield the row losses in order, a few rows at a time. Ignored labels give 0."""
     states, head = _cast_operands(hidden, weight, dtype)
@@ -253,7 +253,7 @@ def _sum_and_gradients(
     labels: Tensor,
     chunk_rows: int,
     dtype: torch.dtype,
-    kernels: SliceKernels,
+    kernels: ChunkKernels,
     grad_hidden: Tensor | None,
     grad_weight: Tensor | None,
 ) -> Tensor:
@@ -277,7 +277,7 @@ def _sum_and_gradients(
 def _cast_operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     """Cast hidden states and head to the matmul dtype. Emulated bfloat16 is rounded, then upcast to float32."""
     states, head = hidden.to(dtype), weight.to(dtype)
-    if dtype == torch.bfloat16 and hidden.device.type == "cpu" and not cpu_multiplies_bfloat16():
+    if dtype == torch.bfloat16 and hidden.device.type == "cpu" and not cpu_supports_bfloat16():
         return states.float(), head.float()
     return states, head
 

@@ -21,7 +21,7 @@ MIN_HEAD_SIZE = 16
 """Smallest head size that the Triton kernel accepts."""
 
 
-def block_mask(earliest: Tensor) -> BlockMask:
+def build_block_mask(earliest: Tensor) -> BlockMask:
     """Build the block mask in which position i attends to the keys from `earliest[i]` to i.
 
     `earliest` is non-decreasing, so the first and last query of a block bound the keys that the block attends to.
@@ -57,7 +57,7 @@ def _to_counts_and_indices(blocks: Tensor) -> tuple[Tensor, Tensor]:
     return blocks.sum(-1, dtype=torch.int32), blocks.argsort(dim=-1, descending=True, stable=True).to(torch.int32)
 
 
-def attend_in_blocks(q: Tensor, k: Tensor, v: Tensor, mask: BlockMask) -> Tensor:
+def run_flex_attention(q: Tensor, k: Tensor, v: Tensor, mask: BlockMask) -> Tensor:
     """Run FlexAttention on [..., H, T, K] tensors, folding workers into the batch dimension."""
     key_size, value_size = q.shape[-1], v.shape[-1]
     # Zero channels change neither the scores nor the other output channels.

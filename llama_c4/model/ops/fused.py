@@ -14,10 +14,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from llama_c4.model.ops.linear import refuse_second_derivative
+from llama_c4.model.ops.linear import reject_double_backward
 
 
-def rms_norm_lean(x: Tensor, scale: Tensor, eps: float) -> Tensor:
+def fused_rms_norm(x: Tensor, scale: Tensor, eps: float) -> Tensor:
     """Compute x / sqrt(mean(x²) + eps) · scale over the last dimension.
 
     With r = 1 / sqrt(mean(x²) + eps), u = r x and output gradient g, the backward pass is
@@ -35,7 +35,7 @@ def broadcast_scale(scale: Tensor, x: Tensor) -> Tensor:
     return scale if scale.dim() == 1 else scale.view(scale.shape[0], *(1,) * (x.dim() - 2), scale.shape[1])
 
 
-def unit_lean(x: Tensor, eps: float, dtype: torch.dtype) -> Tensor:
+def fused_unscaled_rms_norm(x: Tensor, eps: float, dtype: torch.dtype) -> Tensor:
     """Compute RMSNorm without a scale: u = r x with r = 1 / sqrt(mean(x²) + eps) over the last dimension.
 
     With output gradient g, the backward pass is dx = r (g - u mean(g u)).
@@ -47,7 +47,7 @@ def unit_lean(x: Tensor, eps: float, dtype: torch.dtype) -> Tensor:
     return _UnscaledRMSNorm.apply(x, eps, dtype)
 
 
-def gate_lean(gate_up: Tensor) -> Tensor:
+def fused_swiglu(gate_up: Tensor) -> Tensor:
     """Compute silu(gate) · up from their concatenation, [..., 2F] → [..., F]. Backward recomputes silu(gate)."""
     return _SwiGLU.apply(gate_up)
 
@@ -62,7 +62,7 @@ class _RMSNorm(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, Tensor, None]:
-        refuse_second_derivative("the fused RMSNorm")
+        reject_double_backward("the fused RMSNorm")
         x, r, scale = ctx.saved_tensors
         u = x * r
         buffer = grad * u
@@ -87,7 +87,7 @@ class _UnscaledRMSNorm(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None]:
-        refuse_second_derivative("the fused RMSNorm")
+        reject_double_backward("the fused RMSNorm")
         u, r = ctx.saved_tensors
         u, grad = u.to(r.dtype), grad.to(r.dtype)
         mean = (grad * u).mean(dim=-1, keepdim=True)
@@ -103,7 +103,7 @@ class _SwiGLU(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> Tensor:
-        refuse_second_derivative("the fused SwiGLU gate")
+        reject_double_backward("the fused SwiGLU gate")
         (gate_up,) = ctx.saved_tensors
         gate, up = gate_up.chunk(2, dim=-1)
         grad_gate_up = torch.empty_like(gate_up)

@@ -24,7 +24,7 @@ CPUINFO = Path("/proc/cpuinfo")
 _FLOAT16_ERROR = "float16 is not supported, because it needs loss scaling. Use bfloat16 or float32."
 
 
-def _has_instructions() -> bool:
+def _detect_native_bfloat16() -> bool:
     if not torch.backends.mkldnn.is_available():  # some ARM builds, which also lack the query below
         return False
     try:
@@ -37,17 +37,17 @@ def _has_instructions() -> bool:
 
 
 # Evaluated once at import, so that torch.compile treats it as a constant.
-_CPU_MULTIPLIES_BFLOAT16 = _has_instructions()
+_CPU_MULTIPLIES_BFLOAT16 = _detect_native_bfloat16()
 
 
-NewParameter = Callable[..., nn.Parameter]
+ParameterFactory = Callable[..., nn.Parameter]
 """Creates an uninitialized parameter of the given shape, prepending the worker axis if the model has one."""
 
 
 class Projection(nn.Module):
     """Holds the weight [m, n] of a bias-free projection. It has no forward, because layers fuse several weights."""
 
-    def __init__(self, in_features: int, out_features: int, new_parameter: NewParameter) -> None:
+    def __init__(self, in_features: int, out_features: int, new_parameter: ParameterFactory) -> None:
         super().__init__()
         self.weight = new_parameter(out_features, in_features)
 
@@ -73,7 +73,7 @@ def _matmul(x: Tensor, weight: Tensor) -> Tensor:
     return torch.bmm(x.flatten(1, -2), weight.mT).unflatten(1, x.shape[1:-1])
 
 
-def product_dtype(device: torch.device, parameter_dtype: torch.dtype) -> torch.dtype:
+def get_matmul_dtype(device: torch.device, parameter_dtype: torch.dtype) -> torch.dtype:
     """Return the dtype of matmul inputs: the autocast dtype if autocast applies, else the parameter dtype."""
     if not torch.is_autocast_enabled(device.type) or parameter_dtype == torch.float64:
         return parameter_dtype
@@ -83,12 +83,12 @@ def product_dtype(device: torch.device, parameter_dtype: torch.dtype) -> torch.d
     return dtype
 
 
-def rounded(weight: Tensor) -> Tensor:
+def cast_for_matmul(weight: Tensor) -> Tensor:
     """Cast a weight to the matmul dtype in advance, so that several stacked weights share one cast kernel.
 
     With emulated bfloat16 the weight is returned unchanged, to keep its gradient in float32.
     """
-    return weight if emulates_bfloat16(weight.device) else weight.to(product_dtype(weight.device, weight.dtype))
+    return weight if emulates_bfloat16(weight.device) else weight.to(get_matmul_dtype(weight.device, weight.dtype))
 
 
 def emulates_bfloat16(device: torch.device) -> bool:
@@ -97,11 +97,11 @@ def emulates_bfloat16(device: torch.device) -> bool:
         device.type == "cpu"
         and torch.is_autocast_enabled("cpu")
         and torch.get_autocast_dtype("cpu") == torch.bfloat16
-        and not cpu_multiplies_bfloat16()
+        and not cpu_supports_bfloat16()
     )
 
 
-def cpu_multiplies_bfloat16() -> bool:
+def cpu_supports_bfloat16() -> bool:
     """Check whether this CPU has bfloat16 matmul instructions (AVX-512 BF16, AMX or an equivalent)."""
     return _CPU_MULTIPLIES_BFLOAT16
 
@@ -118,7 +118,7 @@ class _EmulatedBFloat16Linear(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, Tensor | None]:
-        refuse_second_derivative("the emulated bfloat16 matmul")
+        reject_double_backward("the emulated bfloat16 matmul")
         x_bf16, weight = ctx.saved_tensors
         grad_fp32 = grad.float()
         grad_x = grad_weight = None
@@ -130,7 +130,7 @@ class _EmulatedBFloat16Linear(torch.autograd.Function):
         return grad_x, grad_weight
 
 
-def refuse_second_derivative(operation: str) -> None:
+def reject_double_backward(operation: str) -> None:
     """Raise an error if a hand-written backward pass is being differentiated. Call it at the start of `backward`.
 
     Gradients are enabled during backward only with `create_graph=True`. torch's `once_differentiable` is not

@@ -19,7 +19,7 @@ MIN_SLICE_LENGTH = 128
 """Shorter slices would give matmuls that are too small to be efficient."""
 
 
-def sliced_masks(earliest: Tensor, *, window: int) -> Tensor:
+def build_sliced_masks(earliest: Tensor, *, window: int) -> Tensor:
     """Build the per-slice masks in which position i attends to the keys from `earliest[i]` to i.
 
     Args:
@@ -49,7 +49,7 @@ def sliced_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor, *, attend: C
         q: Queries, [..., T, H, K].
         k: Keys, [..., T, H, K].
         v: Values, [..., T, H, K_v].
-        mask: Result of `sliced_masks`.
+        mask: Result of `build_sliced_masks`.
         attend: Attention implementation to apply to the slices.
 
     Returns:

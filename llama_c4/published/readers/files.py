@@ -13,7 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.yaml_io import read_text
 from llama_c4.metrics.readers import read_settings
@@ -106,7 +106,7 @@ class RunFiles:
         try:
             return read_text(path) if path.exists() else ""
         except ConfigError as error:
-            self.errors += error.faults
+            self.errors += error.messages
         except OSError as error:
             self.errors.append(f"{path}: cannot be read ({error.strerror})")
         return ""
@@ -120,7 +120,7 @@ class RunFiles:
         if not isinstance(values, dict):
             self.errors.append(f"{source}: expected a JSON object, got {type(values).__name__}")
             values = {}
-        return Row(flat(values), source, self.errors)
+        return Row(flatten_keys(values), source, self.errors)
 
 
 def _normalize_number(value: Any) -> Any:

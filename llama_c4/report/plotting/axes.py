@@ -8,15 +8,15 @@ import numpy as np
 from matplotlib.axes import Axes
 from numpy.typing import NDArray
 
-from llama_c4.report.plotting.curves import MAX_POINTS, Curve, Points, Spread
-from llama_c4.report.plotting.palette import NUM_HUES, Stroke, stroke
-from llama_c4.report.plotting.spec import Drawn, Layer
+from llama_c4.report.plotting.curves import MAX_POINTS, Band, Curve, Points
+from llama_c4.report.plotting.palette import NUM_HUES, LineStyle, get_line_style
+from llama_c4.report.plotting.spec import Layer, Series
 
 SPREAD_ALPHA = 0.2
 _NONFINITE_HEIGHT, _ZERO_HEIGHT, _MARK_STEP = 0.96, 0.03, 0.05
 
 
-class Pen:
+class CurvePainter:
     """Draws on the axes of one figure in the current line style.
 
     Attributes:
@@ -37,37 +37,37 @@ class Pen:
         self.log = log
         self.scale = scale
         self.max_points = max_points
-        self.index = 0
+        self.style_index = 0
         self.levels: set[float] = set()
 
     @property
-    def look(self) -> Stroke:
-        return stroke(self.index)
+    def style(self) -> LineStyle:
+        return get_line_style(self.style_index)
 
     @property
     def colour(self) -> str:
-        return self.colours[self.look.colour]
+        return self.colours[self.style.colour]
 
-    def draw(self, series: Drawn) -> None:
+    def draw(self, series: Series) -> None:
         """Draw a curve, and mark the values that the axis cannot show."""
         layer, measured = series.layer, series.curve
-        visible = measured.drawable(log=self.log).thinned(self.max_points)
-        if series.spread is not None:
-            self._spread(series.spread, layer)
+        visible = measured.mask_undrawable(log=self.log).downsample(self.max_points)
+        if series.band is not None:
+            self._draw_band(series.band, layer)
         if layer.marker_size:
-            self._points(visible, layer)
+            self._draw_markers(visible, layer)
         else:
-            self._line(visible, layer)
-        self._mark(measured, shaded=not layer.marker_size)
+            self._draw_line(visible, layer)
+        self._mark_undrawable(measured, shaded=not layer.marker_size)
 
-    def floor(self, height: float, label: str) -> None:
+    def draw_lower_bound(self, height: float, label: str) -> None:
         """Draw a lower bound of the curves, unless that would squeeze them into less than half of the y axis."""
         low, high = self.axes.get_ylim()
         is_near = low**2 <= high * height if self.log else low - height <= high - low
         if is_near:
-            self.level(height, label)
+            self.draw_reference_line(height, label)
 
-    def level(self, height: float, label: str) -> None:
+    def draw_reference_line(self, height: float, label: str) -> None:
         """Draw a horizontal line labelled at its right end, once per height."""
         if height in self.levels:
             return
@@ -84,16 +84,16 @@ class Pen:
             fontsize="small",
         )
 
-    def _spread(self, spread: Spread, layer: Layer) -> None:
+    def _draw_band(self, spread: Band, layer: Layer) -> None:
         """Draw the variation across seeds: a band around a line, or error bars on markers."""
         if layer.marker_size:
             self.axes.vlines(spread.x, spread.low, spread.high, color=self.colour, linewidth=self.scale)
             return
-        band = spread.thinned(self.max_points)
+        band = spread.downsample(self.max_points)
         self.axes.fill_between(band.x, band.low, band.high, color=self.colour, alpha=SPREAD_ALPHA, linewidth=0)
 
-    def _line(self, visible: Curve, layer: Layer) -> None:
-        dashes = (0, self.look.dashes) if self.look.dashes else "solid"
+    def _draw_line(self, visible: Curve, layer: Layer) -> None:
+        dashes = (0, self.style.dashes) if self.style.dashes else "solid"
         (line,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle=dashes)
         line.set(linewidth=layer.width * self.scale, alpha=layer.alpha)
         # A point between two NaNs has no line segment, so it needs a marker.
@@ -103,8 +103,8 @@ class Pen:
         )
         points.set_markersize(4 * self.scale)
 
-    def _points(self, visible: Curve, layer: Layer) -> None:
-        (points,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle="none", marker=self.look.marker)
+    def _draw_markers(self, visible: Curve, layer: Layer) -> None:
+        (points,) = self.axes.plot(visible.x, visible.y, color=self.colour, linestyle="none", marker=self.style.marker)
         points.set(
             markersize=layer.marker_size * self.scale,
             markeredgecolor=self.colours["page"],
@@ -113,16 +113,16 @@ class Pen:
         )
         points.set(alpha=layer.alpha)
 
-    def _mark(self, measured: Curve, *, shaded: bool) -> None:
-        step = _MARK_STEP * (self.index % NUM_HUES)
-        for first, last in measured.gaps():
+    def _mark_undrawable(self, measured: Curve, *, shaded: bool) -> None:
+        step = _MARK_STEP * (self.style_index % NUM_HUES)
+        for first, last in measured.find_nonfinite_ranges():
             if shaded:
                 self.axes.axvspan(first, last, color=self.colour, alpha=0.15, linewidth=0)
-            self._mark_at([first, last], _NONFINITE_HEIGHT - step, "x")
-        for first, last in measured.below_log_axis() if self.log else ():
-            self._mark_at([first, last], _ZERO_HEIGHT + step, "v")
+            self._draw_marks([first, last], _NONFINITE_HEIGHT - step, "x")
+        for first, last in measured.find_nonpositive_ranges() if self.log else ():
+            self._draw_marks([first, last], _ZERO_HEIGHT + step, "v")
 
-    def _mark_at(self, x: list[float], height: float, marker: str) -> None:
+    def _draw_marks(self, x: list[float], height: float, marker: str) -> None:
         transform = self.axes.get_xaxis_transform()
         (mark,) = self.axes.plot(x, [height] * len(x), color=self.colour, linestyle="none", transform=transform)
         mark.set(marker=marker, markersize=8 * self.scale, markeredgewidth=2 * self.scale, clip_on=False, zorder=5)

@@ -22,7 +22,12 @@ def _build_worker_layers(run: RunSummary) -> tuple[Layer, ...]:
         for name in sorted(names)[:MAX_WORKERS]:
             layers.append(
                 Layer(
-                    kind, name, marker_size=_WORKER_MARKER_SIZES[kind], width=0.9, alpha=0.5, marked=MARKER_LABELS[kind]
+                    kind,
+                    name,
+                    marker_size=_WORKER_MARKER_SIZES[kind],
+                    width=0.9,
+                    alpha=0.5,
+                    marker_label=MARKER_LABELS[kind],
                 )
             )
     return tuple(layers)
@@ -47,21 +52,23 @@ def _build_gamma_layers(run: RunSummary) -> tuple[Layer, ...]:
 
 LOSSES = (
     Layer("train", "loss", width=1.1, alpha=0.7),
-    Layer("validation", "loss", marker_size=6, alpha=1.0, marked=MARKER_LABELS["validation"]),
-    Layer("training_sample", "loss", marker_size=4, alpha=0.5, marked=MARKER_LABELS["training_sample"]),
-    Layer("final_validation", "loss", marker_size=10, alpha=1.0, marked=MARKER_LABELS["final_validation"]),
+    Layer("validation", "loss", marker_size=6, alpha=1.0, marker_label=MARKER_LABELS["validation"]),
+    Layer("training_sample", "loss", marker_size=4, alpha=0.5, marker_label=MARKER_LABELS["training_sample"]),
+    Layer("final_validation", "loss", marker_size=10, alpha=1.0, marker_label=MARKER_LABELS["final_validation"]),
 )
 
 
 def _get_clip_threshold(run: RunSummary) -> tuple[float, str] | None:
     clip = run.settings.get("optim.grad_clip")
-    return (float(clip), f"optim.grad_clip {formatting.setting(clip)}") if isinstance(clip, (int, float)) else None
+    return (
+        (float(clip), f"optim.grad_clip {formatting.format_setting(clip)}") if isinstance(clip, (int, float)) else None
+    )
 
 
 def _get_entropy_floor(run: RunSummary) -> tuple[float, str] | None:
     """Return the lowest achievable loss and its label, if the data source has a known entropy."""
     floor = run.result.get("entropy_floor")
-    return (floor, f"entropy floor {formatting.loss(floor)}") if isinstance(floor, (int, float)) else None
+    return (floor, f"entropy floor {formatting.format_loss(floor)}") if isinstance(floor, (int, float)) else None
 
 
 PLOTS = (
@@ -73,7 +80,7 @@ PLOTS = (
         "Small pale markers: training sample. Large markers: full validation split, after the last update. Log axis.",
         LOSSES,
         log=True,
-        floor=_get_entropy_floor,
+        lower_bound=_get_entropy_floor,
     ),
     Plot(
         "loss_last_half",
@@ -81,8 +88,8 @@ PLOTS = (
         "loss (nats per target)",
         "The losses in the second half of training, on a linear axis.",
         LOSSES,
-        from_share=0.5,
-        floor=_get_entropy_floor,
+        start_fraction=0.5,
+        lower_bound=_get_entropy_floor,
     ),
     Plot(
         "lr",
@@ -99,7 +106,7 @@ PLOTS = (
         "Global norm over all parameters at the last update of each logging window, before clipping. Log axis.",
         (Layer("train", "grad_norm"),),
         log=True,
-        level=_get_clip_threshold,
+        reference_line=_get_clip_threshold,
     ),
     Plot(
         "rate",
@@ -116,7 +123,7 @@ PLOTS = (
         f"Per-worker loss of the first {MAX_WORKERS} packed workers; lines and markers as above. Log axis.",
         (),
         log=True,
-        layers_of=_build_worker_layers,
+        build_layers=_build_worker_layers,
         is_optional=True,
     ),
     Plot(
@@ -136,12 +143,12 @@ PLOTS = (
         "Adaptive consensus: packed workers mix with γW + (1 − γ)I. γ at the last update of each logging window.",
         (),
         from_zero=True,
-        layers_of=_build_gamma_layers,
+        build_layers=_build_gamma_layers,
         is_optional=True,
     ),
 )
 
 
-def wanted_plots(runs: Sequence[RunSummary]) -> list[Plot]:
+def select_plots(runs: Sequence[RunSummary]) -> list[Plot]:
     """Select all required figures, and the optional figures for which some run has data."""
     return [plot for plot in (*PLOTS, *DYNAMICS_PLOTS) if not plot.is_optional or any(plot.curves(run) for run in runs)]

@@ -32,32 +32,32 @@ class Curve:
     x: Points
     y: Points
 
-    def drawable(self, *, log: bool) -> Curve:
+    def mask_undrawable(self, *, log: bool) -> Curve:
         """Replace values that the axis cannot show with NaN: non-finite values, and values <= 0 on a log axis."""
         is_visible = np.isfinite(self.y) & ((self.y > 0) | (not log))
         return Curve(self.x, np.where(is_visible, self.y, np.nan))
 
-    def gaps(self) -> list[tuple[float, float]]:
+    def find_nonfinite_ranges(self) -> list[tuple[float, float]]:
         """Return the first and last x of each range of non-finite values."""
-        return self._stretches(~np.isfinite(self.y))
+        return self._find_ranges(~np.isfinite(self.y))
 
-    def below_log_axis(self) -> list[tuple[float, float]]:
+    def find_nonpositive_ranges(self) -> list[tuple[float, float]]:
         """Return the first and last x of each range of finite values <= 0."""
-        return self._stretches(np.isfinite(self.y) & (self.y <= 0))
+        return self._find_ranges(np.isfinite(self.y) & (self.y <= 0))
 
-    def _stretches(self, mask: NDArray[np.bool_]) -> list[tuple[float, float]]:
+    def _find_ranges(self, mask: NDArray[np.bool_]) -> list[tuple[float, float]]:
         edges = np.flatnonzero(np.diff(np.concatenate(([False], mask, [False])).astype(np.int8)))
         return [(float(self.x[first]), float(self.x[end - 1])) for first, end in edges.reshape(-1, 2)]
 
-    def thinned(self, max_points: int = MAX_POINTS) -> Curve:
+    def downsample(self, max_points: int = MAX_POINTS) -> Curve:
         """Reduce to about `max_points`, keeping each bucket's minimum, maximum and first NaN to preserve spikes."""
         if len(self.x) <= max_points:
             return self
         buckets = np.array_split(np.arange(len(self.x)), max_points // 3)
-        kept = np.unique(np.concatenate([self._extremes(bucket) for bucket in buckets]))
+        kept = np.unique(np.concatenate([self._select_extremes(bucket) for bucket in buckets]))
         return Curve(self.x[kept], self.y[kept])
 
-    def _extremes(self, bucket: NDArray[np.intp]) -> NDArray[np.intp]:
+    def _select_extremes(self, bucket: NDArray[np.intp]) -> NDArray[np.intp]:
         is_nan = np.isnan(self.y[bucket])
         finite = bucket[~is_nan]
         extremes = [finite[self.y[finite].argmin()], finite[self.y[finite].argmax()]] if len(finite) else []
@@ -65,7 +65,7 @@ class Curve:
 
 
 @dataclass(frozen=True)
-class Spread:
+class Band:
     """A pointwise band around the mean of several curves.
 
     Attributes:
@@ -80,16 +80,16 @@ class Spread:
     high: Points
     is_interval: bool = False
 
-    def thinned(self, max_points: int = MAX_POINTS) -> Spread:
+    def downsample(self, max_points: int = MAX_POINTS) -> Band:
         """Reduce to at most `max_points`, each of which spans the full extent of its bucket."""
         if len(self.x) <= max_points:
             return self
         starts = np.linspace(0, len(self.x), max_points, endpoint=False).astype(np.intp)
         low, high = np.minimum.reduceat(self.low, starts), np.maximum.reduceat(self.high, starts)
-        return Spread(self.x[starts], low, high, self.is_interval)
+        return Band(self.x[starts], low, high, self.is_interval)
 
 
-def intervals(groups: Sequence[Sequence[Curve]]) -> list[Spread | None]:
+def compute_ci_bands(groups: Sequence[Sequence[Curve]]) -> list[Band | None]:
     """Compute pointwise 95% CIs of the mean loss of each group of curves (the seeds of one recipe).
 
     At each x, a group within `NEAR` of the lowest mean uses the larger of its sample variance and the pooled variance
@@ -115,9 +115,7 @@ def intervals(groups: Sequence[Sequence[Curve]]) -> list[Spread | None]:
     ]
 
 
-def _compute_ci_band(
-    group_x: Points, y: Points, x: Points, lowest: Points, squares: Points, pooled_df: Points
-) -> Spread:
+def _compute_ci_band(group_x: Points, y: Points, x: Points, lowest: Points, squares: Points, pooled_df: Points) -> Band:
     indices, mean = np.searchsorted(x, group_x), y.mean(axis=0)
     is_near = mean <= lowest[indices] + NEAR
     df = np.where(is_near, pooled_df[indices], len(y) - 1)
@@ -128,7 +126,7 @@ def _compute_ci_band(
     for value in np.unique(df):
         half_width[df == value] *= t_quantile(0.975, float(value))
     half_width[is_near & (df < MIN_CI_DF)] = np.nan
-    return Spread(group_x, mean - half_width, mean + half_width, is_interval=True)
+    return Band(group_x, mean - half_width, mean + half_width, is_interval=True)
 
 
 def _align_curves(curves: Sequence[Curve]) -> tuple[Points, Points]:
@@ -137,21 +135,21 @@ def _align_curves(curves: Sequence[Curve]) -> tuple[Points, Points]:
     return x, np.stack([curve.y[np.searchsorted(curve.x, x)] for curve in curves])
 
 
-def mean_of(curves: Sequence[Curve]) -> tuple[Curve, Spread | None]:
+def average_curves(curves: Sequence[Curve]) -> tuple[Curve, Band | None]:
     """Compute the mean and range of curves at their shared x values. A single curve has no range."""
     if len(curves) == 1:
         return curves[0], None
     x, y = _align_curves(curves)
-    return Curve(x, y.mean(axis=0)), Spread(x, y.min(axis=0), y.max(axis=0))
+    return Curve(x, y.mean(axis=0)), Band(x, y.min(axis=0), y.max(axis=0))
 
 
-def curve(run: RunSummary, kind: str, field: str) -> Curve:
+def extract_curve(run: RunSummary, kind: str, field: str) -> Curve:
     """Extract one field from all records of a kind that have it."""
     records = [r for r in run.of_kind(kind) if r.get(field) is not None and r.get("targets") is not None]
     x = np.array([record["targets"] for record in records], dtype=np.float64)
     return Curve(x, np.array([record[field] for record in records], dtype=np.float64))
 
 
-def since(curve: Curve, start: float) -> Curve:
+def trim_start(curve: Curve, start: float) -> Curve:
     """Drop the points before `start` targets."""
     return Curve(curve.x[curve.x >= start], curve.y[curve.x >= start])

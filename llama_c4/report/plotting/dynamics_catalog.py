@@ -9,7 +9,7 @@ import numpy as np
 from llama_c4.metrics import formatting
 from llama_c4.report.plotting.curves import Curve
 from llama_c4.report.plotting.spec import Layer, Plot
-from llama_c4.results.dynamics_records import thinned
+from llama_c4.results.dynamics_records import subsample_rows
 from llama_c4.results.run_summary import RunSummary
 
 DYNAMICS = "dynamics"
@@ -20,14 +20,16 @@ MIN_DENSITY = 1e-6
 def _get_batch_size(run: RunSummary) -> tuple[float, str] | None:
     batch = run.settings.get("training.batch_tokens")
     return (
-        (float(batch), f"training.batch_tokens {formatting.count(batch)}") if isinstance(batch, (int, float)) else None
+        (float(batch), f"training.batch_tokens {formatting.format_compact(batch)}")
+        if isinstance(batch, (int, float))
+        else None
     )
 
 
 def _build_line_probe_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
     """Build curves of the loss change along the update direction, for a few updates."""
     curves = []
-    for row in thinned([row for row in run.of_kind(DYNAMICS) if "line/changes" in row]):
+    for row in subsample_rows([row for row in run.of_kind(DYNAMICS) if "line/changes" in row]):
         points, changes = np.append(row["line/points"], 0.0), np.append(row["line/changes"], 0.0)
         order = points.argsort()  # points can be negative
         layer = Layer(DYNAMICS, "line/changes", width=1.8, label=f"update {row['update']}")
@@ -42,7 +44,7 @@ def _build_density_curves(run: RunSummary) -> list[tuple[Layer, Curve]]:
             Layer(DYNAMICS, "spectrum/density", width=1.8, label=f"update {row['update']}"),
             Curve(row["spectrum/grid"], np.maximum(row["spectrum/density"], MIN_DENSITY)),
         )
-        for row in thinned([row for row in run.of_kind(DYNAMICS) if "spectrum/density" in row])
+        for row in subsample_rows([row for row in run.of_kind(DYNAMICS) if "spectrum/density" in row])
     ]
 
 
@@ -73,7 +75,7 @@ DYNAMICS_PLOTS = (
             Layer(DYNAMICS, "anvil_precond/over_threshold", marker_size=9, label="ANVIL-preconditioned, as published"),
         ),
         log=True,
-        level=lambda run: (1.0, "edge of stability"),
+        reference_line=lambda run: (1.0, "edge of stability"),
         is_optional=True,
     ),
     Plot(
@@ -88,7 +90,7 @@ DYNAMICS_PLOTS = (
             Layer(DYNAMICS, "gns/b_simple_of_set", marker_size=6, label="fixed set"),
         ),
         log=True,
-        level=_get_batch_size,
+        reference_line=_get_batch_size,
         is_optional=True,
     ),
     Plot(
@@ -109,7 +111,7 @@ DYNAMICS_PLOTS = (
         "On the probe set, from the weights before an update (0) through those after it (1) and beyond.",
         (),
         x_label="fraction of the update",
-        curves_of=_build_line_probe_curves,
+        build_curves=_build_line_probe_curves,
         is_optional=True,
     ),
     Plot(
@@ -144,7 +146,7 @@ DYNAMICS_PLOTS = (
         (),
         log=True,
         x_label="eigenvalue",
-        curves_of=_build_density_curves,
+        build_curves=_build_density_curves,
         is_optional=True,
     ),
     Plot(
@@ -154,7 +156,7 @@ DYNAMICS_PLOTS = (
         "Per matrix type, averaged over layers. Log axis.",
         (),
         log=True,
-        layers_of=_make_matrix_layers("spec/sv/weight/largest/"),
+        build_layers=_make_matrix_layers("spec/sv/weight/largest/"),
         is_optional=True,
     ),
     Plot(
@@ -164,7 +166,7 @@ DYNAMICS_PLOTS = (
         "exp of the entropy of the singular values, per matrix type, averaged over layers.",
         (),
         from_zero=True,
-        layers_of=_make_matrix_layers("spec/sv/update/effective_rank/"),
+        build_layers=_make_matrix_layers("spec/sv/update/effective_rank/"),
         is_optional=True,
     ),
     Plot(
@@ -175,7 +177,7 @@ DYNAMICS_PLOTS = (
         "the effective rank of the singular values themselves, which is larger.",
         (),
         from_zero=True,
-        layers_of=_make_matrix_layers("spec/sv/update/energy_rank/"),
+        build_layers=_make_matrix_layers("spec/sv/update/energy_rank/"),
         is_optional=True,
     ),
     Plot(

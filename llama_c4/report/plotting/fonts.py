@@ -11,7 +11,7 @@ DEFAULT_FONT = "DejaVu Sans"
 """Bundled with matplotlib, so figures look the same on every machine."""
 
 
-def families_for(texts: Sequence[str]) -> tuple[list[str], set[str]]:
+def select_font_families(texts: Sequence[str]) -> tuple[list[str], set[str]]:
     """Return the font families that cover the texts, default font first, and the characters that no font covers."""
     missing = {char for text in texts for char in text} - _read_charset(findfont(FontProperties(family=[DEFAULT_FONT])))
     families = [DEFAULT_FONT]
@@ -32,6 +32,6 @@ def _read_charset(path: str) -> set[str]:
     return {chr(code) for code in get_font(path).get_charmap()}
 
 
-def spelled(text: str, missing: set[str]) -> str:
+def escape_missing_glyphs(text: str, missing: set[str]) -> str:
     r"""Replace the characters in `missing` with escape sequences, such as \u6a21."""
     return "".join(char.encode("unicode_escape").decode() if char in missing else char for char in text)

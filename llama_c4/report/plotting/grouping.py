@@ -9,9 +9,9 @@ from statistics import fmean
 from typing import Any
 
 from llama_c4.metrics import formatting
-from llama_c4.report.plotting.palette import NUM_LOOKS
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.labels import apart, labels, short_names
+from llama_c4.report.plotting.palette import NUM_STYLES
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.labels import build_run_labels, disambiguate, shorten_names
 from llama_c4.results.run_summary import SEED, RunSummary
 
 MAX_LINES = 12
@@ -31,7 +31,7 @@ class Line:
     label: str = ""
 
 
-def lines_of(runs: Sequence[RunSummary]) -> list[Line]:
+def build_lines(runs: Sequence[RunSummary]) -> list[Line]:
     """Group runs into labelled lines, in order of first appearance."""
     groups = group_by_line(runs)
     return [Line(group, name) for group, name in zip(groups, _label_lines(groups), strict=True)]
@@ -60,26 +60,26 @@ def _label_lines(groups: Sequence[tuple[RunSummary, ...]]) -> list[str]:
         return [""] * len(groups)
     first_runs = [group[0] for group in groups]
     seeds: list[Any] = [[run.seed for run in group] if len(group) > 1 else group[0].seed for group in groups]
-    names = labels([{**run.settings, SEED: seed} for run, seed in zip(first_runs, seeds, strict=True)])
-    names = apart(
+    names = build_run_labels([{**run.settings, SEED: seed} for run, seed in zip(first_runs, seeds, strict=True)])
+    names = disambiguate(
         names,
         lambda indices: [
-            formatting.percent(first_runs[index].targets, first_runs[index].total_targets) for index in indices
+            formatting.format_percent(first_runs[index].targets, first_runs[index].total_targets) for index in indices
         ],
     )
-    return apart(names, lambda indices: short_names([first_runs[index].name for index in indices]))
+    return disambiguate(names, lambda indices: shorten_names([first_runs[index].name for index in indices]))
 
 
-def shown_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
+def select_plotted_runs(runs: Sequence[RunSummary]) -> list[RunSummary]:
     """Select all runs or, if there are more lines than styles, the runs of each corpus's best recipes."""
-    if len(group_by_line(runs)) <= NUM_LOOKS:
+    if len(group_by_line(runs)) <= NUM_STYLES:
         return list(runs)
-    corpora = by_corpus(runs).values()
+    corpora = group_by_corpus(runs).values()
     lines_per_corpus = math.ceil(MAX_LINES / len(corpora))
     best = [
         group
         for corpus_runs in corpora
         for group in sorted(group_by_line(corpus_runs), key=group_sort_key)[:lines_per_corpus]
     ]
-    selected = {run.path for group in best[:NUM_LOOKS] for run in group}
+    selected = {run.path for group in best[:NUM_STYLES] for run in group}
     return [run for run in runs if run.path in selected]

@@ -12,14 +12,14 @@ from matplotlib.patches import Patch
 
 from llama_c4.report.plotting.axes import SPREAD_ALPHA
 from llama_c4.report.plotting.grouping import Line
-from llama_c4.report.plotting.palette import LIGHT, stroke
+from llama_c4.report.plotting.palette import LIGHT, get_line_style
 from llama_c4.report.plotting.spec import POINTS_PER_INCH, Layout, Plot
-from llama_c4.results.labels import elided
+from llama_c4.results.labels import elide_middle
 
 
-def legend_texts(plot: Plot, lines: Sequence[Line]) -> list[str]:
+def list_legend_labels(plot: Plot, lines: Sequence[Line]) -> list[str]:
     """List the labels of the runs or quantities, in the order of `Plot.legend_entries`."""
-    return [name for _, name in plot.keys(lines)] or [_label_single_line(lines)]
+    return [name for _, name in plot.legend_entries(lines)] or [_label_single_line(lines)]
 
 
 def _label_single_line(lines: Sequence[Line]) -> str:
@@ -32,11 +32,11 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     """Add the legend at the bottom, enlarge the figure to fit it, and return the added height in points.
 
     Args:
-        texts: The labels from `legend_texts`, escaped for the figure's fonts.
+        texts: The labels from `list_legend_labels`, escaped for the figure's fonts.
     """
     max_chars = int(1.65 * layout.width / layout.font)  # for one column; half as many for two
     scale = layout.scale
-    styles = [stroke(index) for index, _ in plot.keys(lines) or [(0, "")]]
+    styles = [get_line_style(index) for index, _ in plot.legend_entries(lines) or [(0, "")]]
     handles: list[Any] = [
         Line2D(
             [], [], color=LIGHT[style.colour], marker=style.marker, linestyle=(0, style.dashes) if style.dashes else "-"
@@ -45,15 +45,15 @@ def add_legend(figure: Figure, plot: Plot, lines: Sequence[Line], layout: Layout
     ]
     for handle in handles:
         handle.set(markersize=6 * scale, linewidth=1.5 * scale)
-    labels = [elided(text, max_chars) for text in texts]
-    for layer in plot.markers(lines):
+    labels = [elide_middle(text, max_chars) for text in texts]
+    for layer in plot.marker_layers(lines):
         handles.append(Line2D([], [], color=LIGHT["muted"], marker=styles[0].marker, linestyle="none"))
         handles[-1].set(markersize=layer.marker_size * scale, alpha=layer.alpha)
-        labels.append(layer.marked)
-    for marker, meaning in plot.marks(lines):
+        labels.append(layer.marker_label)
+    for marker, meaning in plot.undrawable_marks(lines):
         handles.append(Line2D([], [], color=LIGHT["ink"], marker=marker, markersize=8 * scale, linestyle="none"))
         labels.append(meaning)
-    if spread := plot.spread(lines):
+    if spread := plot.describe_bands(lines):
         handles.append(Patch(color=LIGHT["muted"], alpha=SPREAD_ALPHA, linewidth=0))
         labels.append(spread)
     columns = 2 if max(map(len, labels)) <= max_chars // 2 else 1

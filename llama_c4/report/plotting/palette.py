@@ -40,11 +40,11 @@ DARK = {
 MARKERS = ("o", "s", "^", "D", "v", "P")
 DASHES: tuple[tuple[float, ...], ...] = ((), (5, 2), (1.5, 1.5), (7, 2, 1.5, 2))
 NUM_HUES = len(MARKERS)
-NUM_LOOKS = NUM_HUES * len(DASHES)
+NUM_STYLES = NUM_HUES * len(DASHES)
 
 
 @dataclass(frozen=True)
-class Stroke:
+class LineStyle:
     """The style of a line: colour name, marker, and dash pattern in units of the line width."""
 
     colour: str
@@ -52,7 +52,7 @@ class Stroke:
     dashes: tuple[float, ...]
 
 
-def stroke(index: int) -> Stroke:
-    """Return the style of the line at an index. Styles repeat after `NUM_LOOKS` lines."""
+def get_line_style(index: int) -> LineStyle:
+    """Return the style of the line at an index. Styles repeat after `NUM_STYLES` lines."""
     hue, cycle = index % NUM_HUES, index // NUM_HUES
-    return Stroke(f"s{hue}", MARKERS[hue], DASHES[cycle % len(DASHES)])
+    return LineStyle(f"s{hue}", MARKERS[hue], DASHES[cycle % len(DASHES)])

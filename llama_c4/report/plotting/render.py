@@ -18,12 +18,12 @@ from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormat
 
 from llama_c4.metrics import formatting
 from llama_c4.report.markup import Markup
-from llama_c4.report.plotting.axes import Pen
+from llama_c4.report.plotting.axes import CurvePainter
 from llama_c4.report.plotting.curves import MAX_POINTS
-from llama_c4.report.plotting.fonts import families_for, spelled
-from llama_c4.report.plotting.grouping import Line, lines_of
+from llama_c4.report.plotting.fonts import escape_missing_glyphs, select_font_families
+from llama_c4.report.plotting.grouping import Line, build_lines
 from llama_c4.report.plotting.inline_svg import inline_svg
-from llama_c4.report.plotting.legend import add_legend, legend_texts
+from llama_c4.report.plotting.legend import add_legend, list_legend_labels
 from llama_c4.report.plotting.palette import LIGHT
 from llama_c4.report.plotting.spec import PAPER, POINTS_PER_INCH, TARGETS, WIDE, Layout, Plot
 from llama_c4.results.run_summary import RunSummary
@@ -41,7 +41,7 @@ _NO_METADATA = {
 }
 
 
-def figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str) -> bytes:
+def render_figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str) -> bytes:
     """Render a standalone figure of one or more runs, with a legend. The output is deterministic.
 
     Args:
@@ -49,11 +49,11 @@ def figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str) -> byt
         file_format: `png` is 1200 pixels wide with a title, for slides. `svg` and `pdf` are one paper column wide, with
             selectable text and embedded fonts.
     """
-    lines, layout = lines_of(runs), WIDE if file_format == "png" else PAPER
-    texts = [formatting.printable(text) for text in legend_texts(plot, lines)]
-    families, missing = families_for(texts)
+    lines, layout = build_lines(runs), WIDE if file_format == "png" else PAPER
+    texts = [formatting.escape_control_characters(text) for text in list_legend_labels(plot, lines)]
+    families, missing = select_font_families(texts)
     if file_format != "svg":  # the viewer renders an SVG's text with its own fonts
-        texts = [spelled(text, missing) for text in texts]
+        texts = [escape_missing_glyphs(text, missing) for text in texts]
     settings = {"font.family": families, "pdf.fonttype": 42, "svg.fonttype": "none", "svg.hashsalt": "fixed"}
     image = io.BytesIO()
     with style.context(["default", build_rc_params(layout, LIGHT) | settings]), warnings.catch_warnings():
@@ -67,7 +67,7 @@ def figure_file(plot: Plot, runs: Sequence[RunSummary], file_format: str) -> byt
     return image.getvalue()
 
 
-def png_of(title: str, draw: Callable[[Axes], None]) -> bytes:
+def render_custom_png(title: str, draw: Callable[[Axes], None]) -> bytes:
     """Render a custom figure as a PNG in the report's style."""
     image = io.BytesIO()
     with style.context(["default", build_rc_params(WIDE, LIGHT)]):
@@ -82,16 +82,16 @@ def png_of(title: str, draw: Callable[[Axes], None]) -> bytes:
     return image.getvalue()
 
 
-def svg(plot: Plot, runs: Sequence[RunSummary], layout: Layout) -> Markup:
+def render_svg(plot: Plot, runs: Sequence[RunSummary], layout: Layout) -> Markup:
     """Render a figure as an inline SVG element without a legend. The output is deterministic.
 
     Its colours are CSS variables: --ink, --muted, --grid, --page, and --s0 to --s5 for the runs.
     """
-    lines = lines_of(runs)
+    lines = build_lines(runs)
     return _render_inline_svg(lambda colours: _draw(plot, lines, layout, colours), layout, name=plot.name)
 
 
-def svg_of(
+def render_custom_svg(
     name: str, draw: Callable[[Axes, Mapping[str, str]], None], layout: Layout, *, titles: Mapping[str, str]
 ) -> Markup:
     """Render a custom figure as an inline SVG element, like `svg`.
@@ -161,29 +161,29 @@ def _draw(plot: Plot, lines: Sequence[Line], layout: Layout, colours: Mapping[st
     axes = figure.add_subplot()
     if plot.log:
         axes.set_yscale("log")
-    all_series = plot.drawn(lines)
+    all_series = plot.build_series(lines)
     max_points = min(MAX_POINTS, max(MIN_POINTS, POINTS_PER_FIGURE // max(1, len(all_series))))
-    painter = Pen(axes, colours, log=plot.log, scale=layout.scale, max_points=max_points)
+    painter = CurvePainter(axes, colours, log=plot.log, scale=layout.scale, max_points=max_points)
     for series in all_series:
-        painter.index = series.look
+        painter.style_index = series.style_index
         painter.draw(series)
-    for level in filter(None, (plot.level(run) for line in lines for run in line.runs)):
-        painter.level(*level)
-    for floor in plot.floors(lines):
-        painter.floor(*floor)
+    for level in filter(None, (plot.reference_line(run) for line in lines for run in line.runs)):
+        painter.draw_reference_line(*level)
+    for floor in plot.find_lower_bounds(lines):
+        painter.draw_lower_bound(*floor)
     axes.set(xlabel=plot.x_label, ylabel=plot.y_label)
     budgets = [run.total_targets for line in lines for run in line.runs if run.total_targets]
     has_wide_range = bool(budgets) and max(budgets) > MAX_LINEAR_BUDGET_RATIO * min(budgets)
     if (
         plot.x_label == TARGETS
         and has_wide_range
-        and len({series.look for series in all_series if series.curve.x.any()}) > 1
+        and len({series.style_index for series in all_series if series.curve.x.any()}) > 1
     ):
         axes.set_xscale("log", nonpositive="mask")
         axes.set_xlabel(f"{TARGETS} (log scale)")
     else:
         axes.xaxis.set_major_locator(MaxNLocator(7 if layout is WIDE else 5))
-    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.tick(value)))
+    axes.xaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.format_tick(value)))
     if plot.from_zero:
         axes.set_ylim(bottom=0)
     _format_y_ticks(axes, log=plot.log)
@@ -198,7 +198,7 @@ def _format_y_ticks(axes: Axes, *, log: bool) -> None:
         axes.yaxis.set_minor_locator(NullLocator())
     elif high < 1000 * low:
         axes.yaxis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0)))
-    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.tick(value)))
+    axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: formatting.format_tick(value)))
     axes.yaxis.set_minor_formatter(NullFormatter())
 
 
@@ -208,7 +208,7 @@ def _set_margins(figure: Figure, layout: Layout, *, above: float, below: float) 
     matplotlib's layout engine would draw every figure twice and give each figure's axes a different width.
     """
     axes = figure.axes[0]
-    tick_chars = max(5, *(len(formatting.tick(value)) for value in axes.get_yticks()))
+    tick_chars = max(5, *(len(formatting.format_tick(value)) for value in axes.get_yticks()))
     width, height = (size * POINTS_PER_INCH for size in figure.get_size_inches())
     left = (0.64 * tick_chars + 2.4) * layout.font  # a digit is 0.64 em wide
     figure.subplots_adjust(

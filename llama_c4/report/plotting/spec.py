@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from llama_c4.report.plotting.curves import Curve, Spread, curve, intervals, mean_of, since
+from llama_c4.report.plotting.curves import Band, Curve, average_curves, compute_ci_bands, extract_curve, trim_start
 from llama_c4.report.plotting.grouping import Line
-from llama_c4.results.corpus import by_corpus
+from llama_c4.results.corpus import group_by_corpus
 from llama_c4.results.run_summary import RunSummary
 
 POINTS_PER_INCH = 72
@@ -53,11 +53,11 @@ class Layer:
     width: float = 1.2
     alpha: float = 0.85
     label: str = ""
-    marked: str = ""
+    marker_label: str = ""
 
 
 @dataclass(frozen=True, eq=False)
-class Drawn:
+class Series:
     """A curve and its style.
 
     Attributes:
@@ -66,10 +66,10 @@ class Drawn:
         band: The mean's 95% CI or, if that is unknown, the range across seeds; None for a single run.
     """
 
-    look: int
+    style_index: int
     layer: Layer
     curve: Curve
-    spread: Spread | None = None
+    band: Band | None = None
 
 
 def _no_layers(run: RunSummary) -> tuple[Layer, ...]:
@@ -102,48 +102,52 @@ class Plot:
     layers: tuple[Layer, ...]
     log: bool = False
     from_zero: bool = False
-    from_share: float = 0.0
-    level: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
-    floor: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
-    layers_of: Callable[[RunSummary], tuple[Layer, ...]] = _no_layers
+    start_fraction: float = 0.0
+    reference_line: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
+    lower_bound: Callable[[RunSummary], tuple[float, str] | None] = lambda run: None
+    build_layers: Callable[[RunSummary], tuple[Layer, ...]] = _no_layers
     is_optional: bool = False
     x_label: str = TARGETS
-    curves_of: Callable[[RunSummary], list[tuple[Layer, Curve]]] | None = None
+    build_curves: Callable[[RunSummary], list[tuple[Layer, Curve]]] | None = None
 
     def curves(self, run: RunSummary) -> list[tuple[Layer, Curve]]:
         """Extract a run's curves, omitting empty layers."""
-        if self.curves_of is not None:
-            return self.curves_of(run)
-        start = self.from_share * (run.total_targets or 0)
-        layers = (*self.layers, *self.layers_of(run))
-        measured = ((layer, since(curve(run, layer.kind, layer.field), start)) for layer in layers)
+        if self.build_curves is not None:
+            return self.build_curves(run)
+        start = self.start_fraction * (run.total_targets or 0)
+        layers = (*self.layers, *self.build_layers(run))
+        measured = ((layer, trim_start(extract_curve(run, layer.kind, layer.field), start)) for layer in layers)
         return [(layer, points) for layer, points in measured if len(points.x)]
 
-    def drawn(self, lines: Sequence[Line]) -> list[Drawn]:
+    def build_series(self, lines: Sequence[Line]) -> list[Series]:
         """Build the figure's series, with one style per line or, for a single run, per quantity."""
         if len(lines) == 1 and len(lines[0].runs) == 1:
             run_curves = self.curves(lines[0].runs[0])
             return [
-                Drawn(index if layer.label else 0, layer, points) for index, (layer, points) in enumerate(run_curves)
+                Series(index if layer.label else 0, layer, points) for index, (layer, points) in enumerate(run_curves)
             ]
-        if self.curves_of is not None:
+        if self.build_curves is not None:
             runs = [(index, run) for index, line in enumerate(lines) for run in line.runs]
-            return [Drawn(index, *item) for index, run in runs for item in self.curves(run)[-1:]]
-        measured = [(index, *layer_curves) for index, line in enumerate(lines) for layer_curves in self._of_line(line)]
-        series = [Drawn(index, layer, *mean_of(curves)) for index, layer, curves in measured]
+            return [Series(index, *item) for index, run in runs for item in self.curves(run)[-1:]]
+        measured = [
+            (index, *layer_curves)
+            for index, line in enumerate(lines)
+            for layer_curves in self._group_curves_by_layer(line)
+        ]
+        series = [Series(index, layer, *average_curves(curves)) for index, layer, curves in measured]
         if any(layer.field != "loss" for _, layer, _ in measured):
             return series
-        bands: dict[int, Spread | None] = {}
+        bands: dict[int, Band | None] = {}
         for kind in {layer.kind for _, layer, _ in measured}:
             positions = [position for position, (_, layer, _) in enumerate(measured) if layer.kind == kind]
-            bands |= zip(positions, intervals([measured[position][2] for position in positions]), strict=True)
+            bands |= zip(positions, compute_ci_bands([measured[position][2] for position in positions]), strict=True)
         return (
-            [replace(item, spread=bands[position]) for position, item in enumerate(series)]
+            [replace(item, band=bands[position]) for position, item in enumerate(series)]
             if any(bands.values())
             else series
         )
 
-    def _of_line(self, line: Line) -> list[tuple[Layer, list[Curve]]]:
+    def _group_curves_by_layer(self, line: Line) -> list[tuple[Layer, list[Curve]]]:
         """Collect each layer's curves, one per run of the line."""
         by_layer: dict[tuple[str, str], tuple[Layer, list[Curve]]] = {}
         for run in line.runs:
@@ -151,31 +155,31 @@ class Plot:
                 by_layer.setdefault((layer.kind, layer.field), (layer, []))[1].append(points)
         return list(by_layer.values())
 
-    def keys(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
+    def legend_entries(self, lines: Sequence[Line]) -> list[tuple[int, str]]:
         """List (style index, label) for the lines, or for the quantities of a single run; may be empty."""
         if len(lines) == 1:
-            quantities = self.drawn(lines) if len(lines[0].runs) == 1 else []
-            return [(series.look, series.layer.label) for series in quantities if series.layer.label]
+            quantities = self.build_series(lines) if len(lines[0].runs) == 1 else []
+            return [(series.style_index, series.layer.label) for series in quantities if series.layer.label]
         return [(index, line.label) for index, line in enumerate(lines) if any(self.curves(run) for run in line.runs)]
 
-    def floors(self, lines: Sequence[Line]) -> set[tuple[float, str]]:
+    def find_lower_bounds(self, lines: Sequence[Line]) -> set[tuple[float, str]]:
         """Return the runs' lower bounds, or none if the runs use different corpora."""
         runs = [run for line in lines for run in line.runs]
-        return set(filter(None, map(self.floor, runs))) if len(by_corpus(runs)) == 1 else set()
+        return set(filter(None, map(self.lower_bound, runs))) if len(group_by_corpus(runs)) == 1 else set()
 
-    def markers(self, lines: Sequence[Line]) -> list[Layer]:
+    def marker_layers(self, lines: Sequence[Line]) -> list[Layer]:
         """List the layers that the legend distinguishes by marker size."""
-        layers = {series.layer.marked: series.layer for series in self.drawn(lines)}
+        layers = {series.layer.marker_label: series.layer for series in self.build_series(lines)}
         return [layer for name, layer in layers.items() if name]
 
-    def marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
+    def undrawable_marks(self, lines: Sequence[Line]) -> list[tuple[str, str]]:
         """List (matplotlib marker, meaning) for each kind of value in these runs that the axis cannot show."""
-        measured = [series.curve for series in self.drawn(lines)]
-        marks = [("x", "NaN or infinite")] if any(points.gaps() for points in measured) else []
-        has_zero = self.log and any(points.below_log_axis() for points in measured)
+        measured = [series.curve for series in self.build_series(lines)]
+        marks = [("x", "NaN or infinite")] if any(points.find_nonfinite_ranges() for points in measured) else []
+        has_zero = self.log and any(points.find_nonpositive_ranges() for points in measured)
         return marks + ([("v", "zero or negative")] if has_zero else [])
 
-    def spread(self, lines: Sequence[Line]) -> str:
+    def describe_bands(self, lines: Sequence[Line]) -> str:
         """Describe the bands and error bars around the means across seeds; empty if there are none."""
-        is_interval = [series.spread.is_interval for series in self.drawn(lines) if series.spread is not None]
+        is_interval = [series.band.is_interval for series in self.build_series(lines) if series.band is not None]
         return ("95% CI, assuming similar sds" if any(is_interval) else "range across seeds") if is_interval else ""

@@ -9,14 +9,14 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from typing import final
 
-from llama_c4.checkpoint.format import read_state
+from llama_c4.checkpoint.format import read_checkpoint
 from llama_c4.config.schema import RunConfig
 from llama_c4.data.loading.loader import BlockStream
-from llama_c4.evaluation.probe import full_record
-from llama_c4.optim.lr_schedule import lr_of
-from llama_c4.run.build import Engine, micro_step_blocks, which_of
-from llama_c4.run.probes import Shared, evaluations_of
-from llama_c4.runtime.compilation import stopped_compilers
+from llama_c4.evaluation.probe import run_final_validation
+from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.run.build import Engine, count_micro_step_blocks, select_validated_models
+from llama_c4.run.probes import SharedContext, build_evaluation_probes
+from llama_c4.runtime.compilation import treat_compiler_error_as_stop
 from llama_c4.runtime.distributed import Ranks
 from llama_c4.runtime.stop_signals import EXIT_STOPPED, Stopped
 from llama_c4.trainer.engine import Record, StepOutcome
@@ -25,7 +25,7 @@ from llama_c4.trainer.loop import train
 from llama_c4.training_plan import Progress, Update
 
 
-def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engine) -> int:
+def run_follower(config: RunConfig, shared: SharedContext, stream: BlockStream, engine: Engine) -> int:
     """Train in lockstep with rank 0.
 
     Returns:
@@ -34,13 +34,13 @@ def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engin
         TrainingError: Training failed, or another rank has exited.
     """
     ranks, progress = shared.runtime.ranks, Progress()
-    resume_point = ranks.from_first(None)
+    resume_point = ranks.broadcast(None)
     if resume_point.checkpoint is not None:
-        state_dicts = read_state(resume_point.checkpoint).parts
+        state_dicts = read_checkpoint(resume_point.checkpoint).parts
         engine.load_state_dict(state_dicts["engine"])
         progress.load_state_dict(state_dicts["progress"])
     if isinstance(engine, FullBatchEngine):
-        if (calibration := ranks.from_first(None)) is None:
+        if (calibration := ranks.broadcast(None)) is None:
             return EXIT_STOPPED
         (engine.calibration,) = calibration
     try:
@@ -49,17 +49,21 @@ def follow(config: RunConfig, shared: Shared, stream: BlockStream, engine: Engin
             stream,
             shared.plan,
             progress,
-            micro_batch_size=micro_step_blocks(config, ranks),
-            lr_of=lr_of(config.optim, config.lr_schedule, shared.plan),
+            micro_batch_size=count_micro_step_blocks(config, ranks),
+            get_lr=build_lr_function(config.optim, config.lr_schedule, shared.plan),
             checkpoints=_FollowerCheckpoints(engine, ranks),
             logger=_NullLogger(),
-            probes=evaluations_of(config.topology, config.evaluation, shared),
+            probes=build_evaluation_probes(config.topology, config.evaluation, shared),
             stop=shared.stop,
         )
         if is_done and config.evaluation.full_at_end:
-            with stopped_compilers(lambda: shared.stop.requested):
-                full_record(
-                    shared.validator, engine, shared.plan, progress, which=which_of(config.topology, config.evaluation)
+            with treat_compiler_error_as_stop(lambda: shared.stop.requested):
+                run_final_validation(
+                    shared.validator,
+                    engine,
+                    shared.plan,
+                    progress,
+                    models=select_validated_models(config.topology, config.evaluation),
                 )
     except Stopped:
         is_done = False
@@ -76,12 +80,12 @@ class _FollowerCheckpoints:
     def save_if_due(self, progress: Progress, update: Update) -> None:
         """Do nothing: between updates, rank 0 already has the complete state."""
 
-    def rescue(self, progress: Progress) -> None:
+    def save_recovery(self, progress: Progress) -> None:
         self._engine.state_dict()
 
-    def rescue_if_due(self, progress: Progress) -> None:
-        if self._ranks.from_first(None):
-            self.rescue(progress)
+    def save_recovery_if_due(self, progress: Progress) -> None:
+        if self._ranks.broadcast(None):
+            self.save_recovery(progress)
 
     def save_final(self, progress: Progress) -> None:
         """Do nothing, for the same reason as `save_if_due`."""

@@ -16,14 +16,14 @@ from llama_c4.config.compose import parse_config, to_yaml
 from llama_c4.config.schema import RunConfig
 from llama_c4.log import get_logger
 from llama_c4.run.hydra.job import HydraJob, find_active_job
-from llama_c4.runtime.torchrun_env import environment_with, variables_of_ranks
+from llama_c4.runtime.torchrun_env import build_rank_environments, override_environment
 
 logger = get_logger(__name__)
 
-ENTRY = """
+CHILD_SCRIPT = """
 import sys
-from llama_c4.runtime.torch_import import importing_torch
-with importing_torch():
+from llama_c4.runtime.torch_import import fast_torch_import
+with fast_torch_import():
     import torch._dynamo
     from llama_c4.run.train import run_local_rank
 sys.exit(run_local_rank())
@@ -36,22 +36,22 @@ _HANG_MESSAGE = "another process of this run has exited and rank 0 is blocked; r
 @contextmanager
 def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[None]:
     """Spawn ranks 1 … R - 1, and give this process rank 0's torchrun variables for the duration of the block."""
-    rank_zero_env, *other_envs = variables_of_ranks(config.runtime.processes)
+    rank_zero_env, *other_envs = build_rank_environments(config.runtime.processes)
     processes: list[subprocess.Popen[str]] = []
     done = threading.Event()
     try:
         for variables in other_envs:
-            with environment_with(variables):
+            with override_environment(variables):
                 # In a new session, Ctrl-C reaches only rank 0, which then stops all ranks together.
                 processes.append(
                     subprocess.Popen(
-                        [sys.executable, "-c", ENTRY], stdin=subprocess.PIPE, text=True, start_new_session=True
+                        [sys.executable, "-c", CHILD_SCRIPT], stdin=subprocess.PIPE, text=True, start_new_session=True
                     )
                 )
         for process in processes:
             _send_run(process, config, folder)
         threading.Thread(target=_exit_if_rank_fails, args=(processes, done), daemon=True).start()
-        with environment_with(rank_zero_env):
+        with override_environment(rank_zero_env):
             yield
     except BaseException:  # the run has failed, so do not wait for a clean exit
         for process in processes:
@@ -62,7 +62,7 @@ def start_local_ranks(config: RunConfig, folder: Path) -> Iterator[None]:
         _shut_down(processes)
 
 
-def read_order() -> tuple[RunConfig, Path, HydraJob | None]:
+def receive_run() -> tuple[RunConfig, Path, HydraJob | None]:
     """Read the config, run folder and Hydra job that rank 0 sends to a spawned rank, and start watching rank 0."""
     payload = json.loads(sys.stdin.readline())
     threading.Thread(target=_exit_with_rank_zero, daemon=True).start()

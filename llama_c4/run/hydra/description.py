@@ -20,7 +20,7 @@ from llama_c4.config.composition.hydra_node import UNSET_DIR, format_override_di
 from llama_c4.config.composition.interpolation import read_unresolved
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.identity import run_folder
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import RunConfig
 
@@ -72,7 +72,7 @@ def describe_job(config: RunConfig, overrides: Sequence[str], *, job_num: int | 
 def describe_config(config: RunConfig, *, job_num: int | None = None) -> HydraJob:
     """Describe a run whose command is unknown, with default Hydra settings and overrides that reproduce it."""
     try:
-        overrides = overrides_of(config)
+        overrides = to_overrides(config)
     except ConfigError:  # some values cannot be written as overrides; config.yaml still has them
         overrides = []
     return describe_job(config, overrides, job_num=job_num)

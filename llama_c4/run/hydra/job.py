@@ -44,7 +44,7 @@ from llama_c4.run.hydra.settings import (
     read_logging,
 )
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.torchrun_env import environment_with, own_place
+from llama_c4.runtime.torchrun_env import override_environment, read_rank_info
 
 __all__ = ["HydraJob", "check_job_settings", "describe_job", "load_callbacks", "read_loss", "run_hydra_job"]
 
@@ -85,7 +85,7 @@ def find_active_job(folder: Path) -> ActiveJob | None:
 
 def describe_resumed_job(config: RunConfig, folder: Path) -> HydraJob:
     """Describe the job of `--resume`. It has default Hydra settings, because stored settings could execute code."""
-    if own_place().rank == 0:
+    if read_rank_info().rank == 0:
         warn_about_dropped_settings(folder)
     return dataclasses.replace(describe_job(config, []), resume=folder)
 
@@ -127,15 +127,15 @@ def activate_jobs(
     """
     configs, settings = [build_full_config(job) for job in jobs], []
     for job, config in zip(jobs, configs, strict=True):
-        with environment_with(job.copied_env), current_config(config):
+        with override_environment(job.copied_env), current_config(config):
             settings.append(read_job_settings(config))
     if packed:
         _check_packable(settings)
-    shared, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, own_place().rank == 0
+    shared, in_sweep, is_rank_zero = settings[0], jobs[0].num is not None, read_rank_info().rank == 0
     with ExitStack() as stack:
         if is_rank_zero:
             _warn_about_late_variables(shared.env)
-        stack.enter_context(environment_with({} if jobs[0].inherits_env else shared.env))
+        stack.enter_context(override_environment({} if jobs[0].inherits_env else shared.env))
         stack.enter_context(importable_launch_directory())
         if not in_sweep and is_rank_zero:
             with current_config(configs[0]):
@@ -201,7 +201,7 @@ def start_job(config: RunConfig, folder: Path) -> Iterator[None]:
     if config != active.job.config:
         full_config.merge_with(build_run_nodes(config))
     with current_config(full_config), contextlib.chdir(folder) if settings.chdir else contextlib.nullcontext():
-        if own_place().rank > 0:
+        if read_rank_info().rank > 0:
             yield
             return
         if settings.output is not None and active.job.resume is None:

@@ -8,18 +8,18 @@ from pathlib import Path
 import yaml
 from omegaconf import DictConfig, OmegaConf
 
-from llama_c4.checkpoint.paths import ANALYSIS_FOLDER, EXPORT_FOLDER, HYDRA_FILE, RESCUE_FOLDER, STEP_FOLDERS
-from llama_c4.config.dotted_keys import at
+from llama_c4.checkpoint.paths import ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, HYDRA_FILE, RECOVERY_FOLDER, STEP_FOLDERS
+from llama_c4.config.dotted_keys import get_dotted
 from llama_c4.config.errors import ConfigError, TrainingError
 from llama_c4.log import get_logger
-from llama_c4.runtime.atomic_io import remove_side_files, write_failure, write_text
+from llama_c4.runtime.atomic_io import describe_write_error, remove_temp_files, write_text
 
 logger = get_logger(__name__)
 
 HEADER = "# Written by llama_c4"
 """Distinguishes our files from those of a Hydra application that trains into its own output directory."""
 _RESERVED = {
-    *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, EXPORT_FOLDER, RESCUE_FOLDER, *STEP_FOLDERS)),
+    *(Path(folder).parts[0] for folder in (ANALYSIS_FOLDER, CHECKPOINTS_FOLDER, RECOVERY_FOLDER, *STEP_FOLDERS)),
     *(f"{name}.json" for name in ("best", "environment", "result", "samples", "status")),
     *(f"{name}.jsonl" for name in ("evaluations", "lineage", "metrics")),
     *(".lock", "config.yaml", "dynamics", "final.pt", "run.log", "validation_sums"),
@@ -64,9 +64,9 @@ def write_output(full_config: DictConfig, output: Path) -> None:
         if any(path.exists() and not _has_our_header(path) for path in nodes):
             return
         output.mkdir(parents=True, exist_ok=True)
-        remove_side_files(output)
+        remove_temp_files(output)
     except OSError as error:
-        raise TrainingError(write_failure(output, error, needed_bytes=0)) from error
+        raise TrainingError(describe_write_error(output, error, needed_bytes=0)) from error
     for path, node in nodes.items():
         write_text(path, f"{HEADER}\n{OmegaConf.to_yaml(node)}")
 
@@ -84,7 +84,7 @@ def warn_about_dropped_settings(folder: Path) -> None:
             logger.warning(f"{path} is unreadable; --resume uses the default Hydra settings.")
             continue
         keys = ("callbacks", "job.env_set", "job.chdir", "job_logging.handlers")
-        if dropped := [f"hydra.{key}" for key in keys if at(stored, f"hydra.{key}")]:
+        if dropped := [f"hydra.{key}" for key in keys if get_dotted(stored, f"hydra.{key}")]:
             logger.warning(
                 f"--resume does not apply {', '.join(dropped)} from {path}. "
                 "Repeat the original command to resume with these settings."

@@ -24,7 +24,7 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.run.hydra.description import HydraJob, build_full_config
 from llama_c4.run.hydra.job_logging import JobLog, configure_logging, place_log_files
 from llama_c4.run.hydra.output_dir import locate_output
-from llama_c4.runtime.torchrun_env import environment_with
+from llama_c4.runtime.torchrun_env import override_environment
 
 _EVENTS = [name for name in vars(Callback) if name.startswith("on_")]
 _live_callbacks: WeakValueDictionary[str, Callbacks] = WeakValueDictionary()
@@ -115,7 +115,7 @@ def check_job_settings(full_config: DictConfig) -> None:
             _instantiate_callbacks(config)
             return
         # The module of a callback may import torch, which reads the environment.
-        with environment_with(settings.env), configure_logging("hydra.job_logging", settings.logging) as handlers:
+        with override_environment(settings.env), configure_logging("hydra.job_logging", settings.logging) as handlers:
             JobLog(handlers, Path(config.hydra.runtime.output_dir))  # keeps the log files closed
             _instantiate_callbacks(config)
 

@@ -10,29 +10,35 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from llama_c4.checkpoint.paths import PUBLISHED_ANALYSES, SUMS_FILE, TOKENIZER_FILE, state_files
+from llama_c4.checkpoint.paths import CHECKSUMS_FILE, PUBLISHED_ANALYSES, TOKENIZER_FILE, list_checkpoints
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import compose_config, load_config
-from llama_c4.config.conf_files import SHAPE, model_names
+from llama_c4.config.conf_files import SHAPE_FIELDS, model_names
 from llama_c4.config.errors import CheckpointError, DataError, TrainingError
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig, TextConfig
-from llama_c4.config.workers import check_is_one_model
-from llama_c4.data.fixed_set_files import SetRule, make_fixed_set
+from llama_c4.config.workers import check_single_model
+from llama_c4.data.fixed_set_files import FixedSetSpec, make_fixed_set
 from llama_c4.log import get_logger
 from llama_c4.model.accounting import num_parameters
-from llama_c4.published.dataset_card import Card, run_section, write_card, write_card_of_analyses
-from llama_c4.published.layout import checksum_line, copy_run, write_sums
-from llama_c4.results.run_summary import run_folders
-from llama_c4.run.build import trained_cache_of
-from llama_c4.run.estimate import plan_of, takes_whole_set
-from llama_c4.run.model_tokenizer import find_tokenizer, tokenizer_files
-from llama_c4.runtime.atomic_io import json_text, new_folder, replace_files, sync_file, write_failure
+from llama_c4.published.dataset_card import DatasetCard, format_run_section, write_analyses_card, write_card
+from llama_c4.published.layout import copy_run, format_checksum_line, write_checksums
+from llama_c4.results.run_summary import find_run_folders
+from llama_c4.run.build import open_trained_cache
+from llama_c4.run.estimate import build_run_plan, is_batch_whole_set
+from llama_c4.run.model_tokenizer import find_tokenizer, serialize_tokenizer
+from llama_c4.runtime.atomic_io import (
+    atomic_folder,
+    atomic_write_files,
+    describe_write_error,
+    format_strict_json,
+    sync_file,
+)
 from llama_c4.runtime.folder_lock import LOCK_FILE, FolderLock
 
 logger = get_logger(__name__)
 
 
-def run_publication(run_dir: Path, to: Path) -> int:
+def export_run_dataset(run_dir: Path, to: Path) -> int:
     """Export everything that a run has recorded.
 
     Args:
@@ -44,21 +50,21 @@ def run_publication(run_dir: Path, to: Path) -> int:
         DataError: The token cache with the fixed set is missing, or `to` has another fixed set.
         TrainingError: The export cannot be written.
     """
-    if not (run_dir / "config.yaml").is_file() or not state_files(run_dir):
+    if not (run_dir / "config.yaml").is_file() or not list_checkpoints(run_dir):
         raise CheckpointError(f"{run_dir}: not a run folder with a checkpoint; `llama-c4 runs` lists the runs")
     config = load_config(run_dir)
-    check_is_one_model(config.topology, None, source=run_dir)
-    card = _build_card(run_dir, folder_name(config), config)
-    if (to / SUMS_FILE).is_file() and any(run_folders(to)):
+    check_single_model(config.topology, None, source=run_dir)
+    card = _build_card(run_dir, choose_subfolder(config), config)
+    if (to / CHECKSUMS_FILE).is_file() and any(find_run_folders(to)):
         with FolderLock(to):
             try:
                 _add_run(run_dir, config, card, to)
             except OSError as error:
-                raise TrainingError(write_failure(to, error, needed_bytes=0)) from error
+                raise TrainingError(describe_write_error(to, error, needed_bytes=0)) from error
             finally:
                 (to / LOCK_FILE).unlink()  # it names this machine, and the folder will be published
         return 0
-    with new_publication(to, source=run_dir) as temp_folder:
+    with create_dataset_export(to, source=run_dir) as temp_folder:
         _write_run(run_dir, config, temp_folder / card.run, fixed_set=temp_folder / "dataset")
         write_card(temp_folder, card)
     return 0
@@ -68,22 +74,22 @@ def _write_run(run_dir: Path, config: RunConfig, folder: Path, *, fixed_set: Pat
     """Copy a run and its tokenizer to `folder`. Write its fixed set, or verify the set that is there."""
     stored = load_weights(run_dir)
     if config.data.fixed_tokens is not None:
-        cache = trained_cache_of(config, stored.header.cache_identity, state=stored.path)
-        make_fixed_set(fixed_set, cache, SetRule.of(config.model, fixed_tokens=config.data.fixed_tokens))
-    files = {"config.json": json_text(dataclasses.asdict(cast("Any", config))).encode()}
+        cache = open_trained_cache(config, stored.header.cache_identity, checkpoint=stored.path)
+        make_fixed_set(fixed_set, cache, FixedSetSpec.from_model(config.model, fixed_tokens=config.data.fixed_tokens))
+    files = {"config.json": format_strict_json(dataclasses.asdict(cast("Any", config))).encode()}
     if isinstance(config.data, TextConfig) or (run_dir / TOKENIZER_FILE).is_file():
         try:
-            files |= tokenizer_files(find_tokenizer(config, stored))
+            files |= serialize_tokenizer(find_tokenizer(config, stored))
         except (DataError, CheckpointError) as error:
             logger.warning(f"exporting without a tokenizer, so recipients cannot generate: {error}")
     copy_run(run_dir, folder)
     for name, content in files.items():
         (folder / name).write_bytes(content)
     if (folder / PUBLISHED_ANALYSES).exists():
-        write_card_of_analyses(folder / PUBLISHED_ANALYSES)
+        write_analyses_card(folder / PUBLISHED_ANALYSES)
 
 
-def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
+def _add_run(run_dir: Path, config: RunConfig, card: DatasetCard, to: Path) -> None:
     """Add a run to a dataset export, keeping the user's edits of README.md and the other files' checksums.
 
     The run's subfolder appears last. After a kill at any earlier point, the same command completes the export.
@@ -96,18 +102,18 @@ def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
     try:
         set_root = to if (to / "dataset").exists() else staging
         _write_run(run_dir, config, staging / card.run, fixed_set=set_root / "dataset")
-        text, section = readme.read_bytes() if readme.exists() else b"", run_section(staging, card).encode()
+        text, section = readme.read_bytes() if readme.exists() else b"", format_run_section(staging, card).encode()
         if section not in text:
             text += b"\n" + section
         (staging / readme.name).write_bytes(text)
         folders = [name for name in ("dataset", card.run) if (staging / name).exists()]
         replaced = (b"README.md\n", *(f"{name}/".encode() for name in folders))
-        lines = (line + b"\n" for line in (to / SUMS_FILE).read_bytes().splitlines())
+        lines = (line + b"\n" for line in (to / CHECKSUMS_FILE).read_bytes().splitlines())
         sums = [line for line in lines if not line[66:].startswith(replaced)]  # 64 hex digits, 2 spaces, path
         for path in sorted(filter(Path.is_file, staging.rglob("*"))):
             sync_file(path)
-            sums.append(checksum_line(path, staging).encode())
-        replace_files({readme: text, to / SUMS_FILE: b"".join(sums)})
+            sums.append(format_checksum_line(path, staging).encode())
+        atomic_write_files({readme: text, to / CHECKSUMS_FILE: b"".join(sums)})
         for name in folders:
             (to / name).parent.mkdir(parents=True, exist_ok=True)
             (staging / name).rename(to / name)
@@ -117,7 +123,7 @@ def _add_run(run_dir: Path, config: RunConfig, card: Card, to: Path) -> None:
 
 
 @contextmanager
-def new_publication(to: Path, *, source: Path) -> Iterator[Path]:
+def create_dataset_export(to: Path, *, source: Path) -> Iterator[Path]:
     """Yield a temporary folder to fill, then add its checksums and atomically rename it to `to`.
 
     Args:
@@ -127,23 +133,23 @@ def new_publication(to: Path, *, source: Path) -> Iterator[Path]:
         TrainingError: The export cannot be written.
     """
     try:
-        with new_folder(to) as temp_folder:
+        with atomic_folder(to) as temp_folder:
             yield temp_folder
-            count = write_sums(temp_folder)
+            count = write_checksums(temp_folder)
             for path in filter(Path.is_file, temp_folder.rglob("*")):
                 sync_file(path)
     except FileExistsError as error:
         raise CheckpointError(f"{to}: already exists and will not be overwritten; choose another folder") from error
     except OSError as error:
         needed = sum(path.stat().st_size for path in source.rglob("*") if path.is_file())
-        raise TrainingError(write_failure(to, error, needed_bytes=needed)) from error
+        raise TrainingError(describe_write_error(to, error, needed_bytes=needed)) from error
     logger.info(f"wrote {to}: {count} files; verify them with `sha256sum -c SHA256SUMS` in that folder")
 
 
-def folder_name(config: RunConfig) -> str:
+def choose_subfolder(config: RunConfig) -> str:
     """Name the run's subfolder as the published collection does. Non-default batch sizes go in `batch_ladder/`."""
     batch, is_fresh = config.training.batch_tokens, config.data.fixed_tokens is None
-    if takes_whole_set(config.data, config.training):
+    if is_batch_whole_set(config.data, config.training):
         return "full_batch"
     if batch != compose_config([f"model={_find_nearest_preset(config.model)}"]).training.batch_tokens:
         return f"batch_ladder/batch_{batch}/{'fresh_data' if is_fresh else 'fixed_set'}"
@@ -153,7 +159,7 @@ def folder_name(config: RunConfig) -> str:
 def _find_nearest_preset(model: ModelConfig) -> str:
     """Find the `model=` choice of the same architecture with the most similar shape; runs do not store the choice."""
     distances = {
-        name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE, shape, strict=True))
+        name: sum(abs(math.log(getattr(model, field) / size)) for field, size in zip(SHAPE_FIELDS, shape, strict=True))
         for shape, name in model_names().items()
     }
     is_speedrun = isinstance(model, SpeedrunConfig)
@@ -161,16 +167,16 @@ def _find_nearest_preset(model: ModelConfig) -> str:
     return min(candidates, key=distances.__getitem__)
 
 
-def _build_card(run_dir: Path, name: str, config: RunConfig) -> Card:
+def _build_card(run_dir: Path, name: str, config: RunConfig) -> DatasetCard:
     title = run_dir.absolute().name
-    return Card(
+    return DatasetCard(
         title=title, run=name, settings=dict(_list_card_settings(config)), stored_dtype=config.dynamics.stored_dtype
     )
 
 
 def _list_card_settings(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Yield the main settings for the dataset card, as (label, value) pairs."""
-    model, plan = config.model, plan_of(config)
+    model, plan = config.model, build_run_plan(config)
     yield "parameters", f"{num_parameters(model):,}"
     yield "model", f"{model.num_layers} layers, width {model.hidden_size}, context {model.context_length}"
     yield "data", config.data.name

@@ -19,11 +19,11 @@ from typing import Any
 from llama_c4.config.errors import CheckpointError
 from llama_c4.config.formatting import escape_markdown
 from llama_c4.metrics.records import to_line
-from llama_c4.published.dataset_card import card_header
-from llama_c4.results.labels import differing
+from llama_c4.published.dataset_card import format_card_header
+from llama_c4.results.labels import find_differing_keys
 from llama_c4.results.run_summary import RunSummary, scan
-from llama_c4.run.published.export_run import new_publication
-from llama_c4.studies.recipes import recipe_rows
+from llama_c4.run.published.export_run import create_dataset_export
+from llama_c4.studies.recipes import build_recipe_rows
 
 README = """{header}
 {count} training runs of llama_c4.
@@ -48,7 +48,7 @@ The runs differ in: {keys}.
 """
 
 
-def publish_study(folder: Path, to: Path) -> int:
+def export_study_dataset(folder: Path, to: Path) -> int:
     """Export the tables of all runs in or below a folder. Unfinished runs are exported up to their current progress.
 
     Args:
@@ -62,8 +62,8 @@ def publish_study(folder: Path, to: Path) -> int:
         raise CheckpointError(f"{folder}: contains no run folder; `llama-c4 runs` lists the runs")
     if errors := [error for run in runs for error in run.faults]:
         raise CheckpointError("\n".join([*errors, "Corrupt runs cannot be exported. Repair them or move them away."]))
-    keys = differing([run.settings for run in runs])
-    with new_publication(to, source=folder) as temp_folder:
+    keys = find_differing_keys([run.settings for run in runs])
+    with create_dataset_export(to, source=folder) as temp_folder:
         (temp_folder / "recipes.jsonl").write_bytes(b"".join(map(to_line, _build_recipe_rows(runs, folder))))
         with (temp_folder / "runs.jsonl").open("wb") as index, (temp_folder / "records.jsonl").open("wb") as records:
             for run in runs:
@@ -75,7 +75,7 @@ def publish_study(folder: Path, to: Path) -> int:
                 shutil.copyfile(run.path / "config.yaml", config)
         title = folder.resolve().name
         listed_keys = ", ".join(map(escape_markdown, keys)) or "only their seeds and names"
-        card = README.format(header=card_header(title), count=f"{len(runs):,}", keys=listed_keys)
+        card = README.format(header=format_card_header(title), count=f"{len(runs):,}", keys=listed_keys)
         (temp_folder / "README.md").write_text(card, encoding="utf-8")
     return 0
 
@@ -86,7 +86,7 @@ def _get_run_name(run: Path, folder: Path) -> str:
 
 def _build_recipe_rows(runs: Sequence[RunSummary], folder: Path) -> Iterator[dict[str, Any]]:
     """Yield the rows of `llama_c4.recipes`, with run paths replaced by the names used in the other tables."""
-    for row in recipe_rows(runs):
+    for row in build_recipe_rows(runs):
         yield row | {"runs": [_get_run_name(Path(run), folder) for run in row["runs"]]}
 
 

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import Literal
 
 from llama_c4.checkpoint.paths import (
+    CHECKPOINTS_FOLDER,
     CONFIG_FILE,
-    EXPORT_FOLDER,
     SCALARS_FILE,
     STEP_NAME,
     UPDATES_FOLDER,
     WEIGHTS_FILE,
-    final_path,
-    state_files,
-    steps_in,
+    get_final_path,
+    list_checkpoints,
+    list_steps,
 )
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, TrainingError
@@ -24,9 +24,9 @@ from llama_c4.config.identity import run_folder
 from llama_c4.log import get_logger
 from llama_c4.published.linked_folder import as_run_folder, is_foreign, is_published, link_run
 from llama_c4.published.readers.files import RECORDS_FILE
-from llama_c4.results.run_summary import run_folders
+from llama_c4.results.run_summary import find_run_folders
 from llama_c4.run.data_checks import is_finished
-from llama_c4.runtime.atomic_io import new_folder, write_failure
+from llama_c4.runtime.atomic_io import atomic_folder, describe_write_error
 
 logger = get_logger(__name__)
 
@@ -34,7 +34,7 @@ Updates = Collection[int] | Literal["all"] | None
 """The checkpoints that a command will read, by their update counts; None is the latest."""
 
 
-def opened(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
+def resolve_published_run(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
     """Resolve a published run to its run folder of links, or a checkpoint in it to a checkpoint file.
 
     Other paths are returned unchanged. Weights published without a llama_c4 checkpoint must be converted, which copies
@@ -52,15 +52,19 @@ def opened(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Pat
     if run is None:
         return path
     view = as_run_folder(run)
-    weights = {n: file for folder, n in steps_in(run / EXPORT_FOLDER) if (file := folder / WEIGHTS_FILE).is_file()}
+    weights = {
+        n: file for folder, n in list_steps(run / CHECKPOINTS_FOLDER) if (file := folder / WEIGHTS_FILE).is_file()
+    }
     _remove_stale_conversions(view, weights)
-    available = [n for _, n in steps_in(run / EXPORT_FOLDER) if n in weights or (view / final_path(n)).exists()]
+    available = [
+        n for _, n in list_steps(run / CHECKPOINTS_FOLDER) if n in weights or (view / get_final_path(n)).exists()
+    ]
     needed = _select_checkpoints(run, available, at if step is None else [step], rebuild) if available else []
-    if unconverted := {n: weights[n] for n in needed if not (view / final_path(n)).exists()}:
-        from llama_c4.run.published.import_weights import write_states
+    if unconverted := {n: weights[n] for n in needed if not (view / get_final_path(n)).exists()}:
+        from llama_c4.run.published.import_weights import convert_to_checkpoints
 
-        write_states(unconverted, view, published=run)
-    return view if step is None else view / final_path(step)
+        convert_to_checkpoints(unconverted, view, published=run)
+    return view if step is None else view / get_final_path(step)
 
 
 def _locate(path: Path) -> tuple[Path | None, int | None]:
@@ -69,7 +73,7 @@ def _locate(path: Path) -> tuple[Path | None, int | None]:
         return path, None
     absolute = path.absolute()
     for folder in (absolute, *absolute.parents[:3]):
-        if folder.name == EXPORT_FOLDER and is_published(folder.parent):
+        if folder.name == CHECKPOINTS_FOLDER and is_published(folder.parent):
             names = map(STEP_NAME.fullmatch, absolute.relative_to(folder).parts)
             return folder.parent, next((int(name[1]) for name in names if name), None)
     return _find_single_run(path), None
@@ -81,13 +85,13 @@ def _remove_stale_conversions(view: Path, weights: dict[int, Path]) -> None:
     Checkpoints without a source are kept, because they cannot be recreated.
     """
     for step, source in weights.items():
-        file = view / final_path(step)
+        file = view / get_final_path(step)
         if file.is_file() and not file.is_symlink() and file.stat().st_mtime_ns != source.stat().st_mtime_ns:
             file.unlink(missing_ok=True)
 
 
 def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: int | None) -> list[int]:
-    stored = {step for _, step in steps_in(run / UPDATES_FOLDER)}
+    stored = {step for _, step in list_steps(run / UPDATES_FOLDER)}
     if rebuild is not None:
         reachable = [n for n in available if all(t in stored for t in range(min(n, rebuild), max(n, rebuild)))]
         return [min(reachable or available, key=lambda step: abs(step - rebuild))]
@@ -102,19 +106,19 @@ def _select_checkpoints(run: Path, available: list[int], at: Updates, rebuild: i
     return [*at, *(step + 1 for step in at if step + 1 in available and step not in stored)]
 
 
-def opened_weights(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
+def resolve_weights_path(path: Path, *, at: Updates = None, rebuild: int | None = None) -> Path:
     """Resolve a path like `opened`, for a command that reads weights.
 
     Raises:
         CheckpointError: The published run has no weights.
     """
-    resolved = opened(path, at=at, rebuild=rebuild)
-    if resolved != path and resolved.is_dir() and not state_files(resolved):
+    resolved = resolve_published_run(path, at=at, rebuild=rebuild)
+    if resolved != path and resolved.is_dir() and not list_checkpoints(resolved):
         raise CheckpointError(f"{path}: a published run without weights; `llama-c4 report` shows its records")
     return resolved
 
 
-def continued(path: Path) -> Path:
+def resolve_resume_folder(path: Path) -> Path:
     """Return the run folder in which a published run resumes, creating it if necessary.
 
     The folder has copies of the checkpoints and records, which training modifies, and links to the measurements.
@@ -138,26 +142,26 @@ def continued(path: Path) -> Path:
         is_finished(config, folder)
         return folder
     try:
-        with new_folder(folder) as temp_folder:
+        with atomic_folder(folder) as temp_folder:
             link_run(published.resolve(), temp_folder)
-            for link in (*state_files(temp_folder), temp_folder / RECORDS_FILE, temp_folder / SCALARS_FILE):
+            for link in (*list_checkpoints(temp_folder), temp_folder / RECORDS_FILE, temp_folder / SCALARS_FILE):
                 if link.is_symlink():
                     file = link.readlink()
                     link.unlink()
                     shutil.copyfile(file, link)
-            if not state_files(temp_folder):
+            if not list_checkpoints(temp_folder):
                 raise CheckpointError(f"--resume={path}: the run was published without a checkpoint to resume from")
     except OSError as error:
-        raise TrainingError(write_failure(folder, error, needed_bytes=0)) from error
+        raise TrainingError(describe_write_error(folder, error, needed_bytes=0)) from error
     logger.info(f"resuming {published} in {folder}")
     return folder
 
 
 def _find_single_run(folder: Path) -> Path | None:
     """Return the only published run in a folder, or None if the folder holds no runs or holds unpublished runs."""
-    if not folder.is_dir() or (folder / CONFIG_FILE).is_file() or state_files(folder):
+    if not folder.is_dir() or (folder / CONFIG_FILE).is_file() or list_checkpoints(folder):
         return None
-    runs = list(run_folders(folder))
+    runs = list(find_run_folders(folder))
     if not runs or not all(map(is_published, runs)):
         return None
     if len(runs) > 1:

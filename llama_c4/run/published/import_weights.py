@@ -12,28 +12,28 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from llama_c4 import __version__
-from llama_c4.checkpoint.format import write_state
-from llama_c4.checkpoint.header import StateHeader
+from llama_c4.checkpoint.format import write_checkpoint
+from llama_c4.checkpoint.header import CheckpointHeader
 from llama_c4.checkpoint.huggingface import read_weights_file
-from llama_c4.checkpoint.paths import final_path
-from llama_c4.checkpoint.rebuild_weights import unpadded
+from llama_c4.checkpoint.paths import get_final_path
+from llama_c4.checkpoint.rebuild_weights import remove_padding
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.errors import CheckpointError
-from llama_c4.config.identity import recipe_identity, settings_of_kind
+from llama_c4.config.identity import recipe_identity, select_settings
 from llama_c4.config.schema import ModelConfig, RunConfig, SpeedrunConfig
 from llama_c4.model.speedrun_layout import parameter_shapes
 from llama_c4.published.linked_folder import is_foreign
 from llama_c4.published.readers.files import RunFiles
 from llama_c4.published.readers.nanogpt_fullbatch import check_architecture
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.estimate import build_run_plan
 
-THEIRS = ["experiment=speedrun_full_batch"]
+FOREIGN_OVERRIDES = ["experiment=speedrun_full_batch"]
 """The overrides that describe the run whose weights another program published."""
 _TIED_EMBEDDING = "embed"
 """A published tensor that duplicates `lm_head`."""
 
 
-def write_states(files: Mapping[int, Path], run_dir: Path, *, published: Path) -> None:
+def convert_to_checkpoints(files: Mapping[int, Path], run_dir: Path, *, published: Path) -> None:
     """Convert each weight file to a checkpoint that has no optimizer state and keeps the file's mtime.
 
     Args:
@@ -47,7 +47,7 @@ def write_states(files: Mapping[int, Path], run_dir: Path, *, published: Path) -
     foreign = is_foreign(published)
     if foreign:
         check_architecture(RunFiles(published))
-    config = compose_config(THEIRS) if foreign else load_config(published)
+    config = compose_config(FOREIGN_OVERRIDES) if foreign else load_config(published)
     read = read_foreign_weights if foreign else read_weights_file
     header = _build_header(config).to_json()
     for update, file in files.items():
@@ -56,9 +56,9 @@ def write_states(files: Mapping[int, Path], run_dir: Path, *, published: Path) -
         sequences = update * config.training.batch_tokens // config.model.context_length
         progress = {"update": update, "sequences": sequences, "micro_step": 0}
         with TemporaryDirectory(dir=run_dir) as temp_folder:  # several processes may do this at once
-            write_state(Path(temp_folder) / "state.pt", state_dicts, header=header, progress=progress)
+            write_checkpoint(Path(temp_folder) / "state.pt", state_dicts, header=header, progress=progress)
             os.utime(Path(temp_folder) / "state.pt", ns=(mtime_ns, mtime_ns))
-            (Path(temp_folder) / "state.pt").replace(run_dir / final_path(update))
+            (Path(temp_folder) / "state.pt").replace(run_dir / get_final_path(update))
 
 
 def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
@@ -74,7 +74,7 @@ def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
     assert isinstance(model, SpeedrunConfig)
     shapes, weights = parameter_shapes(model), dict[str, Tensor]()
     for name, shape in shapes.items():
-        tensor = unpadded(tensors[name], shape) if name in tensors else None
+        tensor = remove_padding(tensors[name], shape) if name in tensors else None
         if tensor is None:
             actual = f"has shape {list(tensors[name].shape)}" if name in tensors else "is missing"
             raise CheckpointError(f"{file}: not the speedrun model: {name} {actual}, expected shape {list(shape)}")
@@ -84,15 +84,15 @@ def read_foreign_weights(file: Path, model: ModelConfig) -> dict[str, Tensor]:
     return weights
 
 
-def _build_header(config: RunConfig) -> StateHeader:
-    return StateHeader(
+def _build_header(config: RunConfig) -> CheckpointHeader:
+    return CheckpointHeader(
         recipe_identity=recipe_identity(config),
-        recipe=settings_of_kind(config, "recipe"),
-        machine=settings_of_kind(config, "machine"),
+        recipe=select_settings(config, "recipe"),
+        machine=select_settings(config, "machine"),
         config=to_yaml(config),
         cache_identity="",
         loader="unknown",
         precision="unknown",
-        total_targets=plan_of(config).total_targets,
+        total_targets=build_run_plan(config).total_targets,
         code_version=__version__,
     )

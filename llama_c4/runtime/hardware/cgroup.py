@@ -8,7 +8,7 @@ from pathlib import Path
 PROCESS = Path("/proc/self")
 
 
-def control_groups(controller: str) -> list[Path]:
+def find_cgroups(controller: str) -> list[Path]:
     """Return the folders of this process's cgroup and of its visible ancestors, innermost first.
 
     Args:

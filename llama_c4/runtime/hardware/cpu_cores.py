@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import os
 
-from llama_c4.runtime.hardware.cgroup import control_groups
+from llama_c4.runtime.hardware.cgroup import find_cgroups
 
 
-def usable_cores() -> int:
+def count_usable_cores() -> int:
     """Return the smaller of the CPU affinity and the cgroup CPU quota, in cores."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    for group in control_groups("cpu"):
+    for group in find_cgroups("cpu"):
         if (v2_file := group / "cpu.max").exists():
             quota, period = v2_file.read_text().split()
         elif (v1_file := group / "cpu.cfs_quota_us").exists():

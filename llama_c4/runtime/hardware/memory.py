@@ -8,7 +8,7 @@ from pathlib import Path
 
 import torch
 
-from llama_c4.runtime.hardware.cgroup import control_groups
+from llama_c4.runtime.hardware.cgroup import find_cgroups
 
 STATUS = Path("/proc/self/status")
 CLEAR_REFS = Path("/proc/self/clear_refs")
@@ -20,7 +20,7 @@ CGROUP_FILES = {
 """cgroup limit file (v2, v1) → usage file, and the `memory.stat` key of the reclaimable page cache."""
 
 
-def total_memory_bytes(device: torch.device) -> int | None:
+def read_total_memory(device: torch.device) -> int | None:
     """Return the GPU's memory, or the host's memory capped by cgroup limits, in bytes; None if unknown."""
     if device.type == "cuda":
         return torch.cuda.get_device_properties(device).total_memory
@@ -30,7 +30,7 @@ def total_memory_bytes(device: torch.device) -> int | None:
     return min([physical, *(limit for _, limit in _read_cgroup_limits())])
 
 
-def free_memory_bytes() -> int | None:
+def read_free_memory() -> int | None:
     """Return the available host memory within cgroup limits, including reclaimable page cache, in bytes; None if
     unknown.
     """
@@ -47,7 +47,7 @@ def free_memory_bytes() -> int | None:
 
 def _read_cgroup_limits() -> Iterator[tuple[Path, int]]:
     """Yield the file and the value in bytes of each cgroup memory limit that applies to this process."""
-    for group in control_groups("memory"):
+    for group in find_cgroups("memory"):
         for name in CGROUP_FILES:
             if (file := group / name).exists() and (limit := file.read_text().strip()) != "max":
                 yield file, int(limit)
@@ -58,7 +58,7 @@ def _read_entry(table: Path, name: str) -> int:
     return next(int(line.split()[1]) for line in table.read_text().splitlines() if line.startswith(name))
 
 
-def peak_memory_bytes(device: torch.device) -> int | None:
+def read_peak_memory(device: torch.device) -> int | None:
     """Return the peak memory since process start or the last reset.
 
     Returns:
@@ -71,7 +71,7 @@ def peak_memory_bytes(device: torch.device) -> int | None:
     return 1024 * _read_entry(STATUS, "VmHWM:")
 
 
-def allocation_retries(device: torch.device) -> int:
+def count_allocation_retries(device: torch.device) -> int:
     """Return how often the CUDA allocator ran out of memory, flushed its cache and retried."""
     return torch.cuda.memory_stats(device).get("num_alloc_retries", 0) if device.type == "cuda" else 0
 

@@ -29,7 +29,7 @@ from llama_c4.config.errors import ConfigError
 Kernels = Literal["avx512", "default"]
 
 VENDOR_CHECK_FUNCTION = "mkl_serv_intel_cpu_true"
-LOAD_OPCODE, REST = b"\x8b\x05", b"\x85\xc0\x78\x01\xc3"
+LOAD_OPCODE, TRAILING_CODE = b"\x8b\x05", b"\x85\xc0\x78\x01\xc3"
 OFFSET_BYTES = 4
 UNKNOWN, NO, YES = -1, 0, 1
 
@@ -60,7 +60,7 @@ def restore_kernels() -> str:
 
 def _is_avx512_enabled() -> bool:
     """Check whether the AVX-512 kernels are already selected, by an earlier call or by MKL on an Intel CPU."""
-    is_intel = _answer() if _has_avx512() else None
+    is_intel = _find_vendor_flag() if _has_avx512() else None
     return is_intel is not None and is_intel.value == YES
 
 
@@ -72,7 +72,7 @@ def _enable_avx512() -> str | None:
     """Select the AVX-512 kernels. Return None on success, otherwise the reason for the failure."""
     if not _has_avx512():
         return f"torch detects no AVX-512 on this CPU ({torch.backends.cpu.get_cpu_capability()})"
-    is_intel = _answer()
+    is_intel = _find_vendor_flag()
     if is_intel is None:
         return f"torch {torch.__version__} has no MKL or an unsupported MKL version"
     if is_intel.value == NO:
@@ -81,7 +81,7 @@ def _enable_avx512() -> str | None:
     return None
 
 
-def _answer() -> ctypes.c_int32 | None:
+def _find_vendor_flag() -> ctypes.c_int32 | None:
     """Return MKL's cached vendor flag, or None if MKL is absent or the flag cannot be located."""
     if sys.platform != "linux" or platform.machine() != "x86_64":
         return None
@@ -91,9 +91,9 @@ def _answer() -> ctypes.c_int32 | None:
     start = ctypes.cast(function, ctypes.c_void_p).value
     assert start is not None  # a resolved symbol has an address
     end = start + len(LOAD_OPCODE) + OFFSET_BYTES  # the offset is relative to the end of the instruction
-    code = ctypes.string_at(start, end - start + len(REST))
-    if not (code.startswith(LOAD_OPCODE) and code.endswith(REST)):
+    code = ctypes.string_at(start, end - start + len(TRAILING_CODE))
+    if not (code.startswith(LOAD_OPCODE) and code.endswith(TRAILING_CODE)):
         return None
-    offset = int.from_bytes(code[len(LOAD_OPCODE) : -len(REST)], "little", signed=True)
+    offset = int.from_bytes(code[len(LOAD_OPCODE) : -len(TRAILING_CODE)], "little", signed=True)
     flag = ctypes.c_int32.from_address(end + offset)
     return flag if flag.value in (UNKNOWN, NO, YES) else None

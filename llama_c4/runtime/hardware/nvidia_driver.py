@@ -13,14 +13,14 @@ DEVICES = Path("/dev")
 _GPU = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
-def driver_version() -> str | None:
+def read_driver_version() -> str | None:
     """Return the version of the NVIDIA kernel driver, or None if unknown."""
     text = NVIDIA_DRIVER.read_text(errors="replace") if NVIDIA_DRIVER.is_file() else ""
     version = re.search(r"\b\d{3,}\.[\d.]+", text)
     return version[0] if version else None
 
 
-def driver_fault() -> str | None:
+def describe_driver_error() -> str | None:
     """Initialize CUDA and explain a driver incompatibility.
 
     Returns:
@@ -44,7 +44,7 @@ def driver_fault() -> str | None:
         return None
     return (
         f"torch {torch.__version__}, built for CUDA {torch.version.cuda}, cannot use the NVIDIA driver "
-        f"{driver_version() or ''} ({match[1] or match[2]}); update it, or install a torch build for an older CUDA"
+        f"{read_driver_version() or ''} ({match[1] or match[2]}); update it, or install a torch build for an older CUDA"
     )
 
 
@@ -60,7 +60,7 @@ def has_kernels_for(capability: tuple[int, int], architectures: Sequence[str]) -
     )
 
 
-def named_gpus(visible_devices: str) -> list[str]:
+def parse_visible_devices(visible_devices: str) -> list[str]:
     """Return the devices listed in a CUDA_VISIBLE_DEVICES value.
 
     As in CUDA, the first invalid entry ends the list, for example -1 or SLURM's NoDevFiles.
@@ -68,7 +68,7 @@ def named_gpus(visible_devices: str) -> list[str]:
     return list(takewhile(_GPU.fullmatch, (entry.strip() for entry in visible_devices.split(","))))
 
 
-def may_open_a_gpu() -> bool:
+def can_open_gpu() -> bool:
     """Check whether any GPU device file can be opened. A scheduler may deny this to jobs that requested no GPU."""
     for device in (*DEVICES.glob("nvidia[0-9]*"), DEVICES / "dxg"):  # dxg: under WSL
         try:

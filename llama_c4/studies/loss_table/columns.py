@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from difflib import get_close_matches
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.fields import leaves, setting_of
-from llama_c4.results.labels import is_recipe
+from llama_c4.config.fields import leaves, to_schema_key
+from llama_c4.results.labels import is_recipe_key
 from llama_c4.studies.loss_table.options import TableOptions
 from llama_c4.studies.run_table import HEADINGS
 
@@ -58,10 +58,10 @@ def normalize(name: str) -> str:
     return " ".join(re.findall(r"[^\W_]+", re.sub(r"^(config|summary)\.", "", name.lower())))
 
 
-def config_key(name: str) -> str | None:
+def find_config_key(name: str) -> str | None:
     """Return the llama_c4 config key that a column holds, if any."""
     key = name.removeprefix("config.")
-    return key if setting_of(key) in leaves() else None
+    return key if to_schema_key(key) in leaves() else None
 
 
 def is_known_column(name: str, options: TableOptions) -> bool:
@@ -128,7 +128,7 @@ def find_columns(
         has_training_loss = find_unassigned(_VALIDATION_LOSS) and "recipe" not in names
         patterns = _LOSS[1:] if has_training_loss else _LOSS
         candidates = (
-            [index for index in find_unassigned(pattern) if not config_key(header[index])] for pattern in patterns
+            [index for index in find_unassigned(pattern) if not find_config_key(header[index])] for pattern in patterns
         )
         if (loss := assign(next(filter(None, candidates), []), "--loss-column")) is None:
             raise DataError(
@@ -166,8 +166,8 @@ def find_columns(
 
 
 def _is_setting(name: str, is_native: bool) -> bool:
-    if key := config_key(name):
-        return is_recipe(key) or key == "evaluation.context_length"
+    if key := find_config_key(name):
+        return is_recipe_key(key) or key == "evaluation.context_length"
     if is_native:
         return "." in name or name == "lr"
     is_logged_metric = "/" in name or name.startswith(("_", "summary."))

@@ -14,7 +14,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from llama_c4.config.dotted_keys import flat
+from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import DataError
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ def read_rows(path: Path, *, is_column: Callable[[str], bool], max_rows: int) ->
     return above, header, below
 
 
-def size_error(location: object, limit: int) -> DataError:
+def build_size_error(location: object, limit: int) -> DataError:
     """Build the error for a table above the size limit."""
     return DataError(
         f"{location}: the table has more than {limit:,} runs. Expected one row per run with its final loss; "
@@ -76,7 +76,7 @@ def _collect_up_to(rows: Iterable[T], limit: int, path: Path) -> list[T]:
     kept: list[T] = []
     for row in rows:
         if len(kept) == limit:
-            raise size_error(path, limit)
+            raise build_size_error(path, limit)
         kept.append(row)
     return kept
 
@@ -160,7 +160,7 @@ def _parse_json_lines(path: Path, lines: list[tuple[int, str]]) -> tuple[Row, li
                 raise ValueError("not an object")
             if record and all(isinstance(value, dict) and "0" in value for value in record.values()):
                 raise ValueError("it holds columns, not one run")
-            records[number] = flat(record)
+            records[number] = flatten_keys(record)
         except (ValueError, RecursionError) as error:
             raise DataError(
                 f"{path}, line {number}: expected one JSON object per line ({error}). "

@@ -7,13 +7,13 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.results.corpus import is_corpus_key
-from llama_c4.stats.seed_variance import pooled_deviations
+from llama_c4.stats.seed_variance import pool_reported_sds
 from llama_c4.studies.loss_table.columns import Columns, find_columns, is_known_column
 from llama_c4.studies.loss_table.options import TableOptions
-from llama_c4.studies.loss_table.parsing import Row, read_rows, size_error
+from llama_c4.studies.loss_table.parsing import Row, build_size_error, read_rows
 from llama_c4.studies.loss_table.recipes import identify_runs, normalize_number, read_column
 from llama_c4.studies.loss_table.rows import EMPTY, list_rows, parse_number, select_runs
-from llama_c4.studies.study import Draw, LossTable
+from llama_c4.studies.study import LossTable, PairingKey
 
 
 def read_table(path: Path, options: TableOptions | None = None, *, over: str | None = None) -> LossTable:
@@ -44,7 +44,7 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
         _check_one_corpus(path, rows, columns)
     recipes, seeds, inferred = identify_runs(path, rows, columns, over=over, is_explicit=bool(options.recipe_column))
 
-    losses: dict[str, dict[Draw, float]] = {}
+    losses: dict[str, dict[PairingKey, float]] = {}
     deviations: dict[str, tuple[float, float, int]] = {}
     first_lines: dict[tuple[str, str], int] = {}
     num_runs = 0
@@ -61,20 +61,20 @@ def read_table(path: Path, options: TableOptions | None = None, *, over: str | N
             skipped.append(f"skipped line {row.line}: {repeated}")  # such as one run at two thread counts
             continue
         if seed and columns.count is None:
-            losses.setdefault(recipe, {})[Draw(seed)] = loss
+            losses.setdefault(recipe, {})[PairingKey(seed)] = loss
             continue
         count, sd = _read_count_and_sd(row, columns, location)
         num_runs += count
         if num_runs > limit:
-            raise size_error(f"{location}: seeds={count:g}", limit)
+            raise build_size_error(f"{location}: seeds={count:g}", limit)
         # Unknown seeds get recipe-specific keys, so that they are never paired across recipes.
-        losses.setdefault(recipe, {}).update({Draw(str(number), recipe): loss for number in range(1, count + 1)})
+        losses.setdefault(recipe, {}).update({PairingKey(str(number), recipe): loss for number in range(1, count + 1)})
         if sd is not None:
             deviations[recipe] = (loss, sd, count)
     return LossTable(
         losses,
         measured=path.name,
-        noise=pooled_deviations(deviations.values()),
+        noise=pool_reported_sds(deviations.values()),
         deviations={recipe: sd for recipe, (_, sd, _) in deviations.items()},
         is_mean=columns.count is not None,
         warnings=[*warnings, *skipped, *inferred],

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from llama_c4.config.errors import DataError
 from llama_c4.config.fields import added_settings
-from llama_c4.results.labels import MAX_WORDS
-from llama_c4.studies.loss_table.columns import Columns, config_key, normalize
+from llama_c4.results.labels import MAX_LABEL_KEYS
+from llama_c4.studies.loss_table.columns import Columns, find_config_key, normalize
 from llama_c4.studies.loss_table.parsing import Row, format_cell
 from llama_c4.studies.loss_table.rows import EMPTY, NUMBER, parse_number
 from llama_c4.studies.run_table import GENERATED_SUFFIX
@@ -77,13 +77,13 @@ def identify_runs(
     else:
         added = [index for index in varying if _varies_within_groups(values[index], recipes) or not columns.recipe]
         for index in added:
-            is_known = index == columns.over or config_key(header[index])
+            is_known = index == columns.over or find_config_key(header[index])
             if not is_known and 1 < len(set(seeds)) < len(rows) == len(set(values[index])):
                 raise DataError(
                     f"{path}: column {header[index]!r} differs in every run, so it may be a result rather than a "
                     "hyperparameter. Name the columns that define a recipe with --recipe-column NAME[,NAME...]."
                 )
-        if len(added) > MAX_WORDS:
+        if len(added) > MAX_LABEL_KEYS:
             added = _drop_implied(added, columns, values)
         chosen = [*columns.recipe, *added]
         recipes = build_labels(chosen)
@@ -116,7 +116,7 @@ def _check_ignored_columns(rows: list[Row], columns: Columns, recipes: list[str]
     used |= {columns.loss, columns.seed, columns.data_seed}
     suspects, warnings = [], []
     for index, name in enumerate(columns.header):
-        if columns.is_native or index in used or config_key(name):
+        if columns.is_native or index in used or find_config_key(name):
             continue
         cells = [row.cells[index] for row in rows]
         if _LENGTH.fullmatch(normalize(name)):
@@ -160,7 +160,7 @@ def normalize_number(text: str, has_decimal_comma: bool) -> str:
 def read_column(rows: list[Row], index: int, name: str, has_decimal_comma: bool) -> list[str]:
     """Read the cells of a column, with one spelling per value."""
     # Runs that predate a setting have an empty cell.
-    default = format_cell(added_settings().get(config_key(name) or ""))
+    default = format_cell(added_settings().get(find_config_key(name) or ""))
     cells = [row.cells[index] or default for row in rows]
     integer_part = r"\d+" if has_decimal_comma else "0"
     decimal_comma = re.compile(rf"(=-?{integer_part}),(?=\d+([eE][-+]?\d+)?($| |,\D))")
@@ -230,7 +230,7 @@ def _append_setting(label: str, prefix: str, value: str, over: str | None) -> st
 
 def _expand_key(label: str, over: str | None) -> str:
     """Replace `lr=` by `optim.lr=` if the latter is the requested config key."""
-    if over is None or not config_key(over) or f"{over}=" in label:
+    if over is None or not find_config_key(over) or f"{over}=" in label:
         return label
     return re.sub(rf"(?<![^ ,]){re.escape(over.rpartition('.')[2])}=", lambda _: f"{over}=", label)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from statistics import fmean, median
 
 from llama_c4.config.errors import DataError
-from llama_c4.config.formatting import MISSING, counted
+from llama_c4.config.formatting import MISSING, format_count
 from llama_c4.stats.t_tests import rounding_step
 from llama_c4.studies.loss_table.columns import Columns, normalize
 from llama_c4.studies.loss_table.parsing import Row
@@ -75,7 +75,7 @@ def select_runs(path: Path, rows: list[Row], columns: Columns) -> tuple[list[Row
         if any(row.cells[index] and not _classify_status(row.cells[index]) for index in columns.status):
             unknown_status.append(row)
     warnings = [
-        f"skipped {counted(len(group), 'row')} ({reason}): {list_rows(group, columns)}"
+        f"skipped {format_count(len(group), 'row')} ({reason}): {list_rows(group, columns)}"
         for reason, group in skipped.items()
     ]
     if failed := sum(len(group) for reason, group in skipped.items() if reason.endswith("failed run")):

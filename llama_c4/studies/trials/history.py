@@ -14,15 +14,15 @@ from typing import Any
 
 from llama_c4.config.errors import CheckpointError
 from llama_c4.runtime.atomic_io import read_json, write_json
-from llama_c4.runtime.folder_lock import FolderBusy, FolderLock
-from llama_c4.stats.legacy_sequential_test import CHANGES, RISK, Rule, Verdict
+from llama_c4.runtime.folder_lock import FolderBusyError, FolderLock
+from llama_c4.stats.legacy_sequential_test import MAX_CHANGES, RISK, LegacyRule, Verdict
 from llama_c4.stats.sequential_test import SequentialRule
 
-FILE = "trials.json"
+HISTORY_FILE = "trials.json"
 
 
 @dataclass(frozen=True)
-class Against:
+class BaselineRecord:
     """A snapshot of a baseline and its decision rule, taken when the first change was tested against it.
 
     Attributes:
@@ -35,12 +35,12 @@ class Against:
     baseline: str
     runs: list[str]
     asked: list[float | None]
-    rule: Rule | SequentialRule
+    rule: LegacyRule | SequentialRule
     limits: list[float]
 
 
 @dataclass
-class Tried:
+class ChangeRecord:
     """A tested change.
 
     Attributes:
@@ -56,38 +56,38 @@ class Tried:
 
 
 @dataclass
-class Stream:
+class TrialHistory:
     """All baselines (`against`) and changes that were tested in one folder."""
 
-    against: list[Against] = field(default_factory=list)
-    changes: list[Tried] = field(default_factory=list)
+    against: list[BaselineRecord] = field(default_factory=list)
+    changes: list[ChangeRecord] = field(default_factory=list)
 
-    def find(self, baseline: set[str], change: set[str]) -> Tried | None:
+    def find(self, baseline: set[str], change: set[str]) -> ChangeRecord | None:
         """Find the record of a change and its baseline by their run ids. Either may have gained runs since."""
         for tested in self.changes:
             if baseline.issuperset(self.against[tested.against].runs) and change.issuperset(tested.losses):
                 return tested
         return None
 
-    def remaining(self) -> tuple[int, float]:
+    def remaining_budget(self) -> tuple[int, float]:
         """Return the number of changes and the family-wise error rate that are left for a new rule."""
         baseline_indices = [tested.against for tested in self.changes]
         spent = math.fsum(
-            baseline.rule.spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
+            baseline.rule.risk_spent(baseline_indices.count(index)) for index, baseline in enumerate(self.against)
         )
-        return CHANGES - len(baseline_indices), RISK - spent
+        return MAX_CHANGES - len(baseline_indices), RISK - spent
 
 
 @contextmanager
-def opened(folder: Path) -> Iterator[Stream]:
+def open_history(folder: Path) -> Iterator[TrialHistory]:
     """Lock and read a folder's history, and save any changes if the block exits without an error.
 
     Raises:
         CheckpointError: The file is corrupt, or the folder cannot be locked.
     """
     with _wait_for_lock(folder):
-        path = folder / FILE
-        history = _read_history(path) if path.exists() else Stream()
+        path = folder / HISTORY_FILE
+        history = _read_history(path) if path.exists() else TrialHistory()
         before = _history_to_json(history)
         yield history
         if (after := _history_to_json(history)) != before:
@@ -97,12 +97,12 @@ def opened(folder: Path) -> Iterator[Stream]:
 def _wait_for_lock(folder: Path) -> FolderLock:
     while True:
         try:
-            return FolderLock(folder, f".{FILE}.lock")
-        except FolderBusy:  # another trial holds the lock, for a few seconds at most
+            return FolderLock(folder, f".{HISTORY_FILE}.lock")
+        except FolderBusyError:  # another trial holds the lock, for a few seconds at most
             continue
 
 
-def _history_to_json(history: Stream) -> dict[str, Any]:
+def _history_to_json(history: TrialHistory) -> dict[str, Any]:
     record = asdict(history)
     for baseline in record["against"]:
         if math.isinf(baseline["rule"]["freedom"]):  # JSON has no infinity
@@ -110,15 +110,15 @@ def _history_to_json(history: Stream) -> dict[str, Any]:
     return record
 
 
-def _read_history(path: Path) -> Stream:
+def _read_history(path: Path) -> TrialHistory:
     record = read_json(path)
     try:
-        baselines = [Against(**entry | {"rule": _read_rule(entry["rule"])}) for entry in record["against"]]
-        return Stream(baselines, [Tried(**entry) for entry in record["changes"]])
+        baselines = [BaselineRecord(**entry | {"rule": _read_rule(entry["rule"])}) for entry in record["against"]]
+        return TrialHistory(baselines, [ChangeRecord(**entry) for entry in record["changes"]])
     except (KeyError, TypeError) as error:
         raise CheckpointError(f"{path}: invalid trial history ({error}). Restore the file or move it away.") from error
 
 
-def _read_rule(fields: dict[str, Any]) -> Rule | SequentialRule:
-    rule_type = Rule if "factor" in fields else SequentialRule
+def _read_rule(fields: dict[str, Any]) -> LegacyRule | SequentialRule:
+    rule_type = LegacyRule if "factor" in fields else SequentialRule
     return rule_type(**fields | {"freedom": fields["freedom"] or math.inf})

@@ -6,24 +6,24 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from llama_c4.config.formatting import counted
-from llama_c4.stats.legacy_sequential_test import CHANGES, RISK, Rule
+from llama_c4.config.formatting import format_count
+from llama_c4.stats.legacy_sequential_test import MAX_CHANGES, RISK, LegacyRule
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule
 from llama_c4.studies.table_formats import Cell, Number, Table
-from llama_c4.studies.trials.history import Against
+from llama_c4.studies.trials.history import BaselineRecord
 
-GOOD_BASELINE = 16
+RECOMMENDED_BASELINE_RUNS = 16
 """More baseline runs add little power."""
-GOOD_CONFIRM = 6
+RECOMMENDED_CONFIRM_SEEDS = 6
 
 
 def format_gain(name: str, test: GainTest) -> str:
     """Format the estimated gain of a change and the gain that the test required."""
     gain = f"{'gains' if test.gain > 0 else 'loses'} {abs(test.gain):.4f} nats per token"
-    return f"{name} {gain} over {counted(test.runs, 'run')} (required gain: {test.needed:.4f})"
+    return f"{name} {gain} over {format_count(test.runs, 'run')} (required gain: {test.needed:.4f})"
 
 
-def format_verdict(name: str, decision: Decision, baseline: Against) -> str:
+def format_verdict(name: str, decision: Decision, baseline: BaselineRecord) -> str:
     """Format a final verdict with its tests, and the error rate (keep) or the sensitivity (drop)."""
     test, confirmation, rule = decision.test, decision.confirmation, baseline.rule
     if test is None:
@@ -31,29 +31,30 @@ def format_verdict(name: str, decision: Decision, baseline: Against) -> str:
     unconfirmed = ", but the new seeds do not confirm it" if test.passed and decision.verdict == "drop" else ""
     lines = [f"{decision.verdict}: {format_gain(name, test)}{unconfirmed if confirmation else ''}", _format_test(test)]
     if confirmation:
-        lines.append(f"confirmation on {counted(confirmation.runs, 'new seed')}: {_format_test(confirmation)}")
+        lines.append(f"confirmation on {format_count(confirmation.runs, 'new seed')}: {_format_test(confirmation)}")
     if decision.verdict == "keep":
         lines.append(describe_guarantee(rule))
     else:
         detectable, detectable_with_more_runs = baseline.limits
         lines.append(
             f"Without pairing, true gains below {detectable:.4f} are detected with less than 50% power "
-            f"({detectable_with_more_runs:.4f} with {max(GOOD_BASELINE, rule.runs)} baseline runs and "
+            f"({detectable_with_more_runs:.4f} with {max(RECOMMENDED_BASELINE_RUNS, rule.runs)} baseline runs and "
             f"--runs {3 * rule.most_runs})."
         )
     return "\n  ".join(lines)
 
 
-def describe_guarantee(rule: Rule | SequentialRule) -> str:
+def describe_guarantee(rule: LegacyRule | SequentialRule) -> str:
     """State the error rate of a rule and its assumptions."""
     rate = (
-        f"The probability of any false positive in {CHANGES} changes is at most {RISK:.0%} if losses are normally "
+        f"The probability of any false positive in {MAX_CHANGES} changes is at most {RISK:.0%} if losses are normally "
         "distributed across seeds"
     )
     if rule.confirm:
         return f"{rate}; variances may differ."
     return (
-        f"{rate} and no change has a larger variance than the baseline; --confirm {GOOD_CONFIRM} allows any variance."
+        f"{rate} and no change has a larger variance than the baseline; "
+        f"--confirm {RECOMMENDED_CONFIRM_SEEDS} allows any variance."
     )
 
 

@@ -12,17 +12,23 @@ from typing import Any
 
 from llama_c4.config.compose import load_config
 from llama_c4.config.errors import CheckpointError, ConfigError, DataError
-from llama_c4.config.formatting import counted, path_word
-from llama_c4.config.overrides.from_config import override, overrides_of
-from llama_c4.metrics.formatting import printable
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.final_losses import final_loss, recipes_near, recipes_of
+from llama_c4.config.formatting import format_count, quote_path
+from llama_c4.config.overrides.from_config import format_override, to_overrides
+from llama_c4.metrics.formatting import escape_control_characters
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.final_losses import find_recipes_near, get_final_loss, group_by_recipe
 from llama_c4.results.run_summary import DATA_SEED, SEED, RunSummary, read_run, scan
-from llama_c4.stats.legacy_sequential_test import CHANGES, MOST_RUNS, RISK, Rule
-from llama_c4.stats.seed_variance import Noise, pooled
+from llama_c4.stats.legacy_sequential_test import MAX_CHANGES, RISK, RUNS_PER_CHANGE, LegacyRule
+from llama_c4.stats.seed_variance import Noise, estimate_pooled_noise
 from llama_c4.stats.sequential_test import Decision, GainTest, SequentialRule, decide_unpaired
-from llama_c4.studies.trials.history import FILE, Against, Stream, Tried, opened
-from llama_c4.studies.trials.output import GOOD_BASELINE, GOOD_CONFIRM, describe_guarantee, format_gain, format_verdict
+from llama_c4.studies.trials.history import HISTORY_FILE, BaselineRecord, ChangeRecord, TrialHistory, open_history
+from llama_c4.studies.trials.output import (
+    RECOMMENDED_BASELINE_RUNS,
+    RECOMMENDED_CONFIRM_SEEDS,
+    describe_guarantee,
+    format_gain,
+    format_verdict,
+)
 
 MIN_CONFIRM = 3
 
@@ -33,7 +39,7 @@ def trial(
     *,
     noise: float | None = None,
     freedom: float = math.inf,
-    runs: int = MOST_RUNS,
+    runs: int = RUNS_PER_CHANGE,
     confirm: int = 0,
 ) -> dict[str, Any]:
     """Test whether to keep a change, like `llama-c4 trial --json`. The result is stored next to the two folders.
@@ -61,19 +67,21 @@ def trial(
     Raises:
         UserError: The runs cannot be compared, or the history is full.
     """
-    if runs < MOST_RUNS or runs % MOST_RUNS:
-        raise ConfigError(f"runs={runs}: expected a multiple of {MOST_RUNS}. Use {-(-max(runs, 1) // 4) * 4}.")
+    if runs < RUNS_PER_CHANGE or runs % RUNS_PER_CHANGE:
+        raise ConfigError(f"runs={runs}: expected a multiple of {RUNS_PER_CHANGE}. Use {-(-max(runs, 1) // 4) * 4}.")
     if not isinstance(confirm, int) or (confirm and confirm < MIN_CONFIRM):
-        raise ConfigError(f"confirm={confirm}: expected 0 or at least {MIN_CONFIRM} new seeds. Use {GOOD_CONFIRM}.")
+        raise ConfigError(
+            f"confirm={confirm}: expected 0 or at least {MIN_CONFIRM} new seeds. Use {RECOMMENDED_CONFIRM_SEEDS}."
+        )
     if not freedom > 0 or (noise is not None and not 0 < noise < math.inf):
         raise ConfigError(f"noise={noise}, freedom={freedom}: expected positive numbers, such as 0.0035 and 18.")
     options = _Options(noise, _finite_or_none(freedom), runs, confirm)
     base, new = _Recipe.read(Path(baseline)), _Recipe.read(Path(change))
     _check_comparable(base, new)
-    with opened(base.place.resolve().parent) as history:
+    with open_history(base.folder.resolve().parent) as history:
         tested = history.find(set(base.losses), set(new.losses)) if new.losses else None
         if tested is None:
-            tested = Tried(str(change), _select_baseline_record(history, base, new, options), {}, "again")
+            tested = ChangeRecord(str(change), _select_baseline_record(history, base, new, options), {}, "again")
             if new.losses:
                 history.changes.append(tested)
         reference = history.against[tested.against]
@@ -96,7 +104,7 @@ class _Options:
     confirm: int
 
     @classmethod
-    def stored_in(cls, reference: Against) -> _Options:
+    def from_record(cls, reference: BaselineRecord) -> _Options:
         return cls(reference.asked[0], reference.asked[1], reference.rule.most_runs, reference.rule.confirm)
 
 
@@ -109,13 +117,13 @@ class _Recipe:
         unfinished: Runs whose seed has no final loss yet.
     """
 
-    place: Path
+    folder: Path
     runs: list[RunSummary]
     losses: dict[str, float | None]
-    open: list[RunSummary]
+    unfinished: list[RunSummary]
 
     @property
-    def finite(self) -> list[float]:
+    def finite_losses(self) -> list[float]:
         return [loss for loss in self.losses.values() if loss is not None]
 
     @property
@@ -132,16 +140,16 @@ class _Recipe:
     def read(cls, folder: Path) -> _Recipe:
         runs = [read_run(folder)] if (folder / "config.yaml").is_file() else scan(folder)
         if not runs:
-            raise CheckpointError(f"{folder}: no run folder found. Train with run.output_dir={path_word(folder)}")
-        recipes = recipes_of(runs)
+            raise CheckpointError(f"{folder}: no run folder found. Train with run.output_dir={quote_path(folder)}")
+        recipes = group_by_recipe(runs)
         if len(recipes) > 1:
-            examples = " and ".join(printable(recipe.label) for recipe in recipes[:2])
+            examples = " and ".join(escape_control_characters(recipe.label) for recipe in recipes[:2])
             raise CheckpointError(
                 f"{folder}: expected one recipe, found {len(recipes)}, such as {examples}. Use one folder per recipe."
             )
-        first_by_seed = {run.draw: run for run in reversed(runs) if final_loss(run) is not None}
+        first_by_seed = {run.draw: run for run in reversed(runs) if get_final_loss(run) is not None}
         finished = [run for run in runs if first_by_seed.get(run.draw) is run]
-        losses = {_get_run_id(run): None if run.is_diverged else final_loss(run) for run in finished}
+        losses = {_get_run_id(run): None if run.is_diverged else get_final_loss(run) for run in finished}
         return cls(folder, runs, losses, [run for run in runs if run.draw not in first_by_seed])
 
 
@@ -150,29 +158,30 @@ def _get_run_id(run: RunSummary) -> str:
 
 
 def _check_comparable(base: _Recipe, new: _Recipe) -> None:
-    if base.place.resolve().parent != new.place.resolve().parent:
+    if base.folder.resolve().parent != new.folder.resolve().parent:
         raise CheckpointError(
-            f"{new.place}: must have the same parent folder as {base.place}, where {FILE} records the tested "
+            f"{new.folder}: must have the same parent folder as {base.folder}, where {HISTORY_FILE} records the tested "
             "changes. Move it there."
         )
     if common := {_get_run_id(run) for run in base.runs} & {_get_run_id(run) for run in new.runs}:
-        raise CheckpointError(f"{base.place} and {new.place} contain the same run ({min(common)}). Pass two recipes.")
-    corpora = by_corpus([*base.runs, *new.runs])
+        raise CheckpointError(f"{base.folder} and {new.folder} contain the same run ({min(common)}). Pass two recipes.")
+    corpora = group_by_corpus([*base.runs, *new.runs])
     if len(corpora) > 1:
         raise CheckpointError(
-            f"{base.place} and {new.place} have different validation splits ({' and '.join(corpora)}), so their losses "
+            f"{base.folder} and {new.folder} have different validation splits ({' and '.join(corpora)}), so "
+            f"their losses "
             "are not comparable. Train both on the same corpus."
         )
-    for run in (*base.open, *new.open):
+    for run in (*base.unfinished, *new.unfinished):
         if run.status.get("state") == "finished":
             raise CheckpointError(
                 f"{run.path}: has no loss on the full validation split. "
-                f"Run `llama-c4 evaluate {path_word(run.path)}` to add it."
+                f"Run `llama-c4 evaluate {quote_path(run.path)}` to add it."
             )
     if None in base.losses.values():
-        raise CheckpointError(f"{base.place}: a baseline run diverged, so there is no mean. Use another baseline.")
+        raise CheckpointError(f"{base.folder}: a baseline run diverged, so there is no mean. Use another baseline.")
     if not base.losses:
-        raise CheckpointError(f"{base.place}: no baseline run has finished. {_format_resume_hint(base)}")
+        raise CheckpointError(f"{base.folder}: no baseline run has finished. {_format_resume_hint(base)}")
 
 
 def _format_resume_hint(recipe: _Recipe) -> str:
@@ -183,53 +192,59 @@ def _format_resume_hint(recipe: _Recipe) -> str:
 # --- the rule ---------------------------------------------------------------------------------------------------------
 
 
-def _select_baseline_record(history: Stream, base: _Recipe, new: _Recipe, options: _Options) -> int:
+def _select_baseline_record(history: TrialHistory, base: _Recipe, new: _Recipe, options: _Options) -> int:
     """Return the index of the baseline record for a new change, appending a record if the runs or options changed."""
-    folder, ids = base.place.resolve().parent, list(base.losses)
-    if len(history.changes) >= CHANGES:
-        file = folder / FILE
+    folder, ids = base.folder.resolve().parent, list(base.losses)
+    if len(history.changes) >= MAX_CHANGES:
+        file = folder / HISTORY_FILE
         raise DataError(
-            f"{file}: {CHANGES} changes were tested, the most that the error rate covers. Compare the kept changes "
+            f"{file}: {MAX_CHANGES} changes were tested, the most that the error rate covers. Compare the kept changes "
             "with the first baseline, both on new seeds. Then move the file away to start a new history."
         )
     latest = history.against[-1] if history.against else None
-    if latest and set(latest.runs) == set(ids) and _Options.stored_in(latest) == options:
+    if latest and set(latest.runs) == set(ids) and _Options.from_record(latest) == options:
         return len(history.against) - 1
     if options.noise:
-        noise: Noise | None = Noise.known(options.noise, options.freedom or math.inf)
+        noise: Noise | None = Noise.from_sd(options.noise, options.freedom or math.inf)
     else:  # Confirmation allows unequal variances, so it must not pool.
         noise = _estimate_baseline_noise(base) if options.confirm else _pool_noise_with_siblings(history, base, new)
     if noise is None or noise.spread == 0:
         raise DataError(
-            f"{base.place}: cannot estimate the standard deviation across seeds from {counted(len(ids), 'run')}"
-            f"{' with identical losses' if len(ids) > 1 else ''}. Add seeds (10 are good, {GOOD_BASELINE} better), "
+            f"{base.folder}: cannot estimate the standard deviation across seeds from {format_count(len(ids), 'run')}"
+            f"{' with identical losses' if len(ids) > 1 else ''}. "
+            f"Add seeds (10 are good, {RECOMMENDED_BASELINE_RUNS} better), "
             "or pass it with --noise."
         )
-    is_unpaired_history = latest is not None and isinstance(latest.rule, Rule) and not options.confirm
+    is_unpaired_history = latest is not None and isinstance(latest.rule, LegacyRule) and not options.confirm
 
-    def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> Rule | SequentialRule:
+    def plan(losses: dict[str, float], df: float, runs: int, changes: int, risk: float) -> LegacyRule | SequentialRule:
         if is_unpaired_history:
-            noise_estimate = Noise.known(noise.spread, df)
-            return Rule.plan(
+            noise_estimate = Noise.from_sd(noise.spread, df)
+            return LegacyRule.plan(
                 fmean(losses.values()), len(losses), noise_estimate, most_runs=runs, changes=changes, risk=risk
             )
         return SequentialRule.plan(
             losses, noise.spread, df, most_runs=runs, confirm=options.confirm, changes=changes, risk=risk
         )
 
-    rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *history.remaining())
-    larger_baseline = {str(seed): rule.mean for seed in range(max(rule.runs, GOOD_BASELINE))}
+    rule = plan(base.by_seed(base.losses), noise.spread_freedom, options.runs, *history.remaining_budget())
+    larger_baseline = {str(seed): rule.mean for seed in range(max(rule.runs, RECOMMENDED_BASELINE_RUNS))}
     larger_df = rule.freedom + (0 if options.noise else len(larger_baseline) - rule.runs)
-    limits = [rule.half_power_gain, plan(larger_baseline, larger_df, 3 * options.runs, CHANGES, RISK).half_power_gain]
-    history.against.append(Against(str(base.place), ids, [options.noise, options.freedom], rule, limits))
+    limits = [
+        rule.half_power_gain,
+        plan(larger_baseline, larger_df, 3 * options.runs, MAX_CHANGES, RISK).half_power_gain,
+    ]
+    history.against.append(BaselineRecord(str(base.folder), ids, [options.noise, options.freedom], rule, limits))
     return len(history.against) - 1
 
 
 def _estimate_baseline_noise(base: _Recipe) -> Noise | None:
-    return Noise.known(stdev(base.finite), len(base.finite) - 1) if len(base.finite) > 1 else None
+    return (
+        Noise.from_sd(stdev(base.finite_losses), len(base.finite_losses) - 1) if len(base.finite_losses) > 1 else None
+    )
 
 
-def _pool_noise_with_siblings(history: Stream, base: _Recipe, new: _Recipe) -> Noise | None:
+def _pool_noise_with_siblings(history: TrialHistory, base: _Recipe, new: _Recipe) -> Noise | None:
     """Pool the variance over the baseline and the sibling recipes with a similar loss.
 
     Changes that were not kept are excluded: they got more runs because their first loss was low, which biases their
@@ -237,21 +252,21 @@ def _pool_noise_with_siblings(history: Stream, base: _Recipe, new: _Recipe) -> N
     """
     excluded = {run for tested in history.changes if tested.verdict != "keep" for run in tested.losses}
     excluded |= {_get_run_id(run) for run in new.runs}
-    recipes = recipes_near(fmean(base.finite), [*base.runs, *scan(base.place.resolve().parent)])
+    recipes = find_recipes_near(fmean(base.finite_losses), [*base.runs, *scan(base.folder.resolve().parent)])
     nearby_losses = {
         recipe.label: recipe.losses for recipe in recipes if excluded.isdisjoint(map(_get_run_id, recipe.runs))
     }
     baseline_noise, noise = (
         _estimate_baseline_noise(base),
-        pooled(nearby_losses, near=math.inf) if nearby_losses else None,
+        estimate_pooled_noise(nearby_losses, near=math.inf) if nearby_losses else None,
     )
     return baseline_noise if noise is None or (baseline_noise and noise.is_uneven) else noise
 
 
-def _add_runs(tested: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
+def _add_runs(tested: ChangeRecord, new: _Recipe, rule: LegacyRule | SequentialRule) -> None:
     """Append the runs that have finished since the last analysis."""
     finished = [run for run in new.losses if run not in tested.losses]
-    if isinstance(rule, Rule):
+    if isinstance(rule, LegacyRule):
         finished = finished[: rule.most_runs - len(tested.losses)]
     else:  # in numerical order, so that the highest seeds are the confirmation seeds
         seeds = new.seeds
@@ -259,23 +274,23 @@ def _add_runs(tested: Tried, new: _Recipe, rule: Rule | SequentialRule) -> None:
     tested.losses |= {run: new.losses[run] for run in finished}
 
 
-def _decide(rule: Rule | SequentialRule, tested: Tried, new: _Recipe) -> Decision:
+def _decide(rule: LegacyRule | SequentialRule, tested: ChangeRecord, new: _Recipe) -> Decision:
     losses = new.by_seed(tested.losses)
     if None in tested.losses.values():
         return Decision("drop", len(losses))
-    return decide_unpaired(rule, list(losses.values())) if isinstance(rule, Rule) else rule.decide(losses)
+    return decide_unpaired(rule, list(losses.values())) if isinstance(rule, LegacyRule) else rule.decide(losses)
 
 
 # --- the result -------------------------------------------------------------------------------------------------------
 
 
-def _build_result(new: _Recipe, history: Stream, reference: Against, decision: Decision) -> dict[str, Any]:
+def _build_result(new: _Recipe, history: TrialHistory, reference: BaselineRecord, decision: Decision) -> dict[str, Any]:
     rule, test = reference.rule, decision.test
     if decision.verdict == "again":
         overrides = _build_next_overrides(new, rule.baseline if isinstance(rule, SequentialRule) else ())
         text = _format_pending(new, decision)
     else:
-        overrides, text = None, format_verdict(printable(str(new.place)), decision, reference)
+        overrides, text = None, format_verdict(escape_control_characters(str(new.folder)), decision, reference)
     return {
         "verdict": decision.verdict,
         "said": text,
@@ -291,7 +306,7 @@ def _build_result(new: _Recipe, history: Stream, reference: Against, decision: D
         "noise": {"deviation": rule.noise, "freedom": _finite_or_none(rule.freedom)},
         "mostly_missed": reference.limits[0],
         "changes": len(history.changes),
-        "changes_left": CHANGES - len(history.changes),
+        "changes_left": MAX_CHANGES - len(history.changes),
     }
 
 
@@ -304,8 +319,8 @@ def _finite_or_none(value: float) -> float | None:
     return None if math.isinf(value) else value
 
 
-def _collect_warnings(reference: Against, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
-    rule, stored = reference.rule, asdict(_Options.stored_in(reference))
+def _collect_warnings(reference: BaselineRecord, options: _Options, base: _Recipe, new: _Recipe) -> list[str]:
+    rule, stored = reference.rule, asdict(_Options.from_record(reference))
     warnings = [
         f"{key}={value} applies only to new changes: the test of this change began with {key}={stored[key]}."
         for key, value in asdict(options).items()
@@ -322,35 +337,37 @@ def _collect_warnings(reference: Against, options: _Options, base: _Recipe, new:
         )
     if options.freedom and not options.noise:
         warnings.append(f"freedom={options.freedom:g} has no effect without --noise.")
-    if len(new.finite) > 1 and len(set(new.finite)) == 1:
+    if len(new.finite_losses) > 1 and len(set(new.finite_losses)) == 1:
         warnings.append("All runs of the change have the same loss. Check that the seed is applied.")
-    if isinstance(rule, Rule):
+    if isinstance(rule, LegacyRule):
         warnings.append(
-            f"{FILE} keeps the rule it was started with, which does not pair seeds. To pair them for new changes, "
-            f"add --confirm {GOOD_CONFIRM} or move the file away."
+            f"{HISTORY_FILE} keeps the rule it was started with, which does not pair seeds. "
+            f"To pair them for new changes, "
+            f"add --confirm {RECOMMENDED_CONFIRM_SEEDS} or move the file away."
         )
     elif rule.runs < rule.total_runs:
         warnings.append(
-            f"The baseline has {counted(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some runs are "
+            f"The baseline has {format_count(rule.runs, 'seed')} and a change needs {rule.total_runs}, so some "
+            f"runs are "
             "unpaired. Add baseline seeds before the next change to detect smaller gains."
         )
     return warnings
 
 
 def _format_pending(new: _Recipe, decision: Decision) -> str:
-    name = printable(str(new.place))
-    states = "".join(f" ({printable(run.name)}: {run.state})" for run in new.open[:1])
+    name = escape_control_characters(str(new.folder))
+    states = "".join(f" ({escape_control_characters(run.name)}: {run.state})" for run in new.unfinished[:1])
     reason = format_gain(name, decision.test) if decision.test else f"{name} has too few finished runs{states}"
-    if training := [run.name for run in new.open if run.has_process]:
-        return f"run again: {reason}; repeat this command when {printable(training[0])} has finished"
-    if _is_run_folder(new) and not new.open:
-        missing_seeds = counted(decision.missing, "more seed")
+    if training := [run.name for run in new.unfinished if run.has_process]:
+        return f"run again: {reason}; repeat this command when {escape_control_characters(training[0])} has finished"
+    if _is_run_folder(new) and not new.unfinished:
+        missing_seeds = format_count(decision.missing, "more seed")
         return f"run again: {reason}; move it into a separate folder and train {missing_seeds} there"
-    return f"run again: {reason}; next analysis after {counted(decision.missing, 'more run')}"
+    return f"run again: {reason}; next analysis after {format_count(decision.missing, 'more run')}"
 
 
 def _is_run_folder(recipe: _Recipe) -> bool:
-    return (recipe.place / "config.yaml").is_file()
+    return (recipe.folder / "config.yaml").is_file()
 
 
 def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -> list[str] | None:
@@ -359,20 +376,23 @@ def _build_next_overrides(recipe: _Recipe, baseline_seeds: Iterable[str] = ()) -
     Returns:
         None while a run is training, or if the configuration cannot be expressed as overrides.
     """
-    if any(run.has_process for run in recipe.open):
+    if any(run.has_process for run in recipe.unfinished):
         return None
     seeds = [run.seed for run in recipe.runs if isinstance(run.seed, int)]
     try:
-        if recipe.open:
-            run = recipe.open[0]
-            location_overrides = [override("run.output_dir", str(run.path.parent)), override("run.name", run.name)]
-            return [*overrides_of(load_config(run.path)), *location_overrides]
+        if recipe.unfinished:
+            run = recipe.unfinished[0]
+            location_overrides = [
+                format_override("run.output_dir", str(run.path.parent)),
+                format_override("run.name", run.name),
+            ]
+            return [*to_overrides(load_config(run.path)), *location_overrides]
         if _is_run_folder(recipe) or not seeds:
             return None
         unused = {int(seed) for seed in baseline_seeds if seed.isdecimal()} - set(seeds)
         seed = min(unused, default=max(seeds) + 1)
         config = load_config(recipe.runs[0].path, [f"{SEED}={seed}", f"{DATA_SEED}=null"])
-        return [*overrides_of(config), override("run.output_dir", str(recipe.place))]
+        return [*to_overrides(config), format_override("run.output_dir", str(recipe.folder))]
     except ConfigError:
         return None
 

@@ -12,7 +12,7 @@ from omegaconf import OmegaConf
 import llama_c4
 from llama_c4.config.compose import to_yaml
 from llama_c4.config.composition.dict_config import convert_dict_config
-from llama_c4.config.composition.hydra_files import behaviour
+from llama_c4.config.composition.hydra_files import get_version_base_kwargs
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
 
@@ -24,7 +24,7 @@ TOY = (
 
 
 def compose_plain(overrides):
-    with hydra.initialize_config_module("llama_c4.conf", **behaviour()):
+    with hydra.initialize_config_module("llama_c4.conf", **get_version_base_kwargs()):
         return hydra.compose("train", overrides.split())
 
 
@@ -63,7 +63,7 @@ def test_a_dict_config_equals_the_command(overrides):
 def test_errors_name_the_key(overrides, key):
     with pytest.raises(ConfigError, match=key) as caught:
         llama_c4.train(compose_plain(overrides))
-    assert len(caught.value.faults) == 1
+    assert len(caught.value.messages) == 1
 
 
 def test_a_replaced_default_is_reported(capsys):

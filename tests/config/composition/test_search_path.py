@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import llama_c4
-from llama_c4.campaign.candidates import all_candidates
+from llama_c4.campaign.candidates import compose_candidates
 from llama_c4.campaign.definition import open_definition
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
@@ -123,7 +123,7 @@ def test_campaign_in_a_config_dir_is_found_by_name_and_uses_its_choices(folder: 
     text = "name: mine\nseeds: [1]\noverrides: [experiment=mine]\nstages:\n  only:\n    axes: {optim.lr: [0.1, 0.2]}\n"
     (folder / "two_rates.yaml").write_text(text)
     definition = open_definition(Path("two_rates"), ["--config-dir=my conf"])
-    runs = all_candidates(definition, folder.parent / "out")["only"]
+    runs = compose_candidates(definition, folder.parent / "out")["only"]
     assert [(run.config.data.name, run.config.optim.lr) for run in runs] == [("markov", 0.1), ("markov", 0.2)]
     with pytest.raises(ConfigError, match=r"three_rates.*campaign_demo.*two_rates"):
         open_definition(Path("three_rates"), ["--config-dir=my conf"])

@@ -5,7 +5,7 @@ import dataclasses
 import pytest
 
 from llama_c4.config.compose import compose_config
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.from_config import to_overrides
 
 COMMANDS = [
     [],
@@ -34,12 +34,12 @@ COMMANDS = [
 @pytest.mark.parametrize("command", COMMANDS, ids=lambda command: " ".join(command) or "defaults")
 def test_overrides_round_trip_to_the_same_config(command: list[str]) -> None:
     config = compose_config([*command, "run.name=here", "run.output_dir=there"])
-    again = compose_config(overrides_of(config))
+    again = compose_config(to_overrides(config))
     assert dataclasses.replace(again, run=config.run) == config
 
 
 def test_model_size_defaults_are_omitted() -> None:
-    assert overrides_of(compose_config(["model=50m"])) == [
+    assert to_overrides(compose_config(["model=50m"])) == [
         *("model=50m", "optim=adamw", "lr_schedule=cosine", "data=c4", "loader=v2", "trainer=stochastic"),
         "topology=sync",
     ]
@@ -47,12 +47,12 @@ def test_model_size_defaults_are_omitted() -> None:
 
 @pytest.mark.parametrize("topology", ["packed4_awc", "packed4_atc", "packed8_awc", "adaptive_consensus", "identity"])
 def test_topology_defaults_are_omitted(topology: str) -> None:
-    overrides = overrides_of(compose_config([f"topology={topology}"]))
+    overrides = to_overrides(compose_config([f"topology={topology}"]))
     assert overrides[-1] == f"topology={topology}"
 
 
 def test_changed_values_keep_full_precision() -> None:
-    assert "optim.beta2=0.99943234" in overrides_of(compose_config(["optim.beta2=0.99943234"]))
+    assert "optim.beta2=0.99943234" in to_overrides(compose_config(["optim.beta2=0.99943234"]))
 
 
 @pytest.mark.parametrize("name", ["it's", 'a "b"', "a,b", "[x]", "a b", "null", "1e5", "$HOME", "a=b", "ü~"])
@@ -60,4 +60,4 @@ def test_any_string_round_trips(name: str) -> None:
     config = compose_config([])
     wandb = dataclasses.replace(config.logging.wandb, project=name)
     config = dataclasses.replace(config, logging=dataclasses.replace(config.logging, wandb=wandb))
-    assert compose_config(overrides_of(config)).logging.wandb.project == name
+    assert compose_config(to_overrides(config)).logging.wandb.project == name

@@ -7,7 +7,7 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hypothesis import given
 from hypothesis import strategies as st
 
-from llama_c4.commands.analyse import complete as complete_analysis
+from llama_c4.commands.analyse import complete_analysis_override as complete_analysis
 from llama_c4.config.compose import compose_config
 from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import ConfigError
@@ -77,7 +77,7 @@ def test_brackets_are_text_for_a_setting_without_lists() -> None:
 def test_overrides_are_classified_by_kind() -> None:
     request = read_overrides(["+model=50m", "++optim.lr=1", "hydra.verbose=true", "oops", "optim.lr=2"])
     assert request.choices["model"].value == "50m" and request.values["optim.lr"].value == "2"
-    assert [o.key for o in request.hydra] == ["hydra.verbose"] and request.faults[0].startswith("oops")
+    assert [o.key for o in request.hydra] == ["hydra.verbose"] and request.errors[0].startswith("oops")
 
 
 # --- sweeps as text ---------------------------------------------------------------------------------------------------

@@ -190,13 +190,13 @@ BROKEN_PACKED: list[tuple[list[str], list[str]]] = [
 def test_invalid_packed_config_gives_one_message(overrides: list[str], parts: list[str]) -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["topology=packed4_awc", *overrides])
-    assert [part for part in parts if part not in str(caught.value)] == [] and len(caught.value.faults) == 1
+    assert [part for part in parts if part not in str(caught.value)] == [] and len(caught.value.messages) == 1
 
 
 def test_every_invalid_value_of_a_nullable_section_is_named() -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["topology=packed4_awc", f"{SHARE}=2", f"{POWER}=x", "training.batch_tokens=7"])
-    assert [message.split(":")[0] for message in caught.value.faults] == [
+    assert [message.split(":")[0] for message in caught.value.messages] == [
         f"{SHARE}=2",
         f"{POWER}=x",
         "training.batch_tokens=7",
@@ -209,7 +209,7 @@ def test_invalid_config_is_rejected_with_key_value_and_fix(overrides: list[str],
         compose_config(overrides)
     assert [part for part in parts if part not in str(caught.value)] == []
     if len(overrides) == 1 and overrides != ["model=llama"]:  # model=llama leaves several settings without a value
-        assert len(caught.value.faults) == 1
+        assert len(caught.value.messages) == 1
 
 
 def test_per_worker_list_is_not_suggested_for_a_single_model() -> None:
@@ -278,13 +278,13 @@ def test_errors_of_every_kind_are_reported_together() -> None:
 def test_rules_ignore_values_that_are_already_invalid() -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["training.tokens_per_parameter=null", "training.total_tokens=many"])
-    assert [message.split(":")[0] for message in caught.value.faults] == ["training.total_tokens=many"]
+    assert [message.split(":")[0] for message in caught.value.messages] == ["training.total_tokens=many"]
 
 
 def test_unknown_choice_causes_no_errors_for_its_keys() -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(["lr_schedule=wds", "lr_schedule.decay_fraction=0.1", "data=smaple", "data.document_bytes=9"])
-    assert len(caught.value.faults) == 2
+    assert len(caught.value.messages) == 2
 
 
 def test_unknown_topology_causes_no_errors_for_dependent_keys() -> None:
@@ -292,11 +292,11 @@ def test_unknown_topology_causes_no_errors_for_dependent_keys() -> None:
         workers = ["topology.num_workers=5", "topology.adaptive_consensus=null", "optim.lr=[1,2,3,4,5]"]
         budget = ["training.total_tokens=1024000", "training.epoch_tokens=1024", "evaluation.per_worker=true"]
         compose_config(["topology=packed5", *workers, *budget])
-    assert len(caught.value.faults) == 1
+    assert len(caught.value.messages) == 1
 
 
 def test_errors_in_a_yaml_file_are_reported_together(tmp_path: Path) -> None:
-    copy_of_the_config_part(tmp_path, conf=tmp_path / "conf")
+    copy_config_package(tmp_path, conf=tmp_path / "conf")
     experiment = "# @package _global_\noptim:\n  typo: 1\nrun:\n  name: 1E234\nextra:\n  a: {b: 2}\n"
     (tmp_path / "conf" / "experiment" / "odd.yaml").write_text(experiment)
     text = compose_in(tmp_path, "experiment=odd")
@@ -334,7 +334,7 @@ BROKEN_FILES = {
 
 
 def test_invalid_experiment_file_is_rejected_with_the_reason(tmp_path: Path) -> None:
-    copy_of_the_config_part(tmp_path, conf=tmp_path / "conf")
+    copy_config_package(tmp_path, conf=tmp_path / "conf")
     for name, (text, _) in BROKEN_FILES.items():
         (tmp_path / "conf" / "experiment" / f"{name}.yaml").write_text(text, encoding="latin-1")
     messages = compose_in(tmp_path, *(f"experiment={name}" for name in BROKEN_FILES)).split("\0")
@@ -344,11 +344,11 @@ def test_invalid_experiment_file_is_rejected_with_the_reason(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("conf", ["conf", "llama_c4/conf"])
 def test_yaml_files_are_found_in_a_checkout_and_an_installed_package(conf: str, tmp_path: Path) -> None:
-    copy_of_the_config_part(tmp_path, conf=tmp_path / conf)
+    copy_config_package(tmp_path, conf=tmp_path / conf)
     assert compose_in(tmp_path, "model=50m") == "composed"
 
 
-def copy_of_the_config_part(folder: Path, *, conf: Path) -> None:
+def copy_config_package(folder: Path, *, conf: Path) -> None:
     package = ROOT / "llama_c4"
     shutil.copytree(package / "config", folder / "llama_c4" / "config")
     for name in ("__init__.py", "log.py"):

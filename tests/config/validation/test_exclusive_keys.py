@@ -9,7 +9,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config, parse_config, to_yaml
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation.exclusive_keys import ALTERNATIVES
 
@@ -45,10 +45,10 @@ def test_a_tokenizer_without_revisions_displaces_the_one_of_the_preset(tmp_path:
     (tmp_path / "experiment" / "mine.yaml").write_text("data: {tokenizer: my.json}")
     config = compose_config([f"--config-dir={tmp_path}", "experiment=mine"])
     assert config == compose_config(["data.tokenizer=my.json"])
-    assert "data.tokenizer_revision=null" not in overrides_of(config)
+    assert "data.tokenizer_revision=null" not in to_overrides(config)
     with pytest.raises(ConfigError) as caught:
         compose_config(["data=markov", "data.tokenizer=my.json"])
-    assert len(caught.value.faults) == 1
+    assert len(caught.value.messages) == 1
 
 
 @pytest.mark.parametrize("quantity", ALTERNATIVES)
@@ -65,7 +65,7 @@ def test_override_displaces_a_saved_alternative() -> None:
 
 
 def test_generated_overrides_omit_displaced_keys() -> None:
-    overrides = overrides_of(compose_config(["training.total_tokens=8192", "lr_schedule.warmup_fraction=0.5"]))
+    overrides = to_overrides(compose_config(["training.total_tokens=8192", "lr_schedule.warmup_fraction=0.5"]))
     assert overrides[-2:] == ["lr_schedule.warmup_fraction=0.5", "training.total_tokens=8192"]
 
 

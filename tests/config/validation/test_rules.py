@@ -11,7 +11,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.validation import rules, validate, worker_rules
-from llama_c4.config.validation.exclusive_keys import exactly_one, is_local_tokenizer
+from llama_c4.config.validation.exclusive_keys import check_exactly_one, is_local_tokenizer
 from llama_c4.config.validation.rules import check_rules
 
 FILES = ["data=c4_files", "data.files=corpus"]
@@ -209,14 +209,14 @@ VIOLATIONS: list[tuple[list[str], str]] = [
 def test_violated_rule_suggests_a_fix(overrides: list[str], expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
         compose_config(overrides)
-    assert expected in str(caught.value) and len(caught.value.faults) == 1
+    assert expected in str(caught.value) and len(caught.value.messages) == 1
 
 
 def test_every_rule_message_is_covered_by_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     reached = set()
 
     def record_lines(config: RunConfig, **_: object) -> list[str]:
-        for rule in (lambda config: exactly_one(config, ()), *rules.RULES):
+        for rule in (lambda config: check_exactly_one(config, ()), *rules.RULES):
             messages = rule(config)
             reached.update((messages.gi_code.co_filename, messages.gi_frame.f_lineno) for _ in messages)
         return ["broken"]

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from llama_c4.data.batch import IGNORED
 from llama_c4.data.cache import Shard, TokenCache, TokenSplit
-from llama_c4.data.loading.indexed_blocks import KeptBlocks, num_blocks_with_rest, read_blocks
+from llama_c4.data.loading.indexed_blocks import InMemoryBlocks, count_blocks_with_remainder, read_blocks
 from tests.data.small_cache import CONTEXT_LENGTH, VALIDATION_TOKENS, small_tokens, write_cache
 
 CPU = torch.device("cpu")
@@ -35,7 +35,7 @@ def reference_block(tokens: np.ndarray, block: int, context_length: int) -> tupl
 
 def test_all_blocks_in_order_have_the_exact_targets_and_count(split: TokenSplit) -> None:
     tokens = small_tokens(VALIDATION_TOKENS, seed=2)
-    assert num_blocks_with_rest(split, CONTEXT_LENGTH) == 8
+    assert count_blocks_with_remainder(split, CONTEXT_LENGTH) == 8
     batch = read_blocks(split, range(8), context_length=CONTEXT_LENGTH, device=CPU)
     expected = [reference_block(tokens, block, CONTEXT_LENGTH) for block in range(8)]
     assert batch.tokens.tolist() == [inputs for inputs, _ in expected]
@@ -65,7 +65,7 @@ def test_any_block_selection_matches_the_reference(
     tokens = small_tokens(num_tokens, seed=num_tokens)
     folder = tmp_path_factory.mktemp("blocks") / "cache"
     split = write_cache(folder, validation=tokens, train=tokens[:0]).validation
-    last = num_blocks_with_rest(split, context_length) - 1
+    last = count_blocks_with_remainder(split, context_length) - 1
     indices = data.draw(st.lists(st.integers(0, last), min_size=1, max_size=12))
     batch = read_blocks(split, indices, context_length=context_length, device=CPU)
     expected = [reference_block(tokens, block, context_length) for block in indices]
@@ -77,7 +77,7 @@ def test_any_block_selection_matches_the_reference(
 @pytest.mark.parametrize(("num_tokens", "blocks"), [(0, 0), (1, 0), (2, 1), (5, 1), (6, 2), (9, 2)])
 def test_block_count_includes_a_partial_block(tmp_path: Path, num_tokens: int, blocks: int) -> None:
     cache = write_cache(tmp_path / "cache", validation=small_tokens(num_tokens))
-    assert num_blocks_with_rest(cache.validation, CONTEXT_LENGTH) == blocks
+    assert count_blocks_with_remainder(cache.validation, CONTEXT_LENGTH) == blocks
 
 
 def test_c4_validation_block_count() -> None:
@@ -85,7 +85,7 @@ def test_c4_validation_block_count() -> None:
     shard = Shard(Path("nowhere.bin"), tokens, "")  # never opened
     split = TokenSplit("validation", (shard,), vocab_size=32_000, num_documents=1, text_bytes=None, complete=True)
     assert split.num_blocks(context_length) == 192_784
-    assert num_blocks_with_rest(split, context_length) == 192_785
+    assert count_blocks_with_remainder(split, context_length) == 192_785
     assert 192_784 * context_length + 479 == tokens - 1 == 197_411_295
 
 
@@ -103,7 +103,7 @@ def test_in_memory_blocks_are_read_in_one_ascending_scan(split: TokenSplit, monk
         return read(split, start, count, out)
 
     monkeypatch.setattr(TokenSplit, "read", recording)
-    kept = KeptBlocks(split, [0, 1, 2, 4, 7], context_length=CONTEXT_LENGTH)
+    kept = InMemoryBlocks(split, [0, 1, 2, 4, 7], context_length=CONTEXT_LENGTH)
     for batch_size in (1, 2, 5):
         list(kept.batches(batch_size, device=CPU))
     assert ranges == [(0, 13), (16, 21), (28, 30)]
@@ -113,7 +113,7 @@ def test_in_memory_blocks_are_read_in_one_ascending_scan(split: TokenSplit, monk
 def test_in_memory_blocks_match_direct_reads(split: TokenSplit, batch_size: int) -> None:
     indices = [0, 3, 4, 6, 7]
     direct = read_blocks(split, indices, context_length=CONTEXT_LENGTH, device=CPU)
-    batches = list(KeptBlocks(split, indices, context_length=CONTEXT_LENGTH).batches(batch_size, device=CPU))
+    batches = list(InMemoryBlocks(split, indices, context_length=CONTEXT_LENGTH).batches(batch_size, device=CPU))
     assert [len(batch.tokens) for batch in batches] == [min(batch_size, 5 - at) for at in range(0, 5, batch_size)]
     assert torch.equal(torch.cat([batch.tokens for batch in batches]), direct.tokens)
     assert torch.equal(torch.cat([batch.targets for batch in batches]), direct.targets)
@@ -121,7 +121,7 @@ def test_in_memory_blocks_match_direct_reads(split: TokenSplit, batch_size: int)
 
 
 def test_modifying_a_batch_does_not_change_in_memory_blocks(split: TokenSplit) -> None:
-    kept = KeptBlocks(split, [0, 1], context_length=CONTEXT_LENGTH)
+    kept = InMemoryBlocks(split, [0, 1], context_length=CONTEXT_LENGTH)
     (first,) = kept.batches(2, device=CPU)
     before = first.tokens.clone()
     first.tokens.zero_()

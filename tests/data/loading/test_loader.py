@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.config.schema import MarkovConfig
-from llama_c4.data.batch import for_workers
+from llama_c4.data.batch import split_among_workers
 from llama_c4.data.cache import TokenCache, TokenSplit
 from llama_c4.data.loading.block_stream import ShuffledStream
 from llama_c4.data.loading.loader import BlockStream, build_stream
@@ -171,7 +171,7 @@ def test_workers_partition_the_stream(cache: TokenCache, num_workers: int) -> No
     stream, sizes = open_stream(cache), itertools.cycle([num_workers, 2 * num_workers])
     cursor = 0
     while cursor + (count := next(sizes)) <= BLOCKS:
-        tokens = for_workers(stream.batch(cursor, count), num_workers).tokens  # [N, B, T]
+        tokens = split_among_workers(stream.batch(cursor, count), num_workers).tokens  # [N, B, T]
         for worker in range(num_workers):
             owned[worker] += (tokens[worker, :, 0] // CONTEXT_LENGTH).tolist()
         cursor += count
@@ -183,12 +183,12 @@ def test_workers_partition_the_stream(cache: TokenCache, num_workers: int) -> No
 
 
 def test_worker_view_aligns_targets_and_rejects_uneven_rows(stream: ShuffledStream) -> None:
-    view = for_workers(stream.batch(0, 6), 3)
+    view = split_among_workers(stream.batch(0, 6), 3)
     assert view.tokens.shape == view.targets.shape == (3, 2, CONTEXT_LENGTH)
     assert torch.equal(view.targets, view.tokens + 1)
     assert view.num_targets == 24
     with pytest.raises(ValueError, match=r"6 rows .* 4 workers"):
-        for_workers(stream.batch(0, 6), 4)
+        split_among_workers(stream.batch(0, 6), 4)
 
 
 # --- state ------------------------------------------------------------------------------------------------------------

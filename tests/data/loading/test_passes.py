@@ -9,9 +9,9 @@ import pytest
 import torch
 
 from llama_c4.config.errors import CheckpointError, DataError
-from llama_c4.data.batch import for_workers
+from llama_c4.data.batch import split_among_workers
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import capacity_fault
+from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.loading.loader import BlockStream, build_stream
 from llama_c4.data.loading.shuffle_order import tokens_needed
 from tests.data.small_cache import CONTEXT_LENGTH, SHARD_TOKENS, TRAIN_TOKENS, markov, write_cache
@@ -118,7 +118,7 @@ def test_resume_on_an_extended_cache_keeps_the_pass_length(loader: dict[str, obj
 
 def test_workers_share_every_pass(cache: TokenCache) -> None:
     stream = open_stream(cache, 96, passes=3)
-    rows = for_workers(stream.batch(28, 8), 2)
+    rows = split_among_workers(stream.batch(28, 8), 2)
     first = (rows.tokens[:, :, 0] // CONTEXT_LENGTH).tolist()
     blocks = read_block_indices(stream, 28, 8)
     assert first == [blocks[0::2], blocks[1::2]]
@@ -130,7 +130,7 @@ def test_exhausted_corpus_error_suggests_the_minimum_passes(cache: TokenCache, n
     text = type(
         "Text", (), {**vars(data), "name": "c4_files", "longest_document": None}
     )()  # for a Markov source, the hint is a longer chain instead
-    error = capacity_fault(cache, text, needed_blocks=needed, context_length=CONTEXT_LENGTH)
+    error = find_capacity_error(cache, text, needed_blocks=needed, context_length=CONTEXT_LENGTH)
     assert error is not None
     passes = int(error.split("set data.passes=")[1].split()[0])
     open_stream(cache, needed, passes=passes).close()

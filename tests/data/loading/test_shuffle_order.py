@@ -40,7 +40,7 @@ def stream(order: GroupOrder | RangeOrder) -> list[int]:
     """List the block at every position, querying each position separately."""
     blocks = []
     for position in range(order.capacity):
-        span = order.span(order.place_of(position))
+        span = order.span(order.find_span(position))
         blocks.append(span.first_block + int(order.rows(span)[position - span.first_position]))
     return blocks
 

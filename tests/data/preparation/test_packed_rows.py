@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from llama_c4.config.compose import compose_config, words_of_cache
+from llama_c4.config.compose import compose_config, list_cache_overrides
 from llama_c4.config.errors import DataError
 from llama_c4.config.schema import C4FilesConfig
 from llama_c4.data.cache import TokenCache
@@ -81,7 +81,7 @@ def test_cache_dir_sets_the_row_length(data: C4FilesConfig) -> None:
     overrides = ["model=tiny", f"data.cache_dir={run(data, **PACKED).path}"]
     config = compose_config(overrides)
     assert (config.data.longest_document, config.model.context_length) == (50, 8)
-    assert compose_config([*overrides, *words_of_cache(overrides)], follows_cache=False) == config
+    assert compose_config([*overrides, *list_cache_overrides(overrides)], follows_cache=False) == config
     overrides = ["model=tiny", f"data.cache_dir={run(data, cache_dir=f'{data.cache_dir}-stream').path}"]
     config = compose_config(overrides)
     assert (config.data.longest_document, config.model.context_length) == (None, 256)

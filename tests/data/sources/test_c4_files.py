@@ -13,13 +13,13 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources.c4_files import C4Files, find_c4_files
-from llama_c4.data.sources.documents import Reading
+from llama_c4.data.sources.documents import ReadProgress
 from tests.data.small_corpus import write_rows
 
 
-def read_texts(*files: Path) -> tuple[list[str], Reading]:
+def read_texts(*files: Path) -> tuple[list[str], ReadProgress]:
     """Read all texts of the files, and return them with the read progress."""
-    reading = Reading()
+    reading = ReadProgress()
     source = C4Files(train=list(files), validation=[])
     return [document.text.decode() for document in source.documents("train", reading)], reading
 
@@ -122,7 +122,7 @@ def test_bad_rows_are_skipped_and_counted_by_kind(tmp_path: Path) -> None:
     path = write_rows(tmp_path / "a.json.gz", rows)
     texts, reading = read_texts(path, write_rows(tmp_path / "b.json.gz", ["other", BAD_ROWS["null_text"]]))
     assert texts == ["first", "", "whole 😀", "last", "other"]
-    assert reading.seen.skipped == {
+    assert reading.snapshot.skipped == {
         "a.json.gz": {**dict.fromkeys(BAD_ROWS, 1), "not_json": 2},
         "b.json.gz": {"null_text": 1},
     }
@@ -132,7 +132,7 @@ def test_bad_rows_are_skipped_and_counted_by_kind(tmp_path: Path) -> None:
 def test_blank_lines_are_not_rows(tmp_path: Path) -> None:
     texts, reading = read_texts(write_rows(tmp_path / "a.json.gz", ["one", b"", b"  ", b"\r", "two"]))
     assert texts == ["one", "two"]
-    assert reading.seen.skipped == {}
+    assert reading.snapshot.skipped == {}
 
 
 def test_raw_line_separators_of_unicode_survive(tmp_path: Path) -> None:
@@ -182,12 +182,12 @@ def test_corrupt_archive_error_names_the_file(tmp_path: Path, kind: str) -> None
 
 def test_file_hash_is_recorded_once_the_file_is_fully_read(tmp_path: Path) -> None:
     one, two = write_rows(tmp_path / "1.json.gz", ["a", "b"]), write_rows(tmp_path / "2.json.gz", ["c", "d"])
-    reading = Reading()
+    reading = ReadProgress()
     documents = list(C4Files(train=[one, two], validation=[]).documents("train", reading))
     hashes = [hashlib.sha256(path.read_bytes()).hexdigest() for path in (one, two)]
-    assert [file.sha256 for file in reading.seen.files] == hashes
-    assert [file.num_bytes for file in reading.seen.files] == [one.stat().st_size, two.stat().st_size]
-    assert [[file.sha256 for file in document.seen.files] for document in documents] == [
+    assert [file.sha256 for file in reading.snapshot.files] == hashes
+    assert [file.num_bytes for file in reading.snapshot.files] == [one.stat().st_size, two.stat().st_size]
+    assert [[file.sha256 for file in document.snapshot.files] for document in documents] == [
         [None],
         [None],
         [hashes[0], None],

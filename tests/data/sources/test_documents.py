@@ -8,15 +8,15 @@ from collections.abc import Iterator
 
 import pytest
 
-from llama_c4.data.sources.documents import ByteBound, Document, Seen, SourceFile, shuffle_documents
+from llama_c4.data.sources.documents import Document, ReadSnapshot, ShuffleByteLimit, SourceFile, shuffle_documents
 
 
 def numbered(count: int) -> Iterator[Document]:
     """Yield documents 0, 1, …, where the snapshot of document n has n skipped rows."""
-    seen = Seen()
+    seen = ReadSnapshot()
     for number in range(count):
         yield Document(str(number).encode(), seen)
-        seen = seen.skip("f", "null_text")
+        seen = seen.with_skipped_row("f", "null_text")
 
 
 def shuffled(count: int, *, buffer_size: int, seed: int = 42) -> list[int]:
@@ -48,14 +48,14 @@ def test_document_moves_forward_by_at_most_the_buffer_size() -> None:
 
 def test_shuffled_document_carries_the_latest_snapshot() -> None:
     documents = list(shuffle_documents(numbered(30), buffer_size=10, seed=1))
-    skipped = [document.seen.skipped.get("f", {}).get("null_text", 0) for document in documents]
+    skipped = [document.snapshot.skipped.get("f", {}).get("null_text", 0) for document in documents]
     assert skipped == [*range(10, 30), *[29] * 10]
 
 
 def sized(count: int) -> Iterator[Document]:
     """Yield documents of 10 to 90 bytes that start with their index."""
     for number in range(count):
-        yield Document(f"{number}".ljust(10 + number * 7 % 81).encode(), Seen())
+        yield Document(f"{number}".ljust(10 + number * 7 % 81).encode(), ReadSnapshot())
 
 
 def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
@@ -66,7 +66,7 @@ def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
             read.append(len(document.text))
             yield document
 
-    yielded, bound = list[bytes](), ByteBound(limit=1000)
+    yielded, bound = list[bytes](), ShuffleByteLimit(limit=1000)
     for document in shuffle_documents(counted(), buffer_size=100, seed=1, bound=bound):
         assert sum(read) - sum(map(len, yielded)) <= 1000 + 90 + len(document.text)
         yielded.append(document.text)
@@ -75,24 +75,29 @@ def test_byte_limit_bounds_the_buffer_and_loses_no_document() -> None:
 
 
 def test_byte_limit_changes_nothing_until_it_is_exceeded() -> None:
-    def order(bound: ByteBound) -> list[bytes]:
+    def order(bound: ShuffleByteLimit) -> list[bytes]:
         return [document.text for document in shuffle_documents(sized(500), buffer_size=20, seed=1, bound=bound)]
 
-    free, loose, tight = ByteBound(math.inf), ByteBound(20 * 90), ByteBound(1150)
+    free, loose, tight = ShuffleByteLimit(math.inf), ShuffleByteLimit(20 * 90), ShuffleByteLimit(1150)
     plain = order(free)
     assert order(loose) == plain
-    assert loose.acted_after is None
+    assert loose.first_exceeded_at is None
     bounded = order(tight)
-    assert tight.acted_after is not None and 0 < tight.acted_after < 500
-    assert bounded[: tight.acted_after] == plain[: tight.acted_after]
+    assert tight.first_exceeded_at is not None and 0 < tight.first_exceeded_at < 500
+    assert bounded[: tight.first_exceeded_at] == plain[: tight.first_exceeded_at]
     assert bounded != plain
-    assert order(ByteBound(1150, unless_before=tight.acted_after)) == bounded
-    assert order(ByteBound(1150, unless_before=tight.acted_after + 1)) == plain
+    assert order(ShuffleByteLimit(1150, legacy_documents=tight.first_exceeded_at)) == bounded
+    assert order(ShuffleByteLimit(1150, legacy_documents=tight.first_exceeded_at + 1)) == plain
 
 
 def test_snapshots_are_immutable() -> None:
-    first = Seen().begin(SourceFile("a", 10))
-    later = first.skip("a", "null_text").finish("00").begin(SourceFile("b", 20)).skip("a", "null_text")
+    first = ReadSnapshot().with_opened_file(SourceFile("a", 10))
+    later = (
+        first.with_skipped_row("a", "null_text")
+        .with_finished_file("00")
+        .with_opened_file(SourceFile("b", 20))
+        .with_skipped_row("a", "null_text")
+    )
     assert (first.files, first.skipped) == ((SourceFile("a", 10),), {})
     assert later.files == (SourceFile("a", 10, "00"), SourceFile("b", 20))
     assert later.skipped == {"a": {"null_text": 2}}

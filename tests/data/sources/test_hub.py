@@ -18,7 +18,7 @@ import pytest
 
 from llama_c4.config.errors import DataError
 from llama_c4.data.sources import hub
-from llama_c4.data.sources.documents import Reading
+from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.hub import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, HubDataset, download_tokenizer
 
 REVISION = "1588ec454efa1a09f29cd18ddd04fe05fc8653a2"
@@ -55,7 +55,7 @@ def read(fake: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, waits: list[
     monkeypatch.setattr(datasets, "load_dataset", fake)
     monkeypatch.setattr(hub, "BOOKMARK_ROWS", 100)
     source = HubDataset("allenai/c4", "en", revision=REVISION, sleep=(waits if waits is not None else []).append)
-    return [document.text.decode() for document in source.documents("train", Reading())]
+    return [document.text.decode() for document in source.documents("train", ReadProgress())]
 
 
 def test_the_pinned_revision_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -154,10 +154,10 @@ def test_permanent_error_is_not_retried(monkeypatch: pytest.MonkeyPatch) -> None
 def test_rows_without_a_text_are_skipped_and_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     rows = [{"text": "a"}, {"text": None}, {"url": "u"}, {"text": ""}, {"text": "b"}]
     monkeypatch.setattr(datasets, "load_dataset", FakeHub(lambda: iter(rows), plain=True))
-    reading = Reading()
+    reading = ReadProgress()
     documents = HubDataset("allenai/c4", "en", revision=REVISION).documents("validation", reading)
     assert [document.text for document in documents] == [b"a", b"", b"b"]
-    assert reading.seen.skipped == {"validation": {"null_text": 1, "missing_text": 1}}
+    assert reading.snapshot.skipped == {"validation": {"null_text": 1, "missing_text": 1}}
 
 
 def test_stopping_early_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,7 +170,7 @@ def test_stopping_early_closes_the_stream(monkeypatch: pytest.MonkeyPatch) -> No
             closed.append(True)
 
     monkeypatch.setattr(datasets, "load_dataset", FakeHub(rows, plain=True))
-    documents = HubDataset("allenai/c4", "en", revision=REVISION).documents("train", Reading())
+    documents = HubDataset("allenai/c4", "en", revision=REVISION).documents("train", ReadProgress())
     next(documents)
     documents.close()
     assert closed == [True]
@@ -180,7 +180,7 @@ def test_offline_mode_fails_immediately_with_a_hint(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(DataError, match=r"allenai/c4.*\(HF_HUB_OFFLINE is set\).*data=c4_files"):
-        list(HubDataset("allenai/c4", "en", revision=REVISION, sleep=pytest.fail).documents("train", Reading()))
+        list(HubDataset("allenai/c4", "en", revision=REVISION, sleep=pytest.fail).documents("train", ReadProgress()))
     with pytest.raises(DataError, match=r"data.tokenizer=owner/none.*data=sample"):
         download_tokenizer("owner/none", REVISION)
 

@@ -21,13 +21,13 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DataError
 from llama_c4.data import split_overlap
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import check_cache, taken_on_trust
+from llama_c4.data.cache_match import check_cache, find_source_changes
 from llama_c4.data.preparation import text as text_preparation
 from llama_c4.data.preparation.partial_cache import WorkingFolder
 from llama_c4.data.provenance import PROVENANCE, read_provenance
 from llama_c4.data.token_files import read_vocab_size, write_token_file
-from llama_c4.data.tokenization.tokenizer import kept_tokenizer
-from llama_c4.run.data_checks import prepared
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer
+from llama_c4.run.data_checks import open_run_inputs
 from tests.data.small_corpus import documents_of
 
 Capture = pytest.CaptureFixture[str]
@@ -70,7 +70,7 @@ def write_rows(*names: str, rows: Iterable[str] | None = None) -> None:
 
 def decode(cache: TokenCache) -> list[list[str]]:
     """Return the training and the validation documents."""
-    tokenizer = kept_tokenizer(cache.path, cache.manifest["tokenizer"])
+    tokenizer = load_cached_tokenizer(cache.path, cache.manifest["tokenizer"])
     tokens = (split.read(0, split.num_tokens) for split in (cache.train, cache.validation))
     return [[tokenizer.decode(ids) for ids in documents_of(split, tokenizer.eos_id)] for split in tokens]
 
@@ -164,7 +164,7 @@ def test_edited_local_dataset_is_rejected() -> None:
         write_rows("train.jsonl", rows=texts(name))
         with pytest.raises(DataError, match=r"train\.jsonl"):
             prepare(*HUB)
-    assert "train.jsonl" in taken_on_trust(cache, compose_config([*BASE, *HUB]).data)[0]
+    assert "train.jsonl" in find_source_changes(cache, compose_config([*BASE, *HUB]).data)[0]
 
 
 def test_legacy_cache_of_a_newer_dataset_warns(capsys: Capture) -> None:
@@ -195,7 +195,7 @@ def test_legacy_cache_keeps_its_split_and_warns(monkeypatch: pytest.MonkeyPatch,
     assert old.identity in extended.ancestors and extended.train.num_documents == 38
     assert capsys.readouterr().err.count("(dev.jsonl)") == 3
     overrides = [*BASE, f"data.cache_dir={old.path}", "training.total_tokens=512", "training.batch_tokens=256"]
-    prepared(compose_config(overrides), overrides)
+    open_run_inputs(compose_config(overrides), overrides)
     assert "(dev.jsonl)" in capsys.readouterr().err
 
 

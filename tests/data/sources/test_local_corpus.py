@@ -13,7 +13,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
-from llama_c4.data.sources.documents import Reading
+from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.local_corpus import FilesCorpus
 
 SMALL = [
@@ -30,7 +30,7 @@ def texts(*overrides: str) -> dict[str, list[str]]:
     """Read the documents of each split."""
     corpus = FilesCorpus(build_config(*overrides).data)
     return {
-        split: [document.text.decode() for document in corpus.documents(split, Reading())]
+        split: [document.text.decode() for document in corpus.documents(split, ReadProgress())]
         for split in ("train", "validation")
     }
 

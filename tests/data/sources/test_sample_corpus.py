@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.documents import Reading
+from llama_c4.data.sources.documents import ReadProgress
 from llama_c4.data.sources.sample_corpus import SampleCorpus, pack_paragraphs
 
 
@@ -37,26 +37,26 @@ def test_long_text_is_cut_between_sentences_then_words_then_characters() -> None
 
 
 def test_whole_speeches_are_held_out_and_the_splits_share_none(tmp_path: Path) -> None:
-    corpus = SampleCorpus(document_bytes=2000, holdout_every=20, working=tmp_path)
-    train, validation = list(corpus._speeches("train")), list(corpus._speeches("validation"))
+    corpus = SampleCorpus(document_bytes=2000, holdout_every=20, temporary_dir=tmp_path)
+    train, validation = list(corpus._read_speeches("train")), list(corpus._read_speeches("validation"))
     assert (len(train), len(validation)) == (237, 12)
     assert not set(train) & set(validation)
 
 
 def test_corpus_is_read_as_c4_files_of_page_sized_documents(tmp_path: Path) -> None:
-    corpus = SampleCorpus(document_bytes=2000, holdout_every=20, working=tmp_path)
-    reading = Reading()
+    corpus = SampleCorpus(document_bytes=2000, holdout_every=20, temporary_dir=tmp_path)
+    reading = ReadProgress()
     documents = [document.text for document in corpus.documents("validation", reading)]
     assert max(map(len, documents)) <= 2000
     assert sum(map(len, documents)) > 600_000
-    assert [file.name for file in reading.seen.files] == ["c4-validation.00000-of-00001.json.gz"]
+    assert [file.name for file in reading.snapshot.files] == ["c4-validation.00000-of-00001.json.gz"]
     assert corpus.files("validation") is None  # the generated files are temporary
 
 
 def test_the_settings_identify_the_texts() -> None:
-    settings = SampleCorpus(document_bytes=2000, holdout_every=20, working=Path()).settings()
+    settings = SampleCorpus(document_bytes=2000, holdout_every=20, temporary_dir=Path()).settings()
     assert settings["text_sha256"] == "25fbfb6b09a4e4980fe168dcc320786140c0c616ed2fc2ad78b8e32c6164c964"
-    other = SampleCorpus(document_bytes=2000, holdout_every=10, working=Path()).settings()
+    other = SampleCorpus(document_bytes=2000, holdout_every=10, temporary_dir=Path()).settings()
     assert other["text_sha256"] != settings["text_sha256"]
 
 

@@ -14,18 +14,18 @@ import pytest
 from pyarrow import parquet
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.documents import Reading
-from llama_c4.data.sources.text_files import TextForm, check_file, documents_of_files, find_files
+from llama_c4.data.sources.documents import ReadProgress
+from llama_c4.data.sources.text_files import TextFormat, check_file, find_files, read_documents
 
 TEXTS = ["Café — “one”", "two\nlines", "", "drei 😀"]
 ROWS = [json.dumps({"id": number, "text": text}, ensure_ascii=False) for number, text in enumerate(TEXTS)]
 LINES = "".join(f"{row}\n" for row in ROWS).encode()
 
 
-def read_texts(path: Path, form: TextForm | None = None, max_skipped: float = 0.01) -> list[str]:
-    form = form or TextForm()
+def read_texts(path: Path, form: TextFormat | None = None, max_skipped: float = 0.01) -> list[str]:
+    form = form or TextFormat()
     check_file(path, form)
-    documents = documents_of_files([(path.name, path)], Reading(max_skipped), form)
+    documents = read_documents([(path.name, path)], ReadProgress(max_skipped), form)
     return [document.text.decode() for document in documents]
 
 
@@ -62,7 +62,7 @@ def test_compression_is_detected_regardless_of_file_name(tmp_path: Path, packer:
 def test_the_text_column_of_a_parquet_file_is_read(tmp_path: Path) -> None:
     table = pyarrow.table({"id": [1, 2, 3, 4], "body": TEXTS})
     parquet.write_table(table, tmp_path / "rows", row_group_size=3)
-    assert read_texts(tmp_path / "rows", TextForm(field="body")) == TEXTS
+    assert read_texts(tmp_path / "rows", TextFormat(field="body")) == TEXTS
     with pytest.raises(DataError, match=r"4 of 4 rows .* has the fields id, body.* data.text_field"):
         read_texts(tmp_path / "rows")
     with pytest.raises(DataError, match="cut: the archive is truncated or corrupt"):
@@ -108,23 +108,27 @@ def test_binary_parquet_column_is_read_as_text(tmp_path: Path) -> None:
 )  # fmt: skip
 def test_common_json_encodings_and_layouts_are_read(tmp_path: Path, content: bytes) -> None:
     assert read_texts(write_file(tmp_path / "rows.jsonl", content)) == TEXTS
-    assert read_texts(write_file(tmp_path / "rows.jsonl", content), TextForm(plain=True)) == TEXTS
+    assert read_texts(write_file(tmp_path / "rows.jsonl", content), TextFormat(plain=True)) == TEXTS
     assert (
-        read_texts(write_file(tmp_path / "packed", gzip.compress(content)), TextForm(plain=True, field="text")) == TEXTS
+        read_texts(write_file(tmp_path / "packed", gzip.compress(content)), TextFormat(plain=True, field="text"))
+        == TEXTS
     )
 
 
 def test_plain_text_is_one_document_with_unix_line_endings(tmp_path: Path) -> None:
     for content in ("Über\n\n{uns}\n".encode(), "Über\r\n\r\n{uns}".encode(), "Über\n\n{uns}\n".encode("utf-16")):
-        assert read_texts(write_file(tmp_path / "a.txt", content), TextForm(plain=True)) == ["Über\n\n{uns}"]
-    assert read_texts(write_file(tmp_path / "a.txt", b""), TextForm(plain=True)) == [""]
+        assert read_texts(write_file(tmp_path / "a.txt", content), TextFormat(plain=True)) == ["Über\n\n{uns}"]
+    assert read_texts(write_file(tmp_path / "a.txt", b""), TextFormat(plain=True)) == [""]
 
 
 def test_separator_line_splits_plain_text(tmp_path: Path) -> None:
     stories = write_file(tmp_path / "a.txt", b"One.\n\nMore.\n<|endoftext|>\nTwo.\r\n<|endoftext|>\n")
-    assert read_texts(stories, TextForm(plain=True, separator="<|endoftext|>")) == ["One.\n\nMore.", "Two."]
+    assert read_texts(stories, TextFormat(plain=True, separator="<|endoftext|>")) == ["One.\n\nMore.", "Two."]
     speeches = write_file(tmp_path / "b.txt", b"First Citizen:\nSpeak.\n\n\nAll:\nSpeak, speak.")
-    assert read_texts(speeches, TextForm(plain=True, separator="")) == ["First Citizen:\nSpeak.", "All:\nSpeak, speak."]
+    assert read_texts(speeches, TextFormat(plain=True, separator="")) == [
+        "First Citizen:\nSpeak.",
+        "All:\nSpeak, speak.",
+    ]
 
 
 @pytest.mark.parametrize(
@@ -145,7 +149,7 @@ def test_separator_line_splits_plain_text(tmp_path: Path) -> None:
 )
 def test_non_text_file_is_rejected_by_name(tmp_path: Path, name: str, content: bytes, message: str) -> None:
     with pytest.raises(DataError, match=rf"{name}: .*{message}"):
-        read_texts(write_file(tmp_path / name, content), TextForm(plain=True))
+        read_texts(write_file(tmp_path / name, content), TextFormat(plain=True))
 
 
 def test_too_many_bad_rows_error_gives_count_and_reason(tmp_path: Path) -> None:

@@ -13,13 +13,13 @@ from contextlib import closing
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources.documents import Document, Seen
+from llama_c4.data.sources.documents import Document, ReadSnapshot
 from llama_c4.data.tokenization.encode_pool import (
     BATCH_BYTES,
     BATCHES_PER_PROCESS,
     EncoderPool,
     SerialEncoder,
-    batches_of,
+    batch_documents,
     build_encoder,
 )
 from tests import processes
@@ -27,7 +27,7 @@ from tests.data.small_corpus import text, tokenizer
 
 
 def batch(*texts: str) -> list[Document]:
-    return [Document(text.encode(), Seen()) for text in texts]
+    return [Document(text.encode(), ReadSnapshot()) for text in texts]
 
 
 def children() -> list[int]:
@@ -71,7 +71,7 @@ def test_in_flight_batches_are_bounded_and_early_stop_leaves_no_worker() -> None
 
 
 def test_worker_crash_reaches_the_caller_and_stops_the_pool() -> None:
-    invalid = Document(b"\xff", Seen())  # not UTF-8: no source gives such a text
+    invalid = Document(b"\xff", ReadSnapshot())  # not UTF-8: no source gives such a text
     with (
         pytest.raises(DataError, match="status 1"),
         EncoderPool(tokenizer(), processes=1) as pool,
@@ -132,7 +132,7 @@ def test_pool_works_after_tokenizers_has_used_its_threads() -> None:
 
 def test_documents_are_batched_by_size() -> None:
     sizes = [10, BATCH_BYTES - 10, 3 * BATCH_BYTES, 1, 2]
-    groups = list(batches_of(Document(b"x" * size, Seen()) for size in sizes))
+    groups = list(batch_documents(Document(b"x" * size, ReadSnapshot()) for size in sizes))
     assert [[len(document.text) for document in group] for group in groups] == [sizes[:2], sizes[2:3], sizes[3:]]
 
 

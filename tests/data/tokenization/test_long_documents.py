@@ -12,17 +12,17 @@ import pytest
 
 from llama_c4.data.sources import json_rows as long_json
 from llama_c4.data.sources import utf8
-from llama_c4.data.sources.documents import Document, Reading, Seen
-from llama_c4.data.sources.json_rows import SkippedRow, text_of_value, values_of_line
+from llama_c4.data.sources.documents import Document, ReadProgress, ReadSnapshot
+from llama_c4.data.sources.json_rows import SkippedRow, extract_value_text, parse_line
 from llama_c4.data.sources.plain_text import split_documents
-from llama_c4.data.sources.text_files import TextForm, documents_of_files
+from llama_c4.data.sources.text_files import TextFormat, read_documents
 from llama_c4.data.tokenization import document_encoder, encode_pool, text_pieces, training_sample, word_encoder
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from tests.data.small_corpus import EOS, documents_of, run, text, tokenizer, write_corpus, write_rows
 
 
 def sample(*texts: str) -> list[str]:
-    return list(training_sample.sample_texts(Document(content.encode(), Seen()) for content in texts))
+    return list(training_sample.sample_texts(Document(content.encode(), ReadSnapshot()) for content in texts))
 
 
 @pytest.mark.parametrize("long_bytes", [10, 10**9])
@@ -68,7 +68,7 @@ def test_batches_encoded_in_the_main_process_keep_their_order(monkeypatch: pytes
     monkeypatch.setattr(encode_pool, "MAX_WORKER_BYTES", 100)
     texts = ["a", text(1), "b", text(2), "c"]
     with encode_pool.EncoderPool(tokenizer(), processes=1) as pool:
-        batches = pool.encode_in_order([Document(content.encode(), Seen())] for content in texts)
+        batches = pool.encode_in_order([Document(content.encode(), ReadSnapshot())] for content in texts)
         assert [tokenizer().decode(batch.tokens) for batch in batches] == texts
 
 
@@ -76,7 +76,7 @@ def test_chunked_json_strings_match_the_standard_parser(monkeypatch: pytest.Monk
     def parse(line: bytes, threshold: int) -> bytes | None:
         monkeypatch.setattr(long_json, "LONG_STRING_BYTES", threshold)
         try:
-            return text_of_value(values_of_line(line)[0], "text")
+            return extract_value_text(parse_line(line)[0], "text")
         except SkippedRow:
             return None
 
@@ -96,7 +96,7 @@ def test_reading_never_decodes_a_whole_document(tmp_path: Path, name: str) -> No
     path.write_bytes((content if name == "long.txt" else json.dumps({"text": content}, ensure_ascii=False)).encode())
     tracemalloc.start()
     try:
-        (document,) = documents_of_files([(name, path)], Reading(), TextForm(plain=True))
+        (document,) = read_documents([(name, path)], ReadProgress(), TextFormat(plain=True))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

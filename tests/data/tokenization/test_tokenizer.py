@@ -14,7 +14,7 @@ import pytest
 import tokenizers
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.tokenization.tokenizer import Tokenizer, file_fingerprint, read_tokenizer, train_tokenizer
+from llama_c4.data.tokenization.tokenizer import Tokenizer, compute_file_fingerprint, read_tokenizer, train_tokenizer
 from tests.data.small_corpus import EOS, byte_level_json, sentencepiece_json, text, tokenizer
 
 
@@ -192,8 +192,12 @@ def test_vocab_size_must_match_the_model() -> None:
 def test_a_path_may_be_the_file_or_its_folder(tmp_path: Path) -> None:
     (tmp_path / "tokenizer.json").write_bytes(byte_level_json())
     assert read_tokenizer(tmp_path, eos_token=EOS).fingerprint == tokenizer().fingerprint
-    assert file_fingerprint(tmp_path) == file_fingerprint(tmp_path / "tokenizer.json") == tokenizer().fingerprint
-    assert file_fingerprint(tmp_path / "none") is None
+    assert (
+        compute_file_fingerprint(tmp_path)
+        == compute_file_fingerprint(tmp_path / "tokenizer.json")
+        == tokenizer().fingerprint
+    )
+    assert compute_file_fingerprint(tmp_path / "none") is None
     with pytest.raises(DataError, match=r"data.tokenizer=.*none: cannot be read"):
         read_tokenizer(tmp_path / "none", eos_token=EOS)
 

@@ -19,7 +19,7 @@ from llama_c4.data.preparation import text_split
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.sources import build
 from llama_c4.data.tokenization import tokenizer
-from llama_c4.data.tokenization.tokenizer import kept_tokenizer, read_tokenizer
+from llama_c4.data.tokenization.tokenizer import load_cached_tokenizer, read_tokenizer
 from tests.data.small_corpus import shard_bytes, write_corpus, write_rows
 from tests.data.tokenization.tokenizer_forms import bert, byte_level_with_a_gap, gpt_neox
 
@@ -51,7 +51,7 @@ def test_cache_uses_and_records_non_special_added_tokens(data: C4FilesConfig) ->
     cache = run(data)
     assert V - 1 in cache.train.read(0, cache.train.num_tokens)
     assert cache.manifest["tokenizer"]["whole"] is True
-    assert kept_tokenizer(cache.path, cache.manifest["tokenizer"]).is_whole
+    assert load_cached_tokenizer(cache.path, cache.manifest["tokenizer"]).is_whole
 
 
 def test_legacy_cache_is_extended_without_added_tokens(data: C4FilesConfig, capsys: pytest.CaptureFixture[str]) -> None:

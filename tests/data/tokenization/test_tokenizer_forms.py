@@ -41,7 +41,7 @@ def encode_with_library(content: bytes, texts: list[str]) -> list[list[int]]:
 
 
 def encode_ids(tokenizer: Tokenizer, texts: list[str]) -> list[list[int]]:
-    return [np.frombuffer(ids, np.uint16).tolist() for ids in tokenizer.encoder.ids(texts)]
+    return [np.frombuffer(ids, np.uint16).tolist() for ids in tokenizer.encoder.encode_texts(texts)]
 
 
 TOKENIZERS = {name: Tokenizer(form(), eos_token=EOS, name=name) for name, form in FORMS.items()}

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from llama_c4.data.tokenization import word_encoder
-from llama_c4.data.tokenization.word_encoder import WordEncoder, word_rule
+from llama_c4.data.tokenization.word_encoder import WordEncoder, build_word_rule
 from tests.data.small_corpus import byte_level_json, sentencepiece_json, text
 
 SPACES = [chr(point) for point in range(0x110000) if chr(point).isspace()]
@@ -24,9 +24,9 @@ ODD = [*SPACES, "\u200b", "\ufeff", "▁", "'", "s", "'s", "a", "é", "1", "²",
 def build_encoders(content: bytes) -> tuple[WordEncoder, Callable[[list[str]], list[bytes]]]:
     """Build the word encoder of a tokenizer.json, and a reference that encodes entire texts with the library."""
     plain = {**json.loads(content), "added_tokens": []}
-    rule = word_rule(plain)
+    rule = build_word_rule(plain)
     assert rule is not None
-    single = tokenizers.Tokenizer.from_str(json.dumps(rule.of_words(plain)))
+    single = tokenizers.Tokenizer.from_str(json.dumps(rule.adapt_for_words(plain)))
     whole = tokenizers.Tokenizer.from_str(json.dumps(plain))
 
     def encode_words(words: list[str]) -> list[int]:
@@ -67,7 +67,7 @@ def test_full_word_cache_does_not_change_the_ids(form: str, monkeypatch: pytest.
     for seed in range(5):
         texts = [text(seed), text(seed + 100)]
         assert words.encode(texts) == library(texts)
-    assert len(words._table) == 5
+    assert len(words._cache) == 5
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -105,7 +105,7 @@ def with_joining_piece() -> dict[str, Any]:
     ],
 )
 def test_a_tokenizer_that_may_join_words_is_left_to_the_library(settings: dict[str, Any]) -> None:
-    assert word_rule(settings) is None
+    assert build_word_rule(settings) is None
 
 
 def test_joining_piece_spans_a_word_boundary() -> None:

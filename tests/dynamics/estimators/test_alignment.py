@@ -7,10 +7,12 @@ import math
 import pytest
 import torch
 
-from llama_c4.dynamics.estimators.alignment import cosine, ratio, summed, tensor_dots
+from llama_c4.dynamics.estimators.alignment import cosine, ratio, sum_by_block, tensor_dots
 from llama_c4.dynamics.flat_params import FlatLayout, by_layer
 
-LAYOUT = FlatLayout.of({"embedding.weight": (5, 2), "layers.0.a": (3, 2), "layers.0.b": (2,), "layers.1.a": (3, 2)})
+LAYOUT = FlatLayout.from_shapes(
+    {"embedding.weight": (5, 2), "layers.0.a": (3, 2), "layers.0.b": (2,), "layers.1.a": (3, 2)}
+)
 
 
 def vector(seed: int) -> torch.Tensor:
@@ -26,7 +28,7 @@ def test_cosine_and_ratio_match_flat_vector() -> None:
 
 def test_block_sums_its_tensors() -> None:
     a = vector(0)
-    blocks = summed(tensor_dots(LAYOUT, a, a), by_layer(LAYOUT))
+    blocks = sum_by_block(tensor_dots(LAYOUT, a, a), by_layer(LAYOUT))
     assert list(blocks) == ["embedding", "layers.0", "layers.1"]
     assert blocks["layers.0"] == pytest.approx(float(a[10:18] @ a[10:18]), rel=1e-12)
 

@@ -44,7 +44,7 @@ def test_block_and_cross_terms_sum_to_total() -> None:
 
 
 def test_incomplete_partition_is_rejected() -> None:
-    layout = FlatLayout.of({"a": (1,), "b": (2,)})
+    layout = FlatLayout.from_shapes({"a": (1,), "b": (2,)})
     with pytest.raises(ValueError, match="every tensor"):
         curvature_by_block(Dense(torch.eye(3)), layout, {"a": ("a",)}, torch.ones(3))
 

@@ -7,7 +7,7 @@ import math
 import numpy as np
 import pytest
 
-from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage, NoiseScale, anti_aligned, noise_scale
+from llama_c4.dynamics.estimators.gradient_noise import NoiseAverage, NoiseScale, measure_anti_alignment, noise_scale
 
 TRUE_SCALE = 5_000.0
 """tr Σ / |E g|², in targets."""
@@ -110,12 +110,12 @@ def test_average_resumes_bit_exactly() -> None:
 
 def test_anti_aligned_fraction_matches_normal_prediction() -> None:
     alignments = np.random.default_rng(0).normal(0.5, 1.0, 100_000)
-    result = anti_aligned(alignments, float(alignments.mean()))
+    result = measure_anti_alignment(alignments, float(alignments.mean()))
     assert result.expected == pytest.approx(0.3085, abs=0.005)  # Φ(-1/2)
     assert result.share == pytest.approx(result.expected, abs=0.005) and result.zeros == 0
 
 
 def test_zero_alignments_are_counted_separately() -> None:
-    result = anti_aligned(np.array([-1.0, 0.0, 0.0, 3.0]), 0.5)
+    result = measure_anti_alignment(np.array([-1.0, 0.0, 0.0, 3.0]), 0.5)
     assert (result.share, result.zeros) == (0.25, 0.5)
-    assert math.isnan(anti_aligned(np.zeros(3), 0.0).expected)
+    assert math.isnan(measure_anti_alignment(np.zeros(3), 0.0).expected)

@@ -13,7 +13,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.dynamics.estimators.norm_sharpness import Cube, SpectralBalls, dual_norm, norm_sharpness
 from llama_c4.dynamics.flat_params import FlatLayout
 from llama_c4.dynamics.objective import Objective
-from llama_c4.dynamics.recording.second_order import ball_of
+from llama_c4.dynamics.recording.second_order import build_norm_ball
 from llama_c4.optim.build import build_optimizer, set_lr
 from tests.dynamics.cases import Dense, ragged_set, trained_llama
 
@@ -36,7 +36,7 @@ def test_signs_find_the_best_corner_of_an_indefinite_matrix(seed: int) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_spectral_balls_find_the_best_orthogonal_matrices(seed: int) -> None:
     """Two 2 × 2 orthogonal matrices, each a rotation with or without a reflection."""
-    layout, radii = FlatLayout.of({"a": (2, 2), "fixed": (3,), "b": (2, 2)}), {"a": 1.0, "b": 0.5}
+    layout, radii = FlatLayout.from_shapes({"a": (2, 2), "fixed": (3,), "b": (2, 2)}), {"a": 1.0, "b": 0.5}
     matrix = symmetric(11, seed)
     angles = torch.linspace(0, 2 * math.pi, 181, dtype=torch.float64)[:-1]
     cos, sin = angles.cos(), angles.sin()
@@ -53,7 +53,7 @@ def test_spectral_balls_find_the_best_orthogonal_matrices(seed: int) -> None:
 
 
 def test_dual_norms_are_l1_and_nuclear_norms() -> None:
-    layout = FlatLayout.of({"a": (3, 2), "b": (1,)})
+    layout = FlatLayout.from_shapes({"a": (3, 2), "b": (1,)})
     gradient = torch.randn(7, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     assert dual_norm(Cube(), gradient) == pytest.approx(float(gradient.abs().sum()))
     nuclear = float(torch.linalg.svdvals(gradient[:6].view(3, 2)).sum())
@@ -86,9 +86,9 @@ def test_muon_ball_radius_matches_update_norm() -> None:
     optimizer = build_optimizer(optim, model, kernel="plain")
     objective = Objective(model, ragged_set())
     layout, gradient = objective.layout, objective.gradient()
-    ball = ball_of(optimizer, layout, objective.parameters)
+    ball = build_norm_ball(optimizer, layout, objective.parameters)
     assert isinstance(ball, SpectralBalls)
-    extreme_point = ball.furthest(gradient)
+    extreme_point = ball.extreme_point(gradient)
     for p, part in zip(objective.parameters, layout.views(gradient), strict=True):
         p.grad = part.clone()
     for group in optimizer.param_groups:

@@ -112,7 +112,7 @@ def test_descent_diverges_just_above_one(form: str) -> None:
 
 def test_optimizer_without_known_threshold_is_rejected() -> None:
     x = nn.Parameter(torch.ones(2))
-    signs = Descent([x], form="sign", lr=1.0, momentum=0.9, weight_decay=0.0, foreach=False)
+    signs = Descent([x], variant="sign", lr=1.0, momentum=0.9, weight_decay=0.0, foreach=False)
     for optimizer in (signs, torch.optim.Adagrad([x])):
         with pytest.raises(ValueError, match="stability"):
             stability_scale(optimizer, [x])

@@ -26,7 +26,7 @@ def test_summary_matches_known_singular_values() -> None:
     assert summary.effective_rank == pytest.approx(2 ** (0.5 * 1 + 0.25 * 2 + 2 * 0.125 * 3))
     assert summary.participation_ratio == pytest.approx(22**2 / (256 + 16 + 1 + 1))
     assert summary.quantiles == pytest.approx(tuple(np.quantile([4, 2, 1, 1], QUANTILES)))
-    assert summary.numbers()["quantile_50"] == pytest.approx(1.5)
+    assert summary.to_scalars()["quantile_50"] == pytest.approx(1.5)
 
 
 def test_orthogonal_matrix_has_full_rank_by_every_measure() -> None:

@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.loading.indexed_blocks import KeptBlocks
+from llama_c4.data.loading.indexed_blocks import InMemoryBlocks
 from llama_c4.dynamics.estimators.token_losses import token_losses
 from llama_c4.model.ops import cross_entropy as losses
-from llama_c4.runtime.seeding import rng_state
+from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.runtime.stop_signals import Stopped
 from tests.data.small_cache import CONTEXT_LENGTH, VALIDATION_TOKENS, write_cache
 from tests.tiny_llama import tiny_llama
@@ -25,15 +25,15 @@ def cache(tmp_path: Path) -> TokenCache:
     return write_cache(tmp_path / "cache")
 
 
-def validation_blocks(cache: TokenCache) -> KeptBlocks:
+def validation_blocks(cache: TokenCache) -> InMemoryBlocks:
     """Eight blocks of the validation split; the last has one target and is padded."""
     assert (VALIDATION_TOKENS - 1) % CONTEXT_LENGTH == 1
-    return KeptBlocks(cache.validation, np.arange(8), context_length=CONTEXT_LENGTH)
+    return InMemoryBlocks(cache.validation, np.arange(8), context_length=CONTEXT_LENGTH)
 
 
 def test_loss_is_negative_log_probability(cache: TokenCache, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(losses.CHUNK_ROWS, "cpu", 5)  # chunks that end inside a row
-    model, batch = tiny_llama(), validation_blocks(cache).at(np.arange(8), device=torch.device("cpu"))
+    model, batch = tiny_llama(), validation_blocks(cache).gather(np.arange(8), device=torch.device("cpu"))
     actual = model.token_losses(batch.tokens, batch.targets)
     probabilities = model(batch.tokens).softmax(dim=-1)
     for b, t in np.ndindex(8, CONTEXT_LENGTH):
@@ -51,16 +51,16 @@ def test_row_k_is_block_k_for_any_batch_size(cache: TokenCache, batch_size: int)
     actual = token_losses(model, blocks, batch_size=batch_size, runtime=tiny_runtime())
     assert actual.shape == (8, CONTEXT_LENGTH) and actual.dtype == np.float16
     for k in range(8):
-        single_block = blocks.at(np.array([k]), device=torch.device("cpu"))
+        single_block = blocks.gather(np.array([k]), device=torch.device("cpu"))
         expected = model.token_losses(single_block.tokens, single_block.targets)[0].numpy()
         np.testing.assert_allclose(actual[k], expected, rtol=2**-11)
 
 
 def test_measurement_has_no_side_effects_and_can_be_stopped(cache: TokenCache) -> None:
     model = tiny_llama().train()
-    before, weights = rng_state(), [p.clone() for p in model.parameters()]
+    before, weights = get_rng_state(), [p.clone() for p in model.parameters()]
     token_losses(model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime())
-    assert torch.equal(rng_state()["torch"], before["torch"]) and model.training
+    assert torch.equal(get_rng_state()["torch"], before["torch"]) and model.training
     assert all(torch.equal(p, w) and p.grad is None for p, w in zip(model.parameters(), weights, strict=True))
     with pytest.raises(Stopped):
         token_losses(model, validation_blocks(cache), batch_size=2, runtime=tiny_runtime(), stop_requested=lambda: True)

@@ -18,10 +18,16 @@ from llama_c4.dynamics.hvp import DoubleBackward
 from llama_c4.dynamics.hvp_backends import Hessian
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.recording import second_order
-from llama_c4.dynamics.recording.context import Found, Moment, Statistic
-from llama_c4.dynamics.recording.first_order import blocks, line, noise, norms, spectra
+from llama_c4.dynamics.recording.context import Statistic, StatisticResult, UpdateContext
+from llama_c4.dynamics.recording.first_order import (
+    measure_blocks,
+    measure_line,
+    measure_noise,
+    measure_norms,
+    measure_singular_values,
+)
 from llama_c4.dynamics.recording.partial_result import PartialResult
-from llama_c4.dynamics.recording.second_order import curvature, sharpness, spectrum
+from llama_c4.dynamics.recording.second_order import measure_curvature, measure_sharpness, measure_spectrum
 from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.sgd import Descent
@@ -33,7 +39,7 @@ from tests.tiny_training import adamw
 LR = 0.05
 
 
-def build_context(*, length: float = 0.05) -> Moment:
+def build_context(*, length: float = 0.05) -> UpdateContext:
     """Build an AdamW-like update at known weights, u = -length · g - decay, with the probe set as the training set."""
     model = trained_llama()
     objective = Objective(model, ragged_set())
@@ -44,8 +50,8 @@ def build_context(*, length: float = 0.05) -> Moment:
     decay = torch.cat([0.1 * LR * p.detach().flatten() * (p.dim() > 1) for p in model.parameters()])
     previous = Snapshot(4, 0, LR, 3.0, gradient.flip(0), None, torch.ones_like(gradient))
     snapshot = Snapshot(5, 16, LR, objective.loss(), gradient, weights, -length * gradient - decay)
-    return Moment(
-        snapshot=snapshot, earlier=previous, micro_batches=None, is_exact=True, model=model, objective=objective,
+    return UpdateContext(
+        snapshot=snapshot, previous=previous, micro_batches=None, is_full_batch=True, model=model, objective=objective,
         optimizer=optimizer, noise=NoiseAverage(0.9), context_length=4, before_product=lambda: None,
     )  # fmt: skip
 
@@ -56,7 +62,7 @@ def cosine(a: Tensor, b: Tensor) -> float:
 
 def test_norms_and_cosines_with_and_without_decay() -> None:
     context = build_context()
-    result, g, u = norms(context).numbers, context.snapshot.gradient, context.change
+    result, g, u = measure_norms(context).scalars, context.snapshot.gradient, context.change
     assert result["norm/grad"] == pytest.approx(float(g.norm()), rel=1e-12)
     assert result["ratio/update_over_weight"] == pytest.approx(float(u.norm() / context.weights.norm()), rel=1e-12)
     assert result["cos/update_descent"] == pytest.approx(cosine(u, -g), rel=1e-10) and cosine(u, -g) < 0.999
@@ -71,7 +77,7 @@ def test_norms_and_cosines_with_and_without_decay() -> None:
 @pytest.mark.parametrize(("products", "error"), [(DoubleBackward, 1e-9), (FiniteDifferences, 1e-5)])
 def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
-    result, g, u = curvature(context).numbers, context.snapshot.gradient, context.change
+    result, g, u = measure_curvature(context).scalars, context.snapshot.gradient, context.change
     quadratic_form = float(u @ hessian @ u)
     assert result["curv/update_quadratic"] == pytest.approx(quadratic_form, rel=error)
     assert result["curv/grad"] == pytest.approx(float(g @ hessian @ g / (g @ g)), rel=error)
@@ -82,19 +88,19 @@ def test_curvature_matches_dense_hessian(products: type[Hessian], error: float) 
 
 def test_layer_interaction_matches_dense_hessian() -> None:
     context, hessian = build_context(), dense_hessian()
-    result, u = blocks(context).numbers, context.change
+    result, u = measure_blocks(context).scalars, context.change
     parts = {name: context.layout.masked(u, names) for name, names in by_layer(context.layout).items()}
     within = {name: float(part @ hessian @ part) for name, part in parts.items()}
     for name, value in within.items():
         assert result[f"curv/within/{name}"] == pytest.approx(value, rel=1e-8, abs=1e-12)
     assert result["curv/cross_share"] == pytest.approx(1 - sum(within.values()) / float(u @ hessian @ u), rel=1e-8)
     single = sum(result[f"line/change/{name}"] for name in parts)
-    assert single - result["line/interaction"] == pytest.approx(line(context).numbers["line/change"], rel=1e-9)
+    assert single - result["line/interaction"] == pytest.approx(measure_line(context).scalars["line/change"], rel=1e-9)
 
 
 def test_short_line_probe_matches_gradient_and_hessian() -> None:
     context, hessian = build_context(length=1e-3), dense_hessian()
-    result, g, u = line(context).numbers, context.snapshot.gradient, context.change
+    result, g, u = measure_line(context).scalars, context.snapshot.gradient, context.change
     assert result["line/slope"] == pytest.approx(float(g @ u), rel=1e-5)
     assert result["line/curvature"] == pytest.approx(float(u @ hessian @ u), rel=1e-2)
 
@@ -102,7 +108,7 @@ def test_short_line_probe_matches_gradient_and_hessian() -> None:
 @pytest.mark.parametrize(("products", "noise"), [(DoubleBackward, 1e-12), (FiniteDifferences, 1e-4)])
 def test_sharpness_matches_dense_hessian(products: type[Hessian], noise: float) -> None:
     context, hessian = replace(build_context(), hessian=products), dense_hessian()
-    result, values = sharpness(context).numbers, torch.linalg.eigvalsh(hessian)
+    result, values = measure_sharpness(context).scalars, torch.linalg.eigvalsh(hessian)
     for end, exact in (("top_1", float(values[-1])), ("bottom_1", float(values[0]))):
         error, residual = abs(result[f"extremes/{end}"] - exact), result[f"extremes/{end}_residual"]
         assert error <= residual + noise * abs(exact) and residual < 0.02 * float(values[-1])
@@ -123,10 +129,10 @@ def test_preconditioned_sharpness_with_per_group_momentum() -> None:
     gradient = context.snapshot.gradient
     scale = (decays * (gradient.abs() + 1e-8)).rsqrt() * (gradient != 0)
     largest = float(torch.linalg.eigvalsh(scale[:, None] * hessian * scale)[-1])
-    assert sharpness(context).numbers["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
+    assert measure_sharpness(context).scalars["sharpness/preconditioned"] == pytest.approx(largest, rel=1e-2)
 
 
-def run_with_stops(statistic: Statistic, context: Moment) -> Found:
+def run_with_stops(statistic: Statistic, context: UpdateContext) -> StatisticResult:
     """Run a statistic that is stopped before every fourth Hessian-vector product and resumed from its saved state."""
     polls, stops = iter(range(10_000)), 0
 
@@ -151,40 +157,44 @@ def test_norm_sharpness_uses_probe_set_gradient_and_resumes() -> None:
     """As in `analyse`, the gradient must belong to the same loss as the Hessian, not to the mini-batch."""
     context = build_context()
     parameters = context.model.parameters()
-    signs = Descent(parameters, form="sign", lr=LR, momentum=0.0, weight_decay=0.0, foreach=False)
+    signs = Descent(parameters, variant="sign", lr=LR, momentum=0.0, weight_decay=0.0, foreach=False)
     one_batch = Objective(context.model, ProbeSet("one", ragged_set().batches[:1]))
-    uninterrupted = sharpness(context := replace(context, optimizer=signs, objective=one_batch)).numbers
+    uninterrupted = measure_sharpness(context := replace(context, optimizer=signs, objective=one_batch)).scalars
     noisy = replace(context.snapshot, gradient=2 * context.snapshot.gradient)
-    result = run_with_stops(sharpness, replace(context, snapshot=noisy)).numbers
+    result = run_with_stops(measure_sharpness, replace(context, snapshot=noisy)).scalars
     assert result == uninterrupted and "sharpness/norm" in result
 
 
 def test_spectrum_matches_dense_hessian_and_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(second_order, "DENSITY_STEPS", 10)
-    uninterrupted, values = spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())
-    error = uninterrupted.numbers["spectrum/trace_error"]
-    assert abs(uninterrupted.numbers["spectrum/trace"] - float(values.sum())) < 4 * error < abs(float(values.sum()))
+    uninterrupted, values = measure_spectrum(context := build_context()), torch.linalg.eigvalsh(dense_hessian())
+    error = uninterrupted.scalars["spectrum/trace_error"]
+    assert abs(uninterrupted.scalars["spectrum/trace"] - float(values.sum())) < 4 * error < abs(float(values.sum()))
     grid, density = uninterrupted.arrays["spectrum/grid"], uninterrupted.arrays["spectrum/density"]
     assert np.trapezoid(density, grid) == pytest.approx(1, abs=0.02)
-    result = run_with_stops(spectrum, context)
-    assert result.numbers == uninterrupted.numbers and all(
+    result = run_with_stops(measure_spectrum, context)
+    assert result.scalars == uninterrupted.scalars and all(
         np.array_equal(result.arrays[k], uninterrupted.arrays[k]) for k in uninterrupted.arrays
     )
 
 
 def test_probe_set_noise_matches_explicit_loops() -> None:
     context = build_context()
-    result, total = noise(context), context.snapshot.gradient
+    result, total = measure_noise(context), context.snapshot.gradient
     terms = [(batch.num_targets, batch_gradient) for batch_gradient, batch in context.objective.batch_gradients()]
     trace = sum(w * float((batch_gradient - total).square().sum()) for w, batch_gradient in terms) / (len(terms) - 1)
-    assert result.numbers["gns/trace"] == pytest.approx(trace, rel=1e-9)
+    assert result.scalars["gns/trace"] == pytest.approx(trace, rel=1e-9)
     against = sum(float(batch_gradient @ total.flip(0)) < 0 for _, batch_gradient in terms) / len(terms)
-    assert result.numbers["gns/anti_aligned"] == pytest.approx(against)
+    assert result.scalars["gns/anti_aligned"] == pytest.approx(against)
     assert result.arrays["micro/targets"].tolist() == [w for w, _ in terms]
 
 
 def test_every_error_key_extends_a_value_key() -> None:
-    result = blocks(context := build_context()).numbers | noise(context).numbers | line(context).numbers
+    result = (
+        measure_blocks(context := build_context()).scalars
+        | measure_noise(context).scalars
+        | measure_line(context).scalars
+    )
     with_error = [key.removesuffix("_error") for key in result if "_error" in key]
     assert {
         "line/change/layers.0",
@@ -198,10 +208,10 @@ def test_every_error_key_extends_a_value_key() -> None:
 
 def test_singular_values_are_averaged_over_layers() -> None:
     context = build_context()
-    result = spectra(context)
+    result = measure_singular_values(context)
     query = context.layout.view(context.weights, "layers.0.attention.wq.weight")
     largest = float(torch.linalg.matrix_norm(query, ord=2))
-    assert result.numbers["spec/sv/weight/largest/attention.wq.weight"] == pytest.approx(largest, rel=1e-12)
+    assert result.scalars["spec/sv/weight/largest/attention.wq.weight"] == pytest.approx(largest, rel=1e-12)
     assert result.arrays["spec/sv/weight/layers.0.attention.wq.weight"][0] == pytest.approx(largest, rel=1e-12)
 
 
@@ -209,12 +219,14 @@ def test_bank_singular_values_cover_only_used_matrices() -> None:
     context, model = build_context(), tiny_speedrun()
     random = torch.randn(sum(p.numel() for p in model.parameters()), dtype=torch.float64)
     snapshot = replace(context.snapshot, weights=random, gradient=random, change=random)
-    result = spectra(replace(context, model=model, objective=Objective(model, ragged_set()), snapshot=snapshot))
-    kinds = {key.rpartition("/")[2] for key in result.numbers}
+    result = measure_singular_values(
+        replace(context, model=model, objective=Objective(model, ragged_set()), snapshot=snapshot)
+    )
+    kinds = {key.rpartition("/")[2] for key in result.scalars}
     assert kinds == {"qk_bank", "vo_bank", "mlp_bank"}
     whole = result.arrays["spec/sv/weight/mlp_bank"]
-    matrices = FlatLayout.of_model(model).view(random, "mlp_bank")
+    matrices = FlatLayout.from_model(model).view(random, "mlp_bank")
     used = [matrices[layer, half] for layer in range(12) if layer != 7 for half in range(2)]
     largest = [float(torch.linalg.matrix_norm(matrix, ord=2)) for matrix in used]
     assert whole[:, 0] == pytest.approx(largest, rel=1e-12)
-    assert result.numbers["spec/sv/weight/largest/mlp_bank"] == pytest.approx(sum(largest) / 22, rel=1e-12)
+    assert result.scalars["spec/sv/weight/largest/mlp_bank"] == pytest.approx(sum(largest) / 22, rel=1e-12)

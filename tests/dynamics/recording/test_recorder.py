@@ -18,7 +18,7 @@ from llama_c4.dynamics.recording.cadence import is_due
 from llama_c4.dynamics.recording.files import DynamicsFiles
 from llama_c4.dynamics.recording.recorder import DynamicsRecorder, RunContext
 from llama_c4.metrics.records import from_line
-from llama_c4.runtime.seeding import rng_state
+from llama_c4.runtime.seeding import get_rng_state
 from llama_c4.trainer.sync import SyncEngine
 from llama_c4.training_plan import Progress
 from tests.dynamics.cases import ragged_set
@@ -31,8 +31,9 @@ PLAN = tiny_plan(total_tokens=160, epoch_tokens=160)
 def measured_engine(config: DynamicsConfig, run_dir: Path) -> tuple[SyncEngine, DynamicsRecorder]:
     engine = llama_engine(tiny_llama(), adamw())
     run = RunContext(
-        probe_set=ragged_set, optimizer=engine.optimizer, is_exact=False,
-        token_losses=lambda model, state: np.zeros((1, 1)), stop_requested=lambda: False, not_training=nullcontext,
+        probe_set=ragged_set, optimizer=engine.optimizer, is_full_batch=False,
+        token_losses=lambda model, state: np.zeros((1, 1)), stop_requested=lambda: False,
+        pause_training_timer=nullcontext,
     )  # fmt: skip
     model: Any = engine.evaluation_model()
     engine.observer = recorder = DynamicsRecorder(config, model, DynamicsFiles(run_dir), run)
@@ -81,9 +82,9 @@ def test_measurement_has_no_side_effects_or_leaks(everything: DynamicsConfig, tm
     for index in range(6):
         progress = update(engine, index)
         model = engine.evaluation_model()
-        before, state = weights(model), rng_state()
+        before, state = weights(model), get_rng_state()
         recorder.measure(engine, progress)
-        assert bitwise_equal(weights(model), before) and bitwise_equal(rng_state(), state)
+        assert bitwise_equal(weights(model), before) and bitwise_equal(get_rng_state(), state)
         assert model.training and all(p.grad is None for p in model.parameters())
         update(plain, index)
         assert bitwise_equal(weights(plain.evaluation_model()), before)

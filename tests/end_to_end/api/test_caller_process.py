@@ -9,7 +9,7 @@ import pytest
 SCRIPT = """
 import gc, os, pickle, random, signal, sys, warnings
 import llama_c4
-from llama_c4.runtime import allocator
+from llama_c4.runtime.hardware import allocator
 
 allocator._retain_pages = lambda: sys.exit("mallopt was called")
 packed = llama_c4.compose(*sys.argv[1:], "topology=identity", "topology.num_workers=2", "run.name=packed")

@@ -23,9 +23,9 @@ from llama_c4.data.loading.indexed_blocks import read_blocks
 from llama_c4.dynamics.objective import ProbeSet
 from llama_c4.dynamics.probe_files import load_probe_set, save_probe_set
 from llama_c4.metrics.records import from_line
-from llama_c4.run.build import model_of, stream_of
-from llama_c4.run.data_checks import cache_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_run_model, build_training_stream
+from llama_c4.run.data_checks import open_run_cache
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.train import run_training
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import micro_overrides
@@ -48,10 +48,10 @@ class Reference:
     def __init__(self, overrides: list[str], run_dir: Path) -> None:
         config = compose_config(overrides)
         runtime = build_runtime(config.runtime)
-        plan = plan_of(config)
-        stream = stream_of(config, cache_of(config), plan, runtime)
+        plan = build_run_plan(config)
+        stream = build_training_stream(config, open_run_cache(config), plan, runtime)
         self.stored = load_weights(run_dir)
-        self.model = model_of(compose_config([*overrides, "runtime.attention=reference"]), runtime)
+        self.model = build_run_model(compose_config([*overrides, "runtime.attention=reference"]), runtime)
         self.model.load_state_dict(dict(self.stored.weights))
         self.updates = [plan.update(i) for i in range(plan.num_updates) if plan.update(i).epoch == 1]
         self.batches = [stream.batch(u.first_block, u.num_blocks) for u in self.updates]
@@ -159,7 +159,7 @@ def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: l
     )
     # The probe set is 4 evenly spaced blocks of the 140 training blocks.
     indices = np.arange(4) * 140 // 4
-    batch = read_blocks(cache_of(config).train, indices, context_length=16, device=torch.device("cpu"))
+    batch = read_blocks(open_run_cache(config).train, indices, context_length=16, device=torch.device("cpu"))
     reference.tokens, reference.targets = batch.tokens, batch.targets
     hessian = reference.hessian()
     values = torch.linalg.eigvalsh(hessian).tolist()
@@ -187,18 +187,18 @@ def test_curvature_matches_the_explicit_hessian_and_saved_optimizer(overrides: l
 
 @pytest.mark.slow
 def test_stability_threshold_uses_the_moments_of_each_worker(micro_cache: Path, tmp_path: Path) -> None:
-    from llama_c4.analysis.stability_threshold import threshold_of
+    from llama_c4.analysis.stability_threshold import build_threshold
 
     overrides = [*packed_overrides(micro_cache, tmp_path, GOSSIP), *SMALL]
     config = compose_config([*overrides, "training.total_tokens=576"])
     assert run_training(config) == 0
     stored = load_weights(tmp_path / "micro")
-    model = model_of(config, build_runtime(config.runtime))
+    model = build_run_model(config, build_runtime(config.runtime))
     scales = []
     for worker in (0, 1):
         saved = load_optimizer(stored, worker)
         assert saved is not None
-        scales.append(threshold_of(config, model, saved, update=stored.position.update, worker=worker).scale)
+        scales.append(build_threshold(config, model, saved, update=stored.position.update, worker=worker).scale)
         v = saved["parameters"]["norm.weight"]["exp_avg_sq"]
         assert scales[-1] is not None and torch.equal(scales[-1][-4:].argsort(), v.argsort(descending=True))
     assert scales[0] is not None and scales[1] is not None and not torch.equal(scales[0], scales[1])
@@ -297,7 +297,7 @@ def test_corrupt_checkpoint_is_skipped_unless_requested(
 
 def test_unseen_epoch_starts_after_all_shards_read_in_training(overrides: list[str]) -> None:
     config = compose_config(overrides)
-    cache = cache_of(config)
+    cache = open_run_cache(config)
     options: dict[str, Any] = {"worker": None, "num_updates": None, "device": torch.device("cpu")}
     epoch = open_epoch(config, cache, name="unseen", **options)
     # 140 blocks of 16 targets end in the third group of two shards with 512 tokens each, which ends with block 192.

@@ -49,7 +49,7 @@ CONFIGURATIONS = {
 }
 
 
-def refused(code: int, capsys: pytest.CaptureFixture[str], *fragments: str) -> str:
+def assert_rejected(code: int, capsys: pytest.CaptureFixture[str], *fragments: str) -> str:
     """Assert exit code 2, no traceback and all `fragments` on stderr, and return stderr."""
     error = capsys.readouterr().err
     assert code == 2, error
@@ -64,13 +64,13 @@ def test_invalid_config_is_rejected_before_any_work(
     case: str, micro: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     overrides, fragment = CONFIGURATIONS[case]
-    refused(train_main([*micro, *overrides]), capsys, fragment)
+    assert_rejected(train_main([*micro, *overrides]), capsys, fragment)
     assert not (tmp_path / "runs").exists()
 
 
 def test_all_config_errors_are_reported_together(micro: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     code = train_main([*micro, "optim.lr=nan", "+model.typo=1", "training.batch_tokens=130", "model.num_heads=3"])
-    refused(code, capsys, "optim.lr", "model.typo", "training.batch_tokens", "model.num_heads")
+    assert_rejected(code, capsys, "optim.lr", "model.typo", "training.batch_tokens", "model.num_heads")
 
 
 # --- caches -----------------------------------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ def test_unusable_cache_is_rejected_with_its_path(
 ) -> None:
     overrides, cache = copied_cache
     damage(cache)
-    refused(train_main(overrides), capsys, str(cache))
+    assert_rejected(train_main(overrides), capsys, str(cache))
     assert not (cache.parent / "runs").exists()
 
 
@@ -130,14 +130,14 @@ def test_verify_detects_an_altered_shard(
     data = bytearray(shard.read_bytes())
     data[7] ^= 1
     shard.write_bytes(data)
-    refused(main(["prepare", "--verify", *overrides]), capsys, shard.name)
+    assert_rejected(main(["prepare", "--verify", *overrides]), capsys, shard.name)
 
 
 def test_mismatched_or_small_cache_is_rejected_with_the_key(
     micro: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    refused(train_main([*micro, "data.chain_seed=7"]), capsys, "chain_seed")
-    refused(train_main([*micro, "training.total_tokens=100000"]), capsys, "training.total_tokens")
+    assert_rejected(train_main([*micro, "data.chain_seed=7"]), capsys, "chain_seed")
+    assert_rejected(train_main([*micro, "training.total_tokens=100000"]), capsys, "training.total_tokens")
 
 
 def test_cache_too_small_for_its_fixed_set_suggests_a_working_command(
@@ -150,7 +150,7 @@ def test_cache_too_small_for_its_fixed_set_suggests_a_working_command(
     assert main([*shlex.split(suggestion), "--fixed-set", str(tmp_path / "set")]) == 0
 
 
-def corpus(folder: Path, rows: bytes, *, cut: int | None = None) -> Path:
+def write_corpus(folder: Path, rows: bytes, *, cut: int | None = None) -> Path:
     folder.mkdir()
     for name in ("c4-train.00000-of-00001.json.gz", "c4-validation.00000-of-00001.json.gz"):
         (folder / name).write_bytes(gzip.compress(rows)[:cut])
@@ -165,12 +165,12 @@ def test_unreadable_corpus_is_rejected_and_leaves_no_cache(
     rows, cut = {"truncated": (good, -40), "empty": (b"", None), "not utf-8 at all": (b"\xff\xfe\n" * 9, None)}.get(
         kind, (good, None)
     )
-    folder = tmp_path / "none" if kind == "no files" else corpus(tmp_path / "en", rows, cut=cut)
+    folder = tmp_path / "none" if kind == "no files" else write_corpus(tmp_path / "en", rows, cut=cut)
     tokenizer = shared / "data" / "tokenizer" / "tokenizer.json"
     paths = [f"data.files={folder}", f"data.tokenizer={tokenizer}", f"data.cache_dir={tmp_path / 'cache'}"]
     options = ["data.tokenizer_revision=null", "data.prepare_processes=1", "logging.progress=off"]
     code = main(["prepare", "model=20m", "data=c4_files", *paths, *options])
-    refused(code, capsys, str(folder))
+    assert_rejected(code, capsys, str(folder))
     assert not (tmp_path / "cache").exists()
 
 
@@ -192,7 +192,7 @@ def test_invalid_tokenizer_is_rejected_and_leaves_no_cache(
     broken = tmp_path / "broken" / "tokenizer.json"
     broken.parent.mkdir()
     broken.write_bytes(BROKEN_JSON[kind])
-    error = refused(main(["prepare", *texts, f"data.tokenizer={broken}"]), capsys, f"data.tokenizer={broken}: ")
+    error = assert_rejected(main(["prepare", *texts, f"data.tokenizer={broken}"]), capsys, f"data.tokenizer={broken}: ")
     assert error.count("\n") == 1
     assert {path.name for path in tmp_path.iterdir()} == {"corpus", "broken"}
 
@@ -215,25 +215,25 @@ def test_corrupt_checkpoint_is_rejected_with_its_name(
     newer[-64 + 8] += 1  # the version in the footer
     for data in (good[: len(good) // 2], good[:100], b"", bytes(newer), good.replace(b"L", b"M", 1)):
         state.write_bytes(data)
-        refused(main(["evaluate", str(state)]), capsys, "final.pt")
-        refused(main(["export", str(state), "--to", str(tmp_path / "hf")]), capsys, "final.pt")
+        assert_rejected(main(["evaluate", str(state)]), capsys, "final.pt")
+        assert_rejected(main(["export", str(state), "--to", str(tmp_path / "hf")]), capsys, "final.pt")
     assert not (tmp_path / "hf").exists()
 
 
 def test_invalid_run_and_export_folders_are_rejected(
     micro: list[str], finished: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    refused(main(["evaluate", str(tmp_path / "nothing")]), capsys, "nothing")
+    assert_rejected(main(["evaluate", str(tmp_path / "nothing")]), capsys, "nothing")
     (empty := tmp_path / "empty").mkdir()
-    refused(main(["report", str(empty), "--out", str(tmp_path / "r.html")]), capsys, str(empty))
-    refused(main(["train", "--resume", str(empty)]), capsys, str(empty))
-    refused(main(["train", "--resume", str(finished / "final.pt")]), capsys, f"--resume {finished}")
+    assert_rejected(main(["report", str(empty), "--out", str(tmp_path / "r.html")]), capsys, str(empty))
+    assert_rejected(main(["train", "--resume", str(empty)]), capsys, str(empty))
+    assert_rejected(main(["train", "--resume", str(finished / "final.pt")]), capsys, f"--resume {finished}")
     (tmp_path / "runs" / "letters").mkdir()
     (tmp_path / "runs" / "letters" / "dear.txt").write_text("mine")
-    refused(train_main([*micro, "run.name=letters"]), capsys, "letters")
+    assert_rejected(train_main([*micro, "run.name=letters"]), capsys, "letters")
     assert (tmp_path / "runs" / "letters" / "dear.txt").read_text() == "mine"
     assert main(["export", str(finished), "--to", str(tmp_path / "hf")]) == 0
-    refused(main(["export", str(finished), "--to", str(tmp_path / "hf")]), capsys, "hf")
+    assert_rejected(main(["export", str(finished), "--to", str(tmp_path / "hf")]), capsys, "hf")
 
 
 def test_output_dir_that_cannot_be_created_is_rejected(
@@ -241,7 +241,7 @@ def test_output_dir_that_cannot_be_created_is_rejected(
 ) -> None:
     (tmp_path / "letter.txt").write_text("mine")
     path = tmp_path / "letter.txt" / "runs"
-    refused(train_main([*micro, f"run.output_dir={path}"]), capsys, str(path), "run.output_dir")
+    assert_rejected(train_main([*micro, f"run.output_dir={path}"]), capsys, str(path), "run.output_dir")
 
 
 def test_diverged_run_exits_with_a_message_and_status(

@@ -19,7 +19,7 @@ from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import load_config
 from llama_c4.data.preparation import progress
-from llama_c4.run.build import model_of
+from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import ROOT, micro_overrides
 
@@ -129,7 +129,7 @@ def test_export_reproduces_weights_and_logits_in_transformers(state: str, finish
     assert main(["export", str(finished / state), "--to", str(tmp_path / "hf")]) == 0
     theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf")
     config = load_config(finished)
-    ours = model_of(config, build_runtime(config.runtime))
+    ours = build_run_model(config, build_runtime(config.runtime))
     ours.load_state_dict(dict(load_weights(finished / state).weights))
     assert torch.equal(theirs.model.embed_tokens.weight, ours.embedding.weight)
     tokens = torch.randint(0, 64, (4, 16), generator=torch.Generator().manual_seed(1))

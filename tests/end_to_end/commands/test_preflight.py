@@ -10,7 +10,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.run.build import check_tuning, tuned_for
+from llama_c4.run.build import check_tuning, describe_tuning_setup
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.tuning.records import RECORDS, add_record
 from tests.campaign.slots import write_run
@@ -28,7 +28,7 @@ def test_valid_run_prints_its_estimate_and_writes_nothing(
 def test_all_errors_are_reported_together(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("llama_c4.run.memory_fit.total_memory_bytes", lambda device: 2**34)  # machine-independent
+    monkeypatch.setattr("llama_c4.run.memory_fit.read_total_memory", lambda device: 2**34)  # machine-independent
     monkeypatch.setattr("llama_c4.campaign.preflight.shutil.disk_usage", lambda path: SimpleNamespace(free=2**34))
     large = ["model=500m", "runtime=cpu", "training.micro_batch_size=1024", "dynamics.updates=1", "data=markov"]
     large += ["training.batch_tokens=1048576", "dynamics.stored_dtype=float32"]
@@ -41,7 +41,7 @@ def test_all_errors_are_reported_together(
 
 def test_settings_tuned_for_another_machine_are_rejected(micro: list[str], tmp_path: Path) -> None:
     config = compose_config(micro)
-    machine_key = tuned_for(config, runtime := build_runtime(config.runtime))
+    machine_key = describe_tuning_setup(config, runtime := build_runtime(config.runtime))
     tuned = compose_config([*micro, f"runtime.tuned_for='{machine_key.replace('torch ', 'torch 0.')}'"])
     with pytest.raises(ConfigError, match=r"torch 0\.\S+ .* torch [1-9].*llama-c4 benchmark"):
         check_tuning(tuned, runtime)
@@ -61,7 +61,7 @@ def test_benchmark_throughput_is_used_only_for_matching_machine_and_settings(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     config = compose_config(micro)
-    machine_key = tuned_for(config, build_runtime(config.runtime))
+    machine_key = describe_tuning_setup(config, build_runtime(config.runtime))
     matching, other = ({"training.micro_batch_size": size, "runtime.compile": False} for size in (3, 4))
     for settings, machine, rate in (
         (matching, machine_key, 448.0),
@@ -95,7 +95,7 @@ def test_run_too_large_to_measure_reports_hints_and_other_errors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("llama_c4.run.memory_fit.total_memory_bytes", lambda _: 4 * 2**30)
+    monkeypatch.setattr("llama_c4.run.memory_fit.read_total_memory", lambda _: 4 * 2**30)
     args = ["model=20m", "runtime.device=cpu"]
     assert main(["preflight", "--measure", *args]) == main(["preflight", *args]) == 2
     output = capsys.readouterr()

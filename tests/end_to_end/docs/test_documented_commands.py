@@ -19,12 +19,12 @@ from pathlib import Path
 import pytest
 import yaml
 
-from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, analysis_of_words, parse_at
-from llama_c4.campaign.candidates import all_candidates
+from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, parse_analysis_config, parse_at
+from llama_c4.campaign.candidates import compose_candidates
 from llama_c4.campaign.definition import load_definition
-from llama_c4.campaign.driver import stages_of
+from llama_c4.campaign.driver import build_stages
 from llama_c4.campaign.resources import configure_campaign
-from llama_c4.commands.command import read_job_settings, split_states
+from llama_c4.commands.command import read_job_settings, split_paths_and_overrides
 from llama_c4.commands.evaluate import EVALUATION_KEYS
 from llama_c4.commands.generate import GENERATION_KEYS
 from llama_c4.commands.main import build_parser, main
@@ -95,11 +95,11 @@ def check_llama_c4(words: list[str], run: Path) -> None:
         configure_campaign(args.path, rest, outputs=run, on=args.on)
     if args.command in ("analyse", "evaluate"):
         args.rest = rest
-        _, rest = read_job_settings(args, split_states(args)[1])
+        _, rest = read_job_settings(args, split_paths_and_overrides(args)[1])
     if args.command == "analyse":
         words, others = GROUP.split(rest)
         assert all(word.startswith(ANALYSIS_KEYS) for word in others)
-        analysis_of_words(words)
+        parse_analysis_config(words)
         parse_at(args.at)
         load_config(run, others)
     elif args.command == "evaluate":
@@ -294,7 +294,7 @@ def test_documented_launcher_files_are_valid(document: str, text: str, tmp_path:
 def test_documented_campaigns_are_valid(document: str, text: str, tmp_path: Path) -> None:
     (tmp_path / "campaign.yaml").write_text(text)
     definition = load_definition(tmp_path / "campaign.yaml")
-    assert all_candidates(definition, tmp_path) and stages_of(definition, on="slurm")
+    assert compose_candidates(definition, tmp_path) and build_stages(definition, on="slurm")
 
 
 @pytest.mark.parametrize(("document", "text"), SWEEPS)

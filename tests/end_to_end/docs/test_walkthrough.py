@@ -16,7 +16,7 @@ import torch
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.config.compose import load_config
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
-from llama_c4.run.build import model_of
+from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.data.small_corpus import EOS, write_corpus
 from tests.end_to_end.conftest import ROOT, SHAPE, quiet_environment
@@ -74,7 +74,7 @@ def walk(warm: WarmStart, tmp_path_factory: pytest.TempPathFactory) -> Walkthrou
     (resume,) = find_commands("llama-c4 train")
     walk.execute(prepare, *PREPARED)
     process = walk.start(first, *TRAINED, pauses_at=walk.run / "rescue" / "*.pt")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signal.SIGKILL)
     assert process.wait() == -signal.SIGKILL
     walk.resume_output = walk.execute(resume)
@@ -128,7 +128,7 @@ def test_export_matches_our_logits_and_generates_in_transformers(walk: Walkthrou
     assert ids[0].tolist() == [our_tokenizer.eos_id, *our_tokenizer.encoder.encode([PROMPT.encode()])[0].tolist()[:-1]]
     assert tokenizer.eos_token_id == our_tokenizer.eos_id == hf_model.generation_config.eos_token_id
     config = load_config(walk.run)
-    model = model_of(config, build_runtime(config.runtime))
+    model = build_run_model(config, build_runtime(config.runtime))
     model.load_state_dict(dict(load_weights(walk.run).weights))
     with torch.no_grad():
         torch.testing.assert_close(hf_model(ids).logits, model(ids), rtol=0, atol=1e-4)

@@ -10,12 +10,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from llama_c4.campaign.preset import preset_of
+from llama_c4.campaign.preset import format_preset
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.config.identity import recipe_identity
 from llama_c4.metrics.records import from_line
-from llama_c4.metrics.wandb.sink import log_item
+from llama_c4.metrics.wandb.sink import build_log_item
 from llama_c4.run.train import run_training
 from tests.end_to_end.runs import StopAt
 
@@ -28,7 +28,7 @@ def assert_events_match_records(folder: Path) -> dict[str, list[tuple[int, float
     expected: dict[str, list[tuple[int, float]]] = {}
     for path in [folder / "metrics.jsonl", *folder.glob("dynamics/scalars.jsonl")]:
         for line in path.read_bytes().splitlines():
-            values = log_item(from_line(line), 1)["values"]
+            values = build_log_item(from_line(line), 1)["values"]
             step = values.pop("global_step")
             for tag, value in values.items():
                 expected.setdefault(tag, []).append((step, float(np.float32(value))))
@@ -97,7 +97,7 @@ def test_campaign_preset_keeps_both_loggers(tmp_path):
     overrides = ["logger=[wandb,tensorboard]", "model=50m", "dynamics=off"]
     (saved := tmp_path / "config.yaml").write_text(to_yaml(compose_config(overrides)))
     (group := tmp_path / "conf" / "experiment").mkdir(parents=True)
-    (group / "best.yaml").write_text(preset_of(saved, overrides, comment="best"))
+    (group / "best.yaml").write_text(format_preset(saved, overrides, comment="best"))
     assert compose_config([f"--config-dir={group.parent}", "experiment=best"]) == load_config(saved)
 
 

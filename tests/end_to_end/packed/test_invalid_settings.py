@@ -14,7 +14,7 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config
-from llama_c4.run.estimate import memory_bytes
+from llama_c4.run.estimate import estimate_run_memory
 from tests.end_to_end.conftest import ROOT, quiet_environment
 from tests.end_to_end.packed.runs import GOSSIP, packed_overrides, run
 
@@ -164,8 +164,8 @@ def test_settings_suggested_for_insufficient_memory_fit(
     overrides += ["training.total_tokens=32768", "data.train_tokens=40000", f"data.cache_dir={tmp_path / 'cache'}"]
     overrides += ["data.shard_tokens=8192"]
     assert main(["prepare", *overrides]) == 0
-    needed = memory_bytes(compose_config(overrides), "cpu")
-    monkeypatch.setattr("llama_c4.run.memory_fit.total_memory_bytes", lambda device: needed - 1)
+    needed = estimate_run_memory(compose_config(overrides), "cpu")
+    monkeypatch.setattr("llama_c4.run.memory_fit.read_total_memory", lambda device: needed - 1)
     assert train_main(overrides) == 2
     stderr = capsys.readouterr().err
     hint = re.search(r"(training.micro_batch_size=\d+) (training.batch_tokens=\d+).*recipe", stderr)

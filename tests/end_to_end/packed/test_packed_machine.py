@@ -14,7 +14,7 @@ import torch
 
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.train import train_main
-from llama_c4.metrics.console import bar_line
+from llama_c4.metrics.console import render_bar
 from llama_c4.metrics.records import from_line
 from llama_c4.training_plan import TrainingPlan
 from tests.compiler import needs_compiler
@@ -144,7 +144,7 @@ def test_progress_bar_and_log_show_the_loss_of_active_workers(micro_cache: Path,
     parsed: list[dict[str, Any]] = [from_line(line) for line in (folder / "metrics.jsonl").read_bytes().splitlines()]
     train, validation = ([row for row in parsed if row["kind"] == kind][-1] for kind in ("train", "validation"))
     assert math.isnan(train["worker_001_loss"])
-    line = bar_line(
+    line = render_bar(
         width=160,
         targets=576,
         plan=TrainingPlan(16, batch_blocks=2, boundaries=(9, 18, 27, 36)),

@@ -155,7 +155,7 @@ def test_sigterm_saves_a_checkpoint_and_the_run_resumes(
     assert run([*overrides, "run.name=whole"])[0] == 0
     folder = tmp_path / "runs" / "micro"
     process = start(*overrides, pauses_at=folder / "best.json")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert run(overrides)[0] == 0

@@ -19,7 +19,7 @@ from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import load_config
 from llama_c4.model.llama import Llama
-from llama_c4.run.build import model_of
+from llama_c4.run.build import build_run_model
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import ROOT
 from tests.end_to_end.packed.runs import ADAPTIVE, GOSSIP, IDENTITY, SEPARATE, packed_overrides, result, rows
@@ -144,7 +144,7 @@ def test_epoch_checkpoint_holds_each_worker_and_their_mean(name: str, finished: 
         root = safetensors.torch.load_file(folder / "model.safetensors")
         worker_weights = [safetensors.torch.load_file(folder / worker / "model.safetensors") for worker in workers]
         stored = load_weights(folder)
-        model_of(load_config(folder), build_run_runtime(folder)).load_state_dict(root)  # the ordinary format
+        build_run_model(load_config(folder), build_run_runtime(folder)).load_state_dict(root)  # the ordinary format
         for key, mean in root.items():
             stacked = torch.stack([weights[key] for weights in worker_weights])
             assert mean.dtype == torch.float32
@@ -290,7 +290,7 @@ def test_exported_mean_or_worker_has_the_same_logits_in_transformers(
     assert main(["export", str(run), "--to", str(tmp_path / "hf"), *args]) == 0
     assert ("mean" if worker is None else f"worker {worker}") in capsys.readouterr().out
     theirs = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "hf")
-    ours = model_of(load_config(run), build_run_runtime(run))
+    ours = build_run_model(load_config(run), build_run_runtime(run))
     folder = run / "checkpoints" / "epoch-0004"
     file = folder / "model.safetensors" if worker is None else folder / f"worker-{worker:03d}" / "model.safetensors"
     ours.load_state_dict(safetensors.torch.load_file(file))

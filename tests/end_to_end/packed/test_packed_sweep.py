@@ -50,7 +50,7 @@ def test_sigterm_stops_a_pack_and_the_same_command_resumes_it(
 ) -> None:
     args = [*PACKED, *sweep(micro_cache, tmp_path / "packed", "optim.lr=1e-3,2e-3", "run.name=r-${optim.lr}")]
     process = start(*args, pauses_at=tmp_path / "packed" / "r-0.001" / "best.json")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert train(*args).returncode == 0

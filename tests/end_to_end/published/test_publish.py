@@ -22,8 +22,8 @@ from llama_c4.data.fixed_set_files import open_fixed_set
 from llama_c4.published.dataset_card import ANALYSES
 from llama_c4.run.inference import load
 from llama_c4.run.published import export_run
-from llama_c4.run.published.export_run import folder_name
-from llama_c4.runtime.atomic_io import replace_files
+from llama_c4.run.published.export_run import choose_subfolder
+from llama_c4.runtime.atomic_io import atomic_write_files
 from tests.end_to_end.conftest import ROOT, micro_overrides
 from tests.end_to_end.runs import assert_same, final_parts, records
 
@@ -199,7 +199,7 @@ def test_documented_curvature_example_matches_finite_differences(
     ],
 )
 def test_folder_name_identifies_the_control(args: list[str], name: str) -> None:
-    assert folder_name(compose_config(["experiment=full_batch", *args])) == name
+    assert choose_subfolder(compose_config(["experiment=full_batch", *args])) == name
 
 
 def checksums(folder: Path) -> dict[str, str]:
@@ -225,18 +225,18 @@ def test_rungs_of_a_custom_shape_are_added_to_one_tree(
         assert main(["train", *micro_overrides(micro_cache, tmp_path), "training.total_tokens=560", *rung]) == 0
     before = checksums(tree)
     with monkeypatch.context() as patch:
-        patch.setattr(export_run, "replace_files", fail)
+        patch.setattr(export_run, "atomic_write_files", fail)
         assert export("a") == 1
     assert export("other_set") == 2 and checksums(tree) == before
 
     # A copy taken mid-export is what a kill at that moment leaves behind.
     def snapshot(contents: dict[Path, bytes]) -> None:
         shutil.copytree(tree, tmp_path / "killed_before")
-        replace_files(contents)
+        atomic_write_files(contents)
         shutil.copytree(tree, tmp_path / "killed_after")
 
     with monkeypatch.context() as patch:
-        patch.setattr(export_run, "replace_files", snapshot)
+        patch.setattr(export_run, "atomic_write_files", snapshot)
         assert export("a") == 0
     for killed in (tmp_path / "killed_before", tmp_path / "killed_after"):
         assert main(["export", str(tmp_path / "a"), "--as", "dataset", "--to", str(killed)]) == 0

@@ -11,17 +11,17 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from llama_c4.checkpoint.rebuild_weights import step_after
+from llama_c4.checkpoint.rebuild_weights import read_next_update
 from llama_c4.checkpoint.weights import Weights
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import CheckpointError, DataError
 from llama_c4.data.tokenization.tokenizer import train_tokenizer
 from llama_c4.run import model_tokenizer
-from llama_c4.run.build import model_of
+from llama_c4.run.build import build_run_model
 from llama_c4.run.inference import load
 from llama_c4.run.published import import_weights
-from llama_c4.run.published.import_run import opened
+from llama_c4.run.published.import_run import resolve_published_run
 from llama_c4.runtime.device_and_precision import build_runtime
 
 SMALL = ["model=speedrun_tiny", "data=sample_rows", "runtime=cpu"]
@@ -43,10 +43,11 @@ def to_published_format(weights: dict[str, Tensor]) -> dict[str, Tensor]:
 def weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Tensor]:
     """The weights of a small model, published after steps 5 and 10."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(import_weights, "THEIRS", SMALL)
+    monkeypatch.setattr(import_weights, "FOREIGN_OVERRIDES", SMALL)
     config = compose_config(SMALL)
     state_dict = {
-        name: tensor.detach() for name, tensor in model_of(config, build_runtime(config.runtime)).state_dict().items()
+        name: tensor.detach()
+        for name, tensor in build_run_model(config, build_runtime(config.runtime)).state_dict().items()
     }
     for step, factor in ((5, 1.0), (10, 2.0)):
         folder = tmp_path / "theirs" / "full_batch" / "checkpoints" / f"step_{step:06d}"
@@ -82,13 +83,13 @@ def converted_steps() -> list[int]:
 
 def test_only_requested_checkpoints_are_converted(weights: dict[str, Tensor]) -> None:
     with pytest.raises(CheckpointError, match=r"update 7.*5, 10"):
-        opened(Path("theirs"), at=[7])
-    opened(Path("theirs/full_batch/checkpoints/step_000005/model.safetensors"))
+        resolve_published_run(Path("theirs"), at=[7])
+    resolve_published_run(Path("theirs/full_batch/checkpoints/step_000005/model.safetensors"))
     assert converted_steps() == [5]
-    opened(Path("theirs"))
+    resolve_published_run(Path("theirs"))
     assert converted_steps() == [5, 10]
     Path("theirs/full_batch/checkpoints/step_000010/model.safetensors").unlink()
-    opened(Path("theirs"), at="all")
+    resolve_published_run(Path("theirs"), at="all")
     assert converted_steps() == [5, 10]  # without its source, the conversion is the only copy
 
 
@@ -112,7 +113,7 @@ def test_foreign_settings_are_not_parsed_as_our_configuration(
 def test_a_path_outside_the_checkpoints_is_not_the_published_run(weights: dict[str, Tensor]) -> None:
     nested_run = Path("theirs/full_batch/outputs/demo")
     nested_run.mkdir(parents=True)
-    assert opened(nested_run) == nested_run
+    assert resolve_published_run(nested_run) == nested_run
 
 
 def test_weights_with_another_forward_pass_are_rejected(weights: dict[str, Tensor]) -> None:
@@ -126,7 +127,7 @@ def test_published_update_is_read_with_native_names_and_shapes(weights: dict[str
     stored = {name.removesuffix(".weight"): tensor for name, tensor in to_published_format(change).items()}
     (folder := Path("theirs", "full_batch", "updates")).mkdir()
     save_file({name: t.bfloat16() for name, t in stored.items() if name != "embed"}, folder / "step_000005.safetensors")
-    update = step_after(opened(Path("theirs")), 5, weights)
+    update = read_next_update(resolve_published_run(Path("theirs")), 5, weights)
     assert update.keys() == change.keys()
     assert all(torch.equal(update[name], tensor.bfloat16()) for name, tensor in change.items())
 
@@ -147,7 +148,7 @@ def test_token_file_models_generate_with_a_tokenizer_in_the_run_folder(
     weights: dict[str, Tensor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     overrides = ["model=speedrun_tiny", "data=fineweb10b", "data.document_begin=0", "runtime=cpu"]
-    monkeypatch.setattr(import_weights, "THEIRS", overrides)
+    monkeypatch.setattr(import_weights, "FOREIGN_OVERRIDES", overrides)
     with pytest.raises(DataError, match=r"data\.document_begin=0"):
         load("theirs", device="cpu").generate("A")
     # The model's vocabulary is padded beyond the tokenizer's, as it is for GPT-2.

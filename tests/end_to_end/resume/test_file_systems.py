@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from llama_c4.commands.error_handling import guarded
+from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.commands.main import main
 from llama_c4.config.errors import CheckpointError
 from llama_c4.launch.local import LocalCluster
@@ -69,7 +69,7 @@ def test_without_locks_runs_can_be_read_but_not_started(
     with pytest.raises(CheckpointError, match=lock_error):
         cluster.wait(runs / "sweeps" / "local-1", stages)
     with pytest.raises(CheckpointError, match=lock_error):
-        cluster.leave(runs / "sweeps" / "local-1")
+        cluster.detach(runs / "sweeps" / "local-1")
 
 
 def test_read_only_runs_can_be_read_and_writes_fail_cleanly(
@@ -96,6 +96,6 @@ def test_write_error_is_reported_in_one_line(number: int, capsys: pytest.Capture
     def fail() -> int:
         raise OSError(number, os.strerror(number), "/some/file")
 
-    assert guarded(fail) == 1
+    assert run_with_error_handling(fail) == 1
     stderr = capsys.readouterr().err
     assert stderr.startswith("/some/file: ") and os.strerror(number) in stderr and stderr.count("\n") == 1

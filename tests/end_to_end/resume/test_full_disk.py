@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from llama_c4.checkpoint.format import verify_state
-from llama_c4.checkpoint.paths import state_files
+from llama_c4.checkpoint.format import verify_checkpoint
+from llama_c4.checkpoint.paths import list_checkpoints
 from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.report.plotting import render
@@ -161,10 +161,12 @@ def test_pack_reports_a_full_disk_once_and_resumes(
 
 def assert_consistent_after_failure(folder: Path, stderr: str, *, free_pages: int) -> None:
     """Check that all files are intact, the error names a checkpoint, and status.json has the error if it fits."""
-    for checkpoint in state_files(folder):
-        verify_state(checkpoint)
+    for checkpoint in list_checkpoints(folder):
+        verify_checkpoint(checkpoint)
     match = re.search(r"intact.* (\S+\.pt)\b", stderr)
-    assert bool(match) == bool(state_files(folder)) and (match is None or Path(match[1]) in state_files(folder))
+    assert bool(match) == bool(list_checkpoints(folder)) and (
+        match is None or Path(match[1]) in list_checkpoints(folder)
+    )
     if (folder / "status.json").exists():
         status = json.loads((folder / "status.json").read_text())
         assert status["state"] == "failed" or (status["state"] in LIVE_STATES and free_pages < 2)
@@ -302,7 +304,7 @@ def memoize(renderer: Callable[..., object]) -> Callable[..., object]:
 def test_failed_report_leaves_the_previous_report_intact(
     reference_run: Path, small_disk: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for renderer in (render.figure_file, render.svg):
+    for renderer in (render.render_figure_file, render.render_svg):
         monkeypatch.setattr(render, renderer.__name__, memoize(renderer))
     out, other, ballast = small_disk / "report.html", small_disk / "another.html", small_disk / "ballast"
     assert main(["report", str(reference_run), "--out", str(out)]) == 0

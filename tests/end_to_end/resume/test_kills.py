@@ -37,7 +37,7 @@ def test_repeatedly_killed_run_resumes_from_its_latest_checkpoint(
     checkpoints = [f"rescue/update-{update:08d}" for update in (3, 10, 17)]
     for checkpoint in checkpoints:
         process = start(*micro, SAVE_ALWAYS, pauses_at=folder / f"{checkpoint}*")
-        process.until_paused()
+        process.wait_until_paused()
         process.send_signal(signal.SIGKILL)
         assert process.wait() == -signal.SIGKILL
     assert train_main(micro) == 0
@@ -131,7 +131,7 @@ def test_signal_during_training_saves_a_checkpoint_and_the_run_resumes(
 ) -> None:
     folder = tmp_path / "runs" / "micro"
     process = start(*micro, SAVE_ALWAYS, pauses_at=folder / "rescue" / "update-00000007*")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(getattr(signal, name))
     process.send_signal(signal.SIGTERM if name == "SIGTERM" else 0)  # schedulers send SIGTERM twice
     assert process.wait() == code
@@ -145,7 +145,7 @@ def test_signal_during_training_saves_a_checkpoint_and_the_run_resumes(
 def test_signal_interrupts_the_final_evaluation(micro: list[str], tmp_path: Path, start: Start) -> None:
     folder, overrides = tmp_path / "runs" / "micro", [*micro, "training.total_tokens=560"]
     process = start(*overrides, "evaluation.batch_size=1", pauses_at=folder / "final.pt")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75
     assert not (folder / "result.json").exists()  # written when the evaluation finishes

@@ -21,7 +21,7 @@ from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.entry import train_slot
 from llama_c4.launch.stored_jobs import load_job
 from llama_c4.launch.sweeps.cluster_sweep import write_plan
-from llama_c4.results.run_summary import run_folders
+from llama_c4.results.run_summary import find_run_folders
 from llama_c4.run.hydra import description
 from llama_c4.run.hydra.job import read_loss
 from llama_c4.runtime.folder_lock import FolderLock
@@ -92,7 +92,7 @@ def test_a_single_run_applies_everything_and_restores_the_process(lab, capsys):
 @pytest.mark.parametrize("launcher", ["basic", "debug", pytest.param("local", marks=pytest.mark.slow)])
 def test_the_jobs_of_a_sweep_apply_everything(lab, launcher):
     assert main(["train", "-m", *write_experiment(EVERYTHING), f"hydra/launcher={launcher}", *lab, *GRID]) == 0
-    runs = list(run_folders(Path("runs")))
+    runs = list(find_run_folders(Path("runs")))
     assert len(runs) == 2
     for run in runs:
         check_everything_applied(run)
@@ -123,7 +123,7 @@ def test_the_runs_of_a_campaign_apply_everything(lab):
     assert main(command) == 2 and not Path("study_runs").exists()
     write_experiment(EVERYTHING)
     assert main(command) == 0
-    (run,) = run_folders(Path("study_runs"))
+    (run,) = find_run_folders(Path("study_runs"))
     check_everything_applied(run)
     assert read_events("job_start")[0]["level"] == logging.DEBUG
     write_experiment(EVERYTHING.replace("name: lab", "name: renamed"))
@@ -253,10 +253,10 @@ def test_the_output_directory_of_a_calling_application_can_be_the_run_folder(lab
     for name in ("app.log", *(f"{subdir}/{stem}.yaml" for stem in ("config", "hydra", "overrides"))):
         (RUN / name).write_text("caller: 1\n")
     before = read_files(RUN)
-    assert not list(run_folders(Path("runs")))
+    assert not list(find_run_folders(Path("runs")))
     llama_c4.train(llama_c4.compose(*lab))
     assert before.items() <= read_files(RUN).items()
-    assert list(run_folders(Path("runs"))) == [RUN]
+    assert list(find_run_folders(Path("runs"))) == [RUN]
 
 
 @pytest.mark.parametrize("mode", [[], ["-m"]], ids=["single", "sweep"])

@@ -12,7 +12,7 @@ from hydra.conf import HydraConf
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
 from llama_c4.commands.train import train_main
-from llama_c4.config.dotted_keys import put
+from llama_c4.config.dotted_keys import set_dotted
 from tests.end_to_end import hydra_lab
 from tests.end_to_end.hydra_lab import RECORDER, read_events, write_experiment
 
@@ -115,7 +115,7 @@ def test_a_changed_value_takes_effect_or_is_rejected_by_name(lab, name, source, 
     setting = [f"{'+' if adds_key else ''}{key}={case.value}"]
     if source == "file":
         tree = {}
-        put(tree, key, OverridesParser.create().parse_override(setting[0]).value())
+        set_dotted(tree, key, OverridesParser.create().parse_override(setting[0]).value())
         setting = write_experiment(yaml.safe_dump(tree))
 
     overrides = [text for text in lab if not text.startswith("run.")]

@@ -183,7 +183,7 @@ def test_signal_stops_the_sweep_and_the_same_command_resumes_it(
 ) -> None:
     args = ["-m", *with_name(micro, "sweep-${optim.lr}"), "optim.lr=1e-3,2e-3"]
     process = start(*args, pauses_at=tmp_path / "runs" / "sweep-0.001" / "best.json")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signum)
     assert process.wait() == code and not (tmp_path / "runs" / "sweep-0.002").exists()
     assert train(*args).returncode == 0 and (tmp_path / "runs" / "sweep-0.002" / "result.json").is_file()

@@ -23,8 +23,8 @@ from llama_c4.commands.main import main
 from llama_c4.commands.train import train_main
 from llama_c4.run.data_parallel import spawn
 from llama_c4.runtime.atomic_io import read_json
-from llama_c4.runtime.distributed import join_ranks
-from llama_c4.runtime.torchrun_env import variables_of_ranks
+from llama_c4.runtime.distributed import init_distributed
+from llama_c4.runtime.torchrun_env import build_rank_environments
 from llama_c4.trainer import optimizer_step
 from tests.end_to_end.conftest import ROOT, Command, Start, quiet_environment, text_overrides
 from tests.end_to_end.runs import final_parts, records
@@ -133,10 +133,10 @@ def test_killed_rank_ends_the_run_which_resumes_with_another_world_size(
     folder = tmp_path / "runs" / "micro"
     process = start(*micro, "runtime.processes=2", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
     other = find_child_rank(process)
-    process.until_paused()
+    process.wait_until_paused()
     os.kill(other if victim == "rank 1" else process.pid, signal.SIGKILL)
     if victim == "rank 1":
-        process.go_on()
+        process.resume()
         assert process.wait() == 1
         _, errors = process.output()
         assert "another process" in errors and "Traceback" not in errors
@@ -152,7 +152,7 @@ def test_sigterm_stops_all_ranks_between_micro_steps(
 ) -> None:
     folder = tmp_path / "runs" / "micro"
     process = start(*micro, "runtime.processes=2", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
-    process.until_paused()
+    process.wait_until_paused()
     process.send_signal(signal.SIGTERM)
     assert process.wait() == 75, process.output()
     assert start(*micro, "runtime.processes=3").wait() == 0
@@ -161,7 +161,7 @@ def test_sigterm_stops_all_ranks_between_micro_steps(
 
 def wait_for_slow_rank_zero() -> None:
     """Run as one rank: exit with 0 if a flag from rank 0 arrives although it takes longer than the tensor timeout."""
-    ranks = join_ranks()
+    ranks = init_distributed()
     distributed_c10d._set_pg_timeout(timedelta(seconds=1))
     is_rank_zero = ranks.rank == 0
     time.sleep(2.0 * is_rank_zero)
@@ -203,7 +203,7 @@ def test_stop_that_kills_one_ranks_compiler_counts_each_gradient_once(
         if victim == "rank 0":
             interrupt_compiler(patched)
         else:
-            patched.setattr(spawn, "ENTRY", INTERRUPT_COMPILER + spawn.ENTRY)
+            patched.setattr(spawn, "CHILD_SCRIPT", INTERRUPT_COMPILER + spawn.CHILD_SCRIPT)
         assert train_main(run) == code
     assert capfd.readouterr().err == ""
     assert train_main(run) == 0
@@ -223,7 +223,7 @@ def test_stop_that_kills_the_compiler_at_full_batch_startup_stops_all_ranks(
 
 
 def test_ranks_wait_for_a_slow_measurement_on_rank_zero() -> None:
-    environments = [quiet_environment() | variables for variables in variables_of_ranks(2)]
+    environments = [quiet_environment() | variables for variables in build_rank_environments(2)]
     script = f"from {__name__} import wait_for_slow_rank_zero; wait_for_slow_rank_zero()"
     processes = [subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, env=env) for env in environments]
     assert [process.wait() for process in processes] == [0, 0]

@@ -6,9 +6,9 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.identity import recipe_identity, run_label
-from llama_c4.run.build import model_of, stream_of
-from llama_c4.run.data_checks import cache_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_run_model, build_training_stream
+from llama_c4.run.data_checks import open_run_cache
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import micro_overrides
 
@@ -18,10 +18,10 @@ def test_data_order_can_have_a_separate_seed(micro_cache: Path, tmp_path: Path) 
         """Return the initial weights and the first batch."""
         config = compose_config([*micro_overrides(micro_cache, tmp_path), *overrides])
         runtime = build_runtime(config.runtime)
-        stream = stream_of(config, cache_of(config), plan_of(config), runtime)
+        stream = build_training_stream(config, open_run_cache(config), build_run_plan(config), runtime)
         tokens = stream.batch(0, 4).tokens.clone()
         stream.close()
-        return next(model_of(config, runtime).parameters()).detach(), tokens
+        return next(build_run_model(config, runtime).parameters()).detach(), tokens
 
     (weights, tokens), (other_weights, other_tokens) = start("runtime.seed=1"), start("runtime.seed=2")
     assert not torch.equal(weights, other_weights) and not torch.equal(tokens, other_tokens)

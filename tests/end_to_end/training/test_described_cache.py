@@ -17,7 +17,7 @@ from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import DataError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
-from llama_c4.run.data_checks import _tell, prepared
+from llama_c4.run.data_checks import _warn_once, open_run_inputs
 
 SIZE = ["model=tiny", "model.context_length=32", "training.batch_tokens=1024", "training.total_tokens=4096"]
 TEXTS = ["data=files", "data.files=texts", "model.vocab_size=280", "data.shard_tokens=4000"]
@@ -51,7 +51,7 @@ def test_cache_dir_is_enough_to_train_and_to_extend_the_cache(texts: Path, capsy
     assert overrides == [*SIZE, CACHE_DIR]
     config = compose_config(overrides)
     assert recipe_identity(config) == recipe_identity(compose_config([*SIZE, *TEXTS, CACHE_DIR]))
-    short = prepared(config, overrides).cache
+    short = open_run_inputs(config, overrides).cache
     assert main(["prepare", *SIZE, CACHE_DIR, "data.train_tokens=15000"]) == 0
     longer = TokenCache.open(Path("outputs/mine"))
     assert longer.train.num_tokens >= 15000 and short.identity in longer.ancestors
@@ -89,7 +89,7 @@ def test_prepare_detects_changed_files(texts: Path, capsys: pytest.CaptureFixtur
 def test_moved_or_edited_sources_are_checked_against_the_default_cache(
     texts: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    _tell.cache_clear()
+    _warn_once.cache_clear()
     overrides = [*SIZE, *TEXTS]
     assert main(["prepare", *overrides]) == 0
     shutil.copytree(texts, "copy")
@@ -102,21 +102,21 @@ def test_moved_or_edited_sources_are_checked_against_the_default_cache(
         (missing, "data.tokenizer=gone.json"),
     ):
         capsys.readouterr()
-        assert prepared(compose_config(moved), moved).cache.train.num_tokens
+        assert open_run_inputs(compose_config(moved), moved).cache.train.num_tokens
         warning = rf"warning: {warned_setting}: .*{default_cache}.*\btexts\b.*\n" if warned_setting else ""
         assert re.fullmatch(warning, capsys.readouterr().err)
     assert main(["prepare", *missing]) == 2
     assert re.search(r"data\.tokenizer=gone\.json.*No such file", capsys.readouterr().err)
     Path("copy/01.txt").write_text("other texts")
     with pytest.raises(DataError, match=r"01\.txt \(\d{4} bytes\).*01\.txt \(11 bytes\)"):
-        prepared(compose_config(elsewhere), elsewhere)
+        open_run_inputs(compose_config(elsewhere), elsewhere)
     (texts / "more.txt").write_text("more texts")  # the corpus grows, but runs on this cache must still work
-    assert prepared(compose_config(overrides), overrides).cache.train.num_tokens
+    assert open_run_inputs(compose_config(overrides), overrides).cache.train.num_tokens
     warning = rf"warning: data\.files=texts: .*more\.txt \(10 bytes\).*{default_cache}.*\n"
     assert re.fullmatch(warning, capsys.readouterr().err)
     shutil.rmtree(texts)
     for usual in (overrides, ["data.cache_dir=outputs/caches/files-280", *SIZE]):  # as on a machine without the texts
-        assert prepared(compose_config(usual), usual).cache.train.num_tokens
+        assert open_run_inputs(compose_config(usual), usual).cache.train.num_tokens
     assert not capsys.readouterr().err
 
 
@@ -128,7 +128,7 @@ def test_cache_mismatch_suggests_a_new_cache_dir_per_corpus(texts: Path) -> None
         overrides = [*SIZE, *TEXTS, f"data.files=speech{number}"]
         for _ in range(2):  # the second time, the existing folder is suggested again
             with pytest.raises(DataError, match=r"01\.txt") as caught:
-                prepared(compose_config(overrides), overrides)
+                open_run_inputs(compose_config(overrides), overrides)
             suggested = shlex.split(str(caught.value).rpartition("llama-c4 prepare ")[2])
             assert f"data.cache_dir=outputs/caches/files-280-{number}" in suggested
             assert main(["prepare", *suggested]) == 0
@@ -138,7 +138,7 @@ def test_conflicting_settings_are_rejected_with_both_values(texts: Path) -> None
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     overrides = [*SIZE, CACHE_DIR, "model.vocab_size=400", "data.shuffle_seed=9", "optim.lr=1", "runtime.seed=4"]
     with pytest.raises(DataError) as caught:
-        prepared(compose_config(overrides), overrides)
+        open_run_inputs(compose_config(overrides), overrides)
     message = str(caught.value)
     assert re.search(r"vocab_size: 280\b.*\b400\b", message) and re.search(r"shuffle\.seed: 42\b.*\b9\b", message)
     assert "optim.lr" not in message and "runtime.seed" not in message
@@ -154,10 +154,10 @@ def test_suggested_commands_can_be_pasted_into_a_shell(
     assert main(["prepare", *SIZE, *chain, *cache_dir]) == 0
     overrides = read_suggested_overrides(capsys)
     assert overrides == [*SIZE, f"data.cache_dir={folder}"]
-    assert prepared(compose_config(overrides), overrides).plan.total_targets == 4096
+    assert open_run_inputs(compose_config(overrides), overrides).plan.total_targets == 4096
     extra = ["training.total_tokens=8192", "data.shuffle_group_size=1", "optim.lr=0.1"]
     with pytest.raises(DataError) as caught:
-        prepared(compose_config([*overrides, *extra]), [*overrides, *extra])
+        open_run_inputs(compose_config([*overrides, *extra]), [*overrides, *extra])
     larger = shlex.split(str(caught.value).split("`")[1])[2:]  # a new folder, so all settings are explicit
     assert len({override.partition("=")[0] for override in larger}) == len(larger) and "optim.lr=0.1" not in larger
     small, large = compose_config(overrides).data, compose_config(larger).data
@@ -169,7 +169,7 @@ def test_suggested_commands_can_be_pasted_into_a_shell(
 def test_suggested_budget_fits_a_small_corpus(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", "model=tiny", "training.tokens_per_parameter=20", *TEXTS, CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)
-    work = prepared(compose_config(overrides), overrides)
+    work = open_run_inputs(compose_config(overrides), overrides)
     blocks = work.cache.train.num_blocks(256)
     recipe = ["training.batch_tokens=256", "lr_schedule.warmup_fraction=0.05"]
     assert overrides == ["model=tiny", CACHE_DIR, f"training.total_tokens={blocks * 256}", *recipe]
@@ -194,16 +194,16 @@ def test_hydra_flags_show_settings_read_from_the_cache(texts: Path, capsys: pyte
 def test_loader_v1_is_suggested_for_less_than_one_shard_group(texts: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["prepare", *SIZE, *TEXTS, "data.train_tokens=3000", CACHE_DIR]) == 0
     overrides = read_suggested_overrides(capsys)
-    assert "loader=v1" in overrides and prepared(compose_config(overrides), overrides).plan.total_blocks
+    assert "loader=v1" in overrides and open_run_inputs(compose_config(overrides), overrides).plan.total_blocks
     with pytest.raises(DataError, match="loader=v1"):
-        prepared(compose_config(usual := [*SIZE, CACHE_DIR, "training.total_tokens=1024"]), usual)
+        open_run_inputs(compose_config(usual := [*SIZE, CACHE_DIR, "training.total_tokens=1024"]), usual)
 
 
 def test_command_suggested_for_another_vocabulary_keeps_the_source(texts: Path) -> None:
     assert main(["prepare", *SIZE, *TEXTS, CACHE_DIR]) == 0
     overrides = [*SIZE, CACHE_DIR, "model.vocab_size=290"]
     with pytest.raises(DataError, match=r"vocab_size: 280\b.*\b290\b") as caught:
-        prepared(compose_config(overrides), overrides)
+        open_run_inputs(compose_config(overrides), overrides)
     suggested = shlex.split(str(caught.value).rpartition("llama-c4 prepare ")[2])
     assert main(["prepare", *suggested]) == 0
     assert {"data.files=texts", "data.cache_dir=outputs/mine-2", "model.vocab_size=290"} <= set(suggested)

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from llama_c4.analysis.recorded_loss import compared_with_record
+from llama_c4.analysis.recorded_loss import check_recorded_loss
 from llama_c4.checkpoint.weights import load_weights
 from llama_c4.commands.train import train_main
 from llama_c4.config.compose import compose_config
@@ -19,11 +19,11 @@ from llama_c4.config.conf_files import group_choices
 from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.identity import recipe_identity
 from llama_c4.data.cache import TokenCache
-from llama_c4.data.cache_match import capacity_fault
+from llama_c4.data.cache_match import find_capacity_error
 from llama_c4.data.loading.indexed_blocks import read_blocks
-from llama_c4.run.build import model_of
-from llama_c4.run.data_checks import cache_of
-from llama_c4.run.estimate import plan_of
+from llama_c4.run.build import build_run_model
+from llama_c4.run.data_checks import open_run_cache
+from llama_c4.run.estimate import build_run_plan
 from llama_c4.run.train import run_training
 from llama_c4.runtime.device_and_precision import build_runtime
 from tests.end_to_end.conftest import Start
@@ -57,9 +57,9 @@ def test_first_update_matches_one_pass_over_the_whole_set(micro: list[str], tmp_
     folder = tmp_path / "runs" / "micro"
     first = next(row for row in records(folder) if row["kind"] == "train")
     runtime = build_runtime(config.runtime)
-    model = model_of(config, runtime)
+    model = build_run_model(config, runtime)
     batch = read_blocks(
-        cache_of(config).train,
+        open_run_cache(config).train,
         np.arange(560 // config.model.context_length),
         context_length=config.model.context_length,
         device=torch.device("cpu"),
@@ -95,9 +95,9 @@ def test_micro_batch_size_is_part_of_the_recipe_only_for_full_batch(micro: list[
 
 
 def test_epoch_that_ends_inside_a_pass_is_rejected(micro: list[str]) -> None:
-    plan_of(compose_config([*micro, *SET, "training.epoch_tokens=1120", "training.total_tokens=2800"]))
+    build_run_plan(compose_config([*micro, *SET, "training.epoch_tokens=1120", "training.total_tokens=2800"]))
     with pytest.raises(ConfigError, match=r"training\.epoch_tokens.*multiples of 560"):
-        plan_of(compose_config([*micro, *SET, "training.epoch_tokens=320"]))
+        build_run_plan(compose_config([*micro, *SET, "training.epoch_tokens=320"]))
 
 
 def test_minibatch_run_on_a_fixed_set_logs_its_passes(micro: list[str], tmp_path: Path) -> None:
@@ -157,11 +157,11 @@ def test_analysis_recomputes_the_recorded_loss(micro: list[str], tmp_path: Path)
     config = compose_config([*micro, *WHOLE, *QUIET, *exports, "trainer.rechecked_micro_batches=null"])
     assert run_training(config) == 0
     folder, runtime = tmp_path / "runs" / "micro", build_runtime(config.runtime)
-    stored, model = load_weights(folder / "checkpoints" / "epoch-0002"), model_of(config, runtime)
+    stored, model = load_weights(folder / "checkpoints" / "epoch-0002"), build_run_model(config, runtime)
     model.load_state_dict(dict(stored.weights))
 
     def compare(update: int) -> str | None:
-        return compared_with_record(folder, update, config, cache_of(config), model, runtime)
+        return check_recorded_loss(folder, update, config, open_run_cache(config), model, runtime)
 
     after = [row["loss"] for row in records(folder) if row["kind"] == "train" and row["update"] == 3]
     assert re.fullmatch(rf"loss\D*12 micro-batches\D*{after[0]:.6f}\D*{after[0]:.6f}\D*", str(compare(2)))
@@ -182,7 +182,7 @@ def test_int64_accumulator_is_bitwise_independent_of_world_size(micro: list[str]
     assert run_training(compose_config([*overrides, "run.name=alone"])) == 0
     folder, alone = tmp_path / "runs" / "micro", tmp_path / "runs" / "alone"
     first = start(*overrides, "runtime.processes=5", "training.rescue.every_minutes=0", pauses_at=folder / "rescue")
-    first.until_paused()
+    first.wait_until_paused()
     first.send_signal(signal.SIGTERM)
     assert first.wait() == 75
     assert start(*overrides, "runtime.processes=2").wait() == 0
@@ -199,7 +199,9 @@ def test_demo_corpus_is_large_enough_for_the_controls(demo_cache: Path) -> None:
     def capacity_error(*overrides: str) -> str | None:
         config = compose_config(["experiment=full_batch", *overrides])
         length = config.model.context_length
-        return capacity_fault(cache, config.data, needed_blocks=plan_of(config).total_blocks, context_length=length)
+        return find_capacity_error(
+            cache, config.data, needed_blocks=build_run_plan(config).total_blocks, context_length=length
+        )
 
     assert [name for name in group_choices()["control"] if capacity_error(f"control={name}")] == ["fresh_10x"]
     assert capacity_error("control=fresh_10x", "training.total_updates=30") is None
@@ -223,4 +225,4 @@ def test_budget_suggested_for_a_control_fits_the_cache(
     hint = capsys.readouterr().err.rsplit(" set ", 1)[1].split()
     config = compose_config([*overrides, *hint])
     capacity = TokenCache.open(demo_cache).train.num_tokens
-    assert 0.9 * capacity < plan_of(config).total_targets < capacity
+    assert 0.9 * capacity < build_run_plan(config).total_targets < capacity

@@ -86,7 +86,7 @@ def test_commands_read_a_published_run_without_modifying_it(
 
     def merge_blocks(layout: FlatLayout) -> Partition:
         """Treat the model as one block: its depth is fixed, and each block costs three eigenvalue searches."""
-        return {"all": tuple(layout.places)}
+        return {"all": tuple(layout.slices)}
 
     monkeypatch.setattr(curvature, by_layer.__name__, merge_blocks)
     few = ["probe_sequences=2", "eigenvalues=1", "max_products=3", "density_samples=1", "density_steps=3"]

@@ -9,7 +9,7 @@ import pytest
 import yaml
 from hydra.core.override_parser.overrides_parser import OverridesParser
 
-from llama_c4.commands.error_handling import guarded
+from llama_c4.commands.error_handling import run_with_error_handling
 from llama_c4.config.errors import ConfigError, DivergedError, TrainingError
 from llama_c4.config.identity import run_folder
 from llama_c4.launch.search.search_space import read_search_space
@@ -60,7 +60,7 @@ def _without_data(tmp_path, monkeypatch):
 
 def search(train, trials, *overrides):
     command = ["hydra/sweeper=optuna", f"hydra.sweeper.n_trials={trials}", *overrides]
-    return guarded(lambda: run_sweep(command, train=train))
+    return run_with_error_handling(lambda: run_sweep(command, train=train))
 
 
 def read_results():

@@ -268,7 +268,7 @@ def test_random_settings_are_rejected_or_survive_storage_as_single_line_options(
         try:
             resources = build_resources("slurm", merge_layers(*layers))
         except ConfigError as error:
-            assert all(message.startswith("x.") for message in error.faults)
+            assert all(message.startswith("x.") for message in error.messages)
             continue
         accepted += 1
         stored = build_resources("slurm", read_layer("slurm", dump_layer(merge_layers(*layers)), "x."))

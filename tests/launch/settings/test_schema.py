@@ -58,7 +58,7 @@ def test_overrides_are_parsed_to_the_field_types() -> None:
 def test_an_invalid_override_is_rejected_with_the_expected_value(cluster: str, override: str, expected: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read(cluster, [override, "launch.nothing=1"])
-    assert override in str(caught.value) and expected in str(caught.value) and len(caught.value.faults) == 2
+    assert override in str(caught.value) and expected in str(caught.value) and len(caught.value.messages) == 2
 
 
 def test_campaign_resources_keep_their_key_and_may_belong_to_another_launcher() -> None:

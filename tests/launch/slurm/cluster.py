@@ -224,7 +224,7 @@ class TestCluster:
         """Wait until a daemon is up, and fail early if it exits."""
         is_alive = self._daemons.is_alive
         if not (poll(300, lambda: not is_alive(name) or is_up()) and is_alive(name)):
-            raise CannotStart(f"{name} did not come up; the end of its log:\n{self._daemons.last_words(name)}")
+            raise CannotStart(f"{name} did not come up; the end of its log:\n{self._daemons.read_log_tail(name)}")
 
 
 @contextlib.contextmanager

@@ -55,7 +55,7 @@ class Daemons:
             os.kill(json.loads(self._pid_file(name).read_text())[0], signal.SIGKILL)
             poll(10, lambda: not self.is_alive(name))
 
-    def last_words(self, name: str) -> str:
+    def read_log_tail(self, name: str) -> str:
         """Return the last lines of a daemon's output and log."""
         paths = [path for end in ("out", "log") if (path := self._folder / "log" / f"{name}.{end}").exists()]
         return "\n".join(line for path in paths for line in path.read_text(errors="replace").splitlines()[-20:])

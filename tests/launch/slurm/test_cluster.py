@@ -15,7 +15,7 @@ import pytest
 
 from llama_c4.config.compose import compose_config, load_config, to_yaml
 from llama_c4.launch.manifest import read_manifest
-from llama_c4.launch.paths import SlotPlace
+from llama_c4.launch.paths import SlotPaths
 from llama_c4.launch.slurm import scheduler
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.stages import SlotStatus, Stage
@@ -33,7 +33,7 @@ ALL_ROWS = [str(step) for step in range(STEPS)]
 
 
 def statuses(cluster: SlurmCluster, folder: Path, stages: list[Stage]) -> dict[tuple[str, int], SlotStatus]:
-    return {(s.stage, s.slot): s for s in cluster.statuses(folder, stages)}
+    return {(s.stage, s.slot): s for s in cluster.read_statuses(folder, stages)}
 
 
 def accounts(slurm: TestCluster, folder: Path) -> dict[str, str]:
@@ -100,7 +100,7 @@ def test_interrupted_runs_resume_without_missing_or_duplicate_rows(
     slurm.lose(*slurm.nodes)
     cluster.wait(tmp_path, stages)
     assert states(cluster, tmp_path, stages) == {name: ["succeeded"] for name in partitions}
-    assert [s.starts for s in cluster.statuses(tmp_path, stages)] == [3] * 2
+    assert [s.starts for s in cluster.read_statuses(tmp_path, stages)] == [3] * 2
     assert set(accounts(slurm, tmp_path).values()) == {"COMPLETED|0:0"}
 
     assert run_training(load_config(tmp_path / "alone.yaml")) == 0
@@ -145,7 +145,7 @@ def test_cancelled_and_killed_jobs_are_reported_and_resubmitted(
     wait_until(lambda: all(len(rows(tmp_path, *key)) == HALF for key in keys))
     results = statuses(cluster, tmp_path, stages)
     slurm.run("scancel", results["a", 1].job or "")
-    os.kill(json.loads(SlotPlace(tmp_path, "killed", 0).record.read_text())["pid"], signal.SIGKILL)
+    os.kill(json.loads(SlotPaths(tmp_path, "killed", 0).record.read_text())["pid"], signal.SIGKILL)
     wait_until(lambda: statuses(cluster, tmp_path, stages)["a", 1].state == "cancelled")
     (tmp_path / GO).touch()
     cluster.wait(tmp_path, stages)
@@ -176,7 +176,7 @@ def test_a_job_fails_at_its_restart_limit(slurm: TestCluster, cluster: SlurmClus
     wait_until(lambda: len(rows(tmp_path, "a", 0)) == HALF)
     slurm.run("scancel", "--signal=USR2", read_manifest(tmp_path)[0].job or "")
     cluster.wait(tmp_path, stages)
-    (status,) = cluster.statuses(tmp_path, stages)
+    (status,) = cluster.read_statuses(tmp_path, stages)
     assert status.state == "failed" and "hydra.launcher.restarts" in status.reason
     assert list(accounts(slurm, tmp_path).values()) == ["FAILED|75:0"]
 
@@ -207,7 +207,7 @@ def test_the_output_of_a_job_that_died_in_setup_is_referenced(cluster: SlurmClus
     setup = ["echo no module >&2; exit 3"]
     stages = [stage_of("a", 1, "note", setup=setup), stage_of("b", 2, "note", setup=setup)]
     assert run(cluster, tmp_path, stages) == {"a": ["failed"], "b": ["failed"] * 2}
-    logs = [Path(status.reason.partition("; see ")[2]) for status in cluster.statuses(tmp_path, stages)]
+    logs = [Path(status.reason.partition("; see ")[2]) for status in cluster.read_statuses(tmp_path, stages)]
     assert [log.read_text() for log in logs] == ["no module\n"] * 3
 
 
@@ -276,7 +276,7 @@ def test_every_job_is_submitted_once_wherever_the_submitter_dies(
         assert states(cluster, folder, stages) == {"a": ["succeeded"] * 2, "b": ["succeeded"]}
         assert [rows(folder, *key) for key in (("a", 0), ("a", 1), ("b", 0))] == [["done"]] * 3
     names = [s.name for folder in folders.values() for s in read_manifest(folder)]
-    wait_until(lambda: not [row for row in scheduler.queue(names) if row.is_live])  # nothing is left over
+    wait_until(lambda: not [row for row in scheduler.query_queue(names) if row.is_live])  # nothing is left over
 
 
 def partition(slurm: TestCluster, folder: Path, number: int) -> str:
@@ -306,11 +306,11 @@ def test_jobs_on_a_remote_cluster_are_released_listed_and_cancelled(
     monkeypatch.delenv("SLURM_CLUSTERS")
     cluster.submit(tmp_path, stages)
     names = [submission.name for submission in read_manifest(tmp_path)]
-    remote_jobs = scheduler.queue(names, ANOTHER)
+    remote_jobs = scheduler.query_queue(names, ANOTHER)
     assert len(names) == 2 and len(remote_jobs) == 3 and not any(row.is_held for row in remote_jobs)
-    assert scheduler.queue(names) == [] and kinds(states(cluster, tmp_path, stages)) == {"pending"}
+    assert scheduler.query_queue(names) == [] and kinds(states(cluster, tmp_path, stages)) == {"pending"}
     cluster.cancel(tmp_path, stages)
-    assert not any(row.is_live for row in scheduler.queue(names, ANOTHER))
+    assert not any(row.is_live for row in scheduler.query_queue(names, ANOTHER))
     assert kinds(states(cluster, tmp_path, stages)) == {"cancelled"}
 
 
@@ -346,5 +346,5 @@ def test_a_job_gets_its_cores_gpus_variables_and_log_file(
     assert not any(
         "TORCHINDUCTOR_CACHE_DIR" in environment for environment in results
     )  # it belongs to the submitting process
-    log = SlotPlace(folder, "a", 1).log.read_text()
+    log = SlotPaths(folder, "a", 1).log.read_text()
     assert "--- a 1, attempt 1, job " in log and "to stdout\n" in log and "to stderr\n" in log

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from llama_c4.launch.slurm.cluster import SlurmCluster
-from llama_c4.launch.slurm.cpu_share import with_share_of_cores
+from llama_c4.launch.slurm.cpu_share import add_cpu_share
 from llama_c4.launch.slurm.limits import check_stages
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
@@ -45,18 +45,18 @@ def test_cores_are_proportional_to_gpus_unless_set_elsewhere(
     resources: dict[str, object], environ: dict[str, str], cpus: int | None, fake: FakeSlurm
 ) -> None:
     fake.says("scontrol", SITE.format(most="UNLIMITED", rule="(null)"))
-    assert with_share_of_cores(stage_of("a", 1, "note", **resources).resources, environ, None).cpus == cpus
+    assert add_cpu_share(stage_of("a", 1, "note", **resources).resources, environ, None).cpus == cpus
 
 
 def test_the_partition_limit_and_the_site_default_apply(fake: FakeSlurm) -> None:
     requested = stage_of("a", 1, "note", gpus=2).resources
     site = SITE.format(most="48", rule="(null)")
     fake.says("scontrol", site)
-    assert with_share_of_cores(requested, {}, None).cpus == 24
+    assert add_cpu_share(requested, {}, None).cpus == 24
     fake.says("scontrol", f"{site}JobDefaults             = DefCpuPerGPU=8\n")
-    assert with_share_of_cores(requested, {}, None) == requested
+    assert add_cpu_share(requested, {}, None) == requested
     fake.fails("scontrol", "no answer")
-    assert with_share_of_cores(requested, {}, None) == requested
+    assert add_cpu_share(requested, {}, None) == requested
 
 
 def test_the_cpu_share_is_used_for_the_check_and_the_submission(fake: FakeSlurm, tmp_path: Path) -> None:

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from llama_c4.config.errors import ConfigError, TrainingError
-from llama_c4.launch.manifest import new_submission, note_submitting, read_manifest
-from llama_c4.launch.monitor import follow
-from llama_c4.launch.paths import SlotPlace, SlotRecord, make_folders, write_record
+from llama_c4.launch.manifest import create_submission, read_manifest, record_submitting
+from llama_c4.launch.monitor import submit_and_wait
+from llama_c4.launch.paths import SlotPaths, SlotRecord, make_folders, write_record
 from llama_c4.launch.slurm import scheduler
-from llama_c4.launch.slurm.cluster import SlurmCluster, chunks
+from llama_c4.launch.slurm.cluster import SlurmCluster, split_into_arrays
 from llama_c4.launch.slurm.requeue import requeue
 from llama_c4.launch.stages import SlotState, Stage
 from tests.launch.slots import rows
@@ -46,7 +46,7 @@ def folder(tmp_path: Path) -> Path:
 def record(folder: Path, stage: str, slot: int, state: SlotState) -> None:
     """Write a job's record for its latest submission."""
     name = next(s.name for s in reversed(read_manifest(folder)) if slot in s.slots and s.stage == stage)
-    write_record(SlotPlace(folder, stage, slot), SlotRecord(state=state, submission=name, starts=1, job="1"))
+    write_record(SlotPaths(folder, stage, slot), SlotRecord(state=state, submission=name, starts=1, job="1"))
 
 
 def row(folder: Path, job: str, state: str, reason: str = "None", *, number: int = 0) -> str:
@@ -79,7 +79,7 @@ def test_only_the_given_settings_are_passed_to_sbatch(fake: FakeSlurm, folder: P
 @pytest.mark.parametrize("num_slots", [1, 3, 4, 5, 17, 40])
 @pytest.mark.parametrize("parallel", [None, 1, 2, 3, 7, 100])
 def test_arrays_cover_every_job_once_within_the_parallel_limit(num_slots: int, parallel: int | None) -> None:
-    parts = list(chunks(range(num_slots), 4, parallel))
+    parts = list(split_into_arrays(range(num_slots), 4, parallel))
     assert [slot for slots, _, _ in parts for slot in slots] == list(range(num_slots))
     assert all(len(slots) <= 4 for slots, _, _ in parts)
     first = [share for _, share, predecessor in parts if predecessor is None and share is not None]
@@ -111,7 +111,7 @@ def test_stages_depend_on_the_jobs_of_earlier_stages(fake: FakeSlurm, folder: Pa
     def submit(count: int) -> None:
         SlurmCluster().submit(folder, stages[:count])
         submissions = read_manifest(folder)
-        jobs = [(s.job_of(slot), s.name) for s in submissions for slot in s.slots]
+        jobs = [(s.format_job_id(slot), s.name) for s in submissions for slot in s.slots]
         fake.says("squeue", "".join(f"{job}|PENDING|Dependency|{name}\n" for job, name in jobs))
 
     for count in (1, 2, 3):
@@ -139,7 +139,7 @@ def test_a_partly_resubmitted_array_is_awaited_by_task(fake: FakeSlurm, folder: 
 def test_nothing_is_submitted_while_squeue_fails(fake: FakeSlurm, folder: Path) -> None:
     stages = [stage_of("a", 2, "note")]
     make_folders(folder, "a")
-    note_submitting(folder, new_submission(folder, stages[0], [0, 1], cluster="slurm", code=""))  # may be queued
+    record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", code=""))  # may be queued
     fake.fails("squeue", "Socket timed out")
     with pytest.raises(TrainingError, match="squeue --noheader failed: Socket timed out"):
         SlurmCluster().submit(folder, stages)
@@ -190,7 +190,7 @@ def test_a_partial_submission_lists_the_missing_jobs_and_can_be_completed(fake: 
 def test_an_unconfirmed_submission_is_adopted(fake: FakeSlurm, folder: Path) -> None:
     stages = [stage_of("a", 2, "note")]
     make_folders(folder, "a")
-    note_submitting(folder, new_submission(folder, stages[0], [0, 1], cluster="slurm", code=""))
+    record_submitting(folder, create_submission(folder, stages[0], [0, 1], cluster="slurm", code=""))
     fake.says("squeue", row(folder, "77_0", "RUNNING") + row(folder, "77_1", "PENDING", "Resources"))
     SlurmCluster().submit(folder, stages)
     assert fake.scripts() == [] and [(s.step, s.job) for s in read_manifest(folder)] == [("submitted", "77")]
@@ -222,7 +222,7 @@ def test_user_filters_hide_no_job(fake: FakeSlurm, folder: Path, outside: pytest
     for name in ("SQUEUE_PARTITION", "SQUEUE_FEDERATION", "SACCT_LOCAL", "SCANCEL_STATE", "SCONTROL_LOCAL"):
         outside.setenv(name, "1")
     SlurmCluster().submit(folder, stages)
-    SlurmCluster().statuses(folder, stages)
+    SlurmCluster().read_statuses(folder, stages)
     fake.says("squeue", row(folder, "1", "REVOKED") + row(folder, "1", "RUNNING") + row(folder, "1", "REVOKED"))
     SlurmCluster().cancel(folder, stages)
     variables = [fake.variables(name) for name in ("squeue", "sacct", "scancel", "scontrol")]
@@ -273,7 +273,7 @@ def test_jobs_are_managed_on_the_cluster_they_were_submitted_to(
     assert fake.variables("sbatch")["SBATCH_CLUSTERS"] == "far" and len(fake.scripts()) == 2
     SlurmCluster().cancel(folder, stages[:1])
     fake.says("squeue", "")
-    SlurmCluster().statuses(folder, stages)
+    SlurmCluster().read_statuses(folder, stages)
     calls = [call for name in ("squeue", "sacct", "scancel", "scontrol") for call in fake.calls(name)]
     assert [call for call in calls if not call.startswith("--clusters=far ")] == []
     assert "--clusters=far release 1" in calls and "--clusters=far 1" in calls
@@ -291,7 +291,7 @@ def single(fake: FakeSlurm, folder: Path) -> list[Stage]:
 
 
 def state(folder: Path, stages: list[Stage]) -> str:
-    return SlurmCluster().statuses(folder, stages)[0].state
+    return SlurmCluster().read_statuses(folder, stages)[0].state
 
 
 @pytest.mark.parametrize(
@@ -340,7 +340,7 @@ def test_a_failing_squeue_does_not_mark_jobs_as_failed(fake: FakeSlurm, folder: 
     record(folder, "a", 0, "running")
     fake.fails("squeue", "Unable to contact slurm controller")
     fake.says("sacct", "1|PREEMPTED\n")  # ends one attempt; the next may be queued
-    (status,) = SlurmCluster().statuses(folder, single)
+    (status,) = SlurmCluster().read_statuses(folder, single)
     assert status.state == "unknown" and "squeue" in status.reason
 
 
@@ -374,7 +374,7 @@ def test_a_preempted_job_that_is_not_requeued_is_reported_and_resubmitted(
     record(folder, "a", 0, "running")
     fake.says("squeue", row(folder, "1", "PREEMPTED"))
     SlurmCluster().wait(folder, single)
-    (status,) = SlurmCluster().statuses(folder, single)
+    (status,) = SlurmCluster().read_statuses(folder, single)
     assert status.state == "cancelled" and status.reason.startswith("preempted")
     SlurmCluster().submit(folder, single)
     assert len(fake.scripts()) == 2
@@ -421,7 +421,7 @@ def test_a_finished_job_does_nothing_when_restarted(
     for _ in range(2):
         assert subprocess.run([sys.executable, "-c", JOB, stage.call, str(folder)], timeout=600).returncode == 0
     assert rows(folder, "a", 2) == ["done"]
-    assert [s.starts for s in SlurmCluster().statuses(folder, [stage])] == [0, 0, 1]
+    assert [s.starts for s in SlurmCluster().read_statuses(folder, [stage])] == [0, 0, 1]
 
 
 def test_requeueing_an_already_pending_job_succeeds(fake: FakeSlurm) -> None:
@@ -466,7 +466,7 @@ def test_a_job_that_failed_during_startup_points_to_the_slurm_log(fake: FakeSlur
     fake.says("squeue", row(folder, "1_0", "FAILED") + row(folder, "1_1", "FAILED"))
     slurm_log = folder / "jobs" / "1_1_0_log.err"
     slurm_log.write_text("python: command not found")
-    first, second = SlurmCluster().statuses(folder, stages)
+    first, second = SlurmCluster().read_statuses(folder, stages)
     assert "; see" not in first.reason and second.reason.endswith(f"; see {slurm_log}")
 
 
@@ -475,7 +475,7 @@ def test_queued_jobs_keep_their_settings_and_a_detached_command_reports_final_st
 ) -> None:
     def again(partition: str) -> tuple[list[str], str]:
         stages = [stage_of("a", 2, "note", partition=partition, detach=True)]
-        statuses = follow(folder, stages, on="slurm", cluster=SlurmCluster())
+        statuses = submit_and_wait(folder, stages, on="slurm", cluster=SlurmCluster())
         return [status.state for status in statuses], capsys.readouterr().out
 
     assert "2 of 2 jobs submitted" in again("low")[1]

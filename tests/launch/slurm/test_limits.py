@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from llama_c4.launch.local import LocalCluster
-from llama_c4.launch.slurm.limits import check_stages, seconds_of, too_short
+from llama_c4.launch.slurm.limits import check_stages, check_time_budget, parse_time_limit
 from tests.launch.slurm.fake_slurm import FakeSlurm
 from tests.launch.slurm.test_fake_slurm import fake
 from tests.launch.stages import stage_of
@@ -39,7 +39,7 @@ NOT_NOW = "allocation failure: Requested node configuration is not available"
     ],
 )
 def test_times_are_parsed_as_slurm_does(text: str, seconds: float) -> None:
-    assert seconds_of(text) == seconds
+    assert parse_time_limit(text) == seconds
 
 
 @pytest.mark.parametrize(
@@ -156,5 +156,5 @@ def test_more_gpus_than_this_machine_has_are_rejected(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(("hours", "fits"), [(1.9, True), (2.1, False)])
 def test_a_run_longer_than_all_its_attempts_is_rejected(hours: float, fits: bool) -> None:
     resources = stage_of("a", 1, "note", time="60", signal_seconds=60, restarts=1).resources
-    error = too_short(resources, 3600 * hours)
+    error = check_time_budget(resources, 3600 * hours)
     assert error is None if fits else error is not None and "time=60" in error and "restarts=1" in error

@@ -31,7 +31,7 @@ def test_under_cancelling_preemption_a_saved_job_resumes_and_an_unsaved_job_is_r
     wait_until(lambda: len(rows(tmp_path, "saves", 0)) == HALF and rows(tmp_path, "deaf", 0))
     slurm.preempt()
     cluster.wait(tmp_path, stages)
-    saves, deaf = cluster.statuses(tmp_path, stages)
+    saves, deaf = cluster.read_statuses(tmp_path, stages)
     assert (saves.state, saves.starts, len(rows(tmp_path, "saves", 0))) == ("succeeded", 2, STEPS)
     assert (deaf.state, deaf.starts) == ("cancelled", 1) and deaf.reason.startswith("preempted")
     cluster.submit(tmp_path, stages)

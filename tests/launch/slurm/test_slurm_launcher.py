@@ -34,6 +34,6 @@ def test_jobs_get_the_resources_of_a_lab_file_and_only_timeouts_count(
     slurm.run("scancel", "--signal=USR2", *([] if use_srun else ["--batch"]), f"{array}_0")
     slurm.change("update", f"JobId={array}_1", "TimeLimit=5")  # within signal_delay_s of the limit
     cluster.wait(tmp_path, [stage])
-    interrupted, timed_out = cluster.statuses(tmp_path, [stage])
+    interrupted, timed_out = cluster.read_statuses(tmp_path, [stage])
     assert (interrupted.state, interrupted.starts, len(rows(tmp_path, "a", 0))) == ("succeeded", 2, STEPS)
     assert (timed_out.state, timed_out.starts) == ("failed", 1) and "max_num_timeout=0" in timed_out.reason

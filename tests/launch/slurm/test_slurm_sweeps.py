@@ -56,12 +56,12 @@ def test_24_jobs_interrupted_twice_end_independently(slurm: TestCluster, cluster
     interrupt(slot for slot in all_slots if slot != last)
     wait_until(lambda: len(rows(tmp_path, "a", LATE)) == 25)
     slurm.run("scancel", f"{array}_{LATE}")
-    wait_until(lambda: [s.slot for s in cluster.statuses(tmp_path, [stage]) if s.state not in ENDED] == [last])
+    wait_until(lambda: [s.slot for s in cluster.read_statuses(tmp_path, [stage]) if s.state not in ENDED] == [last])
     interrupt([last])
     cluster.wait(tmp_path, [stage])
 
     expected = dict.fromkeys(all_slots, ("succeeded", 30)) | {FAILS: ("failed", 20), LATE: ("cancelled", 25)}
-    statuses = cluster.statuses(tmp_path, [stage])
+    statuses = cluster.read_statuses(tmp_path, [stage])
     assert [(s.state, s.starts) for s in statuses] == [(expected[slot][0], 3) for slot in all_slots]
     assert [rows(tmp_path, "a", slot) for slot in all_slots] == [
         list(map(str, range(expected[slot][1]))) for slot in all_slots
@@ -87,6 +87,6 @@ def test_preempted_sweeps_resume_in_every_preemption_mode(
     wait_until(lambda: all(len(rows(tmp_path, *key)) == HALF for key in slots))
     slurm.preempt()
     assert run(cluster, tmp_path, stages) == {name: ["succeeded"] * 3 for name in partitions}
-    assert [s.starts for s in cluster.statuses(tmp_path, stages)] == [2] * 12
+    assert [s.starts for s in cluster.read_statuses(tmp_path, stages)] == [2] * 12
     assert [rows(tmp_path, *key) for key in slots] == [list(map(str, range(STEPS)))] * 12
     assert len(read_manifest(tmp_path)) == 4

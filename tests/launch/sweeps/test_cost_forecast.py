@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from llama_c4.campaign import commands
-from llama_c4.campaign.candidates import CandidateRun, all_candidates
+from llama_c4.campaign.candidates import CandidateRun, compose_candidates
 from llama_c4.campaign.definition import parse_definition
 from llama_c4.campaign.schema import CampaignDefinition
 from llama_c4.config.compose import compose_config
@@ -17,11 +17,11 @@ from llama_c4.config.sweep import plan_sweep
 from llama_c4.launch.slurm.cluster import SlurmCluster
 from llama_c4.launch.sweeps.cost_forecast import (
     check_data,
-    expected_device,
-    forecasts,
-    kept_bytes,
-    known_rates,
-    state_bytes,
+    estimate_checkpoint_bytes,
+    estimate_disk_bytes,
+    forecast_stages,
+    predict_device,
+    read_throughputs,
 )
 from llama_c4.model.accounting import estimate_memory_bytes
 from tests.campaign.conftest import published, tree
@@ -36,7 +36,9 @@ JOBS = {"20m": 6, "50m": 4, "90m": 2}
 
 def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinition, tmp_path: Path) -> None:
     history = {(P50M, 1): [1e5, 9e9, 2e5], (P20M, 4): [1.0]}
-    forecast = forecasts(JOBS, all_candidates(published, tmp_path), given={"20m": 1e6}, history=history, device="cuda")
+    forecast = forecast_stages(
+        JOBS, compose_candidates(published, tmp_path), given={"20m": 1e6}, history=history, device="cuda"
+    )
     assert [f.num_jobs for f in forecast] == [6, 4, 2]
     assert forecast[0].targets == 398_507 * 1024  # 20 targets a parameter, in whole blocks
     assert forecast[0].hours == pytest.approx(6 * 398_507 * 1024 / 1e6 / 3600) and forecast[0].source == "given"
@@ -47,11 +49,11 @@ def test_hours_are_targets_over_throughput_or_unknown(published: CampaignDefinit
 
 
 def test_a_stage_rate_overrides_the_global_rate(published: CampaignDefinition, tmp_path: Path) -> None:
-    runs = all_candidates(published, tmp_path)
-    forecast = forecasts(JOBS, runs, given={"": 5.0, "90m": 7.0}, history={}, device="cuda")
+    runs = compose_candidates(published, tmp_path)
+    forecast = forecast_stages(JOBS, runs, given={"": 5.0, "90m": 7.0}, history={}, device="cuda")
     assert [f.rate for f in forecast] == [5.0, 5.0, 7.0]
     with pytest.raises(ConfigError, match=r"--rate 20M=.*20m, 50m, 90m"):
-        forecasts(JOBS, runs, given={"20M": 5.0}, history={}, device="cuda")
+        forecast_stages(JOBS, runs, given={"20M": 5.0}, history={}, device="cuda")
 
 
 def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> None:
@@ -59,15 +61,18 @@ def test_throughputs_come_from_finished_runs_at_any_depth(tmp_path: Path) -> Non
     write_run(compose_config([*base, "run.name=good"]), 3.0)
     write_run(compose_config([*base, "run.name=bad"]), "failed")
     write_run(compose_config([*base, "run.name=packed", "topology=packed4_awc", "model.context_length=1024"]), 3.0)
-    assert known_rates(tmp_path) == {(1000, 1): [500.0], (1000, 4): [500.0]}
-    assert known_rates(tmp_path / "nothing") == {}
+    assert read_throughputs(tmp_path) == {(1000, 1): [500.0], (1000, 4): [500.0]}
+    assert read_throughputs(tmp_path / "nothing") == {}
 
 
 def test_a_checkpoint_holds_weights_two_moments_and_mid_update_gradients() -> None:
     config = compose_config(["model=20m"])
-    assert state_bytes(config) == 12 * P20M and state_bytes(config, in_update=True) == 16 * P20M
-    assert state_bytes(compose_config(["model=20m", "topology=packed4_awc"])) == 4 * 12 * P20M
-    assert state_bytes(compose_config(["model=20m", "runtime.precision=float64"])) == 24 * P20M
+    assert (
+        estimate_checkpoint_bytes(config) == 12 * P20M
+        and estimate_checkpoint_bytes(config, in_update=True) == 16 * P20M
+    )
+    assert estimate_checkpoint_bytes(compose_config(["model=20m", "topology=packed4_awc"])) == 4 * 12 * P20M
+    assert estimate_checkpoint_bytes(compose_config(["model=20m", "runtime.precision=float64"])) == 24 * P20M
 
 
 @pytest.mark.parametrize(
@@ -80,14 +85,14 @@ def test_a_checkpoint_holds_weights_two_moments_and_mid_update_gradients() -> No
     ],
 )
 def test_disk_space_follows_the_checkpoint_policy(policy: list[str], expected: int) -> None:
-    assert kept_bytes(compose_config(["model=20m", *policy])) == expected  # 40 epochs; 16, 32 and the last
+    assert estimate_disk_bytes(compose_config(["model=20m", *policy])) == expected  # 40 epochs; 16, 32 and the last
 
 
 def test_memory_is_the_estimate_for_the_device_of_the_jobs(published: CampaignDefinition, tmp_path: Path) -> None:
-    runs = all_candidates(published, tmp_path)
+    runs = compose_candidates(published, tmp_path)
     model = runs["90m"][0].config.model
     for device, precision, loss in (("cuda", "bfloat16", "chunked"), ("cpu", "float32", "chunked")):
-        forecast = forecasts(JOBS, runs, given={}, history={}, device=device)[2]  # type: ignore[arg-type]
+        forecast = forecast_stages(JOBS, runs, given={}, history={}, device=device)[2]  # type: ignore[arg-type]
         expected = estimate_memory_bytes(
             model,
             micro_batch_size=32,
@@ -101,7 +106,7 @@ def test_memory_is_the_estimate_for_the_device_of_the_jobs(published: CampaignDe
 
 def micro(tree: dict[str, Any], cache: Path, tmp_path: Path, *extra: str) -> dict[str, list[CandidateRun]]:
     tree["overrides"] = [*SHAPE, *DATA, *BUDGET, f"data.cache_dir={cache}", "runtime=cpu", *extra]
-    return all_candidates(parse_definition(tree, source=Path("test.yaml")), tmp_path)
+    return compose_candidates(parse_definition(tree, source=Path("test.yaml")), tmp_path)
 
 
 def test_a_matching_cache_has_no_errors(tree: dict[str, Any], micro_cache: Path, tmp_path: Path) -> None:
@@ -152,4 +157,4 @@ def test_launcher_errors_are_reported_before_anything_is_written(
 
 
 def test_the_device_of_remote_jobs_follows_their_gpu_request() -> None:
-    assert [expected_device(is_local=False, gpus=gpus) for gpus in (None, 0, 2)] == ["cuda", "cpu", "cuda"]
+    assert [predict_device(is_local=False, gpus=gpus) for gpus in (None, 0, 2)] == ["cuda", "cpu", "cuda"]

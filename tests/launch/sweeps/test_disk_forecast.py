@@ -6,7 +6,7 @@ import pytest
 
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
-from llama_c4.launch.sweeps.cost_forecast import dynamics_bytes, kept_bytes
+from llama_c4.launch.sweeps.cost_forecast import estimate_disk_bytes, estimate_dynamics_bytes
 from tests.end_to_end.conftest import micro_overrides
 
 # Wide enough for tensors to outweigh file headers.
@@ -33,10 +33,10 @@ def test_forecast_matches_the_files_of_a_run(settings: str, micro_cache: Path, t
     overrides = [*micro_overrides(micro_cache, tmp_path), *RUN.split(), *settings.split(), "logging.progress=off"]
     assert main(["train", *overrides]) == 0
     written = sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file())
-    assert kept_bytes(compose_config(overrides)) == pytest.approx(written, rel=0.05)
+    assert estimate_disk_bytes(compose_config(overrides)) == pytest.approx(written, rel=0.05)
 
 
 def test_the_published_archive_leaves_out_the_value_embeddings() -> None:
     config = compose_config(["experiment=speedrun_full_batch", "dynamics.token_losses=null"])
     stored = 261_799_411 - 4 * 50_304 * 768
-    assert dynamics_bytes(config) == 350 * 2 * 2 * stored  # a gradient and an update in bfloat16
+    assert estimate_dynamics_bytes(config) == 350 * 2 * 2 * stored  # a gradient and an update in bfloat16

@@ -25,7 +25,12 @@ NUMBERED = ["hydra.sweep.dir=o", "hydra.sweep.subdir=${hydra.job.num}"]
 
 def list_slots():
     folders = [path.parent for path in Path().rglob("manifest.jsonl")]
-    return {s.job_of(slot): (folder, slot, s) for folder in folders for s in read_manifest(folder) for slot in s.slots}
+    return {
+        s.format_job_id(slot): (folder, slot, s)
+        for folder in folders
+        for s in read_manifest(folder)
+        for slot in s.slots
+    }
 
 
 def read_config(job):

@@ -7,7 +7,7 @@ from pathlib import Path
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import RunConfig
 from llama_c4.config.workers import num_workers
-from llama_c4.launch.sweeps.pack_assignment import estimated_share, measured_share, plan_packs
+from llama_c4.launch.sweeps.pack_assignment import estimate_memory_fraction, measure_memory_fraction, plan_packs
 from llama_c4.run.packed_runs import PackedRun
 from tests.end_to_end.conftest import micro_overrides
 
@@ -50,43 +50,45 @@ SIX = [f"optim.lr={lr}e-3 runtime.seed={seed}" for seed in (1, 2) for lr in (1, 
 
 def test_different_shapes_and_batches_are_packed_separately(tmp_path: Path) -> None:
     varied = jobs(tmp_path, "optim.lr=1e-3", "model.num_layers=2", "optim.lr=2e-3", "training.micro_batch_size=2")
-    assert labels(plan_packs(varied, share=small)) == [["r0", "r2"], ["r1"], ["r3"]]
+    assert labels(plan_packs(varied, estimate=small)) == [["r0", "r2"], ["r1"], ["r3"]]
 
 
 def test_decentralized_runs_are_not_packed_together(tmp_path: Path) -> None:
     packed = "topology=packed4_awc training.batch_tokens=128 training.micro_batch_size=2"
     two = jobs(tmp_path, f"{packed} training.epoch_tokens=1280", f"{packed} training.epoch_tokens=1280 optim.lr=1e-3")
-    assert labels(plan_packs(two, share=small)) == [["r0"], ["r1"]]
+    assert labels(plan_packs(two, estimate=small)) == [["r0"], ["r1"]]
 
 
 def test_data_parallel_runs_are_not_packed_together(tmp_path: Path) -> None:
     two = jobs(tmp_path, "runtime.processes=2", "runtime.processes=2 optim.lr=1e-3")
-    assert labels(plan_packs(two, share=small)) == [["r0"], ["r1"]]
+    assert labels(plan_packs(two, estimate=small)) == [["r0"], ["r1"]]
 
 
 def test_a_small_pack_needs_no_trial(tmp_path: Path) -> None:
-    assert labels(plan_packs(jobs(tmp_path, *SIX[:5]), share=small, trial=killed)) == [["r0", "r1", "r2", "r3", "r4"]]
+    assert labels(plan_packs(jobs(tmp_path, *SIX[:5]), estimate=small, measure=killed)) == [
+        ["r0", "r1", "r2", "r3", "r4"]
+    ]
 
 
 def test_an_oversized_pack_is_halved(tmp_path: Path) -> None:
     halves = [["r0", "r1", "r2"], ["r3", "r4", "r5"]]
-    assert labels(plan_packs(jobs(tmp_path, *SIX), share=large, trial=large)) == halves
+    assert labels(plan_packs(jobs(tmp_path, *SIX), estimate=large, measure=large)) == halves
 
 
 def test_a_pack_is_halved_again_if_its_trial_needs_too_much_memory(tmp_path: Path) -> None:
     quarters = [["r0", "r1"], ["r2"], ["r3", "r4"], ["r5"]]
-    assert labels(plan_packs(jobs(tmp_path, *SIX), share=large, trial=larger_than_estimated)) == quarters
+    assert labels(plan_packs(jobs(tmp_path, *SIX), estimate=large, measure=larger_than_estimated)) == quarters
 
 
 def test_a_killed_trial_counts_as_not_fitting(tmp_path: Path) -> None:
     two = jobs(tmp_path, *SIX[:2])
-    assert labels(plan_packs(two, share=lambda config: 0.9, trial=killed)) == [["r0"], ["r1"]]
+    assert labels(plan_packs(two, estimate=lambda config: 0.9, measure=killed)) == [["r0"], ["r1"]]
 
 
 def test_memory_is_estimated_and_measured_on_this_machine(tmp_path: Path) -> None:
     from llama_c4.config.packed_runs import pack_config
 
     config = pack_config([job.config for job in jobs(tmp_path, *SIX[:2])])
-    expected, measured = estimated_share(config), measured_share(config)
+    expected, measured = estimate_memory_fraction(config), measure_memory_fraction(config)
     assert expected is not None and measured is not None
     assert 0 < expected < measured < 0.2, "libraries alone take more than this model"

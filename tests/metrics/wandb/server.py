@@ -117,16 +117,16 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.take(stream[1], json.loads(content).get("files") or {})
             if (code := json.loads(content).get("exitcode")) is not None:
                 self.server.exit_codes[stream[1]] = code
-        self._say(answer)
+        self._respond(answer)
 
     def do_PUT(self) -> None:
         self._content()
-        self._say({})
+        self._respond({})
 
     def _content(self) -> bytes:
         return self.rfile.read(int(self.headers["Content-Length"] or 0))
 
-    def _say(self, answer: dict[str, Any]) -> None:
+    def _respond(self, answer: dict[str, Any]) -> None:
         body = json.dumps(answer).encode()
         self.send_response(200)
         self.send_header("Content-Type", "application/json")

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from llama_c4.campaign.candidates import placed
+from llama_c4.campaign.candidates import adapt_to_campaign
 from llama_c4.config.compose import compose_config, to_yaml
 from llama_c4.config.composition.hydra_compose import compose_hydra, current_config
 from llama_c4.config.errors import CheckpointError, ConfigError
-from llama_c4.config.overrides.from_config import overrides_of
+from llama_c4.config.overrides.from_config import to_overrides
 from llama_c4.metrics.wandb.environment import read_tags, read_variable
 from llama_c4.metrics.wandb.run_identity import WandbRun, build_init_arguments, resolve_run, save_run
 from llama_c4.run.loggers import check_loggers
@@ -64,7 +64,7 @@ def test_explicit_settings_beat_variables_even_with_the_default_value(folder, mo
 
 def test_group_variable_beats_the_campaign_group(folder, monkeypatch):
     set_variables(monkeypatch, run_group="mine")
-    assert placed(compose_config([]), folder, group="campaign/stage").logging.wandb.group == "mine"
+    assert adapt_to_campaign(compose_config([]), folder, group="campaign/stage").logging.wandb.group == "mine"
 
 
 def test_variables_do_not_move_a_resumed_run(folder, monkeypatch):
@@ -84,7 +84,7 @@ def test_run_of_an_earlier_release_keeps_its_project_and_id(folder, monkeypatch)
 
 def test_commands_for_runs_of_earlier_releases_omit_their_wandb_defaults():
     saved = compose_config(["logging.wandb.mode=off", "logging.wandb.project=llama-c4"])
-    assert overrides_of(saved) == overrides_of(compose_config([]))
+    assert to_overrides(saved) == to_overrides(compose_config([]))
 
 
 def test_python_call_is_not_standalone_inside_a_multirun_or_wandb_run(monkeypatch):

@@ -26,7 +26,7 @@ from llama_c4.config.errors import CheckpointError, TrainingError
 from llama_c4.metrics.sinks import JsonlSink
 from llama_c4.metrics.wandb import process as wandb_process
 from llama_c4.metrics.wandb.run_identity import WandbRun, build_init_arguments
-from llama_c4.metrics.wandb.sink import Feed, WandbSink, log_item, rebuild_wandb
+from llama_c4.metrics.wandb.sink import WandbPipe, WandbSink, build_log_item, rebuild_wandb
 from llama_c4.metrics.wandb.workspace import CURVES
 from tests.metrics.wandb.files import pieces, whole_piece
 from tests.metrics.wandb.server import WandbServer
@@ -52,12 +52,12 @@ class Sink:
             run_dir,
             dataclasses.replace(settings, id=run_id),
             config={"optim": {"lr": 0.1}},
-            written=itertools.count(1).__next__,
+            count_records=itertools.count(1).__next__,
             message=self.messages.append,
             **({"close_seconds": 600.0} | options),
         )
 
-    def until_told(self) -> str:
+    def wait_for_message(self) -> str:
         """Write records until the sink shows a message."""
         update = 1000
         while not self.messages:
@@ -93,9 +93,11 @@ def test_run_from_an_earlier_version_resumes(tmp_path: Path, wandb_server: Wandb
 
 def test_only_global_dynamics_and_layer_gradient_norms_are_logged() -> None:
     row = {"norm/grad": 1.0, "norm/grad/layers.0": 0.5, "norm/update/layers.0": 0.1, "spec/sv/grad/largest/x": 2.0}
-    values = log_item({"kind": "dynamics", "update": 3, "events": "", **row}, 7)["values"]
+    values = build_log_item({"kind": "dynamics", "update": 3, "events": "", **row}, 7)["values"]
     assert values == {"dynamics/norm/grad": 1.0, "dynamics/norm/grad/layers.0": 0.5, "global_step": 3}
-    parts = [name for name in (*values, "consensus/consensus_distance/a.b") if wandb_process.OF_PARTS.match(name)]
+    parts = [
+        name for name in (*values, "consensus/consensus_distance/a.b") if wandb_process.PER_LAYER_METRIC.match(name)
+    ]
     assert parts == ["dynamics/norm/grad/layers.0", "consensus/consensus_distance/a.b"]
 
 
@@ -180,10 +182,10 @@ def test_killed_wandb_process_causes_one_warning(tmp_path: Path, name: str) -> N
     run.sink.write(train(1))
     while not list((tmp_path / "run").glob("wandb/offline-run-*/*.wandb")):
         time.sleep(0.05)
-    victims = set(descendants(name)) - before if name == "wandb-core" else {run.sink._feed._process.pid}  # type: ignore[union-attr]
+    victims = set(descendants(name)) - before if name == "wandb-core" else {run.sink._pipe._process.pid}  # type: ignore[union-attr]
     assert len(victims) == 1
     os.kill(victims.pop(), 9)
-    assert run.until_told().startswith("warning: W&B")
+    assert run.wait_for_message().startswith("warning: W&B")
     run.sink.write(train(9999))
     run.sink.close(0)
     assert len(run.messages) == 1 and "llama-c4 wandb-sync" in run.messages[0]
@@ -193,7 +195,7 @@ def test_missing_wandb_package_causes_an_install_hint(tmp_path: Path, monkeypatc
     (tmp_path / "wandb.py").write_text("raise ImportError('no module named wandb')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     run = Sink(tmp_path / "run")
-    assert "wandb is not installed (pip install 'llama-c4[wandb]')" in run.until_told()
+    assert "wandb is not installed (pip install 'llama-c4[wandb]')" in run.wait_for_message()
 
 
 def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,7 +214,7 @@ def test_unresponsive_server_delays_a_run_only_briefly(tmp_path: Path, monkeypat
 def test_missing_api_key_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WANDB_API_KEY")
     run = Sink(tmp_path / "run", settings=ONLINE)
-    assert "No API key configured" in run.until_told()
+    assert "No API key configured" in run.wait_for_message()
 
 
 @pytest.mark.parametrize(
@@ -228,7 +230,7 @@ def test_hung_or_dead_process_never_blocks_a_run(
 ) -> None:
     script(tmp_path, monkeypatch, code)
     run = Sink(tmp_path / "run", close_seconds=0.3)
-    process = run.sink._feed._process  # type: ignore[union-attr]
+    process = run.sink._pipe._process  # type: ignore[union-attr]
     for update in range(5000):  # far more than a pipe holds
         run.sink.write(train(update))
     run.sink.close(0)
@@ -382,12 +384,12 @@ def test_wandb_sync_uploads_a_folder_of_runs_and_reports_failures(
 def test_wandb_leaves_no_temporary_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
     (temporary := tmp_path / "tmp").mkdir()
     monkeypatch.setenv("TMPDIR", str(temporary))
-    feed = Feed(build_init_arguments(tmp_path, OFFLINE, {}))
-    feed.put({} if ending == "failed" else log_item(train(1), 1))
+    feed = WandbPipe(build_init_arguments(tmp_path, OFFLINE, {}))
+    feed.put({} if ending == "failed" else build_log_item(train(1), 1))
     if ending == "abandoned":  # as when the training process is killed
         feed.abandon()
         feed._process.wait()
     else:
         feed.finish(600)
-        assert (feed.fault() is None) == (ending == "finished")
+        assert (feed.poll_error() is None) == (ending == "finished")
     assert list(temporary.iterdir()) == []

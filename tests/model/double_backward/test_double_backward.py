@@ -10,8 +10,8 @@ from torch.autograd import gradcheck, gradgradcheck
 
 from llama_c4.model.double_backward import attention
 from llama_c4.model.double_backward import cross_entropy as loss
-from llama_c4.model.double_backward.linear import graph_alone
-from llama_c4.model.double_backward.swiglu import double_backward_gate
+from llama_c4.model.double_backward.linear import graph_only_gradients
+from llama_c4.model.double_backward.swiglu import double_backward_swiglu
 from llama_c4.model.ops.attention import reference_attention
 
 
@@ -22,7 +22,7 @@ def draw(*shape: int, seed: int = 0) -> Tensor:
 
 @pytest.mark.parametrize("masked", [False, True])
 def test_attention_value_and_derivatives_are_correct(masked: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(attention.QUERIES, "cpu", 2)
+    monkeypatch.setitem(attention.QUERIES_PER_SLICE, "cpu", 2)
     q, k, v = (draw(2, 2, 5, 3, seed=seed) for seed in range(3))
     mask = torch.ones(5, 5, dtype=torch.bool).tril() if masked else None
     if mask is not None:
@@ -38,9 +38,9 @@ def test_attention_value_and_derivatives_are_correct(masked: bool, monkeypatch: 
 
 def test_swiglu_value_and_derivatives_are_correct() -> None:
     gate, up = draw(3, 5), draw(3, 5, seed=1)
-    torch.testing.assert_close(double_backward_gate(gate, up), F.silu(gate) * up, rtol=1e-14, atol=0)
-    assert gradcheck(double_backward_gate, (gate, up), check_forward_ad=True) and gradgradcheck(
-        double_backward_gate, (gate, up)
+    torch.testing.assert_close(double_backward_swiglu(gate, up), F.silu(gate) * up, rtol=1e-14, atol=0)
+    assert gradcheck(double_backward_swiglu, (gate, up), check_forward_ad=True) and gradgradcheck(
+        double_backward_swiglu, (gate, up)
     )
 
 
@@ -66,7 +66,7 @@ def test_graph_only_mode_gives_second_derivatives_and_nan_weight_gradients() -> 
             first = torch.autograd.grad(value, (x, weight), create_graph=True)
         return first, torch.autograd.grad(first, (x, weight), cotangents)
 
-    (grad_x, grad_weight), actual = second(graph_alone())
+    (grad_x, grad_weight), actual = second(graph_only_gradients())
     (expected_x, _), expected = second(torch.enable_grad())
     torch.testing.assert_close(grad_x, expected_x)
     assert grad_weight.isnan().all(), "the placeholder must not look like a valid gradient"
@@ -76,7 +76,7 @@ def test_graph_only_mode_gives_second_derivatives_and_nan_weight_gradients() -> 
 
 def test_graph_only_mode_is_inactive_under_autocast() -> None:
     x, weight = (tensor.float().detach().requires_grad_() for tensor in (draw(3, 4), draw(5, 4, seed=1)))
-    with torch.autocast("cpu", dtype=torch.bfloat16), graph_alone():
+    with torch.autocast("cpu", dtype=torch.bfloat16), graph_only_gradients():
         (first,) = torch.autograd.grad(F.linear(x, weight).float().square().sum(), weight, create_graph=True)
     (second,) = torch.autograd.grad(first.float().sum(), weight)
     expected = 2 * x.detach().sum(dim=1) @ x.detach()

@@ -13,7 +13,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.llama import Llama, build_model
 from llama_c4.model.ops import attention_masks
-from llama_c4.model.ops.attention_masks import follows, segment_begins, visible_masks
+from llama_c4.model.ops.attention_masks import build_layer_masks, find_document_starts, find_segment_starts
 from tests.tiny_llama import llama_config
 
 END, T = 0, 12
@@ -84,7 +84,7 @@ def test_masks_match_the_definition(
 ) -> None:
     monkeypatch.setattr(attention_masks, "WINDOW_UNIT", 2)
     config = llama_config(document_end=END, segment_cap=cap, window_blocks=windows)
-    masks = visible_masks(TOKENS, config)
+    masks = build_layer_masks(TOKENS, config)
     assert len(masks) == len(windows or (None,))
     for mask, window in zip(masks, windows or (None,), strict=True):
         assert mask is not None and mask.shape == (2, 1, T, T)
@@ -93,7 +93,7 @@ def test_masks_match_the_definition(
 
 
 def test_window_without_documents_is_one_mask_for_all_sequences() -> None:
-    (mask,) = visible_masks(torch.ones(5, 300, dtype=torch.int64), llama_config(window_blocks=(1,)))
+    (mask,) = build_layer_masks(torch.ones(5, 300, dtype=torch.int64), llama_config(window_blocks=(1,)))
     assert mask is not None and mask.shape == (300, 300)
     assert [int(row.sum()) for row in mask[[0, 127, 128, 129, 299]]] == [1, 128, 129, 129, 129]
 
@@ -121,7 +121,20 @@ def test_packed_workers_mask_documents_like_a_single_model(attention: str) -> No
 
 
 def test_segments_start_after_an_end_token() -> None:
-    assert segment_begins(follows(TOKENS, END), cap=None)[0].tolist() == [0, 0, 0, 3, 3, 3, 3, 3, 8, 9, 9, 9]
+    assert find_segment_starts(find_document_starts(TOKENS, END), cap=None)[0].tolist() == [
+        0,
+        0,
+        0,
+        3,
+        3,
+        3,
+        3,
+        3,
+        8,
+        9,
+        9,
+        9,
+    ]
 
 
 def test_export_rejects_masks_that_transformers_cannot_compute(tmp_path: Any) -> None:

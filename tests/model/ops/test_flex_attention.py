@@ -14,7 +14,7 @@ from torch.nn.attention.flex_attention import BlockMask, create_block_mask, crea
 from llama_c4.model import speedrun_layers
 from llama_c4.model.llama import build_model
 from llama_c4.model.ops import attention
-from llama_c4.model.ops.attention_masks import visible_masks
+from llama_c4.model.ops.attention_masks import build_layer_masks
 from tests.tiny_llama import llama_config
 from tests.tiny_speedrun import tiny_speedrun
 
@@ -31,7 +31,7 @@ def documents(*shape: int) -> Tensor:
 def _differentiable_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Enable FlexAttention's unfused backward pass, which torch otherwise disables on CPU."""
     monkeypatch.setattr(flex_attention, "_validate_device", lambda *operands: None)
-    monkeypatch.setattr(attention, "_probe", lambda *arguments, **options: None)
+    monkeypatch.setattr(attention, "_check_kernel", lambda *arguments, **options: None)
 
 
 @pytest.mark.parametrize("length", [100, 512, 700])
@@ -46,8 +46,8 @@ def _differentiable_on_a_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_block_masks_match_dense_masks_and_torch_block_tables(length: int, masking: dict[str, Any]) -> None:
     tokens, config = documents(2, length), llama_config(**({"document_end": END, "context_length": length} | masking))
-    masks = visible_masks(tokens, config, use_block_mask=True)
-    for mask, dense in zip(masks, visible_masks(tokens, config), strict=True):
+    masks = build_layer_masks(tokens, config, use_block_mask=True)
+    for mask, dense in zip(masks, build_layer_masks(tokens, config), strict=True):
         assert isinstance(mask, BlockMask)
         sequences = len(mask.kv_num_blocks)
         materialized = create_mask(mask.mask_mod, sequences, 1, length, length, device="cpu")
@@ -87,11 +87,11 @@ def test_a_compiled_llama_equals_the_reference(workers: int | None) -> None:
 @pytest.mark.usefixtures("_differentiable_on_a_cpu")
 def test_the_speedrun_model_equals_the_reference(monkeypatch: pytest.MonkeyPatch) -> None:
     tokens, results = documents(1, 300), {}
-    monkeypatch.setattr(speedrun_layers, "block_mask", Mock(side_effect=speedrun_layers.block_mask))
+    monkeypatch.setattr(speedrun_layers, "build_block_mask", Mock(side_effect=speedrun_layers.build_block_mask))
     for name in ("reference", "flex"):
         model = tiny_speedrun(attention=name, document_begin=END, context_length=300, segment_cap=140)
         monkeypatch.setattr(torch.compiler, "is_compiling", lambda name=name: name == "flex")
         loss = model.loss_sum(tokens, tokens.roll(-1))
         results[name] = (loss.detach(), torch.autograd.grad(loss, list(model.parameters())))
-    assert speedrun_layers.block_mask.call_count == 3  # once per kind of layer
+    assert speedrun_layers.build_block_mask.call_count == 3  # once per kind of layer
     torch.testing.assert_close(results["flex"], results["reference"], rtol=1e-11, atol=1e-11)

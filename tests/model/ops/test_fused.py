@@ -7,7 +7,7 @@ import torch
 
 from llama_c4.model import backends, llama
 from llama_c4.model.layers import RMSNorm
-from llama_c4.model.ops.fused import gate_lean, rms_norm_lean, unit_lean
+from llama_c4.model.ops.fused import fused_rms_norm, fused_swiglu, fused_unscaled_rms_norm
 from llama_c4.model.ops.linear import linear
 from tests.tiny_llama import llama_config
 
@@ -17,10 +17,10 @@ def normal(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float64) -> to
 
 
 def unit_and_scale(x: torch.Tensor, scale: torch.Tensor, eps: float) -> torch.Tensor:
-    return unit_lean(x, eps, x.dtype) * scale
+    return fused_unscaled_rms_norm(x, eps, x.dtype) * scale
 
 
-@pytest.mark.parametrize("fused_norm", [rms_norm_lean, unit_and_scale])
+@pytest.mark.parametrize("fused_norm", [fused_rms_norm, unit_and_scale])
 def test_fused_norm_matches_plain_norm(fused_norm: object) -> None:
     x, scale, upstream = normal(3, 5, 16), normal(16, seed=1), normal(3, 5, 16, seed=2).detach()
     plain, fused = backends.rms_norm(x, scale, 1e-3), fused_norm(x, scale, 1e-3)
@@ -34,7 +34,7 @@ def test_fused_norm_matches_plain_norm(fused_norm: object) -> None:
 def test_folding_the_norm_scale_preserves_outputs_and_gradients(device: str, workers: tuple[int]) -> None:
     x, scale, upstream = normal(*workers, 2, 5, 16), normal(*workers, 16, seed=1), normal(*workers, 2, 5, 12, seed=2)
     weight = normal(*workers, 12, 16, seed=3)
-    backend = backends.build_forms("auto", device=torch.device(device), dtype=x.dtype, head_size=4)
+    backend = backends.build_backend("auto", device=torch.device(device), dtype=x.dtype, head_size=4)
     actual = linear(backend.normalize(x, scale, 1e-3), backend.fold(weight, scale.unsqueeze(-2)))
     expected = linear(backends.rms_norm(x, scale, 1e-3), weight)
     torch.testing.assert_close(actual, expected, rtol=1e-12, atol=1e-12)
@@ -44,18 +44,18 @@ def test_folding_the_norm_scale_preserves_outputs_and_gradients(device: str, wor
 
 def test_fused_swiglu_matches_plain_swiglu() -> None:
     gate_up, upstream = normal(3, 5, 32), normal(3, 5, 16, seed=2).detach()
-    plain, fused = backends.gate(gate_up), gate_lean(gate_up)
+    plain, fused = backends.swiglu(gate_up), fused_swiglu(gate_up)
     torch.testing.assert_close(fused, plain, rtol=1e-13, atol=1e-13)
     expected = torch.autograd.grad(plain, gate_up, upstream)
     torch.testing.assert_close(torch.autograd.grad(fused, gate_up, upstream), expected, rtol=1e-12, atol=1e-12)
 
 
-@pytest.mark.parametrize("form", [backends.rms_norm, rms_norm_lean, unit_and_scale])
+@pytest.mark.parametrize("form", [backends.rms_norm, fused_rms_norm, unit_and_scale])
 def test_both_norms_pass_gradcheck(form: object) -> None:
     assert torch.autograd.gradcheck(lambda x, scale: form(x, scale, 0.1), (normal(2, 3, 4), normal(4, seed=1)))
 
 
-@pytest.mark.parametrize("form", [backends.gate, gate_lean])
+@pytest.mark.parametrize("form", [backends.swiglu, fused_swiglu])
 def test_both_gates_pass_gradcheck(form: object) -> None:
     assert torch.autograd.gradcheck(form, normal(2, 3, 4))
 
@@ -63,9 +63,9 @@ def test_both_gates_pass_gradcheck(form: object) -> None:
 @pytest.mark.parametrize(
     "form",
     [
-        lambda x: rms_norm_lean(x, x.new_ones(4), 0.1),
-        lambda x: unit_lean(x, 0.1, x.dtype),
-        lambda x: gate_lean(x).repeat(1, 2),
+        lambda x: fused_rms_norm(x, x.new_ones(4), 0.1),
+        lambda x: fused_unscaled_rms_norm(x, 0.1, x.dtype),
+        lambda x: fused_swiglu(x).repeat(1, 2),
     ],
 )
 def test_double_backward_of_fused_ops_raises_an_error(form: object) -> None:
@@ -77,7 +77,7 @@ def test_double_backward_of_fused_ops_raises_an_error(form: object) -> None:
 @pytest.mark.parametrize("attention", ["auto", "reference"])
 def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) -> None:
     cpu = torch.device("cpu")
-    backend = backends.build_forms(attention, device=cpu, dtype=torch.float32, head_size=4)
+    backend = backends.build_backend(attention, device=cpu, dtype=torch.float32, head_size=4)
     norm = RMSNorm(512, lambda size: torch.nn.Parameter(torch.ones(size)), eps=1e-5, normalize=backend.normalize)
     x = (normal(2, 512).detach() * 300).bfloat16()
     exact = x.double() / (x.double().square().mean(-1, keepdim=True) + 1e-5).sqrt()
@@ -88,7 +88,7 @@ def test_norm_statistics_of_half_precision_inputs_are_float32(attention: str) ->
 def test_epsilon_is_inside_the_square_root() -> None:
     x, scale = torch.full((1, 4), 1e-3, dtype=torch.float64), torch.ones(4, dtype=torch.float64)
     expected = torch.full((1, 4), 1e-3 / (1e-6 + 3e-6) ** 0.5, dtype=torch.float64)
-    for form in (backends.rms_norm, rms_norm_lean, unit_and_scale):
+    for form in (backends.rms_norm, fused_rms_norm, unit_and_scale):
         torch.testing.assert_close(form(x, scale, 3e-6), expected, rtol=1e-12, atol=0)
 
 
@@ -96,11 +96,11 @@ def test_folded_scales_are_as_accurate_in_bfloat16_as_unfolded_scales(monkeypatc
     """Compare gradients with float64. The GPU backend runs on CPU here, possibly with emulated bfloat16."""
     config = llama_config(context_length=64, hidden_size=64, intermediate_size=160, num_layers=3, init_std=0.1)
     tokens = torch.randint(0, 17, (8, 65), generator=torch.Generator().manual_seed(1))
-    build_forms = backends.build_forms
+    build_forms = backends.build_backend
 
     def gradients(device: str, dtype: torch.dtype, *, autocast: bool) -> dict[str, torch.Tensor]:
         backend = build_forms("auto", device=torch.device(device), dtype=dtype, head_size=32)
-        monkeypatch.setattr(llama, "build_forms", lambda *_, **__: backend)
+        monkeypatch.setattr(llama, "build_backend", lambda *_, **__: backend)
         model = llama.build_model(config, seed=1, device="cpu", dtype=dtype, attention="auto", loss="plain")
         for p in model.parameters():
             p.data *= torch.linspace(0.5, 1.5, p.shape[-1]) if p.dim() == 1 else 1

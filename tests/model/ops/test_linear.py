@@ -15,7 +15,7 @@ from torch import Tensor
 from llama_c4.model.ops import linear as products
 from llama_c4.model.ops.linear import linear
 
-EMULATED = pytest.mark.skipif(products.cpu_multiplies_bfloat16(), reason="this CPU has bfloat16 instructions")
+EMULATED = pytest.mark.skipif(products.cpu_supports_bfloat16(), reason="this CPU has bfloat16 instructions")
 
 
 @pytest.mark.skipif(platform.machine() != "x86_64" or sys.platform != "linux", reason="needs Linux x86 CPU flags")
@@ -24,7 +24,7 @@ def test_bfloat16_support_matches_the_cpu_flags() -> None:
     flags = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     assert flags is not None
     has_instructions = not {"avx512_bf16", "amx_bf16", "avx_ne_convert"}.isdisjoint(flags[1].split())
-    assert products.cpu_multiplies_bfloat16() == has_instructions
+    assert products.cpu_supports_bfloat16() == has_instructions
 
 
 def operands() -> tuple[Tensor, Tensor, Tensor]:
@@ -85,7 +85,7 @@ def test_linear_matches_torch_without_autocast() -> None:
 
 def test_cpu_with_bfloat16_instructions_uses_native_kernels(monkeypatch: pytest.MonkeyPatch) -> None:
     x, weight, _ = operands()
-    monkeypatch.setattr(products, "cpu_multiplies_bfloat16", lambda: True)
+    monkeypatch.setattr(products, "cpu_supports_bfloat16", lambda: True)
     with autocast():
         assert torch.equal(linear(x, weight), F.linear(x, weight))
 
@@ -97,13 +97,13 @@ def test_float64_stays_float64_without_autocast() -> None:
 
 def test_float16_autocast_is_rejected() -> None:
     with torch.autocast("cpu", dtype=torch.float16), pytest.raises(ValueError, match=r"^float16"):
-        products.product_dtype(torch.device("cpu"), torch.float32)
+        products.get_matmul_dtype(torch.device("cpu"), torch.float32)
 
 
 def test_torch_without_onednn_reports_no_bfloat16_support(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: False)
     monkeypatch.setattr(torch.ops, "mkldnn", object())  # such builds have no mkldnn operators at all
-    assert not products._has_instructions()
+    assert not products._detect_native_bfloat16()
 
 
 @pytest.mark.parametrize(("flags", "expected"), [("avx512f avx512_bf16", True), ("avx512f", False)])
@@ -114,4 +114,4 @@ def test_cpu_flags_replace_a_removed_private_query(
     monkeypatch.setattr(products, "CPUINFO", tmp_path / "cpuinfo")
     monkeypatch.setattr(torch.backends.mkldnn, "is_available", lambda: True)
     monkeypatch.delattr(torch.cpu, "_is_avx512_supported")
-    assert products._has_instructions() == expected
+    assert products._detect_native_bfloat16() == expected

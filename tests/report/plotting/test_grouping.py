@@ -10,26 +10,26 @@ import numpy as np
 import pytest
 
 from llama_c4.report.plotting.catalog import PLOTS
-from llama_c4.report.plotting.grouping import MAX_LINES, lines_of, shown_runs
-from llama_c4.results.corpus import by_corpus
-from llama_c4.results.labels import labels
+from llama_c4.report.plotting.grouping import MAX_LINES, build_lines, select_plotted_runs
+from llama_c4.results.corpus import group_by_corpus
+from llama_c4.results.labels import build_run_labels
 from llama_c4.results.run_summary import RunSummary, read_run, scan
-from llama_c4.studies.run_table import ranked
+from llama_c4.studies.run_table import sort_by_rank
 from tests.fake_runs import BATCH_TOKENS, healthy, write_run
 
 
 def test_seeds_form_one_line_with_mean_and_range(tmp_path: Path) -> None:
     for seed in (0, 1, 5):
         write_run(tmp_path, f"seed-{seed}", seed=seed, loss=lambda update, s=seed: healthy(update) + s)
-    (line,) = lines_of(scan(tmp_path))
-    train = PLOTS[0].drawn([line])[0]
-    assert train.spread is not None
+    (line,) = build_lines(scan(tmp_path))
+    train = PLOTS[0].build_series([line])[0]
+    assert train.band is not None
     x = np.arange(1, 121)
     expected = np.array([healthy(int(update)) for update in x])
     np.testing.assert_array_equal(train.curve.x, x * BATCH_TOKENS)
     np.testing.assert_allclose(train.curve.y, expected + 2)
-    np.testing.assert_allclose(train.spread.low, expected)
-    np.testing.assert_allclose(train.spread.high, expected + 5)
+    np.testing.assert_allclose(train.band.low, expected)
+    np.testing.assert_allclose(train.band.high, expected + 5)
 
 
 def test_band_is_a_ci_given_enough_seeds(tmp_path: Path) -> None:
@@ -44,17 +44,17 @@ def test_band_is_a_ci_given_enough_seeds(tmp_path: Path) -> None:
                 seed=seed,
                 loss=lambda u, m=gap, w=width, s=seed: healthy(u) + m + w * s,
             )
-    lines = lines_of(scan(tmp_path))
-    assert PLOTS[0].spread(lines) == "95% CI, assuming similar sds"
-    near, _, far = [series for series in PLOTS[0].drawn(lines) if series.layer.kind == "final_validation"]
-    assert near.spread is not None and far.spread is not None
+    lines = build_lines(scan(tmp_path))
+    assert PLOTS[0].describe_bands(lines) == "95% CI, assuming similar sds"
+    near, _, far = [series for series in PLOTS[0].build_series(lines) if series.layer.kind == "final_validation"]
+    assert near.band is not None and far.band is not None
     deviation = np.std([0, 1, 5], ddof=1) / 3**0.5
-    assert (near.spread.high - near.curve.y)[0] == pytest.approx(
+    assert (near.band.high - near.curve.y)[0] == pytest.approx(
         2.77645 * 0.001 * deviation, rel=1e-4
     )  # 4 degrees of freedom
-    assert (far.spread.high - far.curve.y)[0] == pytest.approx(4.30265 * 0.1 * deviation, rel=1e-4)  # its own 2
+    assert (far.band.high - far.curve.y)[0] == pytest.approx(4.30265 * 0.1 * deviation, rel=1e-4)  # its own 2
     (rate,) = [plot for plot in PLOTS if plot.name == "rate"]
-    assert rate.spread(lines) == "range across seeds"
+    assert rate.describe_bands(lines) == "range across seeds"
 
 
 def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path) -> None:
@@ -63,14 +63,14 @@ def test_diverged_unfinished_and_repeated_runs_get_separate_lines(tmp_path: Path
     write_run(tmp_path, "b-again", seed=1)
     write_run(tmp_path, "diverged", seed=2, loss=lambda update: math.nan)
     write_run(tmp_path, "unfinished", seed=3, updates=60, state="interrupted")
-    lines = {tuple(run.name for run in line.runs): line.label for line in lines_of(scan(tmp_path))}
+    lines = {tuple(run.name for run in line.runs): line.label for line in build_lines(scan(tmp_path))}
     assert list(lines) == [("a", "b"), ("b-again",), ("diverged",), ("unfinished",)]
     assert len(set(lines.values())) == 4
 
 
 def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
-    (line,) = lines_of([read_run(write_run(tmp_path, "run"))])
-    assert all(series.spread is None for series in PLOTS[0].drawn([line]))
+    (line,) = build_lines([read_run(write_run(tmp_path, "run"))])
+    assert all(series.band is None for series in PLOTS[0].build_series([line]))
 
 
 @pytest.mark.parametrize(
@@ -87,21 +87,24 @@ def test_a_single_seed_stays_a_line(tmp_path: Path) -> None:
     ],
 )  # fmt: skip
 def test_label_has_the_differing_settings(settings: list[dict[str, object]], expected: list[str]) -> None:
-    assert labels(settings) == expected
+    assert build_run_labels(settings) == expected
 
 
 def test_preset_model_is_labelled_by_name(tmp_path: Path) -> None:
-    sizes = [write_run(tmp_path, size, words=(f"model={size}",)) for size in ("20m", "50m")]
-    assert [label.split()[0] for label in labels([read_run(folder).settings for folder in sizes])] == ["20m", "50m"]
+    sizes = [write_run(tmp_path, size, overrides=(f"model={size}",)) for size in ("20m", "50m")]
+    assert [label.split()[0] for label in build_run_labels([read_run(folder).settings for folder in sizes])] == [
+        "20m",
+        "50m",
+    ]
 
 
 def test_losses_are_compared_on_one_corpus_with_one_vocabulary(tmp_path: Path) -> None:
     write_run(tmp_path, "text-a")
-    write_run(tmp_path, "text-b", words=("data.cache_dir=elsewhere", "data.shard_tokens=4096"))
-    write_run(tmp_path, "small", words=("model.vocab_size=1024",))
-    write_run(tmp_path, "chain", words=("data=markov",))
-    write_run(tmp_path, "other-chain", words=("data=markov", "data.successors=2"))
-    groups = {name: [run.name for run in runs] for name, runs in by_corpus(scan(tmp_path)).items()}
+    write_run(tmp_path, "text-b", overrides=("data.cache_dir=elsewhere", "data.shard_tokens=4096"))
+    write_run(tmp_path, "small", overrides=("model.vocab_size=1024",))
+    write_run(tmp_path, "chain", overrides=("data=markov",))
+    write_run(tmp_path, "other-chain", overrides=("data=markov", "data.successors=2"))
+    groups = {name: [run.name for run in runs] for name, runs in group_by_corpus(scan(tmp_path)).items()}
     assert groups == {
         "markov, vocabulary of 4,096 successors=8": ["chain"],
         "markov, vocabulary of 4,096 successors=2": ["other-chain"],
@@ -117,5 +120,5 @@ def test_only_the_best_recipes_of_a_large_study_are_plotted(tmp_path: Path) -> N
         settings = {**template.settings, "optim.lr": rate, "runtime.seed": seed}
         return replace(template, path=Path(f"{rate}-{seed}"), settings=settings, result={"loss": rate + seed / 100})
 
-    plotted = shown_runs(ranked([run(rate, seed) for rate in range(25) for seed in (0, 1)]))
+    plotted = select_plotted_runs(sort_by_rank([run(rate, seed) for rate in range(25) for seed in (0, 1)]))
     assert [run.name for run in plotted] == [f"{rate}-{seed}" for rate in range(MAX_LINES) for seed in (0, 1)]

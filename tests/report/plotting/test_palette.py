@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from llama_c4.report.plotting.palette import DARK, LIGHT, NUM_HUES, stroke
+from llama_c4.report.plotting.palette import DARK, LIGHT, NUM_HUES, get_line_style
 
 Vector = NDArray[np.float64]
 PAGES = {"light": LIGHT, "dark": DARK}
@@ -61,4 +61,4 @@ def test_colours_are_distinct_for_colour_blind_readers(page: str, vision: str) -
 
 
 def test_the_first_24_runs_look_different() -> None:
-    assert len({stroke(index) for index in range(24)}) == 24
+    assert len({get_line_style(index) for index in range(24)}) == 24

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from llama_c4.runtime.hardware.cgroup import control_groups
-from llama_c4.runtime.hardware.cpu_cores import usable_cores
-from llama_c4.runtime.hardware.memory import free_memory_bytes, total_memory_bytes
+from llama_c4.runtime.hardware.cgroup import find_cgroups
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.hardware.memory import read_free_memory, read_total_memory
 from tests.control_groups import show_groups
 
 MIB = 2**20
@@ -45,7 +45,7 @@ def test_memory_limit_is_the_minimum_over_enclosing_cgroups(
     files |= memory_files(version, job, str(64 * MIB), used=40 * MIB, cache=8 * MIB)
     files |= memory_files(version, "/another/job", str(MIB))
     show_groups(tmp_path, monkeypatch, files, version=version, path=task)
-    assert (total_memory_bytes(CPU), free_memory_bytes()) == (64 * MIB, 32 * MIB)
+    assert (read_total_memory(CPU), read_free_memory()) == (64 * MIB, 32 * MIB)
 
 
 @pytest.mark.parametrize("version", [1, 2])
@@ -53,16 +53,16 @@ def test_container_cgroup_is_the_visible_root(version: int, tmp_path: Path, monk
     files = memory_files(version, "", str(64 * MIB))
     for path, root in (("/docker/ab", "/docker/ab"), ("/", "/"), ("/", "/docker/ab")):
         show_groups(tmp_path, monkeypatch, files, version=version, path=path, root=root)
-        assert total_memory_bytes(CPU) == 64 * MIB
+        assert read_total_memory(CPU) == 64 * MIB
 
 
 def test_memory_without_limit_is_physical_memory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     for version, none in NO_LIMIT.items():
         show_groups(tmp_path, monkeypatch, memory_files(version, "/a", none), version=version, path="/a")
-        assert total_memory_bytes(CPU) == machine
+        assert read_total_memory(CPU) == machine
     monkeypatch.setattr("llama_c4.runtime.hardware.cgroup.PROCESS", tmp_path / "no-linux")
-    assert control_groups("memory") == [] and total_memory_bytes(CPU) == machine
+    assert find_cgroups("memory") == [] and read_total_memory(CPU) == machine
 
 
 @pytest.mark.parametrize(
@@ -80,13 +80,13 @@ def test_cores_are_the_minimum_of_affinity_and_quota(
 ) -> None:
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8), raising=False)
     show_groups(tmp_path, monkeypatch, files, version=version, path="/a")
-    assert usable_cores() == cores
+    assert count_usable_cores() == cores
 
 
 @pytest.fixture
 def group() -> Iterator[Path]:
     """A real cgroup with a 512 MiB limit. Skips the test if this process cannot create one."""
-    folder = next((folder for folder in control_groups("memory") if (folder / "cgroup.procs").exists()), None)
+    folder = next((folder for folder in find_cgroups("memory") if (folder / "cgroup.procs").exists()), None)
     if folder is None:
         pytest.skip("no control groups for memory")
     child = folder / f"llama_c4-test-{os.getpid()}"
@@ -107,8 +107,8 @@ def group() -> Iterator[Path]:
 def test_limit_of_a_real_cgroup_is_detected(group: Path) -> None:
     code = (
         f"import os, pathlib; pathlib.Path({str(group / 'cgroup.procs')!r}).write_text(str(os.getpid()))\n"
-        "import torch\nfrom llama_c4.runtime.hardware.memory import free_memory_bytes, total_memory_bytes\n"
-        "print(total_memory_bytes(torch.device('cpu')), free_memory_bytes())"
+        "import torch\nfrom llama_c4.runtime.hardware.memory import read_free_memory, read_total_memory\n"
+        "print(read_total_memory(torch.device('cpu')), read_free_memory())"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     total, free = map(int, done.stdout.split())

@@ -73,7 +73,7 @@ def test_avx512_is_rejected_after_the_first_matmul() -> None:
 
 @has_avx512
 def test_unknown_mkl_version_is_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mkl, "REST", b"\x85\xc0\x78\x01\x90")
+    monkeypatch.setattr(mkl, "TRAILING_CODE", b"\x85\xc0\x78\x01\x90")
     assert configure_mkl("auto", on_cpu=True) == "default"
     with pytest.raises(ConfigError, match=r"runtime.mkl=avx512, .* unsupported MKL version; set runtime.mkl=auto"):
         configure_mkl("avx512", on_cpu=True)
@@ -92,7 +92,7 @@ def test_auto_patches_mkl_only_to_resume_a_run_that_used_the_patch(
     first: str, expected: int, micro_cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     flag = ctypes.c_int32()
-    monkeypatch.setattr(mkl, "_answer", lambda: flag)
+    monkeypatch.setattr(mkl, "_find_vendor_flag", lambda: flag)
     monkeypatch.setattr(mkl, "_has_avx512", lambda: True)
 
     def train(*overrides: str) -> int:

@@ -14,8 +14,8 @@ from llama_c4.config.errors import DataError
 from llama_c4.results.run_summary import scan
 from llama_c4.studies.loss_table.options import MAX_RUNS, TableOptions
 from llama_c4.studies.loss_table.reader import read_table
-from llama_c4.studies.run_table import notes, tab_separated, table_lines
-from llama_c4.studies.study import study_of
+from llama_c4.studies.run_table import format_table_lines, format_tsv, list_footnotes
+from llama_c4.studies.study import read_final_losses
 from tests.studies.fake_studies import write_study
 
 PLAIN = "recipe,seed,loss\na,1,3.25\na,2,3.5\nb,1,3.125\nb,2,3.75\n"
@@ -272,10 +272,10 @@ def export(folder):
     return (folder.parent / "export" / "runs.jsonl").read_text()
 
 
-@pytest.mark.parametrize("write", [lambda folder: tab_separated(scan(folder)), export], ids=["runs", "export"])
+@pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
 def test_native_tables_match_their_folder(read, study, write):
     text = write(study)
-    assert sorted(map(str, losses(read(text)).items())) == sorted(map(str, losses(study_of([study])).items()))
+    assert sorted(map(str, losses(read(text)).items())) == sorted(map(str, losses(read_final_losses([study])).items()))
     assert len(read(text).warnings) == 1 and "interrupted" in read(text).warnings[0]
     for over in ("lr", "optim.lr"):
         assert {f"{over}=0.004", "beta1=0.9"} in [set(name.split()) for name in read(text, over).losses]
@@ -284,11 +284,13 @@ def test_native_tables_match_their_folder(read, study, write):
 @pytest.mark.parametrize("width", [40, 80, 100, 120, 250])
 def test_terminal_listing_groups_runs_like_its_folder(read, study, width):
     runs = scan(study)
-    table = read("\n".join([*(line.plain for line in table_lines(runs, width=width)), *notes(runs, width=width)]))
-    assert list(losses(table).values()) == list(losses(study_of([study])).values())
+    table = read(
+        "\n".join([*(line.plain for line in format_table_lines(runs, width=width)), *list_footnotes(runs, width=width)])
+    )
+    assert list(losses(table).values()) == list(losses(read_final_losses([study])).values())
 
 
-@pytest.mark.parametrize("write", [lambda folder: tab_separated(scan(folder)), export], ids=["runs", "export"])
+@pytest.mark.parametrize("write", [lambda folder: format_tsv(scan(folder)), export], ids=["runs", "export"])
 def test_native_tables_keep_data_seeds_and_reject_mixed_corpora(read, tmp_path, write):
     write_study(tmp_path / "a/runs", {(("runtime.data_seed", seed),): {1: 3.0, 2: 3.1} for seed in (None, 7)})
     assert [set(runs) for runs in losses(read(write(tmp_path / "a/runs"))).values()] == [{"1", "2", "1/7", "2/7"}]
