@@ -20,10 +20,10 @@ from torch import nn
 
 from llama_c4.optim.build import build_optimizer
 from llama_c4.optim.clipping import clip_scale, gradient_norm, step_with_scaled_gradients
+from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.profiling.interleave import Result, Turns, run_interleaved, time_updates
+from llama_c4.profiling.workload import set_up_cpu_run
 from llama_c4.run.build import build_run_model
-from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
-from llama_c4.tuning.interleave import Result, Turns, run_interleaved, time_updates
-from llama_c4.tuning.workload import set_up_cpu_run
 
 GRAD_CLIP = 1.0
 

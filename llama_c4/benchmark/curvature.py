@@ -33,10 +33,10 @@ from llama_c4.dynamics.linear_operators import random_direction
 from llama_c4.dynamics.objective import Objective, ProbeSet
 from llama_c4.dynamics.twice_differentiable import twice_differentiable
 from llama_c4.model.layers import SwiGLU
+from llama_c4.profiling.cli import build_benchmark_parser, print_report
+from llama_c4.profiling.interleave import Result, Turns, median_ratio, run_interleaved_after, time_updates
+from llama_c4.profiling.workload import random_batch, set_up_cpu_run
 from llama_c4.run.build import build_run_model
-from llama_c4.tuning.cli import build_benchmark_parser, print_report
-from llama_c4.tuning.interleave import Result, Turns, median_ratio, run_interleaved_after, time_updates
-from llama_c4.tuning.workload import random_batch, set_up_cpu_run
 
 REFERENCE_BACKENDS = ("runtime.attention=reference", "runtime.loss=plain")
 TRAINING_BACKENDS = ("runtime.loss=chunked",)

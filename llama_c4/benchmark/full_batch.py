@@ -19,13 +19,13 @@ import torch
 from torch import Tensor
 
 from llama_c4.data.batch import Batch
+from llama_c4.profiling.cli import build_benchmark_parser, print_report
+from llama_c4.profiling.interleave import Result, median_ratio, run_interleaved_in_process
+from llama_c4.profiling.workload import random_batch, set_up_cpu_run
 from llama_c4.run.build import build_engine, build_run_model
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
-from llama_c4.tuning.cli import build_benchmark_parser, print_report
-from llama_c4.tuning.interleave import Result, median_ratio, run_interleaved_in_process
-from llama_c4.tuning.workload import random_batch, set_up_cpu_run
 
 PLAIN = "forward-backward"
 

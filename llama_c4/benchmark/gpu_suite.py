@@ -30,12 +30,12 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.measure import measure_runs
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.records import RECORDS, check_records
 from llama_c4.runtime.atomic_io import append_json_line, write_text
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tuning.records import RECORDS, check_records
 
 logger = get_logger(__name__)
 

@@ -40,9 +40,9 @@ from llama_c4.config.compose import compose_config
 from llama_c4.data.cache import TokenCache
 from llama_c4.data.loading.loader_v2 import open_group_stream
 from llama_c4.data.preparation.prepare import prepare
+from llama_c4.profiling.cli import Columns, build_benchmark_parser, format_ratio, print_report
+from llama_c4.profiling.interleave import Result, Turns, cpu_seconds, run_interleaved, run_interleaved_fresh
 from llama_c4.runtime.hardware.memory import read_peak_memory
-from llama_c4.tuning.cli import Columns, build_benchmark_parser, format_ratio, print_report
-from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, run_interleaved, run_interleaved_fresh
 
 SEED = 42
 

@@ -18,10 +18,10 @@ import torch
 
 from llama_c4.optim.build import build_optimizer, set_lr
 from llama_c4.optim.param_groups import LAYER_PREFIX
+from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.profiling.interleave import Result, Turns, run_interleaved, time_updates
+from llama_c4.profiling.workload import set_up_cpu_run
 from llama_c4.run.build import build_run_model
-from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
-from llama_c4.tuning.interleave import Result, Turns, run_interleaved, time_updates
-from llama_c4.tuning.workload import set_up_cpu_run
 
 LR = 1e-3
 CANDIDATES = ("torch", "float32", "bfloat16")

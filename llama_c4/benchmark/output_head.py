@@ -23,8 +23,8 @@ from torch import Tensor
 from llama_c4.model.accounting import CHUNK_ROWS, SOFTMAX_ROWS
 from llama_c4.model.compiled import compile_chunk_kernels
 from llama_c4.model.ops.cross_entropy import ChunkKernels, LossImpl, cross_entropy_sum
-from llama_c4.tuning.cli import build_benchmark_parser, print_report
-from llama_c4.tuning.interleave import Result, run_interleaved_in_process
+from llama_c4.profiling.cli import build_benchmark_parser, print_report
+from llama_c4.profiling.interleave import Result, run_interleaved_in_process
 
 COMPARED_ROWS = CHUNK_ROWS["cuda"] + 1024
 """Rows used for the error: one full chunk, which the compiled kernel needs, plus a remainder. The float64 logits of all

@@ -35,9 +35,9 @@ from llama_c4.config.architecture import require_llama
 from llama_c4.config.schema import AdamWConfig, OptimConfig
 from llama_c4.config.workers import require_scalar
 from llama_c4.data.batch import Batch
-from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
-from llama_c4.tuning.interleave import Result, Turns, run_interleaved_after, summarize_updates, time_updates
-from llama_c4.tuning.workload import compose_cpu_config, random_batch, set_up_cpu_run
+from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.profiling.interleave import Result, Turns, run_interleaved_after, summarize_updates, time_updates
+from llama_c4.profiling.workload import compose_cpu_config, random_batch, set_up_cpu_run
 
 
 @final

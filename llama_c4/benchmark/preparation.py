@@ -25,8 +25,8 @@ from statistics import median
 from llama_c4.config.compose import compose_config
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.tokenization.tokenizer import read_tokenizer
-from llama_c4.tuning.cli import build_benchmark_parser, format_ratio, print_report
-from llama_c4.tuning.interleave import Result, Turns, cpu_seconds, run_interleaved_fresh
+from llama_c4.profiling.cli import build_benchmark_parser, format_ratio, print_report
+from llama_c4.profiling.interleave import Result, Turns, cpu_seconds, run_interleaved_fresh
 
 Work = Callable[[], int]
 """The timed function, which returns the number of tokens."""

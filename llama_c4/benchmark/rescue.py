@@ -20,12 +20,12 @@ import torch
 from llama_c4.checkpoint.components import Components
 from llama_c4.checkpoint.header import CheckpointHeader
 from llama_c4.checkpoint.store import CheckpointStore
+from llama_c4.profiling.cli import build_benchmark_parser, print_report
+from llama_c4.profiling.interleave import Result, run_interleaved_in_process
+from llama_c4.profiling.workload import random_batch, set_up_cpu_run
 from llama_c4.run.build import build_engine
 from llama_c4.run.estimate import build_run_plan
 from llama_c4.training_plan import Progress
-from llama_c4.tuning.cli import build_benchmark_parser, print_report
-from llama_c4.tuning.interleave import Result, run_interleaved_in_process
-from llama_c4.tuning.workload import random_batch, set_up_cpu_run
 
 NO_CHECKPOINT, ASYNC, BLOCKING = "no state", "written beside training", "training waits"
 """Candidate names, which are keys in the JSON output."""

@@ -29,9 +29,9 @@ from torch.utils.flop_counter import flop_registry
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, TrainingError, UserError
 from llama_c4.config.schema import RunConfig
+from llama_c4.profiling.timed_run import train_briefly
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.training_plan import Update
-from llama_c4.tuning.timed_run import train_briefly
 
 WARMUP_UPDATES = 2
 """Updates before the counted one, so that compilation is finished and the optimizer state exists."""

@@ -39,14 +39,14 @@ from llama_c4.launch.sweeps.cost_forecast import (
 from llama_c4.launch.sweeps.sweep import read_sweep
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
+from llama_c4.profiling.protocol import TimingProtocol
+from llama_c4.profiling.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, find_recorded_rate
+from llama_c4.profiling.tuner import run_candidate
 from llama_c4.run.build import check_tuning, describe_tuning_setup, set_up_run
 from llama_c4.run.data_checks import is_done, is_finished
 from llama_c4.run.estimate import build_run_plan, check_optimizer, estimate_run_memory
 from llama_c4.run.memory_fit import check_memory, choose_memory_settings, resolve_auto
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.tuning.protocol import TimingProtocol
-from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, RECORDS, add_record, check_records, find_recorded_rate
-from llama_c4.tuning.tuner import run_candidate
 
 logger = get_logger(__name__)
 

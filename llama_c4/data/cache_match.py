@@ -42,7 +42,7 @@ from llama_c4.data.sources.build import (
 )
 from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import SourceFile
-from llama_c4.data.sources.hub import download_tokenizer
+from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.sources.text_files import translate_read_errors
 from llama_c4.data.tokenization.tokenizer import compute_file_fingerprint, read_tokenizer
 

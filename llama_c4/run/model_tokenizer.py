@@ -9,7 +9,7 @@ from llama_c4.checkpoint.weights import StoredWeights, Weights
 from llama_c4.config.errors import DataError
 from llama_c4.config.formatting import format_value
 from llama_c4.config.schema import RunConfig, TextConfig, TokenFilesConfig
-from llama_c4.data.sources.hub import download_tokenizer
+from llama_c4.data.sources.hub_streaming import download_tokenizer
 from llama_c4.data.tokenization.tokenizer import UNUSED_PREFIX, Tokenizer, load_cached_tokenizer, read_tokenizer
 from llama_c4.data.tokenization.tokenizer_json import as_utf8, parse, read_vocabulary
 from llama_c4.metrics.readers import read_json

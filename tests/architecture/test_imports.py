@@ -19,7 +19,7 @@ ADAPTERS = {
     "wandb": {"metrics/wandb/process.py"},
     "tensorboard": {"metrics/tensorboard_sink.py"},
     "wandb_workspaces": {"metrics/wandb/workspace.py"},
-    "datasets": {"data/sources/dataset_folder.py", "data/sources/hub.py", "data/sources/hub_corpus.py"},
+    "datasets": {"data/sources/dataset_folder.py", "data/sources/hub_streaming.py", "data/sources/hub_corpus.py"},
     "tokenizers": {
         "data/tokenization/detokenize.py",
         "data/tokenization/document_encoder.py",
@@ -79,7 +79,7 @@ FILES = sorted(PACKAGE.rglob("*.py"))
 @pytest.mark.parametrize("library", ADAPTERS)
 def test_library_is_imported_only_by_its_adapter(library: str) -> None:
     users = {str(f.relative_to(PACKAGE)) for f in FILES if library in find_imports(f)}
-    assert users <= ADAPTERS[library] | {f for f in users if f.startswith(("benchmark/", "tuning/"))}
+    assert users <= ADAPTERS[library] | {f for f in users if f.startswith(("benchmark/", "profiling/"))}
 
 
 def test_training_code_does_not_import_hydra() -> None:
@@ -106,7 +106,7 @@ def test_only_the_runtime_reads_the_environment() -> None:
         "commands/completion.py",
         "config/validation/sweep_limit.py",
         "config/composition/hydra_node.py",
-    } | {f for f in users if f.startswith(("benchmark/", "tuning/", "launch/"))}
+    } | {f for f in users if f.startswith(("benchmark/", "profiling/", "launch/"))}
 
 
 def test_durable_writes_go_through_atomic_io() -> None:
@@ -124,7 +124,7 @@ def test_components_take_their_config_section_not_the_root_config() -> None:
         "commands",
         "api",
         "benchmark",
-        "tuning",
+        "profiling",
         "launch",
         "campaign",
     }

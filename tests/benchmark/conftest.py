@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.tuning.conftest import _forks
+from tests.profiling.conftest import _forks
 
 __all__ = ["_forks"]  # autouse fixture
 

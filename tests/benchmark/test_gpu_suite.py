@@ -12,9 +12,9 @@ import torch
 from llama_c4.benchmark import gpu_suite
 from llama_c4.benchmark.gpu_suite import RUNS, build_run_overrides, format_page, run_suite
 from llama_c4.config.compose import compose_config
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.measure import measure_runs
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
 
 
 def cells(row: str) -> list[str]:

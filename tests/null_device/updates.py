@@ -10,10 +10,10 @@ import torch
 from torch._dynamo.utils import counters
 
 from llama_c4.config.compose import compose_config
+from llama_c4.profiling.timed_run import train_briefly
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.training_plan import Update
-from llama_c4.tuning.timed_run import train_briefly
 
 COUNTED = ("launches", "waits", "replays", "faults")
 

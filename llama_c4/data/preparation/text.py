@@ -33,8 +33,8 @@ from llama_c4.data.sources.c4_files import C4Files
 from llama_c4.data.sources.documents import (
     DocumentSource,
 )
-from llama_c4.data.sources.hub import fetch_latest_commit
 from llama_c4.data.sources.hub_corpus import HubCorpus
+from llama_c4.data.sources.hub_streaming import fetch_latest_commit
 from llama_c4.data.sources.local_corpus import FilesCorpus
 from llama_c4.data.sources.plain_text import matches_legacy_rule
 from llama_c4.data.tokenization.encode_pool import build_encoder

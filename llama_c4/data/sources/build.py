@@ -23,8 +23,8 @@ from llama_c4.data.cache import DTYPE
 from llama_c4.data.sources.c4_files import find_c4_files
 from llama_c4.data.sources.custom import CustomCorpus
 from llama_c4.data.sources.documents import DocumentSource, ReadProgress
-from llama_c4.data.sources.hub import HubDataset, download_tokenizer
 from llama_c4.data.sources.hub_corpus import HubCorpus
+from llama_c4.data.sources.hub_streaming import HubDataset, download_tokenizer
 from llama_c4.data.sources.local_corpus import FilesCorpus
 from llama_c4.data.sources.sample_corpus import SampleCorpus
 from llama_c4.data.tokenization.tokenizer import Tokenizer, read_tokenizer, train_tokenizer

@@ -24,7 +24,7 @@ from llama_c4.data.cache import TokenCache, partial_path
 from llama_c4.data.preparation import shards
 from llama_c4.data.preparation.prepare import prepare
 from llama_c4.data.preparation.shards import SplitWriter
-from llama_c4.data.sources import hub
+from llama_c4.data.sources import hub_streaming
 from llama_c4.data.tokenization import encode_pool
 from tests import processes
 from tests.data.small_corpus import VOCAB_SIZE, run, shard_bytes, text, write_corpus, write_rows
@@ -150,7 +150,7 @@ def test_preparation_resumes_after_a_hub_outage(data: C4FilesConfig, monkeypatch
 
     monkeypatch.setattr(encode_pool, "BATCH_DOCUMENTS", 4)
     monkeypatch.setattr(datasets, "load_dataset", rows)
-    monkeypatch.setattr(hub, "READ_DELAYS_SECONDS", (0.0,))
+    monkeypatch.setattr(hub_streaming, "READ_DELAYS_SECONDS", (0.0,))
     expected = shard_bytes(prepared(f"{data.cache_dir}-uninterrupted"))
     for error in (FileNotFoundError("403"), TimeoutError("timed out")):
         pending_errors[:] = [error]

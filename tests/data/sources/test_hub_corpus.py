@@ -16,7 +16,7 @@ from llama_c4.data.cache import TokenCache
 from llama_c4.data.cache_match import check_cache
 from llama_c4.data.preparation import text
 from llama_c4.data.preparation.prepare import prepare
-from llama_c4.data.sources.hub import stream_rows
+from llama_c4.data.sources.hub_streaming import stream_rows
 
 VOCABULARY = 270
 COMMITS = ["1" * 40, "2" * 40]

@@ -10,9 +10,9 @@ import pytest
 from llama_c4.commands.main import main
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.profiling.records import RECORDS, add_record
 from llama_c4.run.build import check_tuning, describe_tuning_setup
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.tuning.records import RECORDS, add_record
 from tests.campaign.slots import write_run
 
 

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 
 from llama_c4.config.errors import DivergedError
-from llama_c4.tuning.interleave import Result, Turns
+from llama_c4.profiling.interleave import Result, Turns
 
 
 def note(name: str, device: str, file: Path, turns: Turns) -> Result:

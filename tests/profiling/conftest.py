@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from llama_c4.tuning import measure
-from llama_c4.tuning.interleave import Candidate, Result, run_interleaved
+from llama_c4.profiling import measure
+from llama_c4.profiling.interleave import Candidate, Result, run_interleaved
 
 
 @pytest.fixture(autouse=True)

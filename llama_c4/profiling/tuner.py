@@ -25,14 +25,11 @@ from llama_c4.config.overrides.parser import read_overrides
 from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.config.workers import num_data_shards, num_workers
 from llama_c4.log import get_logger
-from llama_c4.runtime.device_and_precision import resolve_device_type
-from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
-from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
-from llama_c4.tuning.interleave import median_ratio
-from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.preset import build_tuned_overrides, format_overrides, save_preset
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tuning.records import (
+from llama_c4.profiling.interleave import median_ratio
+from llama_c4.profiling.measure import measure_runs
+from llama_c4.profiling.preset import build_tuned_overrides, format_overrides, save_preset
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.records import (
     LARGEST_MEMORY_SHARE,
     CandidateResult,
     Settings,
@@ -40,6 +37,9 @@ from llama_c4.tuning.records import (
     check_records,
     machine_settings,
 )
+from llama_c4.runtime.device_and_precision import resolve_device_type
+from llama_c4.runtime.hardware.cpu_cores import count_usable_cores
+from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 
 logger = get_logger(__name__)
 
@@ -308,7 +308,7 @@ def _save_best(
     path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
     print(f"best: {' '.join(format_overrides(best.settings))}; saved as {path}; to train with it:")
     print(f"  llama-c4 train {shlex.join(build_tuned_overrides(overrides))}")
-    from llama_c4.tuning.figures import render_tuning_figure, write_figure  # keep matplotlib out of the candidates
+    from llama_c4.profiling.figures import render_tuning_figure, write_figure  # keep matplotlib out of the candidates
 
     write_figure(records.with_name("benchmark.png"), render_tuning_figure(results))
 

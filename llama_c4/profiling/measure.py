@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from llama_c4.tuning.interleave import Result, Turns, run_interleaved
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.interleave import Result, Turns, run_interleaved
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
 
 
 def measure_runs(runs: Mapping[str, MeasuredRun], protocol: TimingProtocol) -> dict[str, Result]:
@@ -16,6 +16,6 @@ def measure_runs(runs: Mapping[str, MeasuredRun], protocol: TimingProtocol) -> d
 
 
 def _measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
-    from llama_c4.tuning.timed_run import measure
+    from llama_c4.profiling.timed_run import measure
 
     return measure(run, protocol, turns)

@@ -14,8 +14,8 @@ from llama_c4.config.conf_files import list_tuned_paths
 from llama_c4.config.errors import TrainingError
 from llama_c4.config.identity import select_settings
 from llama_c4.config.overrides.from_config import format_override
+from llama_c4.profiling.records import Settings, machine_settings
 from llama_c4.runtime.atomic_io import write_text
-from llama_c4.tuning.records import Settings, machine_settings
 
 
 def format_overrides(settings: Settings) -> list[str]:

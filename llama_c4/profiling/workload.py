@@ -9,8 +9,8 @@ import torch
 from llama_c4.config.compose import compose_config
 from llama_c4.config.schema import ModelConfig, RunConfig
 from llama_c4.data.batch import Batch
+from llama_c4.profiling.cli import build_overrides
 from llama_c4.runtime.device_and_precision import Runtime, build_runtime
-from llama_c4.tuning.cli import build_overrides
 
 
 def compose_cpu_config(options: argparse.Namespace, *overrides: str) -> RunConfig:

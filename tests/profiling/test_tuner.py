@@ -20,15 +20,15 @@ from llama_c4.config.identity import recipe_identity
 from llama_c4.config.overrides.from_config import format_override
 from llama_c4.parity.cases import TOLERANCES
 from llama_c4.parity.trace import trace_losses
+from llama_c4.profiling import preset, tuner
+from llama_c4.profiling.figures import render_tuning_figure
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.records import CandidateResult, machine_settings
+from llama_c4.profiling.timed_run import measure_matmul_flops
+from llama_c4.profiling.tuner import run_benchmark, run_candidate, tune
 from llama_c4.run.build import check_tuning
 from llama_c4.runtime.device_and_precision import build_runtime
-from llama_c4.tuning import preset, tuner
-from llama_c4.tuning.figures import render_tuning_figure
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tuning.records import CandidateResult, machine_settings
-from llama_c4.tuning.timed_run import measure_matmul_flops
-from llama_c4.tuning.tuner import run_benchmark, run_candidate, tune
 from tests.end_to_end.conftest import BUDGET, DATA, SHAPE
 
 TUNABLE_BUDGET = [item for item in BUDGET if "micro_batch_size" not in item]  # overrides are not tuned

@@ -7,7 +7,7 @@ from argparse import Namespace
 
 import pytest
 
-from llama_c4.tuning.cli import build_benchmark_parser, build_overrides, format_ratio, format_table, print_report
+from llama_c4.profiling.cli import build_benchmark_parser, build_overrides, format_ratio, format_table, print_report
 
 
 def test_options_are_typed_and_map_to_overrides() -> None:

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 import torch
 
+from llama_c4.profiling.cpu_budget import BenchmarkSize
+from llama_c4.profiling.protocol import TimingProtocol
+from llama_c4.profiling.stopwatch import Stopwatch
+from llama_c4.profiling.time_breakdown import PhaseTimer
 from llama_c4.trainer.engine import StepOutcome
-from llama_c4.tuning.cpu_budget import BenchmarkSize
-from llama_c4.tuning.protocol import TimingProtocol
-from llama_c4.tuning.stopwatch import Stopwatch
-from llama_c4.tuning.time_breakdown import PhaseTimer
 
 
 def test_host_syncs_are_counted_during_warmup(monkeypatch: pytest.MonkeyPatch) -> None:

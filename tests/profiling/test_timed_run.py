@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from llama_c4.config.compose import compose_config
+from llama_c4.profiling.timed_run import train_briefly
 from llama_c4.runtime.device_and_precision import build_runtime
 from llama_c4.trainer.gradient_accumulators import ACCUMULATORS
 from llama_c4.training_plan import Update
-from llama_c4.tuning.timed_run import train_briefly
 from tests.end_to_end.conftest import DATA, SHAPE
 
 

@@ -19,6 +19,13 @@ from llama_c4.data.loading.worker_streams import SharedStream, SplitStream
 from llama_c4.model.accounting import flops_per_target
 from llama_c4.model.ops.linear import emulates_bfloat16, get_matmul_dtype
 from llama_c4.optim.lr_schedule import build_lr_function
+from llama_c4.profiling.cpu_budget import BenchmarkSize, fit_to_cpu_budget
+from llama_c4.profiling.interleave import Result, Turns
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.sequential_workers import SequentialWorkers
+from llama_c4.profiling.stopwatch import PROFILED_UPDATES, Stopwatch
+from llama_c4.profiling.time_breakdown import PhaseTimer, TimedEngine
+from llama_c4.profiling.workload import random_batch
 from llama_c4.run.build import (
     build_engine,
     build_exact_runtime,
@@ -37,13 +44,6 @@ from llama_c4.trainer.engine import Engine, Record, StepOutcome
 from llama_c4.trainer.full_batch import FullBatchEngine
 from llama_c4.trainer.loop import Logger, Stream, train
 from llama_c4.training_plan import Progress, TrainingPlan, Update
-from llama_c4.tuning.cpu_budget import BenchmarkSize, fit_to_cpu_budget
-from llama_c4.tuning.interleave import Result, Turns
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tuning.sequential_workers import SequentialWorkers
-from llama_c4.tuning.stopwatch import PROFILED_UPDATES, Stopwatch
-from llama_c4.tuning.time_breakdown import PhaseTimer, TimedEngine
-from llama_c4.tuning.workload import random_batch
 
 
 @final

@@ -10,12 +10,12 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError, DivergedError
+from llama_c4.profiling.interleave import classify_failure, median_ratio, run_interleaved, run_interleaved_fresh
+from llama_c4.profiling.measure import measure_runs
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
 from llama_c4.runtime.compilation import CompilationError
-from llama_c4.tuning.interleave import classify_failure, median_ratio, run_interleaved, run_interleaved_fresh
-from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
 from tests.end_to_end.conftest import DATA, SHAPE
-from tests.tuning import candidates
+from tests.profiling import candidates
 
 SMALLEST = [*SHAPE, *DATA, "training.batch_tokens=64", "runtime.device=cpu", "runtime.threads=1"]
 

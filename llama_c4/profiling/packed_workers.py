@@ -19,12 +19,12 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.config.validation.rules import check_rules
 from llama_c4.log import get_logger
+from llama_c4.profiling.cli import Columns, format_ratio, format_table
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.measure import measure_runs
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol, build_single_model_config
+from llama_c4.profiling.records import check_records
 from llama_c4.runtime.atomic_io import append_json_line
-from llama_c4.tuning.cli import Columns, format_ratio, format_table
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol, build_single_model_config
-from llama_c4.tuning.records import check_records
 
 logger = get_logger(__name__)
 
@@ -77,7 +77,7 @@ def run_packed_benchmark(
         return 1
     if profile is not None:
         logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
-    from llama_c4.tuning.figures import render_packed_figure, write_figure  # keep matplotlib out of the candidates
+    from llama_c4.profiling.figures import render_packed_figure, write_figure  # keep matplotlib out of the candidates
 
     write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
     return int(not all(measured))

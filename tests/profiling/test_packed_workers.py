@@ -9,10 +9,10 @@ import pytest
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
-from llama_c4.tuning.cli import format_table
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.packed_workers import build_candidates, build_columns, run_packed_benchmark, with_workers
-from llama_c4.tuning.protocol import TimingProtocol
+from llama_c4.profiling.cli import format_table
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.packed_workers import build_candidates, build_columns, run_packed_benchmark, with_workers
+from llama_c4.profiling.protocol import TimingProtocol
 from tests.end_to_end.conftest import DATA, SHAPE
 
 SMALLEST = [*SHAPE, *DATA, "topology=packed4_awc", "training.batch_tokens=192", "training.micro_batch_size=3"]

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from llama_c4.config.conf_files import group_choices
-from llama_c4.tuning.interleave import Result, median_ratio
+from llama_c4.profiling.interleave import Result, median_ratio
 
 Columns = Mapping[str, Callable[[Result], str]]
 """Column heading → function that formats a candidate's cell."""

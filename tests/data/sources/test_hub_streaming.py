@@ -17,9 +17,9 @@ import huggingface_hub
 import pytest
 
 from llama_c4.config.errors import DataError
-from llama_c4.data.sources import hub
+from llama_c4.data.sources import hub_streaming
 from llama_c4.data.sources.documents import ReadProgress
-from llama_c4.data.sources.hub import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, HubDataset, download_tokenizer
+from llama_c4.data.sources.hub_streaming import OPEN_DELAYS_SECONDS, READ_DELAYS_SECONDS, HubDataset, download_tokenizer
 
 REVISION = "1588ec454efa1a09f29cd18ddd04fe05fc8653a2"
 ROWS = 1000
@@ -53,7 +53,7 @@ class FakeHub:
 
 def read(fake: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, waits: list[float] | None = None) -> list[str]:
     monkeypatch.setattr(datasets, "load_dataset", fake)
-    monkeypatch.setattr(hub, "BOOKMARK_ROWS", 100)
+    monkeypatch.setattr(hub_streaming, "BOOKMARK_ROWS", 100)
     source = HubDataset("allenai/c4", "en", revision=REVISION, sleep=(waits if waits is not None else []).append)
     return [document.text.decode() for document in source.documents("train", ReadProgress())]
 
@@ -238,11 +238,11 @@ def test_retry_settings_and_log_filters_are_restored(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(datasets.config, "STREAMING_OPEN_MAX_RETRIES", 7)
     monkeypatch.setattr(datasets.config, "STREAMING_READ_MAX_RETRIES", 8)
-    rows = hub.stream_rows(rows_that_break({}), "name", pytest.fail)
+    rows = hub_streaming.stream_rows(rows_that_break({}), "name", pytest.fail)
     next(rows)
     assert state() == (1, 1, 1)
     rows.close()
     assert state() == (7, 8, 0)
     with pytest.raises(DataError):
-        list(hub.stream_rows(rows_that_break({1: [ValueError()]}), "name", pytest.fail))
+        list(hub_streaming.stream_rows(rows_that_break({1: [ValueError()]}), "name", pytest.fail))
     assert state() == (7, 8, 0)

@@ -8,11 +8,11 @@ from pathlib import Path
 from llama_c4.config.errors import TrainingError
 from llama_c4.log import get_logger
 from llama_c4.metrics import formatting
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.records import CandidateResult
 from llama_c4.report.plotting.palette import LIGHT, MARKERS, get_line_style
 from llama_c4.report.plotting.render import Axes, render_custom_png
 from llama_c4.runtime.atomic_io import atomic_write, describe_write_error
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.records import CandidateResult
 
 logger = get_logger(__name__)
 

@@ -10,13 +10,13 @@ import torch
 
 from llama_c4.config.compose import compose_config
 from llama_c4.config.errors import ConfigError
+from llama_c4.profiling import throughput
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.throughput import run_throughput_benchmark, with_micro_batch
 from llama_c4.run.estimate import estimate_run_memory
 from llama_c4.runtime.hardware.memory import read_total_memory
-from llama_c4.tuning import throughput
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tuning.throughput import run_throughput_benchmark, with_micro_batch
-from tests.tuning.test_tuner import SMALLEST
+from tests.profiling.test_tuner import SMALLEST
 
 PROTOCOL = TimingProtocol(warmup=1, windows=1, updates=1, use_real_data=False, limit_seconds=600)
 

@@ -17,13 +17,19 @@ from llama_c4.config.schema import FullBatchConfig, RunConfig
 from llama_c4.config.sweep import Job, plan_sweep
 from llama_c4.config.workers import num_data_shards
 from llama_c4.log import get_logger
+from llama_c4.profiling.cli import Columns, format_table
+from llama_c4.profiling.interleave import Result
+from llama_c4.profiling.measure import measure_runs
+from llama_c4.profiling.protocol import MeasuredRun, TimingProtocol
+from llama_c4.profiling.records import (
+    LARGEST_MEMORY_SHARE,
+    CandidateResult,
+    add_record,
+    check_records,
+    machine_settings,
+)
+from llama_c4.profiling.tuner import format_result
 from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
-from llama_c4.tuning.cli import Columns, format_table
-from llama_c4.tuning.interleave import Result
-from llama_c4.tuning.measure import measure_runs
-from llama_c4.tuning.protocol import MeasuredRun, TimingProtocol
-from llama_c4.tuning.records import LARGEST_MEMORY_SHARE, CandidateResult, add_record, check_records, machine_settings
-from llama_c4.tuning.tuner import format_result
 
 logger = get_logger(__name__)
 
@@ -80,7 +86,7 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
         if (successful := [candidate for candidate in candidates if candidate.rate])
     }
     if measured:
-        from llama_c4.tuning.figures import render_throughput_figure, write_figure  # matplotlib
+        from llama_c4.profiling.figures import render_throughput_figure, write_figure  # matplotlib
 
         write_figure(records.with_name("benchmark-throughput.png"), render_throughput_figure(measured))
     if is_interrupted:

@@ -16,14 +16,14 @@ from llama_c4.config.schema import PackedConfig, RunConfig
 from llama_c4.data.batch import Batch
 from llama_c4.model.arena import ArenaLayout
 from llama_c4.optim.lr_schedule import build_worker_lrs
+from llama_c4.profiling.protocol import build_single_model_config
+from llama_c4.profiling.time_breakdown import PhaseTimer, TimedEngine
 from llama_c4.run.build import build_engine
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.topology.gossip_mixing import mix_
 from llama_c4.topology.graphs import build_topology
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.training_plan import TrainingPlan, Update
-from llama_c4.tuning.protocol import build_single_model_config
-from llama_c4.tuning.time_breakdown import PhaseTimer, TimedEngine
 
 
 @final

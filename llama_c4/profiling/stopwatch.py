@@ -16,13 +16,13 @@ import torch
 from torch._dynamo.utils import counters
 
 from llama_c4.config.errors import ConfigError
+from llama_c4.profiling.cpu_budget import BenchmarkSize
+from llama_c4.profiling.interleave import Turns
+from llama_c4.profiling.protocol import TimingProtocol
+from llama_c4.profiling.time_breakdown import PhaseTimer
 from llama_c4.runtime.device_and_precision import Runtime
 from llama_c4.trainer.engine import Record, StepOutcome
 from llama_c4.training_plan import Progress, Update
-from llama_c4.tuning.cpu_budget import BenchmarkSize
-from llama_c4.tuning.interleave import Turns
-from llama_c4.tuning.protocol import TimingProtocol
-from llama_c4.tuning.time_breakdown import PhaseTimer
 
 PROFILED_UPDATES = 3
 
