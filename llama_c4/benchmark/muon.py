@@ -1,6 +1,6 @@
 """Benchmark one Muon step on a model's layer matrices: torch's per-matrix loop against our batched version.
 
-The candidates run interleaved, in separate processes (see `tuning.interleave`). torch always orthogonalizes in
+The candidates run interleaved, in separate processes (see `profiling.interleave`). torch always orthogonalizes in
 bfloat16; our version is measured in both float32 and bfloat16.
 
     python -m llama_c4.benchmark.muon --model 20m

@@ -1,6 +1,6 @@
 """Benchmark a training update or an evaluation pass against other libraries, with the same weights and tokens.
 
-The candidates run interleaved in separate processes, one pass per turn (see `tuning.interleave`). The table shows the
+The candidates run interleaved in separate processes, one pass per turn (see `profiling.interleave`). The table shows the
 median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss, which
 confirms that all candidates did the same work.
 

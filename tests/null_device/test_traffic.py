@@ -22,9 +22,9 @@ for work in works:
     compiled = torch.compile(work)
     compiled()
     traffic = Traffic(Speeds(1, 1, 1, 1))
-    with _generated_kernels(traffic.note), traffic:
+    with _generated_kernels(traffic.record), traffic:
         compiled()
-    print(round(sum(calls.moved for calls in traffic.calls.values())))
+    print(round(sum(calls.bytes_moved for calls in traffic.calls.values())))
 """
 
 
