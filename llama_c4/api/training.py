@@ -85,7 +85,7 @@ def train_single_run(overrides: Sequence[str]) -> int:
         def train(config: RunConfig) -> int:
             work = open_run_inputs(config, overrides)  # missing tokens are reported before torch is imported
             job = describe_job(config, overrides)
-            return run_hydra_job(job, lambda: _import_run_training()(config, work=work, standalone=True))
+            return run_hydra_job(job, lambda: _import_run_training()(config, inputs=work, standalone=True))
 
         return run_agent_command(config, train) if is_sweep_point(config) else train(config)
 
@@ -95,7 +95,7 @@ def train_sweep(overrides: Sequence[str]) -> int:
     check_first_job(overrides)
     from llama_c4.launch.sweeps.sweep import run_sweep
 
-    return run_sweep(list(overrides), train=lambda config, work: _import_run_training()(config, work=work))
+    return run_sweep(list(overrides), train=lambda config, inputs: _import_run_training()(config, inputs=inputs))
 
 
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:
