@@ -1,14 +1,18 @@
 """Alignment of gradient noise and consensus errors with the Hessian at one checkpoint.
 
-Let ḡ and H be the gradient and Hessian of the mean loss over one virtual epoch. There are three kinds of directions:
+Let ḡ and H be the gradient and Hessian of the mean loss over one virtual epoch (a fixed number of training tokens).
+There are three kinds of directions:
 
     noise       v_k = g_k - ḡ, where g_k is the gradient of the k-th sampled training-size batch
     random      Rademacher vectors (independent elements ±1)
     consensus   e_i = x_i - x̄ for each packed worker, with H evaluated at x̄
 
-For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.estimators.quadratic_forms`). A
-part is one pass over the epoch for a group of directions of one kind. It saves the number of finished blocks and a
-running sum per direction. A resumed noise part recomputes its gradients, which are about 3% of its work.
+For each kind we report the means of v'Hv and |v|, and Σ v'Hv / Σ |v|² (see `dynamics.estimators.quadratic_forms`).
+Consensus errors exist only for packed workers (simulated decentralized training).
+
+The work is split into resumable parts. Each part is one pass over the epoch for a group of directions of one kind, and
+saves the number of finished blocks (sequences) and a running sum per direction. When a noise part resumes, it
+recomputes its gradients, which are about 3% of its work.
 
 Notation: D = number of parameters.
 """

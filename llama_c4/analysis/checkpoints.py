@@ -71,7 +71,8 @@ class AnalyzedWeights:
         name: `model`, `mean` or a worker name such as `worker_002`.
         update: Number of completed updates.
         weights: Tensors by name, on the CPU.
-        workers: Each worker's weights, for consensus errors. Empty unless `weights` is the workers' mean.
+        workers: Weights of each packed worker (simulated decentralized training), for consensus errors. Empty unless
+            `weights` is the workers' mean.
         folder: Output folder for the results.
     """
 

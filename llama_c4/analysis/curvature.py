@@ -1,4 +1,4 @@
-"""Curvature and gradient noise of the loss at one checkpoint, measured on a probe set.
+"""Curvature and gradient noise of the loss at one checkpoint, measured on a probe set (fixed batches).
 
     extremes    largest and smallest eigenvalues of the Hessian H, and the top eigenvalue of each layer's diagonal block
     sharpness   top eigenvalue relative to the optimizer's stability threshold:
@@ -12,7 +12,8 @@
 
 Quantities that can also be recorded during training have the same keys there (see `dynamics.recording`). The `_error`
 of an eigenvalue or curvature is its sampling error, estimated from the two halves of the probe set (see `SplitHalf`).
-Its `_residual` measures solver convergence. Each part is computed by a single process.
+An eigenvalue's `_residual` measures solver convergence. The study is split into parts (one estimator on the whole set
+or on one half), each computed by a single process.
 
 Notation: D = number of parameters.
 """
@@ -161,7 +162,7 @@ class CurvatureStudy:
             for rank, ritz in enumerate(values, start=1):
                 scalars[f"extremes/{end}_{rank}"] = ritz.value
                 scalars[f"extremes/{end}_{rank}_residual"] = ritz.residual
-        return scalars | {"extremes/asymmetry": extremes.asymmetry} | _convergence_info("extremes", extremes)
+        return scalars | {"extremes/asymmetry": extremes.asymmetry} | _describe_convergence("extremes", extremes)
 
     def _measure_relative_sharpness(self, subset: str, state: SearchState) -> JsonScalars:
         assert self._threshold.scale is not None
@@ -172,7 +173,7 @@ class CurvatureStudy:
         scalars = {"sharpness/relative": top.value, "sharpness/relative_residual": top.residual}
         if isinstance(shared_factor := self._threshold.preconditioner, float):
             scalars["sharpness/preconditioned"] = top.value / shared_factor
-        return {**scalars, "sharpness/relative_asymmetry": extremes.asymmetry} | _convergence_info(
+        return {**scalars, "sharpness/relative_asymmetry": extremes.asymmetry} | _describe_convergence(
             "sharpness", extremes
         )
 
@@ -237,10 +238,10 @@ class CurvatureStudy:
         samples, steps, seed = self._config.density_samples, self._config.density_steps, self._config.seed
         density = spectral_density(self._build_hessian(), samples=samples, steps=steps, seed=seed, state=state)
         summary = summarize_density(density)
-        products = int(summary.scalars.pop("spectrum/hessian_products"))
+        num_hvps = int(summary.scalars.pop("spectrum/hessian_products"))
         arrays = {name: values.tolist() for name, values in summary.arrays.items()}
-        return {**summary.scalars, **arrays, "hessian_products": products}
+        return {**summary.scalars, **arrays, "hessian_products": num_hvps}
 
 
-def _convergence_info(group: str, extremes: Extremes) -> JsonScalars:
+def _describe_convergence(group: str, extremes: Extremes) -> JsonScalars:
     return {f"{group}/is_converged": extremes.is_converged, "hessian_products": extremes.products}

@@ -1,9 +1,10 @@
 """One virtual epoch of data for an analysis: either the first training epoch, or equally many unseen tokens.
 
-Blocks and batches are formed as in training. Packed workers that share one stream each take every N-th row of an
+A virtual epoch is a fixed number of training tokens. Blocks (sequences of T targets) and batches are formed as in
+training. If packed workers (simulated decentralized training) share one stream, each takes every N-th block of an
 update, so one update yields N batches.
 
-Notation: N = number of workers that split each update, T = targets per block.
+Notation: N = number of workers that split each update, T = targets (predicted tokens) per block.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ def open_epoch(
     max_updates = min(num_updates or plan.num_updates, plan.num_updates)
     first_epoch = takewhile(lambda update: update.epoch == 1, map(plan.update, range(max_updates)))
     updates = [range(update.first_block, update.end_block) for update in first_epoch]
-    workers = num_data_shards(config.topology)
+    num_workers = num_data_shards(config.topology)
     seed = broadcast_to_workers(data_seed(config.runtime), (worker or 0) + 1)[worker or 0]
     if name == "seen":
         stream = build_stream(
@@ -103,13 +104,13 @@ def open_epoch(
             seed=seed,
             total_blocks=plan.total_blocks,
             device=device,
-            num_workers=workers,
+            num_workers=num_workers,
             is_full_batch=is_batch_whole_set(config.data, config.training),
         )
     else:
         stream, start = _open_unseen(config.data, cache, plan, num_blocks=updates[-1].stop, seed=seed, device=device)
         updates = [range(start + positions.start, start + positions.stop) for positions in updates]
-    return Epoch(name, stream, tuple(updates), workers, plan.context_length)
+    return Epoch(name, stream, tuple(updates), num_workers, plan.context_length)
 
 
 def _open_unseen(
@@ -131,7 +132,7 @@ def _open_unseen(
     last_block = min(trained_blocks, order.capacity) - 1
     start = order.span(order.find_span(last_block)).end_position if last_block >= 0 else 0
     if start + num_blocks > order.capacity:
-        needed = group_tokens_needed(
+        required_tokens = group_tokens_needed(
             start + num_blocks,
             shard_tokens=data.shard_tokens,
             group_size=group_size,
@@ -140,7 +141,7 @@ def _open_unseen(
         )
         raise DataError(
             f"analysis.epochs=[unseen]: {cache.path} has {cache.train.num_tokens} training tokens, but an unseen "
-            f"epoch after the run's training data needs {needed}. {_format_hint(cache, needed)}"
+            f"epoch after the run's training data needs {required_tokens}. {_format_hint(cache, required_tokens)}"
         )
     stream = open_group_stream(
         cache,
@@ -154,10 +155,10 @@ def _open_unseen(
     return stream, start
 
 
-def _format_hint(cache: TokenCache, needed: int) -> str:
+def _format_hint(cache: TokenCache, required_tokens: int) -> str:
     if cache.train.complete:
         return "The corpus has no more tokens. Set analysis.epochs=[seen] or reduce analysis.updates."
     return (
-        f"Prepare more with the run's settings (`llama-c4 prepare … data.train_tokens={needed}`), or set "
+        f"Prepare more with the run's settings (`llama-c4 prepare … data.train_tokens={required_tokens}`), or set "
         "analysis.epochs=[seen]."
     )

@@ -1,4 +1,7 @@
-"""Line probes along the update that follows a checkpoint, for the whole update and for each block separately."""
+"""Line probes: the loss at several points along the update that follows a checkpoint.
+
+The loss is measured along the whole update, and along the update of each parameter block (layer) separately.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ WHOLE_STEP = "whole"
 
 
 class LineStudy:
-    """`Study` of the loss along an update. It uses the `line/` keys of training, with a `/BLOCK` suffix for blocks.
+    """`Study` of the loss along an update.
+
+    Results use the same `line/` keys as measurements during training, with a `/BLOCK` suffix for a single block.
 
     Args:
         model: Holds the checkpoint's weights.
@@ -34,12 +39,12 @@ class LineStudy:
     name = "line"
 
     def __init__(
-        self, model: LanguageModel, probe_set: ProbeSet, change: Tensor, progress: MeasurementProgress
+        self, model: LanguageModel, probe_set: ProbeSet, weight_delta: Tensor, progress: MeasurementProgress
     ) -> None:
         self._model, self._objective, self._progress = model, Objective(model, probe_set), progress
         self.settings: Mapping[str, Any] = {"probe_set": f"{probe_set.name}:{probe_set.digest[:16]}"}
-        self._change, self._blocks = change, build_blocks(self._objective.layout)
-        updated = {name for name, step in self._objective.layout.named_views(change) if step.any()}
+        self._change, self._blocks = weight_delta, build_blocks(self._objective.layout)
+        updated = {name for name, step in self._objective.layout.named_views(weight_delta) if step.any()}
         self.parts = tuple(block or WHOLE_STEP for block, names in self._blocks.items() if updated.intersection(names))
 
     def run(self, name: str, part: Part) -> None:

@@ -43,7 +43,7 @@ class Study(Protocol):
 
     @property
     def settings(self) -> Mapping[str, Any]:
-        """JSON values of all settings that affect the result, other than the weights and the run's recipe."""
+        """JSON values of all settings that affect the result, other than the weights and the run's config."""
 
     @property
     def parts(self) -> Sequence[str]:
@@ -63,7 +63,8 @@ def run_study(study: Study, folder: Path, metadata: Mapping[str, Any]) -> Path |
     the result, so different settings or weights never overwrite an existing file.
 
     Args:
-        metadata: Leading fields of the record, which identify the checkpoint, its weights and the recipe.
+        metadata: Leading fields of the record, which identify the checkpoint, its weights and the run's recipe (the
+            settings that affect training).
 
     Returns:
         The path of the result, or None if other processes are still working on parts.
@@ -116,8 +117,8 @@ def _write_result(result_path: Path, record: Mapping[str, Any], arrays: Mapping[
             with atomic_write(path) as file:
                 np.savez(file, **arrays)  # type: ignore[arg-type]
         except OSError as error:
-            needed = sum(array.nbytes for array in arrays.values())
-            raise TrainingError(describe_write_error(path, error, needed_bytes=needed)) from error
+            num_bytes = sum(array.nbytes for array in arrays.values())
+            raise TrainingError(describe_write_error(path, error, needed_bytes=num_bytes)) from error
     write_json(result_path, record)
 
 

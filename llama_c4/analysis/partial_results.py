@@ -46,7 +46,8 @@ def make_result_folder(folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise CheckpointError(
-            f"{folder}: cannot create the folder ({error.strerror}). Results are stored with the run."
+            f"{folder}: cannot create the folder ({error.strerror}). Analysis results are saved inside the run folder, "
+            "so it must be writable."
         ) from error
 
 

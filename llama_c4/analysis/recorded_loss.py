@@ -1,8 +1,9 @@
 """Check that a checkpoint of a full-batch run reproduces the loss that was recorded at its weights.
 
 The update after a checkpoint starts from its weights, and the run records the loss of each micro-batch of that update.
-After the last update, the end-of-epoch loss on the training sample is used instead. A match confirms that the weights,
-the tokens and the model implementation are the same as in training.
+The final checkpoint has no following update, so it is checked against the loss on a sample of the training data that
+was recorded at the end of the epoch. A match confirms that the weights, the tokens and the model implementation are the
+same as in training.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from llama_c4.trainer.micro_batch_records import read_micro_batches
 from llama_c4.trainer.reproducibility import MAX_DRIFT, select_evenly_spaced
 
 LossComparison = tuple[str, float, float]
-"""(Description of the data, recomputed mean loss, recorded mean loss), in nats per target."""
+"""(Description of the data, recomputed mean loss, recorded mean loss), in nats per token."""
 
 
 def check_recorded_loss(

@@ -53,7 +53,8 @@ def run_analysis(
         path: A run folder, an epoch checkpoint or a checkpoint file.
         overrides: Overrides of runtime.*, data.cache_dir and dynamics.hessian.
         at: Updates whose checkpoints to analyze, for a run folder. None selects the latest checkpoint.
-        worker: Index of a packed worker. None selects the model, or the workers' mean.
+        worker: Index of a packed worker (simulated decentralized training). None selects the workers' mean, or the only
+            model of an ordinary run.
 
     Returns:
         0, even if other processes are still working.
@@ -121,7 +122,7 @@ def open_analysis(
 
     Args:
         path: See `run_analysis`.
-        local_overrides: Extra overrides for a machine that only plans the work for another machine.
+        local_overrides: Extra overrides that apply only on this machine, when it plans work that will run on a cluster.
 
     Raises:
         UserError: See `run_analysis`.
@@ -201,7 +202,7 @@ def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
     run_dir = find_run_folder(path)
     try:
         if run_dir is None or inputs.stored.workers:
-            raise CheckpointError(f"{path}: not a single-model checkpoint inside its run folder")
+            raise CheckpointError(f"{path} holds packed workers or is not inside its run folder")
         step = read_next_update(run_dir, analyzed.update, analyzed.weights)
     except CheckpointError as error:
         raise CheckpointError(
@@ -209,12 +210,17 @@ def _build_line_studies(inputs: _StudyInputs) -> list[Study]:
             f"checkpoint with --at, or remove line from analysis.measures. Cause: {error}"
         ) from error
     if missing := analyzed.weights.keys() - step.keys():
-        logger.info(f"update {next_update} was saved without {', '.join(sorted(missing))}; these tensors stay fixed")
+        logger.info(
+            f"the saved update {next_update} does not include {', '.join(sorted(missing))}; the line probe keeps "
+            "these tensors fixed"
+        )
     full_step = {
         name: step.get(name, torch.zeros(())).double().expand_as(weight) for name, weight in analyzed.weights.items()
     }
-    change = FlatLayout.from_model(inputs.model).flatten(full_step)
-    return [LineStudy(inputs.model, _build_probe_set(inputs), change.to(inputs.model.output_head), _build_progress())]
+    weight_delta = FlatLayout.from_model(inputs.model).flatten(full_step)
+    return [
+        LineStudy(inputs.model, _build_probe_set(inputs), weight_delta.to(inputs.model.output_head), _build_progress())
+    ]
 
 
 def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
@@ -232,7 +238,7 @@ def _build_probe_set(inputs: _StudyInputs) -> ProbeSet:
         cache.train,
         num_blocks=trained_blocks,
         wanted=num_sequences,
-        batch_size=min(settings.batch_size or num_sequences, max(1, num_sequences // PROBE_BATCHES)),
+        batch_size=min(settings.batch_size or num_sequences, max(1, num_sequences // MIN_PROBE_BATCHES)),
         context_length=length,
         device=inputs.runtime.device,
     )
@@ -288,8 +294,8 @@ STUDIES: dict[str, Callable[[_StudyInputs], list[Study]]] = {
     "alignment": _build_alignment_studies,
     "line": _build_line_studies,
 }
-"""Study builder for each name in `analysis.measures`. All studies are built, and thus validated, before any runs."""
-PROBE_BATCHES = 8
+"""Study builder for each name in `analysis.measures`. All studies are built and validated before the first starts."""
+MIN_PROBE_BATCHES = 8
 """Minimum number of batches in a probe set, for the split-half errors and the gradient noise scale."""
 
 

@@ -19,7 +19,7 @@ class AnalysisConfig:
     measures: tuple[Literal["curvature", "alignment", "line"], ...] = observation(min_length=1)
     """Studies to run. curvature: extreme eigenvalues, sharpness, spectral density and noise scale on a probe set.
     alignment: Hessian quadratic forms of gradient noise, random directions and consensus errors over a whole epoch.
-    line: the loss along the next update, for the whole model and for each block.
+    line: the loss along the next update, for the whole model and for each layer.
     """
     seed: Seed = observation()
     """Seed for random directions and batch sampling."""
@@ -38,7 +38,7 @@ class AnalysisConfig:
     tolerance: float = observation(gt=0, lt=1)
     """Curvature: Lanczos tolerance for each eigenvalue's residual, relative to the largest eigenvalue."""
     max_products: int = observation(gt=1)
-    """Curvature: maximum Hessian-vector products per eigenvalue search. Each one stores a model-sized vector."""
+    """Curvature: maximum Hessian-vector products per eigenvalue search. Each stores a model-sized vector."""
     density_samples: int = observation(gt=0)
     """Curvature: random vectors for the spectral density and the trace. A standard error needs at least two."""
     density_steps: int = observation(gt=1)

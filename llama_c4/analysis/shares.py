@@ -1,7 +1,7 @@
 """Split an analysis into work units for cluster jobs.
 
 Each unit is a function call with JSON arguments that loads its own checkpoint. Job folders store the names and
-arguments of `measure_part` and `state_result`, so they must not change.
+arguments of `measure_part` and `state_result`, so these must not be renamed. In both, `state` means a checkpoint.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def shares(
 
 
 def measure_part(*, study: str, part: str, **of_state: Any) -> str:
-    """Finish one part of a study.
+    """Finish one part of a study. `of_state` holds the arguments that `shares` yields for the checkpoint.
 
     Raises:
         TrainingError: Another process has locked the part.

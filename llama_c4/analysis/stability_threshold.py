@@ -28,7 +28,8 @@ class Threshold:
         lr: Learning rate of the last update before the checkpoint, or of the first update at initialization.
         scale: S from `stability_scale`, [D]; None if there is no optimizer state or no known stability threshold.
         ball: Unit ball of the update norm for sign descent and Muon; None for other optimizers.
-        preconditioner: Result of `optim.stability_threshold.preconditioner`.
+        preconditioner: Scalar or per-element factor for the preconditioned sharpness (see
+            `optim.stability_threshold.preconditioner`); None if it is unavailable.
     """
 
     lr: float
@@ -43,7 +44,8 @@ def build_threshold(
     """Rebuild the optimizer from a checkpoint and compute its stability threshold.
 
     Args:
-        optimizer_state: None for the mean of packed workers.
+        optimizer_state: None for the mean of packed workers (simulated decentralized training), which has no optimizer
+            state.
         update: Number of completed updates.
         worker: Packed worker whose optimizer settings to use.
     """

@@ -1,13 +1,13 @@
 """Benchmark an exact Hessian-vector product (HVP) against a gradient and against other libraries.
 
 All candidates use the same weights, tokens, direction and allocator. They run interleaved, in separate processes (see
-`profiling.interleave`). We measure CPU time, which is less sensitive to other load than wall time. `error` is the relative
-error against a float64 HVP, and `peak` is the peak memory of the process.
+`profiling.interleave`). We measure CPU time, which is less sensitive to other load than wall time. `error` is the
+relative error against a float64 HVP, and `peak` is the peak memory of the process.
 
     python -m llama_c4.benchmark.curvature --micro-batch-size 4 --context-length 256
 
-The unit of cost is a training gradient, with fused attention and the chunked loss. A gradient with the
-twice-differentiable reference implementations ("plain forms") costs more.
+The unit of cost is a training gradient, with fused attention and the chunked loss. The candidate "gradient, plain
+forms" uses the twice-differentiable reference implementations and costs more.
 
 The other libraries must be installed: pip install curvlinops-for-pytorch hessian-eigenthings. curvlinops needs SiLU
 written as x · sigmoid(x), because torch has no forward-mode derivative for the backward pass of SiLU.
@@ -40,7 +40,7 @@ from llama_c4.run.build import build_run_model
 
 REFERENCE_BACKENDS = ("runtime.attention=reference", "runtime.loss=plain")
 TRAINING_BACKENDS = ("runtime.loss=chunked",)
-Product = Callable[[], Tensor]
+TimedFunction = Callable[[], Tensor]
 
 
 def _build_objective(options: argparse.Namespace, *backend_overrides: str) -> Objective:
@@ -56,12 +56,12 @@ def _write_reference(options: argparse.Namespace, path: Path, turns: Turns) -> R
     return {}
 
 
-def _build_gradient(backend_overrides: Sequence[str], options: argparse.Namespace, stack: ExitStack) -> Product:
+def _build_gradient(backend_overrides: Sequence[str], options: argparse.Namespace, stack: ExitStack) -> TimedFunction:
     objective = _build_objective(options, *backend_overrides)
     return lambda: objective.layout.flatten(objective.gradients_of_sum(objective.probe_set.batches[0]))
 
 
-def _build_our_hvp(keeps_graph: bool, options: argparse.Namespace, stack: ExitStack) -> Product:
+def _build_our_hvp(keeps_graph: bool, options: argparse.Namespace, stack: ExitStack) -> TimedFunction:
     objective = _build_objective(options, *TRAINING_BACKENDS)
     operator, vector = DoubleBackward(objective), random_direction(objective, 0)
     stack.enter_context(twice_differentiable(objective.model))  # type: ignore[arg-type]
@@ -70,7 +70,7 @@ def _build_our_hvp(keeps_graph: bool, options: argparse.Namespace, stack: ExitSt
     return lambda: operator(vector)
 
 
-def _build_eigenthings_hvp(options: argparse.Namespace, stack: ExitStack) -> Product:
+def _build_eigenthings_hvp(options: argparse.Namespace, stack: ExitStack) -> TimedFunction:
     """Build the exact HVP of hessian-eigenthings, which is a plain double backward."""
     from hessian_eigenthings.operators import HessianOperator
 
@@ -89,7 +89,7 @@ def _plain_gate(joint: Tensor) -> Tensor:
     return gate * torch.sigmoid(gate) * up
 
 
-def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> Product:
+def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> TimedFunction:
     from curvlinops import HessianLinearOperator
 
     objective = _build_objective(options, *REFERENCE_BACKENDS)
@@ -119,7 +119,7 @@ def _build_curvlinops_hvp(options: argparse.Namespace, stack: ExitStack) -> Prod
     return lambda: operator @ vector
 
 
-CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], Product]] = {
+CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], TimedFunction]] = {
     "gradient": partial(_build_gradient, TRAINING_BACKENDS),
     "gradient, plain forms": partial(_build_gradient, REFERENCE_BACKENDS),
     "llama_c4": partial(_build_our_hvp, False),
@@ -131,11 +131,11 @@ CANDIDATES: dict[str, Callable[[argparse.Namespace, ExitStack], Product]] = {
 
 def _measure(name: str, options: argparse.Namespace, reference: Path, turns: Turns) -> Result:
     with ExitStack() as stack:
-        product = CANDIDATES[name](options, stack)
+        compute = CANDIDATES[name](options, stack)
 
         def update() -> tuple[float, float]:
             start = time.process_time()
-            actual = product()
+            actual = compute()
             seconds = time.process_time() - start
             expected = torch.load(reference, mmap=True)
             return seconds, float((actual.double() - expected).norm() / expected.norm())

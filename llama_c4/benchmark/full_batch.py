@@ -66,6 +66,7 @@ def measure(options: argparse.Namespace) -> dict[str, Result]:
         name: {
             "status": "measured",
             "seconds": samples,
+            # CPU seconds to add one gradient to the accumulator.
             "adding": None if name == PLAIN else time_accumulator_add(gradients, name),
         }
         for name, samples in seconds.items()

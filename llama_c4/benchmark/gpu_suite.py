@@ -4,8 +4,9 @@
 
 The suite runs `llama-c4 parity`, the training runs that have performance goals, and the output head benchmark. It
 spends the remaining time on `llama-c4 benchmark`, which saves the fastest settings as `runtime=tuned`. All steps use
-random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit. Its
-result is saved immediately, to the records file or a text file, and to a Markdown page for the docs.
+random tokens, so there is nothing to prepare or download. Each step runs in separate processes with a time limit.
+Results are saved after every step: training runs in the records file, and the output of other commands in text files. A
+Markdown summary for the docs is updated at the same time.
 
 `--trial` is a smoke test with a tiny model on the CPU. It skips tuning, and its numbers are meaningless.
 
@@ -78,7 +79,7 @@ class Goal:
         bound: Threshold to meet.
         is_lower_bound: True if the value must be at least `bound`, False if at most.
         format_spec: Format of the value.
-        published: Best value published for the reference system, on a GH200.
+        published: Best value published for the reference system (WangZesen/tiny-llm), on a GH200.
     """
 
     label: str
@@ -105,42 +106,73 @@ class Goal:
         return f"| {self.label:48s} | {value_text:>9s} | {goal_text:>11s} | {verdict:12s} | {published_text:>9s} |"
 
 
-def _rate(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
+def _build_throughput_getter(run: str, *, baseline: str | None = None) -> Callable[[Results], float]:
     """Build a getter for a run's throughput in targets per second, or relative to a baseline run."""
     return lambda results: (
         results[run]["targets_per_second"] / (results[baseline]["targets_per_second"] if baseline else 1)
     )
 
 
-def _cuda_graph_loss_error(results: Results) -> float:
+def _compute_cuda_graph_loss_error(results: Results) -> float:
     """Compute the largest relative difference between the losses with and without a CUDA graph."""
     pairs = zip(results["accumulation-graph"]["losses"], results["accumulation"]["losses"], strict=True)
     return max(abs(with_graph / without - 1) for with_graph, without in pairs)
 
 
-def _largest(key: str) -> Callable[[Results], float | None]:
+def _build_max_getter(key: str) -> Callable[[Results], float | None]:
     """Build a getter for the maximum of `key` over all runs that report it."""
     return lambda results: max((run[key] for run in results.values() if run.get(key) is not None), default=None)
 
 
 GOALS = (
-    Goal("20m, 128 × 1024 targets per update: targets/s", _rate("20m"), 1.9e6, True, published=1.842e6),
+    Goal(
+        "20m, 128 × 1024 targets per update: targets/s", _build_throughput_getter("20m"), 1.9e6, True, published=1.842e6
+    ),
     Goal("20m, peak memory: GiB", lambda r: r["20m"]["peak_memory_bytes"] / 2**30, 12, False, ".1f", 20.5),
-    Goal("90m, 32 × 1024 targets per update: targets/s", _rate("90m"), 513e3, True, published=513e3),
-    Goal("packed-4 vs one model, same batch", _rate("packed-4", baseline="20m"), 0.98, True, ".2f", 0.98),
-    Goal("packed-8 vs one model, same batch", _rate("packed-8", baseline="20m"), 0.96, True, ".2f", 0.93),
-    Goal("20m, 11 × (4 × 512) as a CUDA graph: targets/s", _rate("accumulation-graph"), 900e3, True, published=854e3),
+    Goal("90m, 32 × 1024 targets per update: targets/s", _build_throughput_getter("90m"), 513e3, True, published=513e3),
+    Goal(
+        "packed-4 vs one model, same batch",
+        _build_throughput_getter("packed-4", baseline="20m"),
+        0.98,
+        True,
+        ".2f",
+        0.98,
+    ),
+    Goal(
+        "packed-8 vs one model, same batch",
+        _build_throughput_getter("packed-8", baseline="20m"),
+        0.96,
+        True,
+        ".2f",
+        0.93,
+    ),
+    Goal(
+        "20m, 11 × (4 × 512) as a CUDA graph: targets/s",
+        _build_throughput_getter("accumulation-graph"),
+        900e3,
+        True,
+        published=854e3,
+    ),
     # This run is host-bound. The published value is for updates without gradient accumulation.
-    Goal("20m, 11 × (4 × 512), no CUDA graph: targets/s", _rate("accumulation"), 187e3, True, published=187e3),
-    # Over 170 bfloat16 updates with nondeterministic reductions. `parity` checks the first updates more tightly.
-    Goal("max relative loss difference, graph vs no graph", _cuda_graph_loss_error, 0.01, False, ".1e"),
-    Goal("recompilations after warm-up, max over runs", _largest("recompilations"), 0, False),
-    Goal("host syncs per update, max over runs", _largest("host_syncs_per_update"), 0, False, ".2f"),
+    Goal(
+        "20m, 11 × (4 × 512), no CUDA graph: targets/s",
+        _build_throughput_getter("accumulation"),
+        187e3,
+        True,
+        published=187e3,
+    ),
+    # The bound is loose because it covers 170 nondeterministic bfloat16 updates. `parity` has tighter bounds.
+    Goal("max relative loss difference, graph vs no graph", _compute_cuda_graph_loss_error, 0.01, False, ".1e"),
+    Goal("recompilations after warm-up, max over runs", _build_max_getter("recompilations"), 0, False),
+    Goal("host syncs per update, max over runs", _build_max_getter("host_syncs_per_update"), 0, False, ".2f"),
 )
 
 
 def build_run_overrides(run: str, *, is_trial: bool) -> list[str]:
-    """Build a run's training overrides. A trial keeps the number of micro-batches, with one short sequence in each."""
+    """Build a run's training overrides.
+
+    With `is_trial`, the number of micro-batches stays the same, but each holds one short sequence.
+    """
     settings = {"model": "20m", "runtime": "gpu", "model.context_length": 1024, **RUNS[run]}
     if is_trial:
         targets = int(settings["training.micro_batch_size"]) * int(settings["model.context_length"])
@@ -187,8 +219,10 @@ def run_suite(names: Sequence[str], *, records: Path, budget_minutes: float, is_
             append_json_line(records, {"benchmark": "gpu_suite", "run": name, "overrides": overrides, **result})
             results[name] = result
         result = results[name]
-        rate = f"{result['targets_per_second']:,.0f} targets/s" if "targets_per_second" in result else result["reason"]
-        logger.info(f"{name}: {result['status']}, {rate}")
+        outcome = (
+            f"{result['targets_per_second']:,.0f} targets/s" if "targets_per_second" in result else result["reason"]
+        )
+        logger.info(f"{name}: {result['status']}, {outcome}")
         write_text(output_dir / "page.md", format_page(results, is_trial=is_trial))
     print(f"\n{format_page(results, is_trial=is_trial)}")
     return int(any(result["status"] != "measured" for result in results.values()))
@@ -201,12 +235,12 @@ def _run_command(name: str, output_path: Path, *, is_trial: bool, limit_seconds:
         args += TRIAL_ARGS[name].split()
     try:
         with output_path.open("w") as output:
-            code = subprocess.run([sys.executable, "-m", *args], stdout=output, timeout=limit_seconds).returncode
+            exit_code = subprocess.run([sys.executable, "-m", *args], stdout=output, timeout=limit_seconds).returncode
     except subprocess.TimeoutExpired:
         return {"status": "time_out", "reason": f"took longer than {limit_seconds:.0f} seconds"}
     finally:
         print(output_path.read_text(), end="")
-    return {"status": "error" if code else "measured", "reason": f"exit code {code}"}
+    return {"status": "error" if exit_code else "measured", "reason": f"exit code {exit_code}"}
 
 
 def format_page(results: Results, *, is_trial: bool) -> str:
@@ -248,12 +282,14 @@ def main() -> None:
         parser.exit(2, f"torch {torch.__version__} found no CUDA device. Use --trial for a smoke test on the CPU.\n")
     names = [name for name in options.runs if not options.trial or name in RUNS or name in TRIAL_ARGS]
     try:
-        code = run_suite(names, records=options.records, budget_minutes=options.budget_minutes, is_trial=options.trial)
+        exit_code = run_suite(
+            names, records=options.records, budget_minutes=options.budget_minutes, is_trial=options.trial
+        )
     except TrainingError as error:
         parser.exit(error.exit_code, f"{error}\n")
     except KeyboardInterrupt:
         parser.exit(EXIT_INTERRUPTED, "interrupted; the finished steps are saved\n")
-    parser.exit(code)
+    parser.exit(exit_code)
 
 
 if __name__ == "__main__":

@@ -1,13 +1,14 @@
 """Benchmark data loading against other libraries, with the same tokens on the same machine.
 
-Prepares a cache of 97,656 blocks of 1,024 tokens (200 MB), and the same tokens in each other loader's format. Every
-loader yields shuffled epochs of int64 batches of 32 blocks. Each epoch runs in a new process with one torch thread, and
-the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed first epoch checks
-that each loader yields every block exactly once, and warms the page cache.
+Prepares a cache of 97,656 blocks (sequences) of 1,024 tokens (200 MB), and the same tokens in each other loader's
+format. Every loader yields shuffled epochs of int64 batches of 32 blocks. Each epoch runs in a new process with one
+torch thread, and the loaders are interleaved (A B C A B C …). Opening the data is timed, imports are not. An untimed
+first epoch checks that each loader yields every block exactly once, and warms the page cache.
 
 The table shows millions of tokens per second of CPU time (of the whole process tree, which is insensitive to other
-load) and of wall time, as medians over the rounds. The speedup of the first candidate is the median of the per-round
-ratios. Our loader yields inputs and targets; the others yield only blocks.
+load) and of wall time, as medians over the rounds. "our speedup" compares the first candidate (llama_c4 by default)
+with each loader, as the median of the per-round ratios. Our loader yields inputs and targets; the others yield only
+blocks.
 
     python -m llama_c4.benchmark.loading --litdata-python litdata-env/bin/python
 
@@ -293,17 +294,17 @@ def main(args: Sequence[str] | None = None) -> None:
         blocks = Blocks(Path(folder), options.rows, options.context_length, options.batch_size)
         write_tokens(blocks, shard_tokens=options.shard_tokens)
         results = measure(blocks, names=options.candidates, rounds=options.rounds, packages=packages)
-    first = results[options.candidates[0]]
+    first_result = results[options.candidates[0]]
 
-    def rate(key: str, row: Result) -> str:
+    def format_throughput(key: str, row: Result) -> str:
         rates = [options.rows * options.context_length / seconds / 1e6 for seconds in row[key]]
         return f"{median(rates):.1f} ({min(rates):.0f}..{max(rates):.0f})"
 
     columns: Columns = {
-        "M tokens/CPU-s": partial(rate, "cpu_seconds"),
-        "M tokens/s": partial(rate, "seconds"),
-        "our speedup (CPU)": lambda row: format_ratio(row, first, "cpu_seconds"),
-        "our speedup (wall)": lambda row: format_ratio(row, first),
+        "M tokens/CPU-s": partial(format_throughput, "cpu_seconds"),
+        "M tokens/s": partial(format_throughput, "seconds"),
+        "our speedup (CPU)": lambda row: format_ratio(row, first_result, "cpu_seconds"),
+        "our speedup (wall)": lambda row: format_ratio(row, first_result),
         "first batch s": lambda row: f"{median(row['first_batch_seconds']):.3f}",
         "peak MiB": lambda row: f"{max(row['peak_bytes']) / 2**20:.0f}",
     }

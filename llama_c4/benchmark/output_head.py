@@ -34,18 +34,18 @@ HeadLoss = Callable[[Tensor, Tensor, Tensor], Tensor]
 """(Hidden states [rows, C], weight [V, C], labels [rows]) → summed cross-entropy, []."""
 
 
-def _ours(hidden: Tensor, weight: Tensor, labels: Tensor, *, form: LossImpl) -> Tensor:
+def _our_loss(hidden: Tensor, weight: Tensor, labels: Tensor, *, form: LossImpl) -> Tensor:
     with torch.autocast(hidden.device.type, dtype=torch.bfloat16):
         return cross_entropy_sum(hidden, weight, labels, impl=form)
 
 
 @cache
-def _kernels(device: str, vocabulary: int) -> ChunkKernels:
+def _compile_kernels(device: str, vocabulary: int) -> ChunkKernels:
     return compile_chunk_kernels(SOFTMAX_ROWS[device], vocabulary)
 
 
-def _ours_compiled(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
-    kernels = _kernels(hidden.device.type, len(weight))
+def _our_compiled_loss(hidden: Tensor, weight: Tensor, labels: Tensor) -> Tensor:
+    kernels = _compile_kernels(hidden.device.type, len(weight))
     with torch.autocast(hidden.device.type, dtype=torch.bfloat16):
         return cross_entropy_sum(hidden, weight, labels, impl="chunked", kernels=kernels)
 
@@ -73,10 +73,10 @@ def _build_cut_cross_entropy_loss() -> HeadLoss:
 
 
 CANDIDATES: Mapping[str, Callable[[], HeadLoss]] = {
-    "plain": lambda: partial(_ours, form="plain"),
-    "plain, compiled": lambda: torch.compile(partial(_ours, form="plain"), dynamic=False),
-    "chunked": lambda: partial(_ours, form="chunked"),
-    "chunked, compiled": lambda: _ours_compiled,
+    "plain": lambda: partial(_our_loss, form="plain"),
+    "plain, compiled": lambda: torch.compile(partial(_our_loss, form="plain"), dynamic=False),
+    "chunked": lambda: partial(_our_loss, form="chunked"),
+    "chunked, compiled": lambda: _our_compiled_loss,
     "torch, chunked": _build_torch_loss,
     "liger-kernel": _build_liger_loss,
     "cut-cross-entropy": _build_cut_cross_entropy_loss,

@@ -1,15 +1,16 @@
 """Benchmark a training update or an evaluation pass against other libraries, with the same weights and tokens.
 
-The candidates run interleaved in separate processes, one pass per turn (see `profiling.interleave`). The table shows the
-median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss, which
+The candidates run interleaved in separate processes, one pass per turn (see `profiling.interleave`). The table shows
+the median seconds per pass, the median per-round speedup, the peak memory of the process, and the final loss, which
 confirms that all candidates did the same work.
 
     python -m llama_c4.benchmark.peers --model 20m --precision float32
     python -m llama_c4.benchmark.peers --evaluation --candidates llama_c4 "plain torch" transformers litgpt
 
-"same levers" candidates get our performance settings: the page-retaining allocator, the --mkl kernels and torch's fused
-AdamW. Peers that are not installed are reported as missing. Install litgpt without dependencies, which would downgrade
-huggingface_hub below the version that transformers needs:
+Candidates marked "same levers" get the same performance settings as llama_c4: an allocator that keeps freed pages, the
+kernels selected by --mkl, and torch's fused AdamW. Libraries that are not installed are reported as missing. Install
+litgpt with --no-deps, because its dependencies would downgrade huggingface_hub below the version that transformers
+needs:
 
     pip install transformers accelerate
     pip install --no-deps litgpt lightning pytorch-lightning lightning-utilities torchmetrics

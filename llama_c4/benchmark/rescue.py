@@ -1,7 +1,8 @@
 """Benchmark the overhead of a recovery checkpoint: micro-steps with no save, an asynchronous save and a blocking save.
 
-The three candidates are interleaved in one process, and differences are computed per round. The micro-steps of a turn
-must take longer than the write. Otherwise the wait for the rest of the write counts as checkpoint overhead.
+The three candidates are interleaved in one process, and differences are computed per round. In each turn, a candidate
+saves once and runs --micro-steps forward and backward passes. Choose enough passes to outlast the asynchronous write;
+otherwise the wait for the rest of the write counts as checkpoint overhead.
 
     python -m llama_c4.benchmark.rescue --model 20m --micro-steps 4 --rounds 10
 """

@@ -2,10 +2,10 @@
 
     python -m llama_c4.benchmark.traffic model=20m runtime=gpu data=markov
 
-Traffic is derived from the operands, so the result needs a CUDA device but does not depend on its speed. Each operand
-counts once, with the number of elements that the kernel can access, and twice if the kernel mutates it. No cache reuse
-between kernels is assumed. A kernel's minimum time is the larger of its memory time and its compute time. Kernels
-inside a CUDA graph are not counted.
+The command needs a CUDA device, but the result does not depend on the device's speed, because traffic is computed from
+operand sizes. Each operand counts once, with the number of elements that the kernel can access, and twice if the kernel
+mutates it. No cache reuse between kernels is assumed. A kernel's minimum time is the larger of its memory time and its
+compute time. Kernels inside a CUDA graph are not counted.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ SPEEDS = {
 @final
 @dataclass(frozen=True)
 class Speeds:
-    """Assumed GPU speeds: memory bandwidth in bytes/s, and FLOP/s for matmuls and both attention passes."""
+    """Assumed GPU speeds: memory bandwidth in bytes/s, and FLOP/s for matmuls (`products`) and attention."""
 
     memory: float
     products: float
@@ -131,10 +131,12 @@ def _count_bytes_moved(func: Any, args: Sequence[Any], kwargs: dict[str, Any], o
         written += is_mutated * size
         read += 0 if is_mutated and (argument.is_out or schema.name in OVERWRITES) else size
     input_storages = {tensor.untyped_storage().data_ptr() for tensor in _list_tensors((args, kwargs))}
-    new = [tensor for tensor in _list_tensors(output) if tensor.untyped_storage().data_ptr() not in input_storages]
-    if not new and not written:
+    new_outputs = [
+        tensor for tensor in _list_tensors(output) if tensor.untyped_storage().data_ptr() not in input_storages
+    ]
+    if not new_outputs and not written:
         return 0
-    written += sum(map(_count_bytes, new))
+    written += sum(map(_count_bytes, new_outputs))
     if schema.name in GATHERS:
         read -= max(0, _count_bytes(args[0]) - written)
     return read + written
@@ -215,8 +217,10 @@ def main(args: Sequence[str] | None = None) -> None:
     """Count the traffic and print the table. Exits with code 2 if there is no GPU or an override is invalid."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("overrides", nargs="*", metavar="OVERRIDE", help="overrides, as for llama-c4 train")
-    for option, (default, unit) in SPEEDS.items():
-        parser.add_argument(f"--{option}", type=float, default=default, metavar="N", help=f"{unit}; default: {default}")
+    for option, (default, help_text) in SPEEDS.items():
+        parser.add_argument(
+            f"--{option}", type=float, default=default, metavar="N", help=f"{help_text}; default: {default}"
+        )
     options = parser.parse_intermixed_args(args)
     speeds = Speeds(*(1e12 * getattr(options, option.replace("-", "_")) for option in SPEEDS))
     try:

@@ -5,8 +5,8 @@
 extrapolation, (4 Δ(ε) - Δ(2ε)) / 3, has an error of O(ε⁴) at twice the cost.
 
 Truncation error grows as ε², and rounding error as |∇L| / ε. The error thus scales with the gradient, not with H v, and
-HVPs along low-curvature directions are inaccurate. Rayleigh quotients and extreme eigenvalues tolerate this; vectors do
-not. Measure the error with `linear_operators.operator_noise`.
+HVPs along low-curvature directions are inaccurate. Rayleigh quotients and extreme eigenvalues are insensitive to this
+error, but the vector H v itself is not. Measure the error with `linear_operators.operator_noise`.
 
 Notation: D = number of parameters.
 """
@@ -33,7 +33,7 @@ MIN_STEP = {torch.float64: 1e-12, torch.float32: 1e-5, torch.bfloat16: 1e-3}
 """Smallest r without a warning. On a small trained Llama in float32, H v for a random v is off by 0.6% at r = 1e-5 and
 by 7% at 1e-6."""
 MAX_STEP = 1e-2
-"""Largest r without a warning. On that model, H v for the top eigenvector is off by 5% at 1e-2 and 30% at 3e-2."""
+"""Largest r without a warning. On the same Llama, H v for the top eigenvector is off by 5% at 1e-2 and 30% at 3e-2."""
 
 
 class FiniteDifferences:
@@ -79,11 +79,11 @@ class FiniteDifferences:
     def step(self, vector: Tensor) -> float:
         """Compute the step size ε for a direction [D]; infinite for v = 0."""
         objective = self._objective
-        largest = 0.0
-        for weight, part in zip(objective.parameters, objective.layout.views(vector), strict=True):
+        max_norm_ratio = 0.0
+        for weight, component in zip(objective.parameters, objective.layout.views(vector), strict=True):
             floor = self._floor_rms * math.sqrt(weight.numel())
-            largest = max(largest, norm(part) / max(norm(weight.detach()), floor))
-        return self._resolve_relative_step() / largest if largest else math.inf
+            max_norm_ratio = max(max_norm_ratio, norm(component) / max(norm(weight.detach()), floor))
+        return self._resolve_relative_step() / max_norm_ratio if max_norm_ratio else math.inf
 
     def _resolve_relative_step(self) -> float:
         # Autocast is only known when the product is computed, so the constructor cannot check the step.
@@ -92,11 +92,11 @@ class FiniteDifferences:
         step = self._relative_step
         if step is None:
             return RELATIVE_STEP[self._order][dtype]
-        smallest = MIN_STEP.get(dtype, MIN_STEP[torch.bfloat16])
-        if not smallest <= step <= MAX_STEP:
+        min_step = MIN_STEP.get(dtype, MIN_STEP[torch.bfloat16])
+        if not min_step <= step <= MAX_STEP:
             warnings.warn(
-                f"relative_step={step:g}: {'rounding' if step < smallest else 'truncation'} error makes "
-                f"Hessian-vector products unreliable. Use {smallest:g} to {MAX_STEP:g} for {dtype}, or the default.",
+                f"relative_step={step:g}: {'rounding' if step < min_step else 'truncation'} error makes "
+                f"Hessian-vector products unreliable. Use {min_step:g} to {MAX_STEP:g} for {dtype}, or the default.",
                 RuntimeWarning,
                 stacklevel=4,
             )

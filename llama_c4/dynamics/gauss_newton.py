@@ -5,7 +5,7 @@ closed form, Λ a = p·a - p (p'a), because a double backward pass through the l
 tensors. G is the Hessian without the network's own curvature. It is positive semi-definite and equals the Fisher matrix
 of the model's predictive distribution (Martens 2020, arXiv 1412.1193).
 
-Notation: V = vocabulary size, D = number of parameters, w = number of targets.
+Notation: V = vocabulary size, D = number of parameters, w = number of targets (predicted tokens).
 """
 
 from __future__ import annotations

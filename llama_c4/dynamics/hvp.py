@@ -1,8 +1,9 @@
 """Exact Hessian-vector products (HVPs) by double backward: H v = ∇ <∇L, v>, with H the Hessian of the mean loss.
 
-The gradient's autograd graph is built once per batch and reused for any number of directions. The full gradient value
-is never computed (see `model.double_backward.linear`). The model must support second derivatives: wrap the call in
-`twice_differentiable`. Batches are weighted by their number of targets.
+The gradient's autograd graph is built once per batch and reused for any number of directions. Only the graph is needed,
+so the linear layers skip computing the values of their weight gradients (see `model.double_backward.linear`). The model
+must support second derivatives: wrap the call in `twice_differentiable`. Batches are weighted by their number of
+targets (predicted tokens).
 
 Notation: D = number of parameters.
 """
@@ -55,20 +56,20 @@ class DoubleBackward:
         # A single batch needs no accumulation, so float64 would only double the memory.
         total = objective.zeros(self.dtype if len(objective.probe_set.batches) == 1 else torch.float64)
         for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
-            products = self._backward(gradients, vector, retain_graph=bool(self._cached_graphs))
-            objective.add(total, products, divisor=objective.probe_set.num_targets)
+            hvps = self._backward(gradients, vector, retain_graph=bool(self._cached_graphs))
+            objective.add(total, hvps, divisor=objective.probe_set.num_targets)
         return total.to(self.dtype)
 
     def quadratic_forms(self, vectors: Sequence[Tensor]) -> list[float]:
         """Compute v'Hv for each direction, accumulating in float64. Only one HVP is in memory at a time."""
         objective = self._objective
-        parts = [objective.layout.views(vector) for vector in vectors]
+        components = [objective.layout.views(vector) for vector in vectors]
         forms = [0.0] * len(vectors)
         for gradients in self._cached_graphs or map(self._build_graph, objective.probe_set.batches):
             for index, vector in enumerate(vectors):
                 retain_graph = bool(self._cached_graphs) or index + 1 < len(vectors)
-                products = self._backward(gradients, vector, retain_graph)
-                forms[index] += math.fsum(map(dot, products, parts[index]))
+                hvps = self._backward(gradients, vector, retain_graph)
+                forms[index] += math.fsum(map(dot, hvps, components[index]))
         return [form / objective.probe_set.num_targets for form in forms]
 
     def _build_graph(self, batch: Batch) -> tuple[Tensor, ...]:
@@ -77,9 +78,11 @@ class DoubleBackward:
 
     def _backward(self, gradients: tuple[Tensor, ...], vector: Tensor, retain_graph: bool) -> tuple[Tensor, ...]:
         # A gradient without a graph is constant: its part of the Hessian is zero.
-        parts = self._objective.layout.views(vector)
+        components = self._objective.layout.views(vector)
         differentiable = [
-            (gradient, part) for gradient, part in zip(gradients, parts, strict=True) if gradient.requires_grad
+            (gradient, component)
+            for gradient, component in zip(gradients, components, strict=True)
+            if gradient.requires_grad
         ]
         if not differentiable:
             return tuple(torch.zeros_like(p) for p in self._objective.parameters)

@@ -2,8 +2,8 @@
 
     A v_j = β_(j-1) v_(j-1) + α_j v_j + β_j v_(j+1),   V'V = I,   V'A V = T (tridiagonal)
 
-The eigenvalues θ of T (Ritz values) converge first at both ends of the spectrum. For symmetric A, the Ritz pair (θ, V
-s) has the residual |A V s - θ V s| = β_k |s_k|, and some eigenvalue of A is within that distance of θ. Without
+The eigenvalues θ of T (Ritz values) converge first at both ends of the spectrum. For symmetric A, the Ritz pair (θ, Vs)
+has the residual |A V s - θ V s| = β_k |s_k|, and some eigenvalue of A is within that distance of θ. Without
 reorthogonalization, rounding produces spurious copies of converged eigenvalues: three copies of the largest after 120
 steps on a small Llama. Each new vector is therefore orthogonalized twice against the basis. This keeps V'V = I up to
 rounding, so no eigenvalue appears more often than its multiplicity.
@@ -37,8 +37,8 @@ class Ritz:
     Attributes:
         value: θ.
         residual: |A x - θ x| for the unit Ritz vector x. Some eigenvalue is within this distance of θ.
-        error: Estimate of |θ - λ|: residual² / gap, where gap is the distance to the nearest other Ritz value. Equals
-            the residual until that falls below gap / 2.
+        error: Estimate of |θ - λ|: residual² / gap, where gap is the distance to the nearest other Ritz value. If the
+            residual is at least gap / 2, this is the residual itself.
     """
 
     value: float
@@ -79,7 +79,7 @@ class Lanczos:
         self._basis = torch.empty(capacity + 1, operator.size, dtype=operator.dtype, device=operator.device)
         torch.div(start, norm(start), out=self._basis[0])
         self._diagonal, self._off_diagonal = list[float](), list[float]()  # α, β
-        self._asymmetry = self._largest = 0.0
+        self._asymmetry = self._largest = 0.0  # `_largest` is the maximum of |A v_j| so far
 
     @property
     def products(self) -> int:

@@ -3,7 +3,7 @@
 A `MatVec` is a matrix-free operator v ↦ A v on [D]. The curvature operators (`hvp`, `finite_differences`,
 `gauss_newton`) and the wrappers here all implement it. Lanczos and the trace and density estimators accept any of them.
 
-Notation: D = number of parameters, D_B = number of parameters in a block.
+Notation: D = number of parameters, D_B = number of parameters in a diagonal block.
 """
 
 from __future__ import annotations

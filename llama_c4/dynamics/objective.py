@@ -1,8 +1,8 @@
-"""The objective under study: the mean loss over a named, fixed set of batches, as a function of the weights.
+"""The objective under study: the mean loss over a probe set (fixed batches), as a function of the weights.
 
-L(θ) = (1/w) Σ_i Σ_(targets of batch i) loss, in nats per target, where w is `num_targets` over all batches. Batches may
-differ in size; the result is never a mean of batch means. All losses, gradients and Hessians in this package come from
-here, so measurements at different updates use the same tokens.
+L(θ) = (1/w) Σ_i Σ_(targets of batch i) loss, in nats per target (predicted token), where w is `num_targets` over all
+batches. Batches may differ in size; the result is never a mean of batch means. All losses, gradients and Hessians in
+this package come from here, so measurements at different updates use the same tokens.
 
 Notation: B = sequences, T = tokens, D = number of parameters, w = number of targets.
 """
@@ -25,7 +25,7 @@ from llama_c4.dynamics.flat_params import FlatLayout
 
 
 class LossModel(Protocol):
-    """A single model, without a worker axis, that exposes a summed loss."""
+    """A single model (not several workers stacked along a leading dimension) that exposes a summed loss."""
 
     def loss_sum(self, tokens: Tensor, targets: Tensor) -> Tensor:
         """Compute the summed loss over all non-ignored targets."""
@@ -126,7 +126,7 @@ class Objective:
     any random number generator.
 
     Args:
-        model: Need not support second derivatives. Hand-written backward passes support only the first.
+        model: Only first derivatives are required, so the model may use hand-written backward passes.
         probe_set: Must be on the model's device.
 
     Attributes:
@@ -162,7 +162,7 @@ class Objective:
         return self.wide_gradient().to(self.dtype)
 
     def wide_gradient(self) -> Tensor:
-        """Compute ∇L, [D], accumulated over batches and returned in float64."""
+        """Compute ∇L, [D], like `gradient`, but return it in float64 ("wide") without rounding to the model's dtype."""
         total = self.zeros()
         for batch in self.probe_set.batches:
             self.add(total, self.gradients_of_sum(batch), divisor=self.probe_set.num_targets)
@@ -201,8 +201,8 @@ class Objective:
 
         @torch.no_grad()
         def move(direction: Tensor, step: float) -> None:
-            for p, original, part in zip(self.parameters, originals, self.layout.views(direction), strict=True):
-                p.copy_(original).add_(part, alpha=step)
+            for p, original, component in zip(self.parameters, originals, self.layout.views(direction), strict=True):
+                p.copy_(original).add_(component, alpha=step)
 
         try:
             yield move

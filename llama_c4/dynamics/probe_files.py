@@ -1,4 +1,4 @@
-"""Save and load probe sets, so that different runs can be measured on the same tokens.
+"""Save and load probe sets (fixed batches), so that different runs can be measured on the same tokens.
 
 A safetensors file stores each batch as int32 tensors `tokens.0`, `targets.0`, `tokens.1`, …, with -100 for ignored
 targets. Its metadata holds the name of the set and `ProbeSet.digest` as JSON. Measurement records carry the same
@@ -43,7 +43,10 @@ def load_probe_set(path: Path, *, device: torch.device | str = "cpu") -> ProbeSe
         with safe_open(path, framework="pt") as file:
             metadata = json.loads((file.metadata() or {}).get(KEY, "{}"))
             if metadata.get("format") != FORMAT:
-                raise DataError(f"{path}: not a probe set in the expected format ({FORMAT}).")
+                raise DataError(
+                    f"{path}: not a probe set file (expected format: {FORMAT}). A run that records dynamics saves its "
+                    "probe set as dynamics/probe_set_*.safetensors in its run folder."
+                )
             pairs = [
                 [file.get_tensor(f"{kind}.{index}").long() for kind in ("tokens", "targets")]
                 for index in range(len(file.keys()) // 2)

@@ -1,4 +1,4 @@
-"""Build probe sets from a run's training data."""
+"""Build probe sets (fixed batches for loss and curvature measurements) from a run's training data."""
 
 from __future__ import annotations
 
@@ -18,13 +18,15 @@ def spread_set(
     context_length: int,
     device: torch.device,
 ) -> ProbeSet:
-    """Build a probe set from evenly spaced blocks of a split. It depends only on the data, not on the run.
+    """Build a probe set from evenly spaced blocks (sequences) of a split.
+
+    The selection is deterministic and does not depend on a run's seed or data order.
 
     Args:
         num_blocks: Select from the first `num_blocks` blocks of the split.
         wanted: Number of blocks to select, capped at `num_blocks`.
         batch_size: Blocks per batch. The last batch may be smaller.
-        context_length: Targets per block.
+        context_length: Targets (predicted tokens) per block.
     """
     indices = select_evenly_spaced_blocks(num_blocks, max_blocks=wanted)
     count = len(indices)

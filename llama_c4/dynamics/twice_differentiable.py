@@ -21,7 +21,7 @@ from llama_c4.model.language_model import LanguageModel
 from llama_c4.runtime.seeding import make_generator
 from llama_c4.runtime.torch_modes import full_precision
 
-CHECKED_TOKENS = 4
+CHECK_SEQUENCE_LENGTH = 4
 """Sequence length of the self-check."""
 
 TOLERANCE = {torch.float32: 1e-3, torch.float64: 1e-9}
@@ -38,11 +38,14 @@ def twice_differentiable(model: LanguageModel) -> Iterator[LanguageModel]:
     derivative is missing a term.
 
     Raises:
-        ValueError: The model has a worker axis.
+        ValueError: The model holds several packed workers (simulated decentralized training).
         RuntimeError: The self-check failed. The original implementations are restored.
     """
     if model.num_workers is not None:
-        raise ValueError("curvature needs a single model: extract one worker or the workers' mean from the arena")
+        raise ValueError(
+            "curvature needs a single model, but this model holds several packed workers. Extract the weights of one "
+            "worker, or the workers' mean, from the arena (their flat parameter buffer)."
+        )
     device, dtype = model.output_head.device, model.output_head.dtype
     backends = build_backend("reference", device=device, dtype=dtype, head_size=0)  # only forced kernels use head_size
     backends = backends._replace(
@@ -72,7 +75,7 @@ def _get_backends(module: torch.nn.Module) -> dict[str, object]:
 
 
 def _sample_check_batch(model: LanguageModel) -> tuple[Tensor, Tensor]:
-    length = min(CHECKED_TOKENS, model.config.context_length)
+    length = min(CHECK_SEQUENCE_LENGTH, model.config.context_length)
     rng = make_generator(0, "check of second derivatives")
     ids = torch.randint(0, model.config.vocab_size, (1, length + 1), generator=rng)
     ids = ids.to(model.output_head.device)
@@ -97,12 +100,12 @@ def _check_second_derivatives(model: LanguageModel, original_loss: float) -> Non
         gradients = torch.autograd.grad(loss, parameters, create_graph=True)
         rng = make_generator(0, "directions that check second derivatives")
         u, v = (torch.randn(layout.size, generator=rng).to(parameters[0]) for _ in range(2))
-        products = [
+        hvps = [
             layout.flatten(torch.autograd.grad(gradients, parameters, layout.views(w), retain_graph=True))
             for w in (u, v)
         ]
-    difference = abs(dot(v, products[0]) - dot(u, products[1]))
-    if not difference <= tolerance * norm(u) * norm(products[1]):
+    difference = abs(dot(v, hvps[0]) - dot(u, hvps[1]))
+    if not difference <= tolerance * norm(u) * norm(hvps[1]):
         raise RuntimeError(
             f"the Hessian is not symmetric: v'Hu and u'Hv differ by {difference}. The second derivative of an "
             "operation in the model is missing a term."

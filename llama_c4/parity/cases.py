@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 Differences = tuple[float, float, float, float]
-"""Relative errors of the losses, first gradient, its worst tensor and the weight change; see `Trace.differences`."""
+"""Relative errors: losses, first gradient, worst tensor of that gradient, weight change. See `Trace.differences`."""
 
 TOLERANCES: dict[str, Differences] = {
     "float64": (1e-13, 1e-13, 1e-12, 1e-11),
@@ -27,17 +27,17 @@ PLAIN = (
 AUTO_BACKENDS = ("runtime.attention=auto", "runtime.loss=auto", "runtime.optimizer_kernel=auto")
 BFLOAT16 = ("runtime.precision=bfloat16",)
 SEQUENCES, UPDATES, WORKERS = 3, 2, 2
-"""Sequences per update, number of updates and number of packed workers."""
+"""Sequences per update, number of updates and number of packed workers (simulated decentralized training)."""
 LONGER_RUN = ("training.total_updates=6", "training.epoch_updates=6")
-"""The CUDA graph is captured after the update whose gradient is read and three more, then replayed twice."""
-SLICES = (
+"""Six updates: the first, whose gradient is compared, three more before the CUDA graph is captured, and two replays."""
+MULTI_CHUNK_BATCH = (
     "model.num_layers=1",
     "model.vocab_size=512",
     "model.context_length=64",
     "training.batch_tokens=16896",
     "training.micro_batch_size=264",
 )
-"""Two full chunks of the GPU's chunked loss plus a remainder, since the compiled kernel handles only full chunks."""
+"""A batch of two full loss chunks on a GPU plus a remainder, since the compiled kernel handles only full chunks."""
 DOCUMENTS = ("model.document_end=2", "model.vocab_size=256", "model.window_blocks=[1,2]")
 """Several documents per sequence and sliding-window layers, which are the cases that FlexAttention is used for."""
 GRAPH = ("runtime.cuda_graph=true",)
@@ -89,8 +89,8 @@ CASES = (
     ParityCase("transformers' model", "ours", "transformers", kind="transformers"),
     ParityCase("compiled", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS),
     ParityCase("compiled, full size", "eager", "compiled", ("runtime.compile=true",), AUTO_BACKENDS, kind="full_size"),
-    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, SLICES),
-    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, (*SLICES, *BFLOAT16)),
+    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, MULTI_CHUNK_BATCH),
+    ParityCase("loss=chunked, compiled", "plain", "compiled", CHUNKED, (*MULTI_CHUNK_BATCH, *BFLOAT16)),
     ParityCase("cuda_graph", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN)),
     ParityCase("cuda_graph, averaging", "no graph", "cuda_graph", GRAPH, (*AUTO_BACKENDS, *LONGER_RUN, *AVERAGING)),
     ParityCase("precision=bfloat16", "configured", "bfloat16", BFLOAT16, is_bounded=False),

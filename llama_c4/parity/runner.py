@@ -46,11 +46,11 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
         flush=True,
     )
     tracer, outcomes = _CaseTracer(overrides), Counter[str]()
-    for row in CASES:
-        if row.group in skip:
+    for case in CASES:
+        if case.group in skip:
             outcomes["skipped"] += 1
             continue
-        line, outcome = _compare(row, tracer)
+        line, outcome = _compare(case, tracer)
         print(line, flush=True)
         outcomes[outcome] += 1
     print("Values are relative differences after two updates. docs/numerics.md explains the rounding tolerances.")
@@ -58,24 +58,24 @@ def run_parity(overrides: Sequence[str], *, skip: Collection[str] = ()) -> int:
     return min(1, outcomes["failed"])
 
 
-def _compare(row: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passed", "failed", "skipped", "unbounded"]]:
-    """Run both sides of a row, and return its output line and outcome."""
+def _compare(case: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passed", "failed", "skipped", "unbounded"]]:
+    """Train a case's implementation and its reference, and return the output line and the outcome."""
     try:
-        if row.kind == "full_size":
-            row = replace(row, shared_overrides=(*row.shared_overrides, *tracer.list_full_size_overrides()))
-        variant, reference = tracer.trace_variant(row), tracer.trace_reference(row)
+        if case.kind == "full_size":
+            case = replace(case, shared_overrides=(*case.shared_overrides, *tracer.list_full_size_overrides()))
+        variant, reference = tracer.trace_variant(case), tracer.trace_reference(case)
     except CompilationError as error:  # not an optional feature: compilation is the default on a GPU
-        return f"{row.label:26s} {row.reference_label:12s} NO: {error} (--skip {row.group} omits this row)", "failed"
+        return f"{case.label:26s} {case.reference_label:12s} NO: {error} (--skip {case.group} omits this row)", "failed"
     except ConfigError as error:
-        return f"{row.label:26s} {row.reference_label:12s} cannot run here: {error.messages[0]}", "skipped"
+        return f"{case.label:26s} {case.reference_label:12s} cannot run here: {error.messages[0]}", "skipped"
     except (DivergedError, RuntimeError) as error:  # a broken kernel must not stop the other cases
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        return f"{row.label:26s} {row.reference_label:12s} NO: {reason}", "failed"
+        return f"{case.label:26s} {case.reference_label:12s} NO: {reason}", "failed"
     differences = variant.differences(reference)
-    cells = (row.label, row.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
-    if not row.is_bounded:
+    cells = (case.label, case.reference_label, reference.precision, *(f"{d:.1e}" for d in differences))
+    if not case.is_bounded:
         return ROW_FORMAT.format(*cells, "not checked", ""), "unbounded"
-    tolerances = _get_tolerances(row, reference)
+    tolerances = _get_tolerances(case, reference)
     is_within = all(d <= tolerance for d, tolerance in zip(differences, tolerances, strict=True))
     line = ROW_FORMAT.format(
         *cells, " ".join(f"{tolerance:.0e}" for tolerance in tolerances), "yes" if is_within else "NO"
@@ -83,14 +83,14 @@ def _compare(row: ParityCase, tracer: _CaseTracer) -> tuple[str, Literal["passed
     return line, "passed" if is_within else "failed"
 
 
-def _get_tolerances(row: ParityCase, reference: Trace) -> Differences:
+def _get_tolerances(case: ParityCase, reference: Trace) -> Differences:
     # transformers computes norms and RoPE tables in float32, even in a float64 model.
-    is_hf_float64 = row.kind == "transformers" and reference.precision == "float64"
+    is_hf_float64 = case.kind == "transformers" and reference.precision == "float64"
     return TOLERANCES["float32" if is_hf_float64 else reference.precision]
 
 
 class _CaseTracer:
-    """Runner for both sides of each case. Reference traces are cached across cases."""
+    """Runner for the implementation and the reference of each case. Reference traces are cached across cases."""
 
     def __init__(self, overrides: Sequence[str]) -> None:
         self._overrides = overrides
@@ -107,7 +107,9 @@ class _CaseTracer:
         self._cached_reference((), 0)  # a failure here is a user error, not a failed case
 
     def list_full_size_overrides(self) -> list[str]:
-        """Describe one real micro-batch of the chosen model (default: 20m); a Llama is cut to two layers.
+        """List the overrides for one full-size micro-batch of the chosen model (default: 20m).
+
+        The model is reduced to two layers unless its architecture fixes the depth.
 
         Raises:
             ConfigError: The device is a CPU, where this takes minutes and training does not compile by default.
@@ -126,18 +128,18 @@ class _CaseTracer:
             f"runtime.precision={runtime.precision}",
         ]
 
-    def trace_reference(self, row: ParityCase) -> Trace:
+    def trace_reference(self, case: ParityCase) -> Trace:
         """Train the reference configuration of a case."""
         return concat_traces(
-            [self._cached_reference(row.shared_overrides, i) for i in range(WORKERS if row.kind == "workers" else 1)]
+            [self._cached_reference(case.shared_overrides, i) for i in range(WORKERS if case.kind == "workers" else 1)]
         )
 
-    def trace_variant(self, row: ParityCase) -> Trace:
+    def trace_variant(self, case: ParityCase) -> Trace:
         """Train the implementation under test. Raises `ConfigError` if this machine does not support it."""
-        if row.kind == "workers":
-            return trace_losses(self._compose("topology=identity", f"topology.num_workers={WORKERS}", *row.overrides))
-        config = self._compose(*row.shared_overrides, *row.overrides)
-        return trace_losses(config, build=build_transformers_engine if row.kind == "transformers" else build_engine)
+        if case.kind == "workers":
+            return trace_losses(self._compose("topology=identity", f"topology.num_workers={WORKERS}", *case.overrides))
+        config = self._compose(*case.shared_overrides, *case.overrides)
+        return trace_losses(config, build=build_transformers_engine if case.kind == "transformers" else build_engine)
 
     def _compose(self, *overrides: str) -> RunConfig:
         """Compose a config. If a key is overridden several times, the last override wins."""

@@ -31,7 +31,10 @@ Tensors = Mapping[str, Tensor]
 """Tensors keyed by llama_c4's parameter names."""
 Build = Callable[[RunConfig, Runtime, TrainingPlan], Engine]
 NEGLIGIBLE_SHARE = 1e-3
-"""Floor of a tensor's gradient norm, relative to the whole gradient: a vanishing gradient is only rounding noise."""
+"""Lower bound on the denominator of a tensor's relative error, as a fraction of the whole gradient's norm.
+
+Without it, the rounding noise in a vanishing gradient would appear as a large relative error.
+"""
 
 
 @dataclass(frozen=True)
@@ -55,19 +58,20 @@ class Trace:
     sizes: tuple[int, ...]
 
     def differences(self, other: Trace) -> Differences:
-        """Compute relative errors against a reference (primed).
+        """Compute four relative errors against the reference trace `other`, whose values are primed below.
 
-        They are max |l - l'| / l', |g - g'| / |g'|, its maximum over the parameter tensors, and |w - w'| / |w' - w'_0|.
+        For the losses: max |l - l'| / l'. For the gradient: |g - g'| / |g'|, over the whole vector and for the worst
+        tensor. For the final weights: |w - w'| / |w' - w'_0|.
         """
         losses = ((self.losses - other.losses) / other.losses).abs().max()
         gradient = (self.gradient - other.gradient).norm() / other.gradient.norm()
         weight_change = (self.end - other.end).norm() / (other.end - other.start).norm()
         errors, norms = (
-            torch.stack([part.norm() for part in vector.split(other.sizes)])
+            torch.stack([tensor.norm() for tensor in vector.split(other.sizes)])
             for vector in (self.gradient - other.gradient, other.gradient)
         )
-        worst = (errors / norms.clamp(min=NEGLIGIBLE_SHARE * other.gradient.norm())).max()
-        return float(losses), float(gradient), float(worst), float(weight_change)
+        max_tensor_error = (errors / norms.clamp(min=NEGLIGIBLE_SHARE * other.gradient.norm())).max()
+        return float(losses), float(gradient), float(max_tensor_error), float(weight_change)
 
 
 def concat_traces(traces: Sequence[Trace]) -> Trace:
@@ -95,17 +99,22 @@ def trace_losses(config: RunConfig, *, worker: int = 0, build: Build = build_eng
         tokens = tokens[0]
     start, labels = _flatten(_get_weights(engine)), tokens[..., 1:].clone()
     labels[..., : plan.update(0).end_block, ::8] = IGNORED
-    losses, gradient, step, num_splits = [], start, count_micro_step_blocks(config), num_data_shards(config.topology)
-    lr = build_lr_function(config.optim, config.lr_schedule, plan)
+    losses, gradient, micro_step_blocks, num_splits = (
+        [],
+        start,
+        count_micro_step_blocks(config),
+        num_data_shards(config.topology),
+    )
+    get_lr = build_lr_function(config.optim, config.lr_schedule, plan)
     for update in plan.remaining(Progress()):
-        for first in range(update.first_block, update.end_block, step):
-            rows = slice(first // num_splits, min(first + step, update.end_block) // num_splits)
+        for first in range(update.first_block, update.end_block, micro_step_blocks):
+            rows = slice(first // num_splits, min(first + micro_step_blocks, update.end_block) // num_splits)
             inputs, targets = tokens[..., rows, :-1].contiguous(), labels[..., rows, :].contiguous()
             num_targets = int((targets != IGNORED).sum())
             engine.accumulate(Batch(inputs.to(runtime.device), targets.to(runtime.device), num_targets), update)
         if update.index == 0:
             gradient = _flatten(_get_gradients(engine))
-        losses.append(engine.apply(lr(update), update).loss.view(-1))
+        losses.append(engine.apply(get_lr(update), update).loss.view(-1))
     weights = _get_weights(engine)
     sizes = tuple(tensors[name].numel() for tensors in weights for name in sorted(tensors))
     return Trace(runtime.precision, torch.stack(losses).cpu(), gradient, start, _flatten(weights), sizes)

@@ -30,12 +30,12 @@ NUM_TEST_EXAMPLES = 256
 
 def tuned_updates(batch_size: int, *, b_noise: float, replicas: int, seed: int = 0) -> float:
     """Return the fewest updates to the target loss over three learning rates around LARGEST_LR / (1 + B_noise / B)."""
-    middle = LARGEST_LR / (1 + b_noise / batch_size)
-    lrs = [middle * ratio for ratio in (math.sqrt(0.5), 1.0, math.sqrt(2.0))]
-    return min(updates_to_loss(batch_size, lrs, replicas=replicas, seed=seed))
+    center_lr = LARGEST_LR / (1 + b_noise / batch_size)
+    lrs = [center_lr * ratio for ratio in (math.sqrt(0.5), 1.0, math.sqrt(2.0))]
+    return min(count_updates_to_loss(batch_size, lrs, replicas=replicas, seed=seed))
 
 
-def updates_to_loss(batch_size: int, lrs: Sequence[float], *, replicas: int, seed: int = 0) -> list[float]:
+def count_updates_to_loss(batch_size: int, lrs: Sequence[float], *, replicas: int, seed: int = 0) -> list[float]:
     """Count the SGD updates on fresh examples until the expected loss reaches the target, for each learning rate.
 
     The crossing point is interpolated between updates. The count is infinite if it would exceed twice the best count,

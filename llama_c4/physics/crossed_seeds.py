@@ -23,7 +23,7 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     """Return the initialization seeds, the data seeds and the final loss of each seed pair.
 
     Raises:
-        ConfigError: A pair has no finite final loss, or the runs belong to several recipes.
+        ConfigError: A pair has no finite final loss, or the runs differ in more than their seeds.
     """
     if len(recipes := group_by_recipe(runs)) != 1:
         raise ConfigError(
@@ -33,15 +33,24 @@ def build_loss_table(runs: list[RunSummary]) -> tuple[list[int], list[int], np.n
     losses = {(run.settings[SEED], run.settings.get(DATA_SEED)): run.final_loss for run in runs if not run.is_diverged}
     init_seeds = sorted({run.settings[SEED] for run in runs})
     data_seeds = sorted({run.settings[DATA_SEED] for run in runs if run.settings.get(DATA_SEED) is not None})
-    if missing := [(w, d) for w in init_seeds for d in data_seeds if losses.get((w, d)) is None]:
-        listed = ", ".join(f"{SEED}={w} {DATA_SEED}={d}" for w, d in missing[:3])
+    if missing := [
+        (init_seed, data_seed)
+        for init_seed in init_seeds
+        for data_seed in data_seeds
+        if losses.get((init_seed, data_seed)) is None
+    ]:
+        listed = ", ".join(f"{SEED}={init_seed} {DATA_SEED}={data_seed}" for init_seed, data_seed in missing[:3])
         raise ConfigError(f"{len(missing)} seed pairs have no final loss, such as {listed}. Run them first.")
     if min(len(init_seeds), len(data_seeds)) < 2:
         raise ConfigError(
             f"found {len(init_seeds)} initialization seeds and {len(data_seeds)} data seeds; "
             "expected at least two of each."
         )
-    return init_seeds, data_seeds, np.array([[losses[w, d] for d in data_seeds] for w in init_seeds], dtype=float)
+    return (
+        init_seeds,
+        data_seeds,
+        np.array([[losses[init_seed, data_seed] for data_seed in data_seeds] for init_seed in init_seeds], dtype=float),
+    )
 
 
 def main() -> None:
@@ -58,9 +67,9 @@ def main() -> None:
         print(f"| {seed} | {' | '.join(f'{loss:.4f}' for loss in row)} |")
     print(f"\nmean {losses.mean():.4f}, standard deviation across runs {losses.std(ddof=1):.4f} nats per target\n")
     print("| source | standard deviation (nats) | fraction of variance | 95% CI |\n| --- | --- | --- | --- |")
-    for name, share in zip(COMPONENT_NAMES, estimate_variance_components(losses), strict=True):
-        low, high = share.interval
-        print(f"| {name} | {share.deviation:.4f} | {share.part:.0%} | {low:.0%} to {high:.0%} |")
+    for name, component in zip(COMPONENT_NAMES, estimate_variance_components(losses), strict=True):
+        low, high = component.interval
+        print(f"| {name} | {component.deviation:.4f} | {component.part:.0%} | {low:.0%} to {high:.0%} |")
 
 
 if __name__ == "__main__":

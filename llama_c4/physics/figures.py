@@ -67,8 +67,11 @@ def main() -> None:
         runs = {}
         for label, optimizer_overrides in overrides.items():
             runs[label] = list(track_sharpness(build_optim_config(optimizer_overrides), updates=UPDATES, every=EVERY))
-            late = [point.sharpness for point in runs[label][len(runs[label]) // 2 :]]
-            print(f"{name}  {label}: second half {min(late):.3f} to {max(late):.3f}, mean {sum(late) / len(late):.3f}")
+            second_half = [point.sharpness for point in runs[label][len(runs[label]) // 2 :]]
+            print(
+                f"{name}  {label}: second half {min(second_half):.3f} to {max(second_half):.3f}, "
+                f"mean {sum(second_half) / len(second_half):.3f}"
+            )
         (out / f"{name}.png").write_bytes(render_custom_png(title, partial(draw_sharpness, runs=runs)))
     b_noise = noise_scale_at_target(examples=4096).b_simple
     updates = {size: tuned_updates(size, b_noise=b_noise, replicas=REPLICAS) for size in BATCH_SIZES}

@@ -3,8 +3,8 @@
     llama-c4 train -m sweep=full_batch_budget
     python -m llama_c4.physics.full_batch_budget outputs/full_batch_budget --loss 6 --fixed-tokens 65536
 
-Let B be the targets per update, and S(B) the updates needed to reach the loss with the best learning rate and run
-length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
+Let B be the targets (predicted tokens) per update, and S(B) the updates needed to reach the loss with the best learning
+rate and run length tried. We fit S(B) = S_min (1 + B_noise / B) (McCandlish et al. 2018, arXiv 1812.06162).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class UpdatesLaw:
 
 
 def count_updates_to_loss(recipe: RecipeRuns, loss: float) -> float:
-    """Count the updates until the validation loss, averaged over seeds, reaches `loss`.
+    """Count the updates until a recipe (runs that differ only in their seeds) reaches a mean validation `loss`.
 
     The count is interpolated between evaluations, and is at least the update of the first evaluation. It is infinite if
     the loss is never reached or a seed diverged.

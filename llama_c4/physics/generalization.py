@@ -33,7 +33,7 @@ HEADINGS = (
 
 
 def describe_data(recipe: RecipeRuns) -> str:
-    """Describe the data that a recipe's updates use."""
+    """Describe the training data of a recipe (runs that differ only in their seeds)."""
     settings = recipe.runs[0].settings
     fixed_tokens = settings.get("data.fixed_tokens")
     if fixed_tokens is None:
@@ -43,7 +43,7 @@ def describe_data(recipe: RecipeRuns) -> str:
 
 
 def format_row(recipe: RecipeRuns) -> tuple[str, ...]:
-    """Format one table row for `HEADINGS`. Losses are in nats per target, as mean ± standard deviation over seeds."""
+    """Format one table row for `HEADINGS`. Losses are in nats per token, as mean ± standard deviation over seeds."""
     run = recipe.runs[0]
     return (
         describe_data(recipe),

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 
 class TanhNetwork(nn.Module):
-    """x ↦ tanh(… tanh(x W_1) …) W_n. An example corresponds to a target in a language model.
+    """x ↦ tanh(… tanh(x W_1) …) W_n. One example plays the role of one predicted token in a language model.
 
     Args:
         sizes: Input size, hidden sizes, and 1 for the output.

@@ -1,6 +1,7 @@
-"""Shrink a benchmark on CPUs, where one update at a published batch size takes minutes.
+"""Shrink a benchmark on CPUs, where one update at a realistic batch size takes minutes.
 
-Tuning results, such as the fastest micro-batch size, carry over from updates with fewer gradient accumulation steps.
+Tuning results, such as the fastest micro-batch size, remain valid when they are measured with fewer gradient
+accumulation steps per update.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ class BenchmarkSize:
     """Amount of work in a benchmark run. The field names are keys in benchmark records.
 
     Attributes:
-        batch_tokens: Targets per update.
+        batch_tokens: Targets (predicted tokens) per update.
         warmup: Updates before the first timing window.
         updates: Updates per timing window.
     """
@@ -34,8 +35,9 @@ class BenchmarkSize:
 def fit_to_cpu_budget(config: RunConfig, *, warmup: int, updates: int, cores: int) -> BenchmarkSize:
     """Reduce the batch size and update counts to the FLOP budget, keeping at least one update of one micro-batch.
 
-    The reduced batch is a power-of-two number of sequences, the same for every micro-batch size that fits in it. Packed
-    and full-batch runs keep their batch size, because it determines their micro-batches.
+    The reduced batch is a power-of-two number of sequences, so that all micro-batch sizes up to that number are
+    measured with the same batch. Runs with packed workers (simulated decentralized training) and full-batch runs keep
+    their batch size, because it determines their micro-batches.
     """
     batch, length = config.training.batch_tokens, config.model.context_length
     target_budget = int(cores * FLOP_BUDGET_PER_CORE / flops_per_target(config.model))

@@ -118,7 +118,7 @@ def render_throughput_figure(candidates: Mapping[str, Sequence[CandidateResult]]
     """Plot throughput against batch size.
 
     Args:
-        candidates: The successfully measured batch sizes of each recipe.
+        candidates: The successfully measured batch sizes of each configuration.
     """
     return render_custom_png("Training throughput by batch size", lambda axes: _draw_throughput(axes, candidates))
 
@@ -148,10 +148,10 @@ def render_packed_figure(results: Mapping[int, Mapping[str, Result]]) -> bytes:
     Args:
         results: Number of workers → candidate → result.
     """
-    return render_custom_png("Time per update", lambda axes: _draw_parts(axes, results))
+    return render_custom_png("Time per update", lambda axes: _draw_phases(axes, results))
 
 
-def _draw_parts(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> None:
+def _draw_phases(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> None:
     bars = {
         f"{name}\n{count} workers": result
         for count, by_candidate in results.items()
@@ -159,9 +159,9 @@ def _draw_parts(axes: Axes, results: Mapping[int, Mapping[str, Result]]) -> None
         if result["status"] == "measured"
     }
     heights = [0.0] * len(bars)
-    for index, part in enumerate(next(iter(bars.values()))["part_seconds"]):
-        milliseconds = [1000 * result["part_seconds"][part] for result in bars.values()]
-        name = part.replace("_", " and ")  # forward_backward
+    for index, phase in enumerate(next(iter(bars.values()))["part_seconds"]):
+        milliseconds = [1000 * result["part_seconds"][phase] for result in bars.values()]
+        name = phase.replace("_", " and ")  # forward_backward
         axes.bar(range(len(bars)), milliseconds, bottom=heights, width=0.7, color=LIGHT[f"s{index}"], label=name)
         heights = [height + increment for height, increment in zip(heights, milliseconds, strict=True)]
     for position, (height, result) in enumerate(zip(heights, bars.values(), strict=True)):

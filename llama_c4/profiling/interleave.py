@@ -2,8 +2,8 @@
 
 Separate processes isolate allocators and compiler state. Interleaving cancels the speed drift of a shared machine: all
 candidates are built and warmed up first, each round gives every candidate one turn, and ratios are computed per round.
-A GPU is used exclusively and has limited memory, so a GPU candidate runs all its turns before the next one starts. The
-parent process does not import torch.
+GPU candidates are not interleaved, because a GPU has no competing load and its memory is limited: each runs all its
+turns before the next candidate starts. The parent process does not import torch.
 """
 
 from __future__ import annotations
@@ -198,7 +198,11 @@ def _run_candidate(candidate: Candidate, pipe: Connection) -> None:
 
 
 def classify_failure(error: BaseException) -> str:
-    """Classify an error as settings, device_memory, host_memory, compiler, not_finite, missing (a library) or error."""
+    """Return the result status for an error.
+
+    The status is `settings` (invalid config or input), `device_memory`, `host_memory`, `compiler`, `not_finite`
+    (training diverged), `missing` (a library is not installed) or `error` (anything else).
+    """
     import torch
 
     from llama_c4.config.errors import DivergedError, UserError

@@ -1,8 +1,9 @@
 """Benchmark N packed workers against the same workers run sequentially, and against one synchronous model.
 
-All three use the same global batch and initial weights. The sequential workers do the same computation as the packed
-ones, as their losses confirm. The synchronous model processes the whole batch as one micro-batch. See `timed_run` for
-the measurement and `time_breakdown` for the breakdown by phase.
+Packed workers simulate decentralized training with N models batched on one device. All three candidates use the same
+global batch and initial weights. The sequential and the packed workers do the same computation, which their losses
+confirm. The synchronous model processes the whole batch as one micro-batch. See `timed_run` for the measurement and
+`time_breakdown` for the breakdown by phase.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from llama_c4.runtime.atomic_io import append_json_line
 logger = get_logger(__name__)
 
 NUM_WORKERS = (4, 8)
-PARTS = ("forward_backward", "clip", "mix", "optimizer", "rest")
+PHASES = ("forward_backward", "clip", "mix", "optimizer", "rest")
 
 
 def run_packed_benchmark(
@@ -43,7 +44,7 @@ def run_packed_benchmark(
     """Run `llama-c4 benchmark-packed`: measure, print, record and plot every candidate.
 
     Args:
-        overrides: The recipe, as for training. Without a packed topology, `packed4_awc` is used.
+        overrides: Config overrides, as for `llama-c4 train`. If they select no packed topology, `packed4_awc` is used.
         protocol: Timing settings.
         num_workers: Worker counts to measure. If empty, uses the topology's count, or 4 and 8 if it is not packed.
         records: File to append the results to. The figure is written next to it.
@@ -53,7 +54,7 @@ def run_packed_benchmark(
         0, or 1 if a candidate failed.
 
     Raises:
-        ConfigError: The recipe is incompatible with a worker count.
+        ConfigError: The config is incompatible with a worker count.
         TrainingError: The results cannot be written.
     """
     config = compose_config(overrides)
@@ -77,7 +78,8 @@ def run_packed_benchmark(
         return 1
     if profile is not None:
         logger.info(f"profiles: {profile}/N-workers/CANDIDATE/trace.json (for ui.perfetto.dev), operators.txt")
-    from llama_c4.profiling.figures import render_packed_figure, write_figure  # keep matplotlib out of the candidates
+    # Imported late so that the benchmark subprocesses do not load matplotlib.
+    from llama_c4.profiling.figures import render_packed_figure, write_figure
 
     write_figure(records.with_name("benchmark-packed.png"), render_packed_figure(results))
     return int(not all(measured))
@@ -139,13 +141,14 @@ def build_candidates(config: RunConfig, *, profile: Path | None) -> dict[str, Me
 def build_columns(results: Mapping[str, Result]) -> Columns:
     """Build the table columns: throughput, speedup of packing, time per phase, peak memory and loss."""
 
-    def milliseconds(part: str) -> Callable[[Result], str]:
-        return lambda row: f"{1000 * row['part_seconds'][part]:.2f}"
+    def build_phase_formatter(phase: str) -> Callable[[Result], str]:
+        return lambda row: f"{1000 * row['part_seconds'][phase]:.2f}"
 
     return {
         "targets/s": lambda row: f"{row['targets_per_second']:,.0f}",
+        # "windows" holds the throughput of each timing window.
         "packed speedup": lambda row: format_ratio(results["packed"], row, "windows"),
-        **{f"{part.replace('_', '-')} ms": milliseconds(part) for part in PARTS},
+        **{f"{phase.replace('_', '-')} ms": build_phase_formatter(phase) for phase in PHASES},
         "peak MiB": lambda row: "" if row["peak_memory_bytes"] is None else f"{row['peak_memory_bytes'] / 2**20:.0f}",
         "last loss": lambda row: f"{row['losses'][-1]:.5f}",
     }

@@ -24,11 +24,13 @@ def format_overrides(settings: Settings) -> list[str]:
 
 
 def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
-    """Write this installation's `runtime/tuned.yaml`. Runs on other hardware or shapes reject the preset.
+    """Write this installation's `runtime/tuned.yaml`.
+
+    A run with different hardware or a different model shape rejects the preset.
 
     Args:
         settings: All machine settings of the measured run, including user overrides and values from other presets.
-        rate: Throughput in targets per second.
+        rate: Throughput in targets (predicted tokens) per second.
         command: The benchmark command, recorded in a comment.
 
     Raises:
@@ -51,16 +53,19 @@ def save_preset(settings: Settings, *, rate: float, command: str) -> Path:
 
 
 def build_tuned_overrides(overrides: Sequence[str]) -> list[str]:
-    """Build the overrides that train the same recipe with `runtime=tuned`.
+    """Build the overrides that train the same recipe (the settings that affect the result) with `runtime=tuned`.
 
-    Recipe settings that came from the replaced runtime preset, such as the precision of `runtime=cpu`, become explicit.
+    `runtime=tuned` replaces the previous runtime preset. Recipe settings from that preset, such as the precision of
+    `runtime=cpu`, are therefore added as explicit overrides.
     """
     config = compose_config(overrides)
     preset_keys = {"runtime", *machine_settings(config)}
-    kept = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
-    recipe, default_recipe = (select_settings(c, "recipe") for c in (config, compose_config([*kept, "runtime=auto"])))
+    non_preset_overrides = [item for item in overrides if item.lstrip("+").partition("=")[0] not in preset_keys]
+    recipe, default_recipe = (
+        select_settings(c, "recipe") for c in (config, compose_config([*non_preset_overrides, "runtime=auto"]))
+    )
     return [
-        *kept,
+        *non_preset_overrides,
         *(format_override(key, value) for key, value in recipe.items() if default_recipe.get(key) != value),
         "runtime=tuned",
     ]

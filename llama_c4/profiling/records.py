@@ -20,8 +20,9 @@ IGNORED_SETTINGS = ("runtime.device", "evaluation.batch_size")
 LARGEST_MEMORY_SHARE = 0.9
 """Maximum fraction of device memory that a candidate may use; evaluation and fragmentation need the rest.
 
-A candidate estimated above it is not started, and one measured above it is not selected. Neither is a candidate with
-CUDA allocation retries, which is also at the memory limit and has erratic throughput.
+A candidate is not started if its estimated memory exceeds this fraction, and is not selected if its measured peak does.
+A candidate with CUDA allocation retries is not selected either: it is also at the memory limit, and its throughput is
+erratic.
 """
 Settings = Mapping[str, Any]
 """Dotted key of a machine setting → value."""
@@ -37,7 +38,7 @@ class CandidateResult:
 
     @property
     def rate(self) -> float:
-        """Throughput in targets per second, or 0 if the candidate failed or used too much memory."""
+        """Throughput in targets (predicted tokens) per second, or 0 if the candidate failed or used too much memory."""
         result = self.result
         if result["status"] != "measured" or (result["memory_share"] or 0) > LARGEST_MEMORY_SHARE:
             return 0.0
@@ -45,7 +46,7 @@ class CandidateResult:
 
 
 def machine_settings(config: RunConfig) -> dict[str, Any]:
-    """Return the settings that `runtime=tuned` controls, by dotted key. They affect speed but are not in the recipe."""
+    """Return the speed-related settings that `runtime=tuned` controls, by dotted key."""
     settings = select_settings(config, "machine")
     return {
         **{key: value for key, value in settings.items() if key.startswith("runtime.") and key != "runtime.tuned_for"},

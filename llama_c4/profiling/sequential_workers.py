@@ -1,7 +1,7 @@
-"""Baseline for packed training: the same workers as ordinary models, trained one after another.
+"""Baseline for packed workers (simulated decentralized training): one ordinary model per worker, run sequentially.
 
-Their parameters are rows of one matrix, as for packed workers, so both use the same mixing function and memory layout.
-The only difference is that each worker runs its own forward pass, backward pass and gradient clipping.
+The models' parameters are rows of one matrix, as for packed workers, so both use the same mixing function and memory
+layout. The only difference is that each worker runs its own forward pass, backward pass and gradient clipping.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ from llama_c4.training_plan import TrainingPlan, Update
 class SequentialWorkers:
     """N synchronous engines behind the `accumulate` and `apply` methods of `Engine`. Batches are [N, B, T]."""
 
-    def __init__(self, config: RunConfig, runtime: Runtime, plan: TrainingPlan, parts: PhaseTimer) -> None:
+    def __init__(self, config: RunConfig, runtime: Runtime, plan: TrainingPlan, phase_timer: PhaseTimer) -> None:
         """Build one engine per worker.
 
         Args:
             config: The packed run's config. Mixing must be at full strength (no adaptive consensus).
             runtime: The packed run's runtime.
             plan: The packed run's training plan.
-            parts: Timer for the phases of an update.
+            phase_timer: Timer for the phases of an update.
         """
         packed = cast("PackedConfig", config.topology)
         workers = range(packed.num_workers)
         engines = [build_engine(build_single_model_config(config, worker), runtime, plan) for worker in workers]
         self._parameters = _move_into_arena([engine.evaluation_model() for engine in engines])
-        self._engines = [TimedEngine(engine, parts) for engine in engines]
+        self._engines = [TimedEngine(engine, phase_timer) for engine in engines]
         self._lrs = build_worker_lrs(config.optim, packed.num_workers)
         self._topology, self._mixes_first = build_topology(packed), packed.scheme == "awc"
-        self._mix: Callable[..., None] = parts.wrap_mixing(mix_)
+        self._mix: Callable[..., None] = phase_timer.wrap_mixing(mix_)
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         """Run the forward and backward pass of each worker in turn."""

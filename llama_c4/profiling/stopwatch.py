@@ -35,7 +35,7 @@ class Stopwatch:
         first_update: `time.perf_counter` value at the end of the first update.
         windows: Duration of each window in seconds.
         parts: Seconds per phase, for each window.
-        losses: Loss in nats per target after the first update, the warm-up and each window, averaged over workers.
+        losses: Loss in nats per token after the first update, the warm-up and each window, averaged over workers.
         recompilations: Number of graphs compiled after the warm-up.
         host_syncs: Host-device synchronizations per update; None if not measured, as on a CPU.
     """
@@ -43,7 +43,7 @@ class Stopwatch:
     def __init__(
         self,
         runtime: Runtime,
-        parts: PhaseTimer,
+        phase_timer: PhaseTimer,
         size: BenchmarkSize,
         protocol: TimingProtocol,
         *,
@@ -54,13 +54,13 @@ class Stopwatch:
 
         Args:
             runtime: The run's runtime.
-            parts: Phase timer that the engine wrappers report to.
+            phase_timer: Phase timer that the engine wrappers report to.
             size: Number of warm-up updates (at least 1) and of updates per window.
             protocol: Timing settings.
             profile: Folder for a profiler trace of a few extra updates.
             turns: Turn handle; each window takes one turn.
         """
-        self._runtime, self._parts, self._turns = runtime, parts, turns
+        self._runtime, self._parts, self._turns = runtime, phase_timer, turns
         self._warmup, self._updates, self._limit_seconds = size.warmup, size.updates, protocol.limit_seconds
         self._last_timed_update = size.warmup + protocol.windows * size.updates
         self._profile = None if profile is None else _Profile(profile)
@@ -107,7 +107,8 @@ class Stopwatch:
     def _check_limit(self, seconds: float) -> None:
         """Fail early if the first update shows that the run cannot finish in time.
 
-        The first update is the slowest, so the check allows a factor of two and skips compiled runs.
+        The first update is slower than later ones, so the check allows a factor of two. It is skipped for compiled
+        runs, whose first update includes compilation.
 
         Raises:
             ConfigError: At this speed, all updates would take more than twice the time limit.

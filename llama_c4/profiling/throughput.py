@@ -1,7 +1,7 @@
 """Benchmark training throughput by model size, context length and batch size, up to the largest batch that fits.
 
-Each recipe in the sweep becomes one line in the figure and one row in the table. Its batch is one micro-batch per
-model, doubled until memory runs out. The parent process does not import torch.
+Each recipe (configuration) in the sweep becomes one line in the figure and one row in the table. Every update consists
+of one micro-batch per model, whose size is doubled until memory runs out. The parent process does not import torch.
 """
 
 from __future__ import annotations
@@ -86,7 +86,8 @@ def run_throughput_benchmark(overrides: Sequence[str], protocol: TimingProtocol,
         if (successful := [candidate for candidate in candidates if candidate.rate])
     }
     if measured:
-        from llama_c4.profiling.figures import render_throughput_figure, write_figure  # matplotlib
+        # Imported late so that the benchmark subprocesses do not load matplotlib.
+        from llama_c4.profiling.figures import render_throughput_figure, write_figure
 
         write_figure(records.with_name("benchmark-throughput.png"), render_throughput_figure(measured))
     if is_interrupted:
@@ -135,7 +136,11 @@ def with_micro_batch(config: RunConfig, size: int) -> RunConfig:
 
 
 def _summarize_recipe(candidates: Sequence[CandidateResult]) -> Result:
-    """Summarize a recipe's fastest and largest batch sizes, or its failure."""
+    """Summarize a recipe's fastest and largest batch sizes, or its failure.
+
+    `most_sequences` and `most_bytes` are the size and peak memory of the largest measured batch. `is_full` is True if
+    the next larger batch ran out of memory.
+    """
     measured = [candidate for candidate in candidates if candidate.rate]
     if not measured:
         reason = candidates[0].result.get(

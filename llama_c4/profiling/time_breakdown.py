@@ -1,8 +1,8 @@
 """Break down the time of an update into phases: forward and backward, clipping, mixing, optimizer and the rest.
 
-The engines are instrumented from outside: their two methods are wrapped, torch's optimizer hooks mark each step, and
-the mixing function is patched in this process. Time is attributed to the phase that began last. On CUDA the marks are
-stream events, so they measure device time without synchronizing.
+The engines are instrumented from outside: `accumulate` and `apply` are wrapped, torch's optimizer hooks mark each step,
+and the mixing function (gossip averaging in decentralized training) is patched in this process. Time is attributed to
+the phase that began last. On CUDA the marks are stream events, so they measure device time without synchronizing.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from llama_c4.trainer import packed
 from llama_c4.trainer.engine import StepOutcome
 from llama_c4.training_plan import Update
 
-FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PARTS = ("forward_backward", "clip", "mix", "optimizer", "rest")
+FORWARD_BACKWARD, CLIP, MIX, OPTIMIZER, REST = PHASES = ("forward_backward", "clip", "mix", "optimizer", "rest")
 """`clip` covers the norm, finiteness check and scaling. `rest` covers data, zeroing gradients and loop overhead."""
 
 
@@ -59,7 +59,7 @@ class PhaseTimer:
         for (phase, start), (_, end) in pairwise(self._marks):
             seconds[phase] += end - start if isinstance(start, float) else start.elapsed_time(end) / 1000
         del self._marks[:-1]
-        return {phase: seconds[phase] for phase in PARTS}
+        return {phase: seconds[phase] for phase in PHASES}
 
     def install_hooks(self) -> None:
         """Instrument every optimizer in this process and the packed workers' mixing function."""
@@ -80,10 +80,13 @@ class PhaseTimer:
 
 @final
 class TimedEngine:
-    """Engine wrapper that times `accumulate` and `apply`, all that the loop needs without probes or checkpoints."""
+    """Engine wrapper that times `accumulate` and `apply`.
 
-    def __init__(self, engine: Any, parts: PhaseTimer) -> None:
-        self._engine, self._parts = engine, parts
+    The training loop calls no other engine method when it runs without probes (callbacks) and checkpoints.
+    """
+
+    def __init__(self, engine: Any, phase_timer: PhaseTimer) -> None:
+        self._engine, self._parts = engine, phase_timer
 
     def accumulate(self, batch: Batch, update: Update) -> None:
         self._parts.begin(FORWARD_BACKWARD)

@@ -56,13 +56,13 @@ class SyntheticBlocks:
         self._tokens, self._targets = batch.tokens.to(device), batch.targets.to(device)
 
     def batch(self, first: int, count: int) -> Batch:
-        """Return a batch. Every update gets the same blocks."""
+        """Return a batch. Every update gets the same blocks (sequences)."""
         rows = slice(first % self._rows, first % self._rows + count)
         tokens, targets = self._tokens[rows], self._targets[rows]
         return Batch(tokens, targets, targets.numel())
 
 
-def synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
+def build_synthetic_stream(config: RunConfig, device: torch.device) -> Stream:
     """Build a stream of random tokens in the shape that the engine expects: [N, B, T] for packed workers."""
     blocks: Any = SyntheticBlocks(config.model, config.training.batch_tokens, device)
     if not isinstance(config.topology, PackedConfig):
@@ -105,7 +105,8 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
         turns: Turn handle; each window takes one turn.
 
     Returns:
-        Throughput in targets per second (counted as in training), timings, memory use and hardware utilization.
+        Throughput in targets (predicted tokens) per second, computed as in training, and timings, memory use and
+        hardware utilization.
     """
     start, config = time.perf_counter(), run.config
     runtime = build_exact_runtime(config)
@@ -120,16 +121,16 @@ def measure(run: MeasuredRun, protocol: TimingProtocol, turns: Turns) -> Result:
     stream: Stream = (
         build_training_stream(config, open_run_cache(config), plan, runtime)
         if protocol.use_real_data
-        else synthetic_stream(config, runtime.device)
+        else build_synthetic_stream(config, runtime.device)
     )
-    parts = PhaseTimer(runtime.device)
+    phase_timer = PhaseTimer(runtime.device)
     engine: Any = (
-        SequentialWorkers(config, runtime, plan, parts)
+        SequentialWorkers(config, runtime, plan, phase_timer)
         if run.is_sequential
-        else TimedEngine(_build_calibrated_engine(config, runtime, plan, stream), parts)
+        else TimedEngine(_build_calibrated_engine(config, runtime, plan, stream), phase_timer)
     )
-    parts.install_hooks()
-    stopwatch = Stopwatch(runtime, parts, size, protocol, profile=run.profile, turns=turns)
+    phase_timer.install_hooks()
+    stopwatch = Stopwatch(runtime, phase_timer, size, protocol, profile=run.profile, turns=turns)
     runtime.synchronize()
     built_time = time.perf_counter()
     _train(engine, stream, config, plan, stopwatch)
@@ -141,12 +142,15 @@ def train_briefly(config: RunConfig, runtime: Runtime, updates: int, on_update: 
     """Run the training loop for a few updates on random tokens, calling `on_update` after each."""
     config = _shorten_run(config, updates, batch_tokens=config.training.batch_tokens)
     plan = build_benchmark_plan(config)
-    stream = synthetic_stream(config, runtime.device)
+    stream = build_synthetic_stream(config, runtime.device)
     _train(_build_calibrated_engine(config, runtime, plan, stream), stream, config, plan, _CallbackLogger(on_update))
 
 
 def _build_calibrated_engine(config: RunConfig, runtime: Runtime, plan: TrainingPlan, stream: Stream) -> Engine:
-    """Build the run's engine. A full-batch engine is calibrated on one gradient, as fixed-point accumulation needs."""
+    """Build the run's engine.
+
+    A full-batch engine is calibrated on one gradient, because fixed-point accumulation needs the gradients' scale.
+    """
     engine = build_engine(config, runtime, plan)
     if isinstance(engine, FullBatchEngine):
         first = stream.batch(0, min(count_micro_step_blocks(config), plan.batch_blocks))
@@ -172,15 +176,16 @@ def _train(engine: Engine, stream: Stream, config: RunConfig, plan: TrainingPlan
 
 def _check_memory(config: RunConfig, runtime: Runtime, max_fraction: float) -> None:
     """Raise MemoryError (OutOfMemoryError on CUDA) if the estimated memory exceeds this fraction of the device's."""
-    available, needed = (
+    total_bytes, estimated_bytes = (
         read_total_memory(runtime.device),
         estimate_run_memory(resolve_auto(config, runtime), runtime.device.type),
     )
-    if available is not None and needed > max_fraction * available:
+    if total_bytes is not None and estimated_bytes > max_fraction * total_bytes:
         error = MemoryError if runtime.device.type == "cpu" else torch.OutOfMemoryError
         raise error(
-            f"training.micro_batch_size={config.training.micro_batch_size} needs about {needed / 2**30:.1f} GiB, more "
-            f"than {max_fraction:.0%} of {available / 2**30:.1f} GiB; not started"
+            f"training.micro_batch_size={config.training.micro_batch_size} needs about "
+            f"{estimated_bytes / 2**30:.1f} GiB, more than {max_fraction:.0%} of {total_bytes / 2**30:.1f} GiB; "
+            "not started"
         )
 
 
@@ -190,26 +195,25 @@ def _build_result(
     """Convert the stopwatch's measurements, over windows of `updates` updates, to a result record."""
     update_seconds = statistics.median(stopwatch.windows) / updates
     targets = config.training.batch_tokens
-    peak, available = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
-    parts = {
-        part: statistics.median(window[part] for window in stopwatch.parts) / updates for part in stopwatch.parts[0]
+    peak, total_bytes = runtime.peak_memory_bytes(), read_total_memory(runtime.device)
+    phase_seconds = {
+        phase: statistics.median(window[phase] for window in stopwatch.parts) / updates for phase in stopwatch.parts[0]
     }
-    copies = (num_workers(config.topology) or 1) // num_data_shards(
-        config.topology
-    )  # independent workers each get a full batch
+    # Workers that do not split the batch each process a full batch.
+    copies = (num_workers(config.topology) or 1) // num_data_shards(config.topology)
     achieved_flops = copies * targets / update_seconds * flops_per_target(config.model)
     first_update = stopwatch.first_update - built_time
     return {
         "targets_per_second": targets / update_seconds,
-        "windows": [targets * updates / seconds for seconds in stopwatch.windows],
-        "part_seconds": None if runtime.cuda_graph else parts,  # a CUDA graph cannot be split into phases
+        "windows": [targets * updates / seconds for seconds in stopwatch.windows],  # targets/s in each window
+        "part_seconds": None if runtime.cuda_graph else phase_seconds,  # a CUDA graph cannot be split into phases
         "first_update_seconds": first_update,
         "compile_seconds": max(0.0, first_update - update_seconds) if runtime.compile_mode else 0.0,
         "recompilations": stopwatch.recompilations,
         "host_syncs_per_update": stopwatch.host_syncs,
         "losses": stopwatch.losses,
         "peak_memory_bytes": peak,
-        "memory_share": None if peak is None or available is None else peak / available,
+        "memory_share": None if peak is None or total_bytes is None else peak / total_bytes,
         "allocation_retries": count_allocation_retries(runtime.device),
         "flops_per_target": flops_per_target(config.model),
         "flops_per_second": achieved_flops,

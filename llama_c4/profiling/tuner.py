@@ -1,9 +1,9 @@
 """Autotuner: find the fastest machine settings for a recipe and save them as the `runtime=tuned` preset.
 
-Each candidate runs in its own process and trains full updates at the recipe's batch size. The tuner first tries every
-micro-batch size, eager and compiled. Optionally it then varies one extra setting at a time, starting from the best
-candidate, and keeps changes that gain at least 2%. Recipe settings are never changed. The parent process does not
-import torch.
+The recipe consists of the settings that affect the training result; the tuner never changes them. Each candidate runs
+in its own process and trains full updates at the recipe's batch size. The tuner first tries every micro-batch size,
+eager and compiled. With --tune, it then varies one extra setting at a time, starting from the best candidate, and keeps
+changes that increase throughput by more than 2%. The parent process does not import torch.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ fastest settings with the baseline, and one for profiling.
 MIN_SPEEDUP = 1.02
 """Speedup required to keep an extra setting. Anything smaller is within the noise of three timing windows."""
 EXTRA_SETTINGS = ("cuda_graph", "attention", "loss", "batch_workers", "threads", "compile_mode")
-"""Extra `runtime` settings, each tried with all its schema values. The slow-compiling one comes last."""
+"""Extra `runtime` settings, each tried with all its schema values. `compile_mode` is slow to try, so it is last."""
 SKIPPED_VALUES = ("auto", "math", "reference")
 """Values that are aliases or reference implementations, and so never the fastest."""
 THREADS = (1, 2, 4, 8, 16)
@@ -69,7 +69,7 @@ def tune(
     """Try candidates until all are measured or the time budget is used up.
 
     Args:
-        overrides: The recipe, as for training.
+        overrides: Config overrides, as for `llama-c4 train`.
         protocol: Timing settings.
         further: Also vary `EXTRA_SETTINGS`, not only the micro-batch size and compilation.
         budget_minutes: Total time, including the final comparison and profiling. A candidate starts only if enough time
@@ -85,26 +85,31 @@ def tune(
         TrainingError: No candidate could be measured.
     """
     compose_config(overrides)
-    deadline, longest, num_skipped = time.monotonic() + 60 * budget_minutes, 0.0, 0
+    deadline, longest_seconds, num_skipped = time.monotonic() + 60 * budget_minutes, 0.0, 0
 
     def try_candidate(settings: Settings) -> CandidateResult | None:
-        nonlocal longest, num_skipped
+        nonlocal longest_seconds, num_skipped
         start = time.monotonic()
-        remaining = deadline - start - RESERVED_RUNS * longest
-        if remaining <= longest:
+        remaining = deadline - start - RESERVED_RUNS * longest_seconds
+        if remaining <= longest_seconds:
             num_skipped += 1
             return None
         on_start(settings)
         candidate = run_candidate(_apply_settings(overrides, settings), settings, _limit_time(protocol, remaining))
         if candidate.rate:
-            longest = max(longest, time.monotonic() - start)
+            longest_seconds = max(longest_seconds, time.monotonic() - start)
         on_result(candidate)
         return candidate
 
     results = [candidate for settings in _iter_grid(overrides) if (candidate := try_candidate(settings)) is not None]
     best = max(results, key=lambda candidate: candidate.rate, default=None)
     if best is None or not best.rate:
-        reasons = sorted({f"{t.result['status']}: {t.result.get('reason', 'too much memory')}" for t in results})
+        reasons = sorted(
+            {
+                f"{candidate.result['status']}: {candidate.result.get('reason', 'too much memory')}"
+                for candidate in results
+            }
+        )
         if not results:
             reasons = [f"--budget-minutes {budget_minutes:g} expired before the first candidate started. Increase it."]
         raise TrainingError("no candidate could be measured" + "".join(f"\n  {reason}" for reason in reasons))
@@ -129,9 +134,10 @@ def _iter_grid(overrides: Sequence[str]) -> Iterator[Settings]:
     """Yield the micro-batch sizes that fit in an update, eager and compiled, in order of priority.
 
     The configured settings come first, because they are the baseline. The other sizes follow in ascending order: on a
-    CPU small sizes are fastest, and the largest can take longer than all others together. The other compile setting
-    comes last, since compiling takes minutes on a CPU. User overrides are not varied. Packed workers and full-batch
-    runs keep their micro-batch size, which their recipe determines.
+    CPU small sizes are fastest, and the largest can take longer than all others together. Candidates with the opposite
+    value of `runtime.compile` come last, since compiling takes minutes on a CPU. User overrides are not varied. Runs
+    with packed workers (simulated decentralized training) and full-batch runs keep their micro-batch size, which their
+    recipe determines.
     """
     config, user_keys = compose_config(overrides), _get_user_keys(overrides)
     rows = config.training.batch_tokens // config.model.context_length
@@ -218,7 +224,7 @@ def confirm_best(
     Returns:
         `best` if it is faster again or the comparison fails, otherwise `baseline`.
     """
-    pair = {"best": best, "usual": baseline}
+    pair = {"best": best, "baseline": baseline}
     configs = {name: compose_config(_apply_settings(overrides, candidate.settings)) for name, candidate in pair.items()}
     rerun = measure_runs({name: MeasuredRun(config, use_cpu_budget=True) for name, config in configs.items()}, protocol)
     for name, candidate in pair.items():
@@ -226,7 +232,7 @@ def confirm_best(
     if failed := [f"{name}: {result['status']}" for name, result in rerun.items() if result["status"] != "measured"]:
         logger.info(f"could not compare with the configured settings: {', '.join(failed)}")
         return best
-    speedup = median_ratio(rerun["best"]["windows"], rerun["usual"]["windows"])
+    speedup = median_ratio(rerun["best"]["windows"], rerun["baseline"]["windows"])
     print(
         f"rerun against the configured settings ({' '.join(format_overrides(baseline.settings))}): "
         f"{speedup:.2f}x as fast"
@@ -300,15 +306,19 @@ def _save_best(
     best: CandidateResult, results: Sequence[CandidateResult], overrides: Sequence[str], records: Path
 ) -> None:
     """Save the best candidate as a preset, print the training command and plot all candidates."""
-    measured, targets = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
-    if measured < targets:
-        print(f"measured with {measured:,} targets per update, because {targets:,} would take too long on this CPU")
+    measured_targets, targets = best.result["batch_tokens"], compose_config(overrides).training.batch_tokens
+    if measured_targets < targets:
+        print(
+            f"measured with {measured_targets:,} targets per update, "
+            f"because {targets:,} would take too long on this CPU"
+        )
     print("utilization: model FLOP/s as a fraction of the FLOP/s of a large matmul on this machine")
     settings = {**best.result["machine_settings"], **best.settings, "runtime.tuned_for": best.result["tuned_for"]}
     path = save_preset(settings, rate=best.rate, command=shlex.join(["llama-c4", "benchmark", *overrides]))
     print(f"best: {' '.join(format_overrides(best.settings))}; saved as {path}; to train with it:")
     print(f"  llama-c4 train {shlex.join(build_tuned_overrides(overrides))}")
-    from llama_c4.profiling.figures import render_tuning_figure, write_figure  # keep matplotlib out of the candidates
+    # Imported late so that the benchmark subprocesses do not load matplotlib.
+    from llama_c4.profiling.figures import render_tuning_figure, write_figure
 
     write_figure(records.with_name("benchmark.png"), render_tuning_figure(results))
 

@@ -1,7 +1,8 @@
-"""Curvature of the loss along a direction, such as an update or a gradient, and its breakdown by block.
+"""Curvature of the loss along a direction, such as an update or a gradient, and its breakdown by parameter block.
 
 To second order, a step u changes the loss by g'u + u'Hu / 2. Gradient descent with learning rate lr is at the edge of
-stability along g when lr · g'Hg / |g|² = 2. Splitting u into its block components u_B gives
+stability along g when lr · g'Hg / |g|² = 2. Splitting u into its components u_B in the parameter blocks B (such as
+layers) gives
 
     u'Hu = Σ_B u_B'H u_B + cross terms.
 
@@ -30,7 +31,7 @@ class Curvature:
     Attributes:
         quadratic: u'Hu, in nats.
         norm: |u|.
-        product_norm: |Hu|.
+        product_norm: Norm of the Hessian-vector product, |Hu|.
     """
 
     quadratic: float
@@ -86,12 +87,12 @@ def curvature_by_block(hessian: MatVec, layout: FlatLayout, partition: Partition
         raise ValueError("the partition must contain every tensor exactly once")
     total, within = torch.zeros_like(direction), dict[str, float]()
     for block, names in partition.items():
-        part = layout.masked(direction, names)
-        product = hessian(part)
-        within[block] = dot(part, product)
-        total += product
+        component = layout.masked(direction, names)
+        hvp = hessian(component)
+        within[block] = dot(component, hvp)
+        total += hvp
     return BlockCurvature(_build_curvature(direction, total), within)
 
 
-def _build_curvature(direction: Tensor, product: Tensor) -> Curvature:
-    return Curvature(dot(direction, product), norm(direction), norm(product))
+def _build_curvature(direction: Tensor, hvp: Tensor) -> Curvature:
+    return Curvature(dot(direction, hvp), norm(direction), norm(hvp))

@@ -1,7 +1,7 @@
 """Gradient noise scale, and the fraction of micro-batch gradients that are anti-aligned with an earlier gradient.
 
-Let g_i be the gradient of the mean loss over the w_i targets of micro-batch i, G = Σ w_i g_i / w the mean over all w
-targets, and Σ the covariance of a single target's gradient, so that Cov(g_i) = Σ / w_i. Then
+Let g_i be the gradient of the mean loss over the w_i targets (predicted tokens) of micro-batch i, G = Σ w_i g_i / w the
+mean over all w targets, and Σ the covariance of a single target's gradient, so that Cov(g_i) = Σ / w_i. Then
 
     trace = 1/(n-1) Σ_i w_i |g_i - G|²       is an unbiased estimate of tr Σ,
     |G|² - trace/w                           is an unbiased estimate of |E g|², and
@@ -12,7 +12,7 @@ targets, and Σ the covariance of a single target's gradient, so that Cov(g_i) =
 Micro-batches may differ in size. The estimator avoids two common biases. Using the plain |G|² as the denominator would
 give B·B_simple / (B + B_simple), which never exceeds the measured batch size B. A mean of ratios is also biased, so
 `NoiseAverage` takes the ratio of means. Numerator and denominator are additive over tensors, so a noise scale can be
-computed per block.
+computed per layer.
 
 Targets within a sequence are correlated, so the trace depends on how micro-batches are composed. Measure it with the
 same micro-batches as the training run of interest.
@@ -36,8 +36,8 @@ class NoiseScale:
     Attributes:
         trace: Unbiased estimate of tr Σ.
         squared_gradient: |G|² - trace/w, an unbiased estimate of the true gradient's squared norm. May be negative.
-        trace_error: Conservative standard error of `trace`: the variance of its terms includes a component that cancels
-            in their sum.
+        trace_error: Standard error of `trace`. It is an overestimate, because part of the variation between the summed
+            terms cancels in their sum.
     """
 
     trace: float
@@ -51,7 +51,7 @@ class NoiseScale:
 
     @property
     def b_simple_error(self) -> float:
-        """Standard error of `b_simple` due to `trace`. This is the only error if G is a full-batch gradient."""
+        """Standard error of `b_simple` due to `trace`. If G is a full-batch gradient, there is no other error."""
         return self.trace_error / self.squared_gradient if self.squared_gradient > 0 else math.nan
 
 
@@ -157,13 +157,13 @@ def measure_anti_alignment(alignments: np.ndarray, mean_alignment: float) -> Ant
         alignments: <g_i, earlier>, [n] with n ≥ 2.
         mean_alignment: <G, earlier>.
     """
-    deviation = float(alignments.std(ddof=1))
+    std = float(alignments.std(ddof=1))
     expected = math.nan
-    if deviation > 0:
-        expected = math.erfc(mean_alignment / deviation / math.sqrt(2)) / 2
+    if std > 0:
+        expected = math.erfc(mean_alignment / std / math.sqrt(2)) / 2
     return AntiAlignment(
         share=float((alignments < 0).mean()),
         zeros=float((alignments == 0).mean()),
         expected=expected,
-        deviation=deviation,
+        deviation=std,
     )

@@ -1,11 +1,11 @@
-"""Line probe: the loss along an update, φ(a) = L(θ + a u) - L(θ), on a probe set at a few multiples a of the step.
+"""Line probe: the loss along an update, φ(a) = L(θ + a u) - L(θ), at a few multiples a of the step u.
 
-Differences are paired: every point uses the same sequences, and per-target losses are summed in float64, so the loss
-common to all points cancels exactly. Sequences are the independent samples, both for standard errors and for the
-split-half errors of fitted quantities.
+The loss is measured on a probe set (fixed batches). Differences are paired: every point uses the same sequences, and
+per-token losses are summed in float64, so the loss common to all points cancels exactly. Sequences are the independent
+samples, both for standard errors and for the split-half errors of fitted quantities.
 
 φ is not a parabola, and a quadratic fit misplaces the minimum of a cubic. `fit` is therefore used with degree 3 or 4
-and reports its residual. The minimum is searched for only between 0 and the last point.
+and reports its residual. The search for the minimum is limited to the measured range, from a = 0 to the last point.
 
 Notation: D = number of parameters.
 """
@@ -62,7 +62,7 @@ class LineFit:
 
     @property
     def is_beyond_grid(self) -> bool:
-        """True if φ is lowest at the last point, so that its minimum is outside the measured range."""
+        """True if φ is lowest at the last point, which suggests that its minimum is outside the measured range."""
         return self.a_star == self.end
 
     @property
@@ -165,7 +165,7 @@ def _sum_sequence_losses(objective: Objective, losses: TokenLosses) -> np.ndarra
 
 @dataclass(frozen=True)
 class BlockChanges:
-    """Loss changes φ(1), in nats per target, from updating blocks separately and jointly.
+    """Loss changes φ(1), in nats per target, from updating parameter blocks separately and jointly.
 
     Attributes:
         blocks: Loss change for each block when only that block is updated.
@@ -181,7 +181,7 @@ class BlockChanges:
 
 
 def probe_blocks(objective: Objective, direction: Tensor, losses: TokenLosses, partition: Partition) -> BlockChanges:
-    """Measure the loss change from updating one block at a time. See `probe_line` for the arguments."""
+    """Measure the loss change from updating one parameter block at a time. See `probe_line` for the arguments."""
     lines: Mapping[str, Line] = {
         block: probe_line(objective, objective.layout.masked(direction, names), losses, points=(1.0,))
         for block, names in partition.items()

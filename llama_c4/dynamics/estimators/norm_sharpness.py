@@ -12,7 +12,7 @@ To second order, every update of length lr then lowers the loss as long as lr ·
 of length lr · |g|_*, the sharpness settles around 2/lr (Islamov et al. 2026, arXiv 2603.05002).
 
 The maximum is found by the iteration d ← oracle(H d + shift · d). All oracle outputs have the same Euclidean norm, so
-the shift changes only the path, not the maximizers. It is increased whenever a step would lower the objective. The
+the shift changes only the path, not the maximizers. The shift is increased whenever a step would lower d'H d. The
 iteration ends in a local maximum, so the result is a lower bound.
 
 Notation: D = number of parameters.
@@ -110,7 +110,7 @@ def norm_sharpness(
         del search["point"]  # delete before recording the result, in case of an interrupt between the two lines
         finished.append([search["value"], search["products"]])
     values = tuple(value for value, _ in finished)
-    return NormSharpness(max(values), values, sum(int(products) for _, products in finished))
+    return NormSharpness(max(values), values, sum(int(num_hvps) for _, num_hvps in finished))
 
 
 def dual_norm(ball: Ball, gradient: Tensor) -> float:
@@ -124,27 +124,27 @@ def _ascend(
     """Ascend to a local maximum, storing the current point, its HVP and its value in `search` after every HVP."""
     if "point" not in search:
         point = ball.extreme_point(start)
-        product = hessian(point)
-        sizes = {"value": dot(point, product), "squared": dot(point, point)}
-        search |= {"point": point, "product": product, "shift": 0.0, "products": 1, **sizes}
-    point, product = search["point"].to(start), search["product"].to(start)
+        hvp = hessian(point)
+        dots = {"value": dot(point, hvp), "squared": dot(point, point)}
+        search |= {"point": point, "product": hvp, "shift": 0.0, "products": 1, **dots}
+    point, hvp = search["point"].to(start), search["product"].to(start)
     while search["products"] < max_products:
         value, shift = search["value"], search["shift"]
-        candidate = ball.extreme_point(torch.add(product, point, alpha=shift))
+        candidate = ball.extreme_point(torch.add(hvp, point, alpha=shift))
         if torch.equal(candidate, point):
             return
-        candidate_product = hessian(candidate)
-        candidate_value, products = dot(candidate, candidate_product), search["products"] + 1
+        candidate_hvp = hessian(candidate)
+        candidate_value, num_hvps = dot(candidate, candidate_hvp), search["products"] + 1
         if candidate_value < value:
-            search |= {"shift": max(2 * shift, (value - candidate_value) / search["squared"]), "products": products}
+            search |= {"shift": max(2 * shift, (value - candidate_value) / search["squared"]), "products": num_hvps}
             continue
-        point, product = candidate, candidate_product
+        point, hvp = candidate, candidate_hvp
         search |= {
             "point": point,
-            "product": product,
+            "product": hvp,
             "value": candidate_value,
             "shift": shift / 4,
-            "products": products,
+            "products": num_hvps,
         }
         if candidate_value - value <= tolerance * abs(candidate_value):
             return

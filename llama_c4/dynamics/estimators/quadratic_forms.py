@@ -1,8 +1,9 @@
 """Summary statistics of the Hessian quadratic form over a family of directions.
 
 For n directions v and the Hessian H, Σ v'Hv / n is the mean quadratic form, and Σ v'Hv / Σ |v|² is the mean Rayleigh
-quotient, weighted by squared norm. For Rademacher directions the latter has the expectation tr H / D. Its ratio between
-two families therefore measures how strongly the first family aligns with high-curvature directions.
+quotient, weighted by squared norm. For Rademacher directions the mean Rayleigh quotient has the expectation tr H / D.
+Dividing another family's quotient by this baseline therefore measures how strongly that family aligns with
+high-curvature directions.
 
 Notation: n = number of directions, D = number of parameters.
 """

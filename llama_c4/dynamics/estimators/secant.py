@@ -1,8 +1,8 @@
 """Secant estimates of the curvature along an update, from two consecutive full-batch gradients at no extra cost.
 
 Let φ(a) = L(θ + a u) for the update u. The value and slope of φ are known at both ends: L_0 and L_1, s_0 = <G_0, u> and
-s_1 = <G_1, u>. Both ends must use the same loss, over the whole fixed set: the difference between two mini-batch
-gradients is mostly noise.
+s_1 = <G_1, u>. Both ends must use the same loss, over the whole fixed set (the training data of a full-batch run),
+because the difference between two mini-batch gradients is mostly noise.
 
     s_1 - s_0 = ∫ u'H(θ + a u) u da            exact mean curvature along the update
     ρ = (s_1 - s_0) / (-2 s_0)                 stability ratio
@@ -71,11 +71,11 @@ class Secant:
         NaN for an ascent or if the cubic has no local minimum.
         """
         slope = self.slopes[0]
-        second = 3 * (self.losses[1] - self.losses[0]) - 2 * slope - self.slopes[1]  # coefficient of a²
-        third = self.third_derivative / 6  # coefficient of a³
-        discriminant = second**2 - 3 * third * slope
+        quadratic_coefficient = 3 * (self.losses[1] - self.losses[0]) - 2 * slope - self.slopes[1]
+        cubic_coefficient = self.third_derivative / 6
+        discriminant = quadratic_coefficient**2 - 3 * cubic_coefficient * slope
         if self.is_ascent or discriminant < 0:
             return math.nan
         # The root with φ'' > 0, in a form that avoids cancellation and also holds for a parabola.
-        denominator = second + math.sqrt(discriminant)
+        denominator = quadratic_coefficient + math.sqrt(discriminant)
         return -slope / denominator if denominator > 0 else math.nan

@@ -33,7 +33,7 @@ def relative_sharpness(
         hessian: H, at the weights that correspond to the optimizer state.
         scale: Diagonal of S, [D]. If it contains NaN, as for AdamW before its first update, the result is NaN and no
             Hessian-vector product is computed.
-        tolerance: See `extreme_eigenvalues`, also for `max_products` and `seed`.
+        tolerance: Passed to `extreme_eigenvalues`, as are `max_products` and `seed`.
         warm_start: Approximate eigenvectors to start from, such as those of the previous measurement.
         state: Lanczos state, updated in place. Pass the dict of an interrupted call to resume it.
     """

@@ -2,8 +2,8 @@
 
 They are computed by SVD in float64. Half precision has a noise floor of 2^-9 |A| / sqrt(min(m, n)), below which
 singular values are meaningless, and the eigenvalues of A'A would lose singular values below the square root of the
-machine epsilon. Muon-style updates are nearly orthogonal by construction, so their effective rank only tests the
-optimizer and is not a finding about training.
+machine epsilon. Muon-style updates are nearly orthogonal by construction, so their effective rank shows only how well
+the optimizer orthogonalizes and says nothing about training dynamics.
 
 Notation: m = rows, n = columns.
 """
@@ -58,20 +58,20 @@ def singular_values(matrix: Tensor) -> Tensor:
 def summarize(values: Tensor) -> SingularValueSummary:
     """Summarize singular values [min(m, n)], given in descending order."""
     values = values.double()
-    total, squares = float(values.sum()), float(values.square().sum())
+    total, sum_squares = float(values.sum()), float(values.square().sum())
     largest = float(values[0])
     relative = values / largest if largest else values  # normalize so that the powers do not underflow
-    fourth = float(relative.pow(4).sum())
+    sum_fourth_powers = float(relative.pow(4).sum())
     # 0 log 0 = 0
     entropy = -float(torch.special.xlogy(values / total, values / total).sum()) if total else math.nan
     quantiles = torch.quantile(values, torch.tensor(QUANTILES, dtype=torch.float64, device=values.device))
     return SingularValueSummary(
         largest=largest,
         smallest=float(values[-1]),
-        frobenius=math.sqrt(squares),
+        frobenius=math.sqrt(sum_squares),
         nuclear=total,
         stable_rank=float(relative.square().sum()) if largest else math.nan,
         effective_rank=math.exp(entropy),
-        participation_ratio=float(relative.square().sum()) ** 2 / fourth if largest else math.nan,
+        participation_ratio=float(relative.square().sum()) ** 2 / sum_fourth_powers if largest else math.nan,
         quantiles=tuple(quantiles.tolist()),
     )

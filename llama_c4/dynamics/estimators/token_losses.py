@@ -1,4 +1,4 @@
-"""Per-target losses on a set of blocks, as an array indexed like the blocks.
+"""Loss of every target (predicted token) in a set of data blocks (sequences of T targets), as an [M, T] array.
 
 Row k is block k regardless of batching, so files from different updates can be compared target by target and joined
 with the text.
@@ -38,7 +38,7 @@ def token_losses(
         blocks: The M blocks to evaluate.
         batch_size: Blocks per forward pass.
         stop_requested: Polled before every batch.
-        state: Receives the finished rows on a stop. Pass it again to resume.
+        state: If a stop is requested, the finished rows are stored in this dict. Pass the same dict again to resume.
 
     Returns:
         Losses in nats, [M, T] float16 (relative error 2^-11); NaN at padding.
@@ -47,10 +47,10 @@ def token_losses(
         Stopped: A stop was requested.
     """
     losses = np.full((len(blocks), blocks.context_length), np.nan, dtype=np.float16)
-    done: np.ndarray = state["rows"].cpu().numpy() if state else losses[:0]
-    losses[: len(done)] = done
+    finished_rows: np.ndarray = state["rows"].cpu().numpy() if state else losses[:0]
+    losses[: len(finished_rows)] = finished_rows
     with preserve_state(model), runtime.autocast():
-        for first in range(len(done), len(blocks), batch_size):
+        for first in range(len(finished_rows), len(blocks), batch_size):
             if stop_requested():
                 if state is not None:
                     state["rows"] = torch.from_numpy(losses[:first])

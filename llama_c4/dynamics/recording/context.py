@@ -1,7 +1,7 @@
 """Input and output types of the statistics that are recorded during training.
 
-Keys have the form `group/name`, or `group/name/block` for a block of the model. The standard error of a value measured
-on the probe set is stored as `KEY_error`. docs/dynamics.md defines every key.
+Keys have the form `group/name`, or `group/name/block` for a parameter block (a layer). The standard error of a value
+measured on the probe set (fixed batches of training data) is stored as `KEY_error`. docs/dynamics.md defines every key.
 
 Notation: D = number of parameters.
 """
@@ -27,7 +27,7 @@ from llama_c4.dynamics.recording.update_snapshot import Snapshot
 from llama_c4.model.language_model import LanguageModel
 
 WHOLE_MODEL = ""
-"""Name of the block that contains all parameters."""
+"""Name of the parameter block that contains all parameters."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class UpdateContext:
         objective: The model's loss on the probe set.
         optimizer: Holds the optimizer state that produced the step.
         noise: Moving average of the gradient noise scale, which the noise statistic updates.
-        context_length: Targets per sequence.
+        context_length: Targets (predicted tokens) per sequence.
         before_product: Hook to call before every Hessian-vector product (HVP) of an iterative estimator. It reports
             progress and raises `Stopped` if a stop was requested.
         hessian: HVP operator class.
@@ -107,7 +107,7 @@ Statistic = Callable[[UpdateContext], StatisticResult]
 
 
 def build_blocks(layout: FlatLayout) -> Partition:
-    """Build the blocks that statistics are reported for: the whole model and each layer."""
+    """Build the parameter blocks that statistics are reported for: the whole model and each layer."""
     return {WHOLE_MODEL: tuple(layout.slices), **by_layer(layout)}
 
 

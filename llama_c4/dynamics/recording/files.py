@@ -100,7 +100,7 @@ class DynamicsFiles:
         self._write(folder, f"update_{update:08d}.safetensors", lambda file: file.write(data))
 
     def write_token_losses(self, update: int, losses: np.ndarray) -> None:
-        """Write the per-target losses [blocks, targets] of an update."""
+        """Write the per-token losses [sequences, tokens] of an update."""
         self._write(TOKEN_LOSSES_FOLDER, f"update_{update:08d}.npy", lambda file: np.save(file, losses))
 
     def _write(self, folder: Path, name: str, write: Callable[[BinaryIO], object]) -> None:
@@ -112,9 +112,8 @@ class DynamicsFiles:
                 write(file)
         except OSError as error:
             raise TrainingError(
-                f"{describe_write_error(path, error, needed_bytes=0)}. "
-                f"Free some space and run the same command to resume "
-                "from the last checkpoint, or record less (dynamics=off)."
+                f"{describe_write_error(path, error, needed_bytes=0)}. Free some space and run the same command to "
+                "resume from the last checkpoint, or disable these measurements (dynamics=off)."
             ) from error
 
     def sync(self) -> None:

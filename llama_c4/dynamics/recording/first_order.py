@@ -1,5 +1,8 @@
 """Per-update statistics based on gradients and losses: norms, gradient noise, line probes and singular values.
 
+A block is a group of parameters: one layer, or the whole model. A line probe evaluates the loss at several points along
+the update, on the probe set (fixed batches of training data).
+
 Notation: D = number of parameters.
 """
 
@@ -34,20 +37,20 @@ def measure_norms(context: UpdateContext) -> StatisticResult:
     """
     layout, snapshot, previous = context.layout, context.snapshot, context.previous
     vectors = {"grad": snapshot.gradient, "update": context.change, "weight": context.weights}
-    squares = {name: tensor_dots(layout, v, v) for name, v in vectors.items()}
-    descent = tensor_dots(layout, snapshot.gradient, context.change)
+    squared_norms = {name: tensor_dots(layout, v, v) for name, v in vectors.items()}
+    gradient_update_dots = tensor_dots(layout, snapshot.gradient, context.change)
     scalars: dict[str, float] = {}
-    for name, dots in squares.items():
+    for name, dots in squared_norms.items():
         for block, total in sum_by_block(dots, build_blocks(layout)).items():
             scalars[format_key(f"norm/{name}", block)] = math.sqrt(total)
     for block, names in build_blocks(layout).items():
-        gg, uu, ww, gu = (math.fsum(d[n] for n in names) for d in (*squares.values(), descent))
+        gg, uu, ww, gu = (math.fsum(d[n] for n in names) for d in (*squared_norms.values(), gradient_update_dots))
         scalars[format_key("ratio/update_over_weight", block)] = ratio(uu, ww)
         scalars[format_key("cos/update_descent", block)] = cosine(-gu, gg, uu)
     scalars |= _measure_without_decay(context)
     if previous is not None:
-        scalars |= _compare_with_previous(context, previous, squares)
-    arrays = {f"norm/{name}": np.sqrt(list(dots.values())) for name, dots in squares.items()}
+        scalars |= _compare_with_previous(context, previous, squared_norms)
+    arrays = {f"norm/{name}": np.sqrt(list(dots.values())) for name, dots in squared_norms.items()}
     return StatisticResult(scalars, arrays)
 
 
@@ -56,24 +59,27 @@ def _measure_without_decay(context: UpdateContext) -> dict[str, float]:
     rates = decay_rates(context.optimizer, context.objective.parameters)
     if rates is None:
         return {}
-    loss_step = context.change.clone()
-    views = zip(context.layout.views(loss_step), context.layout.views(context.weights), rates, strict=True)
-    for part, weight, rate in views:
-        part.add_(weight, alpha=rate)
-    squared_norm, slope = dot(loss_step, loss_step), dot(loss_step, context.snapshot.gradient)
-    descent = cosine(-slope, squared_norm, dot(context.snapshot.gradient, context.snapshot.gradient))
-    return {"norm/update_without_decay": math.sqrt(squared_norm), "cos/update_descent_without_decay": descent}
+    step_without_decay = context.change.clone()
+    views = zip(context.layout.views(step_without_decay), context.layout.views(context.weights), rates, strict=True)
+    for step_view, weight, rate in views:
+        step_view.add_(weight, alpha=rate)
+    squared_norm, slope = (
+        dot(step_without_decay, step_without_decay),
+        dot(step_without_decay, context.snapshot.gradient),
+    )
+    descent_cosine = cosine(-slope, squared_norm, dot(context.snapshot.gradient, context.snapshot.gradient))
+    return {"norm/update_without_decay": math.sqrt(squared_norm), "cos/update_descent_without_decay": descent_cosine}
 
 
 def _compare_with_previous(
-    context: UpdateContext, previous: Snapshot, squares: dict[str, dict[str, float]]
+    context: UpdateContext, previous: Snapshot, squared_norms: dict[str, dict[str, float]]
 ) -> dict[str, float]:
     """Measure cosine similarities to the previous update and, in full-batch runs, the secant along it."""
     assert previous.change is not None
     layout, scalars = context.layout, dict[str, float]()
     pairs = {
-        "cos/grad_prevgrad": (context.snapshot.gradient, previous.gradient, squares["grad"]),
-        "cos/update_prevupdate": (context.change, previous.change, squares["update"]),
+        "cos/grad_prevgrad": (context.snapshot.gradient, previous.gradient, squared_norms["grad"]),
+        "cos/update_prevupdate": (context.change, previous.change, squared_norms["update"]),
     }
     for key, (vector, previous_vector, current_squares) in pairs.items():
         cross_dots, previous_squares = (
@@ -85,7 +91,7 @@ def _compare_with_previous(
                 *(math.fsum(d[n] for n in names) for d in (cross_dots, current_squares, previous_squares))
             )
     if context.is_full_batch:
-        scalars |= _secant_scalars(build_secant(context.snapshot, previous))
+        scalars |= _build_secant_scalars(build_secant(context.snapshot, previous))
     return scalars
 
 
@@ -100,7 +106,7 @@ def build_secant(snapshot: Snapshot, previous: Snapshot) -> Secant:
     )
 
 
-def _secant_scalars(secant: Secant) -> dict[str, float]:
+def _build_secant_scalars(secant: Secant) -> dict[str, float]:
     return {
         "secant/stability_ratio": secant.stability_ratio,
         "secant/a_star": secant.a_star,
@@ -123,7 +129,7 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
     """
     micro_batches, gradient = context.micro_batches, context.snapshot.gradient
     if micro_batches is None:
-        micro_batches, gradient = _probe_micro_batches(context)
+        micro_batches, gradient = _measure_probe_set_gradients(context)
     if len(micro_batches) < 2:
         return StatisticResult()
     layout, scalars = context.layout, dict[str, float]()
@@ -135,8 +141,8 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
         scale = noise_scale(squared_norms, micro_batches.num_targets, squared_mean)
         if block == WHOLE_MODEL:
             context.noise.add(scale)
-        scalars |= _noise_scale_scalars(scale, block)
-        if micro_batches is context.micro_batches:  # G is the true gradient of the set: no bias correction
+        scalars |= _build_noise_scale_scalars(scale, block)
+        if micro_batches is context.micro_batches:  # G is the exact gradient of the update's data: no bias correction
             key, square = format_key("gns/b_simple_of_set", block), squared_mean or math.nan
             scalars |= {key: scale.trace / square, f"{key}_error": scale.trace_error / square}
     scalars |= {
@@ -166,7 +172,7 @@ def measure_noise(context: UpdateContext) -> StatisticResult:
     return StatisticResult(scalars, arrays)
 
 
-def _noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float]:
+def _build_noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float]:
     b_simple, trace = format_key("gns/b_simple", block), format_key("gns/trace", block)
     return {
         b_simple: scale.b_simple,
@@ -177,7 +183,7 @@ def _noise_scale_scalars(scale: NoiseScale, block: str) -> dict[str, float]:
     }
 
 
-def _probe_micro_batches(context: UpdateContext) -> tuple[MicroBatchStats, Tensor]:
+def _measure_probe_set_gradients(context: UpdateContext) -> tuple[MicroBatchStats, Tensor]:
     """Treat the probe set's batches as micro-batches, and return their statistics and mean gradient [D]."""
     objective, rows, total = context.objective, MicroBatchRows(), context.objective.zeros()
     previous = None if context.previous is None else context.layout.views(context.previous.gradient)
@@ -252,7 +258,8 @@ def measure_blocks(context: UpdateContext) -> StatisticResult:
 def measure_singular_values(context: UpdateContext) -> StatisticResult:
     """Measure the singular values of the weight, gradient and update matrices.
 
-    Scalars are averaged over the matrices with the same role across layers, or over the matrices in a bank.
+    Scalars are averaged over the matrices with the same role across layers, or over the matrices in a bank (a parameter
+    that stacks several matrices).
     """
     vectors = {"weight": context.weights, "grad": context.snapshot.gradient, "update": context.change}
     scalars: dict[str, float] = {}

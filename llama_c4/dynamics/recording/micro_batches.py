@@ -19,7 +19,7 @@ class MicroBatchStats:
     """Gradient statistics with one row per micro-batch, in order. Micro-batches without valid targets are omitted.
 
     Attributes:
-        num_targets: Number of targets w_i, [n].
+        num_targets: Number of targets (predicted tokens) w_i, [n].
         losses: Mean loss, [n].
         squared_norms: Per-tensor |g_i|², where g_i is the gradient of the mean loss, [n, tensors].
         alignments: Per-tensor inner product of g_i with the previous update's gradient, [n, tensors]; NaN if that
@@ -63,7 +63,7 @@ class MicroBatchRows:
         dots = torch.full_like(squares, torch.nan)
         if previous_gradient is not None:
             dots = torch.stack(
-                [g @ e.double().flatten() for g, e in zip(flat_gradients, previous_gradient, strict=True)]
+                [g @ previous.double().flatten() for g, previous in zip(flat_gradients, previous_gradient, strict=True)]
             )
         row = torch.cat((loss_sum.detach().double().reshape(1), squares, dots))
         self._rows[index] = (num_targets, row)

@@ -35,7 +35,7 @@ class PartialResult:
         return self._state
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the finished results and the active search's state. Tensors are not copied."""
+        """Return the finished results ("done") and the active search's state ("standing"). Tensors are not copied."""
         return {"done": dict(self._done), "name": self._name, "standing": dict(self._state)}
 
     @classmethod

@@ -35,5 +35,5 @@ class MeasurementProgress:
     def _format_progress(self, seconds: float) -> str:
         if self._total is None or not self._done:
             return f"{self._done} steps in {format_duration(seconds)}"
-        left = seconds / self._done * (self._total - self._done)
-        return f"{self._done} of {self._total} steps in {format_duration(seconds)}, {format_duration(left)} left"
+        remaining = seconds / self._done * (self._total - self._done)
+        return f"{self._done} of {self._total} steps in {format_duration(seconds)}, {format_duration(remaining)} left"

@@ -1,9 +1,9 @@
 """Recorder that captures each update during training and measures its dynamics afterwards, when due.
 
 During the optimizer step, the recorder only copies the gradient, the old weights and the weight update. After the step,
-when the loop runs its probes, it temporarily restores the old weights and computes the statistics. The step itself is
-therefore unaffected, a stop request can interrupt a measurement safely, and a run that resumes from that point has
-everything needed to finish the measurement.
+when the training loop runs its probes (callbacks), the recorder temporarily restores the old weights and computes the
+statistics. The step itself is therefore unaffected, a stop request can interrupt a measurement safely, and a run that
+resumes from that point has everything needed to finish the measurement.
 
 Notation: D = number of parameters.
 """
@@ -68,7 +68,7 @@ STATISTICS: dict[str, Statistic] = {
     "singular_values": measure_singular_values,
 }
 """Statistic for each `dynamics.*` setting, in the order of the keys in a row."""
-FILES = ("gradients", "updates", "token_losses")
+FILE_SETTINGS = ("gradients", "updates", "token_losses")
 """The `dynamics.*` settings that write a file instead of scalars."""
 AVERAGE_DECAY = 0.9
 """Decay of the exponential moving averages: a window of about ten measurements."""
@@ -79,13 +79,14 @@ class RunContext:
     """Dependencies that the run provides to the recorder.
 
     Attributes:
-        probe_set: Returns the probe set for loss and curvature measurements. It is also used for gradient noise if the
-            engine does not expose micro-batch gradients.
+        probe_set: Returns the probe set: the fixed batches for loss and curvature measurements. They are also used for
+            gradient noise if the engine does not expose micro-batch gradients.
         optimizer: The training optimizer.
-        is_full_batch: True if every update differentiates the same loss, over the whole fixed set.
-        token_losses: Computes a model's per-target losses on the fixed set, [blocks, targets], resuming from the given
+        is_full_batch: True if every update differentiates the same loss, over the whole fixed set (a fixed training
+            subset).
+        token_losses: Computes a model's per-token losses on the fixed set, [sequences, tokens], resuming from the given
             state.
-        stop_requested: Polled between statistics and before each Hessian-vector product of a search.
+        stop_requested: Polled between statistics and before each Hessian-vector product of an iterative estimator.
         pause_training_timer: Returns a context manager whose duration is excluded from the training time.
     """
 
@@ -141,13 +142,20 @@ class DynamicsRecorder:
     # --- during an update ---------------------------------------------------------------------------------------------
 
     def wants(self, update: Update) -> bool:
-        """Check whether to capture an update: it or the next update may be measured (cosines and secants need both)."""
+        """Check whether to capture an update, which is necessary if this update or the next may be measured.
+
+        Cosine similarities and secants compare a measured update with its predecessor.
+        """
         return bool(self._list_candidates(update.number) or self._list_candidates(update.number + 1))
 
     def _list_candidates(self, number: int) -> list[str]:
         """List the settings that are scheduled for this update or that an event could trigger."""
         events = self._config.on_event
-        return [name for name in (*STATISTICS, *FILES) if name in events or is_due(getattr(self._config, name), number)]
+        return [
+            name
+            for name in (*STATISTICS, *FILE_SETTINGS)
+            if name in events or is_due(getattr(self._config, name), number)
+        ]
 
     def micro_batch(
         self, update: Update, index: int, gradients: Sequence[Tensor], loss_sum: Tensor, num_targets: int
@@ -196,8 +204,10 @@ class DynamicsRecorder:
             return  # resumed from a checkpoint that was saved without a recorder
         with self._timed("norms"):
             events = self._detect_events(snapshot) if self._config.on_event else []
-        cadences = {name: is_due(getattr(self._config, name), snapshot.number) for name in (*STATISTICS, *FILES)}
-        names = [name for name, due in cadences.items() if due or (events and name in self._config.on_event)]
+        due_by_name = {
+            name: is_due(getattr(self._config, name), snapshot.number) for name in (*STATISTICS, *FILE_SETTINGS)
+        }
+        names = [name for name, due in due_by_name.items() if due or (events and name in self._config.on_event)]
         if names:
             self._record(snapshot, names, events)
         self._mean_loss = snapshot.loss if self._mean_loss is None else _update_ema(self._mean_loss, snapshot.loss)
@@ -216,15 +226,15 @@ class DynamicsRecorder:
             events.append("loss_spike")
         if self._previous is not None:
             if dot(snapshot.gradient, self._previous.gradient) < 0:
-                events.append("gradient_turned")
+                events.append("gradient_turned")  # the gradient points against the previous gradient
             if self._run.is_full_batch and build_secant(snapshot, self._previous).stability_ratio > 1:
-                events.append("unstable")
+                events.append("unstable")  # to second order, the previous update increased the loss
         return events
 
     def _record(self, snapshot: Snapshot, names: Collection[str], events: Collection[str]) -> None:
         assert snapshot.weights is not None
         failed: list[str] = []
-        set_lr(self._run.optimizer, snapshot.lr)  # a no-op except after resuming
+        set_lr(self._run.optimizer, snapshot.lr)  # changes the learning rate only if the run has just resumed
         with preserve_state(self._model), swap_weights(self._parameters, self._layout, snapshot.weights):
             if pending := [name for name in names if name in STATISTICS and name not in self._results]:
                 context = self._build_context(snapshot)
@@ -351,7 +361,12 @@ class DynamicsRecorder:
         return dict(self._seconds)
 
     def state_dict(self) -> dict[str, Any]:
-        """Flush the rows to disk and return the state that later measurements depend on."""
+        """Flush the rows to disk and return the state that later measurements depend on.
+
+        "seen" and "earlier" are the snapshots of the current and the previous update. "rows" holds the micro-batch
+        statistics, "found" the finished statistics of the current update, and "unfinished" the progress of an
+        interrupted statistic.
+        """
         self._files.sync()
         return {
             "rows_written": self.rows,

@@ -1,7 +1,8 @@
 """Per-update statistics that need Hessian-vector products (HVPs) on the probe set.
 
-Directional curvature is linear in the probe set, so its two halves give both the full value and a split-half error
-without extra HVPs. An extreme eigenvalue is not a mean, so it is computed on the full set and again on each half.
+The probe set consists of fixed batches of training data. Directional curvature is a mean over these batches, so the two
+halves of the set give both the full value and a split-half error without extra HVPs. An extreme eigenvalue is not a
+mean, so it is computed on the full set and again on each half.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from llama_c4.optim.stability_threshold import preconditioner, stability_scale
 
 Scalars = dict[str, float]
 MAX_PRODUCTS = 40
-"""Maximum HVPs per eigenvalue search. Each one stores a model-sized Lanczos vector."""
+"""Maximum HVPs per eigenvalue search. Each HVP stores a model-sized Lanczos vector."""
 TOLERANCE = 1e-2
 """Residual tolerance relative to the largest eigenvalue. An eigenvalue's relative error is about its square."""
-PRODUCTS_KEY = "sharpness/hessian_products"
+HVP_COUNT_KEY = "sharpness/hessian_products"
 DENSITY_SAMPLES, DENSITY_STEPS = 4, 15
 """Number of random vectors for the spectral density, and Lanczos steps per vector."""
 GRID_POINTS = 400
@@ -69,19 +70,19 @@ def measure_curvature(context: UpdateContext) -> StatisticResult:
 def measure_block_curvature(context: UpdateContext) -> Scalars:
     """Measure u_B'H u_B for each layer's update u_B, and the fraction of u'Hu that comes from cross-layer terms."""
     layout = context.layout
-    parts = {block: layout.masked(context.change, names) for block, names in by_layer(layout).items()}
+    layer_updates = {block: layout.masked(context.change, names) for block, names in by_layer(layout).items()}
 
     def compute_forms(objective: Objective) -> Scalars:
-        values = context.hessian(objective).quadratic_forms([context.change, *parts.values()])
-        return dict(zip(("", *parts), values, strict=True))
+        values = context.hessian(objective).quadratic_forms([context.change, *layer_updates.values()])
+        return dict(zip(("", *layer_updates), values, strict=True))
 
     def derive_scalars(values: Mapping[str, float]) -> Scalars:
-        within = {format_key("curv/within", block): values[block] for block in parts}
+        within = {format_key("curv/within", block): values[block] for block in layer_updates}
         total = values[""]
         return within | {"curv/cross_share": 1 - math.fsum(within.values()) / total if total else math.nan}
 
     return _measure_on_halves(context, compute_forms, derive_scalars) | {
-        "curv/within_hessian_products": 1.0 + len(parts)
+        "curv/within_hessian_products": 1.0 + len(layer_updates)
     }
 
 
@@ -90,7 +91,7 @@ def _measure_on_halves(
     compute_forms: Callable[[Objective], Scalars],
     derive_scalars: Callable[[Mapping[str, float]], Scalars],
 ) -> Scalars:
-    """Compute scalars from quantities that are means over the probe set, with split-half errors if it can be split."""
+    """Compute scalars from means over the probe set, with split-half errors if the set has several batches."""
     probe_set = context.objective.probe_set
     if len(probe_set.batches) < 2:
         return derive_scalars(compute_forms(context.objective))
@@ -116,19 +117,19 @@ def measure_sharpness(context: UpdateContext) -> StatisticResult:
         )
         half_results = list(halves)
         scalars = _add_split_half_errors(scalars, *(half_scalars for half_scalars, _ in half_results))
-        diagnostics[PRODUCTS_KEY] += sum(half_diagnostics[PRODUCTS_KEY] for _, half_diagnostics in half_results)
+        diagnostics[HVP_COUNT_KEY] += sum(half_diagnostics[HVP_COUNT_KEY] for _, half_diagnostics in half_results)
     return StatisticResult(scalars | diagnostics)
 
 
 def _run_searches(context: UpdateContext, objective: Objective) -> tuple[Scalars, Scalars]:
     """Run all sharpness searches, and return their estimates and their convergence diagnostics separately."""
     hessian = HookedOperator(context.hessian(objective), context.before_product)
-    scalars, diagnostics = Scalars(), {PRODUCTS_KEY: 0.0}
+    scalars, diagnostics = Scalars(), {HVP_COUNT_KEY: 0.0}
     for search in (_extremes, _relative, _preconditioned, _norm):
         # The function and class names are checkpoint keys: do not rename them.
         name = f"{search.__name__} {objective.probe_set.digest} {objective.dtype} {context.hessian.__name__}"
         result = dict(context.partial_result.get_or_compute(name, partial(search, context, objective, hessian)))
-        diagnostics[PRODUCTS_KEY] += result.pop(PRODUCTS_KEY, 0.0)
+        diagnostics[HVP_COUNT_KEY] += result.pop(HVP_COUNT_KEY, 0.0)
         diagnostics |= {key: result.pop(key) for key in tuple(result) if key.endswith(("residual", "asymmetry"))}
         scalars |= result
     return scalars, diagnostics
@@ -144,7 +145,7 @@ def _extremes(context: UpdateContext, objective: Objective, hessian: MatVec, sta
         "extremes/bottom_1_residual": bottom.residual,
         "extremes/asymmetry": extremes.asymmetry,
         "sharpness/raw": top.value * context.snapshot.lr / 2,
-        PRODUCTS_KEY: float(extremes.products),
+        HVP_COUNT_KEY: float(extremes.products),
     }
 
 
@@ -165,7 +166,7 @@ def _relative(context: UpdateContext, objective: Objective, hessian: MatVec, sta
         ),
         "sharpness/relative_residual": extremes.top[0].residual,
         "sharpness/relative_asymmetry": extremes.asymmetry,
-        PRODUCTS_KEY: float(extremes.products),
+        HVP_COUNT_KEY: float(extremes.products),
     }
 
 
@@ -181,12 +182,12 @@ def _preconditioned(context: UpdateContext, objective: Objective, hessian: MatVe
     return {
         "sharpness/preconditioned": extremes.top[0].value,
         "sharpness/preconditioned_residual": extremes.top[0].residual,
-        PRODUCTS_KEY: float(extremes.products),
+        HVP_COUNT_KEY: float(extremes.products),
     }
 
 
 def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: SearchState) -> Scalars:
-    """Measure the generalized sharpness under the optimizer's norm. Returns {} if the optimizer has no norm ball.
+    """Measure the generalized sharpness under the optimizer's norm. Returns {} except for sign descent and Muon.
 
     Uses the gradient on the probe set, to match the Hessian.
     """
@@ -196,7 +197,7 @@ def _norm(context: UpdateContext, objective: Objective, hessian: MatVec, state: 
     gradient = objective.gradient()
     result = norm_sharpness(hessian, ball, starts=[gradient], random_starts=1, tolerance=TOLERANCE, state=state)
     relative = context.snapshot.lr * result.value / (2 * dual_norm(ball, gradient))
-    return {"sharpness/norm": relative, PRODUCTS_KEY: float(result.products)}
+    return {"sharpness/norm": relative, HVP_COUNT_KEY: float(result.products)}
 
 
 def measure_spectrum(context: UpdateContext) -> StatisticResult:
