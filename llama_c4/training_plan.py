@@ -1,8 +1,8 @@
-"""Training plan: divides the token budget into virtual epochs and optimizer updates.
+"""Training plan: divides the token budget into virtual epochs and updates (optimizer steps). Does not import torch.
 
-A *block* is one training sequence of `context_length` (T) prediction targets. A virtual epoch is an interval of the
-single stream of blocks; nothing is reset when it ends. All arithmetic uses exact fractions of the decimal values in the
-config. Does not import torch.
+A *block* is one training sequence of `context_length` (T) targets, the tokens to predict. A *virtual epoch* is an
+interval of the block stream that ends with an evaluation. It is not a pass over the data, and nothing is reset when it
+ends. All arithmetic uses exact fractions of the decimal values in the config.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from llama_c4.config.errors import CheckpointError, ConfigError
 from llama_c4.config.schema import TrainingConfig
 
 MAX_EPOCHS = 1_000_000
-"""Far more than any real run needs. Catches a typo in the budget before the boundaries are allocated."""
+"""Limit on the number of virtual epochs. It catches a typo in the budget before the boundaries are allocated."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,10 @@ class Progress:
     sequences: int = 0
     """Total blocks consumed. This is the position in the data stream, even mid-update."""
     observed: int = 0
-    """Last update whose probes have finished. Lags `update` while probes run, or if they were interrupted."""
+    """Number of the last update whose probes (callbacks such as validation) have finished.
+
+    It is one less than `update` while the probes run, or if they were interrupted.
+    """
 
     def advance(self, sequences: int) -> None:
         """Count one completed micro-step of the given number of sequences."""
@@ -186,19 +189,19 @@ def build_plan(
     ends after floor(k·epoch/batch + 1/2) updates.
 
     Args:
-        num_parameters: Unique parameters of a single model, even with packed workers.
+        num_parameters: Number of unique parameters of one model, regardless of the number of workers.
         context_length: Targets per block, T.
-        num_workers: Number of packed workers. Every epoch boundary must be divisible by it.
+        num_workers: Number of simulated decentralized workers. Every epoch's block count must be a multiple of it.
 
     Raises:
         ConfigError: Budget, epoch length, batch size and number of workers are inconsistent.
     """
-    batch = training.batch_tokens
+    batch_tokens = training.batch_tokens
     total = _resolve_budget(
-        training.total_tokens, training.total_updates, training.tokens_per_parameter, batch, num_parameters
+        training.total_tokens, training.total_updates, training.tokens_per_parameter, batch_tokens, num_parameters
     )
     epoch = _resolve_budget(
-        training.epoch_tokens, training.epoch_updates, training.epoch_tokens_per_parameter, batch, num_parameters
+        training.epoch_tokens, training.epoch_updates, training.epoch_tokens_per_parameter, batch_tokens, num_parameters
     )
     batch_blocks = _count_batch_blocks(training.batch_tokens, context_length, num_workers)
     if training.epoch_boundary == "exact":
@@ -247,7 +250,8 @@ def _compute_exact_boundaries(
         )
     total_blocks = math.ceil(total / context_length)
     _check_num_epochs(math.ceil(total / epoch))
-    num_epochs = math.floor((total_blocks - 1) * context_length / epoch) + 1  # the first k with ceil(k·epoch/T) >= last
+    # The smallest k with ceil(k·epoch/T) >= total_blocks.
+    num_epochs = math.floor((total_blocks - 1) * context_length / epoch) + 1
     boundaries = tuple(min(math.ceil(k * epoch / context_length), total_blocks) for k in range(1, num_epochs + 1))
     for k, boundary in enumerate(boundaries, start=1):
         if boundary % num_workers:
@@ -281,8 +285,8 @@ def _compute_update_boundaries(total: Fraction, epoch: Fraction, batch_tokens: i
         )
     _check_num_epochs(int(num_epochs))
     updates = [math.floor(k * epoch / batch_tokens + Fraction(1, 2)) for k in range(1, int(num_epochs) + 1)]
-    for k, (before, after) in enumerate(zip([0, *updates], updates, strict=False), start=1):
-        if after == before:
+    for k, (start, end) in enumerate(zip([0, *updates], updates, strict=False), start=1):
+        if end == start:
             raise ConfigError(
                 f"training.epoch_boundary=whole_updates: virtual epoch {k} of {float(epoch):g} targets contains no "
                 f"update at training.batch_tokens={batch_tokens}. Use a longer epoch or a smaller batch."

@@ -14,7 +14,7 @@ from llama_c4.data.batch import IGNORED, Batch
 from llama_c4.runtime.distributed import SINGLE_PROCESS, Ranks
 
 STANDARD_ERRORS = 5
-"""Significance threshold. Without a leak, one evaluation in three million falls this far below the floor."""
+"""Significance threshold. Without a leak, one evaluation in three million falls this far below the entropy."""
 ROUNDING_TOLERANCE = 1e-6
 """Allowance for floating-point error, in nats per target."""
 
@@ -28,16 +28,16 @@ def check_entropy_floor(
     context: str,
     ranks: Ranks = SINGLE_PROCESS,
 ) -> None:
-    """Raise TrainingError if a mean loss is significantly below the entropy floor.
+    """Raise TrainingError if a mean loss is significantly below the entropy floor (the source's entropy rate).
 
-    A finite sample can be easier than its source by chance. With the sample standard deviation s of the n target
+    A finite sample can be easier than its source by chance. With the sample standard deviation s of the n per-token
     losses, the loss may be up to 5 s / sqrt(n) + 1e-6 nats below the floor. Estimating s takes a second pass over the
-    data, so call this only if the loss is below the floor. A single target has no variance estimate and always passes.
+    data, so call this only if the loss is below the floor. If n = 1, s is undefined and the check passes.
 
     Args:
         model: Maps tokens to logits [B, T, V].
-        batches: This rank's share of the evaluated blocks. Keep batches small, since the full logits are materialized.
-        loss: Mean loss, in nats per target.
+        batches: This rank's share of the evaluated data. Keep batches small, since the full logits are materialized.
+        loss: Mean loss, in nats per target (predicted token).
         floor: Entropy rate of the source, in nats per token.
         context: Text to insert after "loss" in the error message.
         ranks: The data-parallel group whose statistics are all-reduced.

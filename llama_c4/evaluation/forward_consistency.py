@@ -3,7 +3,7 @@
 Weights can adapt to the reduced precision and compiled kernels of the training pass, so that other passes give a worse
 loss and the validation loss becomes meaningless. To detect this, the same tokens go through three passes:
 
-    training         like a micro-step: train mode, with gradients, compiled if the run is
+    training         like a micro-step: train mode, with gradients, and compiled if the run uses torch.compile
     evaluation       like validation, in eager mode
     full_precision   like validation, in eager mode, without bfloat16 and TF32
 """
@@ -27,7 +27,7 @@ class ForwardPasses:
     """Runs the three forward passes on one micro-batch of a split.
 
     Args:
-        indices: Blocks to use. They are repeated if needed to fill the compiled micro-batch shape.
+        indices: Blocks (sequences of T tokens) to use. They are repeated if needed to fill a micro-batch.
         micro_batch_shape: [B, T] of a full micro-batch.
     """
 
@@ -47,14 +47,14 @@ class ForwardPasses:
             )
         with preserve_state(model):
             with self._runtime.autocast():
-                evaluation = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
+                evaluation_loss = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
                 model.train()
                 with torch.enable_grad():
-                    training = self._mean_loss(self._get_training_loss_fn(model))
+                    training_loss = self._mean_loss(self._get_training_loss_fn(model))
                 model.eval()
             with full_precision(self._runtime.device):
-                exact = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
-            return {"training": training, "evaluation": evaluation, "full_precision": exact}
+                full_precision_loss = self._mean_loss(model.loss_sum)  # type: ignore[arg-type]
+            return {"training": training_loss, "evaluation": evaluation_loss, "full_precision": full_precision_loss}
 
     def _mean_loss(self, loss_fn: LossFunction) -> float:
         assert self._batch is not None

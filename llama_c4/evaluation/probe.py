@@ -1,4 +1,8 @@
-"""Probes that evaluate the model at the end of each virtual epoch, and the final validation record."""
+"""Probes (callbacks) that evaluate the model at the end of each virtual epoch, and the final validation record.
+
+A virtual epoch is a fixed number of training tokens, which serves as the evaluation interval. A packed run simulates
+decentralized training, so it has several workers, each with a separate model.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,10 @@ class SubsetProbe(EpochEndProbe):
 
 
 class TrainingSampleProbe(SubsetProbe):
-    """Computes the loss on the training sample. The validator must be configured with a sample."""
+    """Computes the loss on a fixed sample of the training data.
+
+    The validator's config must set `evaluation.sampled_train_tokens`.
+    """
 
     def measure(self, engine: _Engine, progress: Progress) -> Record:
         """Return a record of kind `training_sample`, with the same fields as a validation record."""
@@ -77,7 +84,7 @@ class TrainingSampleProbe(SubsetProbe):
 
 
 class ConsensusProbe(EpochEndProbe):
-    """Reports the workers' consensus distance for each tensor.
+    """Reports the consensus distance (the RMS distance of the workers from their mean) for each tensor.
 
     Args:
         distances: Computes the consensus distance of each named parameter.
@@ -117,11 +124,12 @@ class ForwardConsistencyProbe(EpochEndProbe):
         losses = self._passes.losses(engine.evaluation_model())
         difference = float(np.ptp(list(losses.values())))  # NaN if any loss is NaN
         if not difference <= self._tolerance:
-            listed = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
+            formatted_losses = ", ".join(f"{name} {loss:.4f}" for name, loss in losses.items())
             self._log(
                 f"warning: after update {progress.update} the forward passes differ by {difference:.4f} nats per "
-                f"target on the same tokens ({listed}), more than evaluation.forward_tolerance={self._tolerance:g}. "
-                "Validation losses may not reflect the model being trained."
+                f"target on the same tokens ({formatted_losses}), more than "
+                f"evaluation.forward_tolerance={self._tolerance:g}. Validation losses may not reflect the model being "
+                "trained."
             )
         loss_fields = {f"{name}_loss": loss for name, loss in losses.items()}
         return {
@@ -143,12 +151,12 @@ def run_final_validation(
     """Validate the current weights on the full split.
 
     Returns:
-        A record with scope `full`, and the per-batch `sums` of the result. The sums are None if the reported loss is an
-        average over workers.
+        A record with scope `full`, and `ValidationResult.sums` (the loss sum and target count of each batch). The sums
+        are None if the reported loss is an average over workers.
     """
     header = {"kind": "final_validation", "scope": "full", **_position_fields(plan, progress)}
-    fields, mean = _validate(validator.full, engine, models, progress)
-    return header | fields, None if mean is None else mean.sums
+    fields, mean_model_result = _validate(validator.full, engine, models, progress)
+    return header | fields, None if mean_model_result is None else mean_model_result.sums
 
 
 class _Evaluate(Protocol):
@@ -171,7 +179,7 @@ def _validate(
 ) -> tuple[dict[str, Any], ValidationResult | None]:
     """Return the record fields of a validation, and the averaged model's result if it was evaluated."""
     start = time.perf_counter()
-    mean = evaluate(engine.evaluation_model(), update=progress.update) if models.mean else None
+    mean_result = evaluate(engine.evaluation_model(), update=progress.update) if models.mean else None
     workers: dict[int, ValidationResult | None] = {}
     if models.workers:
         workers = validate_workers(
@@ -179,7 +187,7 @@ def _validate(
             engine.worker_models(),
             are_independent=not models.mean,
         )
-    return summarize_validation(mean, workers) | {"seconds": time.perf_counter() - start}, mean
+    return summarize_validation(mean_result, workers) | {"seconds": time.perf_counter() - start}, mean_result
 
 
 def validate_workers(
@@ -213,14 +221,18 @@ def validate_workers(
 
 
 def summarize_validation(
-    mean: ValidationResult | None, workers: Mapping[int, ValidationResult | None]
+    mean_model_result: ValidationResult | None, workers: Mapping[int, ValidationResult | None]
 ) -> dict[str, Any]:
     """Build the fields of a validation record.
 
     The main fields describe the averaged model if it was evaluated, else the average over the workers with a finite
     loss. Each worker's loss is added too, as NaN if it is not finite.
     """
-    results = [mean] if mean is not None else [result for result in workers.values() if result is not None]
+    results = (
+        [mean_model_result]
+        if mean_model_result is not None
+        else [result for result in workers.values() if result is not None]
+    )
     loss = math.fsum(result.loss for result in results) / len(results)
     bits = [result.bits_per_byte for result in results if result.bits_per_byte is not None]
     return {

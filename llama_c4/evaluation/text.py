@@ -28,10 +28,10 @@ def generate_text(
 
 
 def compute_text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, runtime: Runtime) -> float:
-    """Compute the mean loss of a text, in nats per target.
+    """Compute the mean loss of a text, in nats per token.
 
-    Every token is a target; the first is predicted from an EOS token. The closing EOS is not a target. As in
-    validation, a text longer than the context is split into independent blocks of `context_length` targets.
+    Every token of the text is predicted, and the first is predicted from an EOS token. No EOS token is appended. As in
+    validation, a text longer than the context is split into independent sequences of `context_length` tokens.
 
     Raises:
         DataError: The text has no tokens.
@@ -39,7 +39,7 @@ def compute_text_loss(model: LanguageModel, tokenizer: Tokenizer, text: str, *, 
     tokens = torch.tensor([tokenizer.eos_id, *tokenizer.encode(text)], device=runtime.device)
     if len(tokens) < 2:
         raise DataError("cannot compute the loss of an empty text. Pass at least one token.")
-    blocks = [part.unsqueeze(0).split(model.config.context_length, dim=1) for part in (tokens[:-1], tokens[1:])]
+    blocks = [ids.unsqueeze(0).split(model.config.context_length, dim=1) for ids in (tokens[:-1], tokens[1:])]
     with preserve_state(model), runtime.autocast():
         total = sum(float(model.loss_sum(inputs, targets)) for inputs, targets in zip(*blocks, strict=True))
     return total / (len(tokens) - 1)

@@ -1,4 +1,7 @@
-"""Validation loss over blocks of a split, computed without side effects on the model or the process."""
+"""Validation loss over blocks of a split, computed without side effects on the model or the process.
+
+A block is a sequence of `context_length` targets (tokens to predict).
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ def choose_subset(num_full_blocks: int, *, subset_blocks: int, seed: int) -> np.
 
 
 def choose_spread_sample(num_blocks: int, *, sample_blocks: int) -> np.ndarray:
-    """Choose the midpoints of min(sample_blocks, num_blocks) equal intervals of blocks, as sorted int64."""
+    """Divide the blocks into min(sample_blocks, num_blocks) equal intervals and return their midpoints, as int64."""
     count = min(sample_blocks, num_blocks)
     return (2 * np.arange(count) + 1) * num_blocks // (2 * count)
 
@@ -81,7 +84,8 @@ def evaluate_blocks(
 
     Args:
         model: Must have a method `loss_sum(tokens, targets)` that returns the loss summed over targets.
-        indices: Block indices in reading order. The index after the last full block selects the padded remainder.
+        indices: Block indices in reading order. The index after the last full block selects the remaining tokens,
+            padded to a block.
         context_length: Targets per block.
         batch_size: Blocks per forward pass. The last batch may be smaller.
         loss_fn: Compiled replacement for `model.loss_sum`, used for full batches.

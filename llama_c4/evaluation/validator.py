@@ -29,16 +29,20 @@ from llama_c4.runtime.device_and_precision import Runtime
 
 
 class Validator:
-    """Evaluates models on the splits of one token cache.
+    """Evaluates models on the splits of one token cache (a tokenized dataset).
 
-    The subset consists of up to `subset_blocks` full blocks (see `choose_subset`). It is read in one sequential scan on
-    first use and cached in memory as uint16. The full split, including its padded final block, is read again on every
-    use. The training sample is spread evenly over the first `sampled_train_tokens` training targets, and has the size
-    of the subset unless `sample_blocks` is set. With torch.compile, full batches run compiled and shorter batches run
-    eagerly.
+    Data is read in blocks: sequences of `context_length` targets (tokens to predict). There are three evaluation sets:
+
+    * The validation subset has up to `subset_blocks` full blocks (see `choose_subset`). It is read in one sequential
+      scan on first use and kept in memory as uint16.
+    * The full validation split, including its padded final block, is read again on every use.
+    * The training sample is spread evenly over the first `sampled_train_tokens` training tokens. It has `sample_blocks`
+      blocks, or `subset_blocks` if that is not set.
+
+    With torch.compile, batches of the configured size run compiled, and smaller batches run eagerly.
 
     Args:
-        cache: Provides the splits and the entropy floor.
+        cache: Provides the splits and the entropy floor, a lower bound on the loss that is used to detect label leaks.
         context_length: Targets per training block. `config.context_length` overrides it for validation.
         stop_requested: Polled before every batch. If it returns True, `Stopped` is raised.
 
@@ -75,7 +79,7 @@ class Validator:
         self._compiled: tuple[nn.Module, dict[int, LossFunction]] | None = None
 
     def subset(self, model: nn.Module, *, update: int | None = None) -> ValidationResult:
-        """Evaluate the validation subset. Raises the errors of `evaluate_batches`, which mention `update`."""
+        """Evaluate the validation subset. See `evaluate_batches` for the errors; `update` is used in their messages."""
         if self._subset_blocks is None:
             self._subset_blocks = self._load_blocks(self._cache.validation, self.subset_indices, self.context_length)
         return self._evaluate(

@@ -13,11 +13,11 @@ from llama_c4.config.schema import FullBatchConfig, ModelConfig, SpeedrunConfig,
 from llama_c4.model import speedrun_layout
 
 CHUNK_ROWS = {"cpu": 512, "cuda": 8192}
-"""Rows of logits that the chunked loss materializes at a time, by device type."""
+"""Number of tokens (rows of the logit matrix) that the chunked loss processes at a time, by device type."""
 SOFTMAX_ROWS = {"cpu": 64, "cuda": 8192}
-"""Rows per softmax call within a chunk. On CPU, few enough to stay in cache between passes."""
+"""Rows per softmax call within a chunk. The CPU value is small, so that the rows stay in cache between operations."""
 MAX_PLAIN_LOGIT_BYTES = 2**30
-"""Largest size of the full float32 logits for which CUDA uses the plain loss."""
+"""On CUDA, `runtime.loss=auto` selects the plain (unchunked) loss if the full float32 logits fit in this many bytes."""
 ExecutionMode = Literal["cpu", "cuda", "compiled"]
 """CPU, eager mode on GPU, or torch.compile on GPU."""
 SAVED_VECTORS: dict[ExecutionMode, int] = {"cpu": 10, "cuda": 8, "compiled": 6}
@@ -45,7 +45,7 @@ MASK_BYTES = {"float64": 8, "float32": 4, "bfloat16": 2}
 ACCUMULATOR_BYTES = {"float32": 4, "compensated": 8, "float64": 8, "int64": 8}
 """Bytes per parameter for each value of `trainer.accumulator`."""
 LANCZOS_VECTORS, DENSITY_VECTORS = 41, 16
-"""Lanczos vectors stored by an in-run eigenvalue search, and by one random start of the spectral density."""
+"""Number of Lanczos vectors stored by an eigenvalue estimate during training, and by a spectral density estimate."""
 DYNAMICS_COPIES = {
     **dict.fromkeys(("gradients", "updates", "token_losses"), 5),
     "singular_values": 6,
@@ -60,8 +60,8 @@ DYNAMICS_COPIES = {
 def num_parameters(config: ModelConfig) -> int:
     """Count the unique parameters.
 
-    For Llama, P = V·C + L·(4C² + 3·C·F + 2C) + C, with the tied embedding counted once. For the speedrun model, every
-    element of its banks and tables is counted.
+    For Llama, P = V·C + L·(4C² + 3·C·F + 2C) + C, with the tied embedding counted once. For the NanoGPT speedrun model,
+    all elements of its parameter tensors are counted, including those that it never uses.
     """
     if isinstance(config, SpeedrunConfig):
         return speedrun_layout.num_parameters(config)
@@ -78,11 +78,11 @@ def num_non_embedding(config: ModelConfig) -> int:
 
 
 def flops_per_target(config: ModelConfig) -> int:
-    """Compute the FLOPs of the forward and backward pass per target, 6P + 12·L·T·C.
+    """Compute the FLOPs of the forward and backward pass per target (predicted token), 6P + 12·L·T·C.
 
     A multiply-add is 2 FLOPs, and each forward matmul has two more in backward. As is usual for MFU, the attention term
-    counts all T positions, not only the causal half. The 20m preset needs 154 MFLOPs. For the speedrun model, this
-    counts 6 FLOPs per weight that a token is multiplied with, plus attention over full windows.
+    counts all T positions, not only the causal half. The 20m preset needs 154 MFLOPs. For the speedrun model, the count
+    is 6 FLOPs for each weight that a token is multiplied with, plus the cost of attending to a full sliding window.
     """
     if isinstance(config, SpeedrunConfig):
         return 6 * (speedrun_layout.matmul_macs_per_token(config) + speedrun_layout.attention_macs_per_token(config))
@@ -95,9 +95,10 @@ def choose_loss(
 ) -> Literal["plain", "chunked"]:
     """Choose the cross-entropy implementation for `runtime.loss=auto`. See docs/performance.md for measurements.
 
-    On CPU, the chunked loss is used whenever there is more than one chunk. With an allocator that retains pages, it is
-    as fast as the plain loss and halves the peak memory of a 20m update. On other devices, the plain loss is used while
-    the full logits fit in 1 GiB. That rule is based only on memory; speed was not measured.
+    On CPU, the chunked loss is used whenever there is more than one chunk. If the allocator keeps freed memory instead
+    of returning it to the OS, the chunked loss is as fast as the plain loss and halves the peak memory of the 20m
+    preset. On other devices, the plain loss is used if the full logits fit in 1 GiB. That rule is based only on memory;
+    speed was not measured.
     """
     rows = micro_batch_size * context_length
     if device_type == "cpu":
@@ -117,24 +118,25 @@ def estimate_memory_bytes(
     batch_workers: bool = True,
     recompute: bool = False,
 ) -> int:
-    """Estimate the peak tensor memory of training, to within one sixth of what torch allocates.
+    """Estimate the peak tensor memory of training, to within about ±17% of what torch allocates.
 
-    Memory peaks at the start of a backward pass, once the update has accumulated gradients. It consists of:
+    Memory peaks at the start of a backward pass, when gradients from earlier micro-batches already exist. The peak
+    consists of:
 
-    * weights, accumulated gradients, two optimizer moments and the new embedding gradient;
+    * weights, accumulated gradients, two optimizer moments and this micro-batch's embedding gradient;
     * under bfloat16 autocast, a bfloat16 copy of the weights;
     * saved activations: 10C + 3F values per token and layer with fused attention on CPU, fewer on GPU, plus T for a
       document mask. With activation checkpointing, one layer's activations plus C values for each other layer;
     * the materialized logits.
 
     The memory of the interpreter and libraries is not included. For the speedrun model on CPUs with native bfloat16,
-    the estimate can be up to a fifth too high, because it must also cover emulated bfloat16.
+    the estimate can be up to 20% too high, because the same coefficients must cover CPUs that emulate bfloat16.
 
     Args:
         device_type: "cpu" or "cuda". Determines the chunk size of the loss.
         compiled: True under torch.compile. Affects only the GPU estimate.
-        num_workers: Number of packed workers, each with `micro_batch_size` sequences. Their average needs one more copy
-            of the weights.
+        num_workers: Number of packed workers (simulated decentralized training), each with `micro_batch_size`
+            sequences. With several workers, evaluating their average needs one more copy of the weights.
         batch_workers: True if all workers share a forward pass, so that their activations and output head gradients
             exist simultaneously.
         recompute: True with activation checkpointing.
@@ -144,17 +146,19 @@ def estimate_memory_bytes(
     concurrent_workers = num_workers if batch_workers else 1
     tokens, parameters = concurrent_workers * micro_batch_size * config.context_length, num_parameters(config)
     embeddings = parameters - num_non_embedding(config)
-    persistent = element_bytes * (4 * num_workers * parameters + concurrent_workers * embeddings)
+    persistent_bytes = element_bytes * (4 * num_workers * parameters + concurrent_workers * embeddings)
     if precision == "bfloat16":
-        persistent += 2 * concurrent_workers * parameters
+        persistent_bytes += 2 * concurrent_workers * parameters
     if num_workers > 1:
-        persistent += element_bytes * parameters
+        persistent_bytes += element_bytes * parameters
     rows = tokens if loss == "plain" else min(tokens, CHUNK_ROWS[device_type])
-    logits = rows * config.vocab_size * (PLAIN_LOGIT_BYTES[mode] if loss == "plain" else CHUNKED_LOGIT_BYTES)[precision]
+    logit_bytes = (
+        rows * config.vocab_size * (PLAIN_LOGIT_BYTES[mode] if loss == "plain" else CHUNKED_LOGIT_BYTES)[precision]
+    )
     if loss == "chunked" and precision == "bfloat16" and mode != "compiled":
-        logits += min(rows, SOFTMAX_ROWS[device_type]) * config.vocab_size * 4
-    activations = int(tokens * _activation_bytes_per_token(config, precision, mode, recompute=recompute))
-    return persistent + activations + logits + (0 if mode == "cpu" else CUBLAS_BYTES)
+        logit_bytes += min(rows, SOFTMAX_ROWS[device_type]) * config.vocab_size * 4
+    activation_bytes = int(tokens * _activation_bytes_per_token(config, precision, mode, recompute=recompute))
+    return persistent_bytes + activation_bytes + logit_bytes + (0 if mode == "cpu" else CUBLAS_BYTES)
 
 
 def estimate_evaluation_bytes(
@@ -169,25 +173,32 @@ def estimate_evaluation_bytes(
 ) -> int:
     """Estimate the peak tensor memory of a validation during training.
 
-    Weights, gradients and two moments stay allocated; the larger of one layer's activations and the logits is added.
-    The coefficients are fitted to CUDA allocations in eager mode, which compiled runs use for a shorter last batch.
+    Weights, gradients and two optimizer moments stay allocated. Validation adds the residual stream, plus either one
+    layer's activations or the logits, whichever is larger. The coefficients are fitted to CUDA allocations in eager
+    mode. They also apply to compiled runs, which evaluate an incomplete last batch eagerly.
     """
     param_bytes, activation_bytes = 8 if precision == "float64" else 4, SAVED_BYTES[precision]
-    residual, intermediate, tokens = (
+    residual_bytes, intermediate_bytes, tokens = (
         param_bytes * config.hidden_size,
         activation_bytes * config.intermediate_size,
         batch_size * context_length,
     )
     if isinstance(config, SpeedrunConfig):
-        layer = batch_size * speedrun_layout.piece_length(config, context_length) * (19 * residual + 4 * intermediate)
+        layer_bytes = (
+            batch_size
+            * speedrun_layout.piece_length(config, context_length)
+            * (19 * residual_bytes + 4 * intermediate_bytes)
+        )
     else:
-        layer = tokens * (2.5 * residual + 3 * intermediate)
+        layer_bytes = tokens * (2.5 * residual_bytes + 3 * intermediate_bytes)
     bfloat16_copy = activation_bytes if precision == "bfloat16" else 0
     if loss == "plain":
-        logits = tokens * config.vocab_size * (2 * param_bytes + bfloat16_copy)
+        logit_bytes = tokens * config.vocab_size * (2 * param_bytes + bfloat16_copy)
     else:
-        logits = min(tokens, CHUNK_ROWS[device_type]) * config.vocab_size * (param_bytes + bfloat16_copy)
-    return int(4 * param_bytes * num_workers * num_parameters(config) + tokens * residual + max(layer, logits))
+        logit_bytes = min(tokens, CHUNK_ROWS[device_type]) * config.vocab_size * (param_bytes + bfloat16_copy)
+    return int(
+        4 * param_bytes * num_workers * num_parameters(config) + tokens * residual_bytes + max(layer_bytes, logit_bytes)
+    )
 
 
 def _activation_bytes_per_token(
@@ -202,9 +213,9 @@ def _activation_bytes_per_token(
     hidden = config.hidden_size
     layers, per_layer = config.num_layers, SAVED_VECTORS[mode] * hidden + 3 * config.intermediate_size
     saved_values = 3 * hidden + (per_layer + layers * hidden if recompute else layers * per_layer)
-    masks = 0 if config.document_end is None else layers * config.context_length * MASK_BYTES[precision]
-    is_mixed = mode == "cpu" and precision == "bfloat16"
-    return saved_values * (CPU_BFLOAT16_BYTES if is_mixed else SAVED_BYTES[precision]) + masks
+    mask_bytes = 0 if config.document_end is None else layers * config.context_length * MASK_BYTES[precision]
+    is_cpu_bfloat16 = mode == "cpu" and precision == "bfloat16"
+    return saved_values * (CPU_BFLOAT16_BYTES if is_cpu_bfloat16 else SAVED_BYTES[precision]) + mask_bytes
 
 
 def additional_memory_bytes(
@@ -214,10 +225,11 @@ def additional_memory_bytes(
     *,
     precision: Literal["float32", "bfloat16", "float64"],
 ) -> int:
-    """Estimate the memory needed on top of `estimate_memory_bytes` for full-batch accumulators and dynamics.
+    """Estimate the memory that full-batch accumulators and dynamics measurements add to `estimate_memory_bytes`.
 
-    In full-batch training, one micro-batch gradient takes the place of the usual accumulated gradient. Probe
-    activations are not added, because the training activations have been freed by then.
+    In full-batch training, `estimate_memory_bytes` already covers the gradient of one micro-batch, so only the
+    accumulator is added. The activations of measurements are not added, because measurements run after the training
+    activations have been freed.
 
     Args:
         measured: Names of the `dynamics` settings that are enabled for at least one update.

@@ -1,9 +1,10 @@
-"""The arena: one flat [N, D] buffer for the parameters of N packed workers. Every named parameter is a view of it.
+"""The arena: one flat [N, D] buffer for the parameters of N packed workers (simulated decentralized training).
 
-Row i holds all parameters of worker i. A tensor with n elements occupies the columns [offset, offset + n). Offsets are
-multiples of 64, and the padding between tensors stays zero. Tensors with weight decay (two or more dimensions) come
-first, so an element-wise optimizer needs only two contiguous column ranges. Gradients and optimizer moments are stored
-in further buffers ("storages") with the same layout.
+Row i holds all parameters of worker i, and every named parameter is a view of the buffer. A tensor with n elements
+occupies the columns [offset, offset + n). Offsets are multiples of 64, and the padding between tensors stays zero.
+Tensors with weight decay (two or more dimensions) come first, so an element-wise optimizer needs only two contiguous
+column ranges. Gradients and optimizer moments are stored in separate buffers with the same layout. Any such [N, D]
+buffer is called a storage.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class Arena:
     """
 
     def __init__(self, model: Llama) -> None:
-        """Move the model's parameters into the arena, keeping their values. The model can then not be moved or cast.
+        """Move the model's parameters into the arena, keeping their values. Moving or casting the model later fails.
 
         Raises:
             ValueError: The model has no worker axis, or is already in an arena.
@@ -131,10 +132,10 @@ class Arena:
             for _ in range(2)
         )
         for name, p in list(model.named_parameters()):
-            view = self.layout.view(self.parameters, name)
+            arena_view = self.layout.view(self.parameters, name)
             with torch.no_grad():
-                view.copy_(p)
-            _set_parameter(model, name, nn.Parameter(view))
+                arena_view.copy_(p)
+            _set_parameter(model, name, nn.Parameter(arena_view))
         self.clear_gradients()
         model.is_in_arena = True
 
@@ -144,9 +145,9 @@ class Arena:
 
     def _worker_model(self, index: int) -> Llama:
         memo = {id(shared): shared for shared in (self.model.config, *self.model.buffers())}
-        rows, gradients = (self.layout.worker(s, index) for s in (self.parameters, self.gradients))
+        weights, gradients = (self.layout.worker(s, index) for s in (self.parameters, self.gradients))
         for name, p in self.model.named_parameters():
-            memo[id(p)] = row_parameter = nn.Parameter(rows[name])
+            memo[id(p)] = row_parameter = nn.Parameter(weights[name])
             row_parameter.grad = gradients[name]
         model = copy.deepcopy(self.model, memo)
         model.num_workers = None

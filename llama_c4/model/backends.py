@@ -30,10 +30,10 @@ class Backend(NamedTuple):
     normalize_last: Callable[[Tensor, Tensor, float], Tensor]
     """The final RMSNorm, which always applies the scale."""
     fold: Callable[[Tensor, Tensor], Tensor]
-    """Folds the norm scale into a projection, or does nothing: (weights [..., m, C], scale [..., 1, C]) → weights.
+    """Folds the norm scale into a projection: (weights [..., m, C], scale [..., 1, C]) → weights.
 
-    (u · scale) Wᵀ equals u (W · scale)ᵀ. Folding saves the passes over the activations u that apply the scale and
-    compute its gradient.
+    For normalized activations u, (u · scale) Wᵀ equals u (W · scale)ᵀ. Folding avoids the element-wise kernels that
+    scale the activations and compute the scale's gradient. Backends that do not fold return the weights unchanged.
     """
     gate: Callable[[Tensor], Tensor]
     """SwiGLU activation: concatenated (gate, up), [..., 2F] → silu(gate) · up, [..., F]."""
@@ -44,8 +44,9 @@ def build_backend(
 ) -> Backend:
     """Choose the backend for an attention implementation and a device.
 
-    The reference backend can be differentiated any number of times. GPUs process many tokens per weight, so norm scales
-    are folded into the weights there. CPU micro-batches are too small for that to pay off.
+    The reference backend can be differentiated any number of times. On GPU, a micro-batch's activations are much larger
+    than the weights, so it is cheaper to fold the norm scales into the weights. CPU micro-batches are too small to
+    benefit from folding.
     """
     attend = build_attention(attention, device=device, dtype=dtype, head_size=head_size, masked=masked)
     if attention == "reference":

@@ -14,9 +14,10 @@ from llama_c4.runtime.compilation import LossFunction, compile_for_shape
 def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) -> LossFunction:
     """Return the model's summed loss function, compiled for one token shape.
 
-    torch.compile would unroll the chunked loss, so the model is compiled only up to the final hidden states in that
-    case. On GPU, the softmax of one full chunk is compiled separately into a single kernel. On CPU it stays eager,
-    processing a few cache-sized rows at a time.
+    If the model uses the chunked loss or splits long sequences, torch.compile would unroll that loop. In both cases,
+    the model is compiled only up to the final hidden states. On GPU, the softmax of a full chunk is then compiled
+    separately into a single kernel. On CPU, the softmax stays eager and processes only as many rows at a time as fit in
+    cache.
 
     Args:
         model: Must have a method `loss_sum(tokens, targets)`.
@@ -28,15 +29,19 @@ def compile_loss(model: nn.Module, *, shape: tuple[int, ...], mode: str | None) 
         return full_loss
     if not isinstance(model, LanguageModel):
         return compile_for_shape(full_loss, shape=shape, mode=mode)
-    piece_shape = (*shape[:-1], model.piece_length(shape[-1]))
-    if model.loss_impl != "chunked" and piece_shape == shape:
+    subsequence_shape = (*shape[:-1], model.piece_length(shape[-1]))
+    if model.loss_impl != "chunked" and subsequence_shape == shape:
         return compile_for_shape(full_loss, shape=shape, mode=mode)
-    hidden = compile_for_shape(model.hidden, shape=piece_shape, mode=mode)
-    device = model.output_head.device.type
-    kernels = EAGER_KERNELS if device == "cpu" else compile_chunk_kernels(SOFTMAX_ROWS[device], model.config.vocab_size)
+    compiled_hidden = compile_for_shape(model.hidden, shape=subsequence_shape, mode=mode)
+    device_type = model.output_head.device.type
+    kernels = (
+        EAGER_KERNELS
+        if device_type == "cpu"
+        else compile_chunk_kernels(SOFTMAX_ROWS[device_type], model.config.vocab_size)
+    )
 
     def loss_sum(tokens: Tensor, targets: Tensor) -> Tensor:
-        return model.loss_from_hidden(model.hidden_in_pieces(tokens, hidden), targets, kernels=kernels)
+        return model.loss_from_hidden(model.hidden_in_pieces(tokens, compiled_hidden), targets, kernels=kernels)
 
     return loss_sum
 
@@ -51,8 +56,8 @@ def compile_chunk_kernels(rows: int, vocab_size: int) -> ChunkKernels:
     )
 
 
-# Equivalents of the kernels in `ops.cross_entropy`. Every value is recomputed from the logits, because intermediate
-# results would be written to memory.
+# Compilable equivalents of the kernels in `ops.cross_entropy`. They recompute every value from the logits instead of
+# reusing intermediate results, which the compiler would have to write to memory.
 
 
 def _row_losses(logits: Tensor, labels: Tensor) -> Tensor:

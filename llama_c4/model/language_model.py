@@ -1,7 +1,8 @@
 """Base class of all architectures: the interface used by training, evaluation and analysis.
 
 A model maps tokens [..., T] to final hidden states [..., T, C]. Multiplying by the output head [V, C] gives the logits,
-which are optionally soft-capped. Losses are sums over all targets except -100.
+which are optionally soft-capped. Losses are sums over all targets (next-token labels) except -100. For simulated
+decentralized training, a model can hold N independent copies ("workers") along a leading axis of every parameter.
 
 Notation: N workers, T sequence length, C hidden size, V vocabulary size.
 """
@@ -37,12 +38,13 @@ class LanguageModel(nn.Module, ABC):
     Attributes:
         loss_impl: Cross-entropy implementation used by `loss_sum`.
         num_workers: Size N of the worker axis, or None for a model without that axis.
-        is_in_arena: True if the parameters are views of an arena (see `model.arena`) and must not be moved or cast.
+        is_in_arena: True if the parameters are views of the workers' flat buffer (see `model.arena`). The model must
+            then not be moved or cast.
         recompute: Enables activation checkpointing: only layer inputs are saved, and the rest is recomputed in
             backward.
         softcap: Optional soft cap on the logits.
-        banks: For each bank (a parameter that stacks matrices, [..., rows, columns]), the learning-rate multipliers
-            that the published optimizer applies to its matrices, in row-major order.
+        banks: Maps the name of each bank (a parameter that stacks matrices, [..., rows, columns]) to one learning-rate
+            multiplier per matrix, in row-major order. Muon-style optimizers apply these multipliers.
     """
 
     loss_impl: AnyLossImpl
@@ -67,18 +69,22 @@ class LanguageModel(nn.Module, ABC):
         """Compute the final hidden states after the last norm: [..., T] → [..., T, C]."""
 
     def piece_length(self, length: int) -> int:
-        """Return the row length that `hidden_in_pieces` passes to `hidden` for rows of this length."""
+        """Return the length of the subsequences that `hidden_in_pieces` splits a sequence of this length into."""
         return length
 
     def hidden_in_pieces(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
-        """Apply `hidden`, possibly compiled. Models with a bounded receptive field split long rows to save memory."""
+        """Compute the final hidden states with `hidden`, which is `self.hidden` or a compiled version of it.
+
+        A model with a bounded receptive field may split long sequences into overlapping subsequences to save memory.
+        """
         return hidden(tokens)
 
     def maybe_checkpoint(self, function: Callable[..., Result], *args: object) -> Result:
         """Call `function`, with activation checkpointing if `recompute` is set and gradients are enabled."""
         if not (self.recompute and torch.is_grad_enabled()):
             return function(*args)
-        # torch.compile would treat context_fn as a selective checkpointing policy, and has no double backward anyway.
+        # context_fn is needed only for double backward, which torch.compile does not support. Omit it when compiling,
+        # because it would be interpreted as a selective checkpointing policy.
         kwargs: dict[str, Any] = {} if torch.compiler.is_compiling() else {"context_fn": build_checkpoint_contexts}
         result: Result = checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False, **kwargs)
         return result

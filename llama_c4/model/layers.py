@@ -1,7 +1,7 @@
 """Llama building blocks: RMSNorm, self-attention with RoPE, the SwiGLU feed-forward network and the pre-norm layer.
 
 Notation: N workers, L layers, T sequence length, C hidden size, F intermediate size, H heads, K head size. With packed
-workers, parameters and activations have an extra leading axis N.
+workers (simulated decentralized training), parameters and activations have an extra leading axis N.
 """
 
 from __future__ import annotations
@@ -128,13 +128,16 @@ class TransformerLayer(nn.Module):
         weights: LayerWeights | None = None,
         cache: KVCache | None = None,
     ) -> Tensor:
-        """Apply the layer to x [..., T, C]; see `SelfAttention.forward`. If `weights` is None, they are fused here."""
+        """Apply the layer to x [..., T, C]. See `SelfAttention.forward` for the arguments.
+
+        If `weights` is None, the layer first fuses its weights.
+        """
         weights = weights or self._fuse_weights()
         x = x + self.attention(self.attention_norm(x), weights, rope, mask, cache)
         return x + self.ffn(self.ffn_norm(x), weights)
 
     def _fuse_weights(self) -> LayerWeights:
-        """Fuse this layer's weights. Used on CPU, where it makes fewer copies than `fuse_layer_weights`."""
+        """Fuse this layer's weights. The CPU path uses this method, which copies less than `fuse_layer_weights`."""
         attention, ffn = self.attention, self.ffn
         q, k = (
             interleave_halves(projection.weight, attention.head_size) for projection in (attention.wq, attention.wk)
@@ -166,16 +169,21 @@ class LayerWeights(NamedTuple):
 
 def fuse_layer_weights(layers: Iterable[nn.Module]) -> list[LayerWeights]:
     """Fuse the weights of all layers at once. On GPU, this takes a few kernels instead of a dozen per layer."""
-    blocks = cast(list[TransformerLayer], list(layers))
-    attention, ffn, fold = [layer.attention for layer in blocks], [layer.ffn for layer in blocks], blocks[0].fold
+    layer_list = cast(list[TransformerLayer], list(layers))
+    attention, ffn, fold = (
+        [layer.attention for layer in layer_list],
+        [layer.ffn for layer in layer_list],
+        layer_list[0].fold,
+    )
     qkv = _stack_projections((a.wq, a.wk, a.wv) for a in attention)
     qk, values = qkv.split((qkv.shape[-2] // 3 * 2, qkv.shape[-2] // 3), dim=-2)
     qkv = torch.cat((interleave_halves(qk, attention[0].head_size), values), dim=-2)
     stacked = (
-        fold(qkv, _stack_norm_scales(layer.attention_norm for layer in blocks)),
+        fold(qkv, _stack_norm_scales(layer.attention_norm for layer in layer_list)),
         _stack_projections((a.wo,) for a in attention),
         fold(
-            _stack_projections((f.w_gate, f.w_up) for f in ffn), _stack_norm_scales(layer.ffn_norm for layer in blocks)
+            _stack_projections((f.w_gate, f.w_up) for f in ffn),
+            _stack_norm_scales(layer.ffn_norm for layer in layer_list),
         ),
         _stack_projections((f.w_down,) for f in ffn),
     )

@@ -1,7 +1,8 @@
 """Llama: token embedding, pre-norm transformer layers with RoPE and SwiGLU, a final RMSNorm and a tied output head.
 
-The model accepts any leading batch dimensions. With `num_workers=N` it holds N independent models of the same shape:
-every parameter gains a leading axis N, tokens are [N, B, T], and index i along that axis belongs to worker i.
+The model accepts any leading batch dimensions. With `num_workers=N` it holds N independent models of the same shape,
+the "packed workers" of simulated decentralized training. Every parameter then gains a leading axis N, tokens are
+[N, B, T], and index i along that axis belongs to worker i.
 
 The state dict has the same keys with and without workers:
 
@@ -45,7 +46,8 @@ class Llama(LanguageModel):
         attention: Attention implementation: auto, flex, flash, cudnn, efficient, math or reference.
         loss: Cross-entropy implementation used by `loss_sum`: plain or chunked.
         dtype: Parameter dtype, float32 or float64.
-        products: Matmul dtype under autocast, used to test a forced attention kernel. Defaults to `dtype`.
+        products: The dtype of matmuls under autocast. If `attention` forces a kernel, the kernel is checked with this
+            dtype and applied to inputs of this dtype. Defaults to `dtype`.
         num_workers: Number of packed workers, or None for a model without a worker axis.
 
     Raises:
@@ -122,7 +124,7 @@ class Embedding(nn.Module):
         """Look up tokens: [..., T] → [..., T, C]. With workers, tokens[i] is looked up in worker i's table."""
         if self.weight.dim() == 2:
             return F.embedding(tokens, self.weight)
-        # The workers' tables are not adjacent in an arena, so they cannot be flattened for a single F.embedding call.
+        # In the workers' flat buffer (`model.arena`), the tables are not adjacent, so F.embedding cannot use them.
         worker = torch.arange(len(self.weight), device=tokens.device)
         return self.weight[worker.view(-1, *(1,) * (tokens.dim() - 1)), tokens]
 
@@ -142,7 +144,7 @@ def build_model(
 
     Matrices are drawn from a normal distribution with std `init_std`, or `init_std / sqrt(2 · num_layers)` for the
     residual projections. Norm scales are 1. Weights are drawn in float32 on CPU, one parameter at a time, so they do
-    not depend on device or dtype, and a packed worker starts from the same weights as a single model with its seed.
+    not depend on device or dtype. A packed worker starts from the same weights as a single model with the same seed.
 
     See `Llama` for the other arguments and the errors.
 

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 class RotaryTable(nn.Module):
     """Precomputed RoPE cosines and sines, shared by all layers.
 
-    The table is float32, or float64 in a float64 model. Moving or casting the model recomputes it instead of rounding
-    it. It is not part of the state dict.
+    The table is float32, or float64 in a float64 model. If the model is moved or cast, the table is recomputed, so that
+    it never loses precision. It is not part of the state dict.
     """
 
     table: Tensor

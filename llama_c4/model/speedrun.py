@@ -1,18 +1,20 @@
-"""NanoGPT speedrun record 360, as used in exact full-batch runs: without the n-gram table.
+"""The model of NanoGPT speedrun record 360, without its n-gram table, as trained in the nanogpt-fullbatch project.
 
 The model has eleven layers; seven have attention and ten have a squared-ReLU MLP. It differs from a standard
 transformer as follows:
 
 * Each token embedding is mixed with the previous one ("smearing"). The normalized embedding x0 is added to most layers.
-* Attention values receive a value embedding of their token, from one of four tables ("planes").
-* In paired layers, two heads share their keys. In wide layers, half of each key comes from the previous position.
+* In four layers, a per-token value embedding is added to the attention values. Each of these layers has its own table.
+* In "paired" attention layers, each head also attends to the keys of a partner head. In "wide" layers, which have the
+  long window, half of each key comes from the previous position.
 * Gates and mixing coefficients are computed from the residual stream by small MLPs. After the last layer, saved
   activations are mixed into the stream once more.
 * Logits are soft-capped.
 
 Inputs use sequence packing, and each document starts with `document_begin`. Attention does not cross document
-boundaries, but smearing and the key shift do. Parameters have the record's names, and matrices are stacked into
-"banks". Sources: github.com/KellerJordan/modded-nanogpt and github.com/shawnghu/nanogpt-fullbatch.
+boundaries, but smearing and the key shift do. Parameters have the same names as in modded-nanogpt, and the matrices of
+all layers are stacked into a few parameters ("banks"). Sources: github.com/KellerJordan/modded-nanogpt and
+github.com/shawnghu/nanogpt-fullbatch.
 
 Notation: T sequence length, C hidden size, V vocabulary size. The building blocks are in `speedrun_layers`.
 """
@@ -71,7 +73,7 @@ class Speedrun(LanguageModel):
         attention: Attention implementation, as in `runtime.attention`.
         loss: Cross-entropy implementation used by `loss_sum`.
         dtype: Parameter dtype, float32 or float64.
-        products: Matmul dtype under autocast. Defaults to `dtype`.
+        products: The dtype of matmuls under autocast. Defaults to `dtype`.
     """
 
     softcap = LOGIT_SOFTCAP
@@ -105,12 +107,12 @@ class Speedrun(LanguageModel):
         products: torch.dtype | None = None,
     ) -> None:
         super().__init__()
-        device, size = torch.device(device), config.hidden_size // HEADS
+        device, head_size = torch.device(device), config.hidden_size // HEADS
         self._config, self.loss_impl = config, loss
         self.in_blocks = attention == "flex"
         self.banks = bank_lr_multipliers()
         self.attend: CausalAttention = build_attention(
-            attention, device=device, dtype=products or dtype, head_size=size, masked=True
+            attention, device=device, dtype=products or dtype, head_size=head_size, masked=True
         )
         for name, shape in parameter_shapes(config).items():
             setattr(self, name, nn.Parameter(torch.empty(shape, device=device, dtype=dtype)))
@@ -125,8 +127,8 @@ class Speedrun(LanguageModel):
 
     def hidden(self, tokens: Tensor) -> Tensor:
         x0 = rms_norm(self._smear(F.embedding(tokens, self.lm_head.mT)))
-        planes = self.config.vocab_size * torch.arange(PLANES, device=tokens.device).view(-1, *(1,) * tokens.dim())
-        saved = {f"plane {p}": e for p, e in enumerate(F.embedding(tokens + planes, self.value_embeds))}
+        offsets = self.config.vocab_size * torch.arange(PLANES, device=tokens.device).view(-1, *(1,) * tokens.dim())
+        saved = {f"ve {i}": e for i, e in enumerate(F.embedding(tokens + offsets, self.value_embeds))}
         saved |= {"x0": x0, "gates 0": self._gates(0, x0)}
         context, x = self._build_context(tokens), x0
         for layer in range(LAYERS - 1):
@@ -143,16 +145,16 @@ class Speedrun(LanguageModel):
         return piece_length(self.config, length)
 
     def hidden_in_pieces(self, tokens: Tensor, hidden: Callable[[Tensor], Tensor]) -> Tensor:
-        # Exact up to rounding, because RoPE depends only on relative positions.
+        # Splitting is exact up to rounding: subsequences overlap by the receptive field, and RoPE is relative.
         length = tokens.shape[-1]
         size = self.piece_length(length)
         if size == length:
             return hidden(tokens)
-        pieces = []
+        outputs = []
         for start, end in pairwise((0, *range(size, length, size - receptive_field(self.config)), length)):
             states = hidden(tokens[..., end - size : end].clone(memory_format=torch.contiguous_format))
-            pieces.append(states[..., start - end :, :].clone())  # a CUDA graph would overwrite its output
-        return torch.cat(pieces, dim=-2)
+            outputs.append(states[..., start - end :, :].clone())  # a CUDA graph would overwrite its output
+        return torch.cat(outputs, dim=-2)
 
     def _smear(self, e: Tensor) -> Tensor:
         """Mix in the previous embedding: e_t + λ σ(gate · e_t) e_(t-1), where e_(t-1) is not yet smeared."""
@@ -194,7 +196,7 @@ class Speedrun(LanguageModel):
         x0, c7 = saved["x0"], saved["c7"]
         mixed = mu[0] * x0 + mu[1] * c7 + mu[2] * x
         x = (1 + mu[5]) * x + mu[3] * x0 + mu[4] * c7
-        embedded = torch.cat([m * half for m, half in zip(mu[6:8], saved["plane 3"].chunk(2, dim=-1), strict=True)], -1)
+        embedded = torch.cat([m * half for m, half in zip(mu[6:8], saved["ve 3"].chunk(2, dim=-1), strict=True)], -1)
         values = (embedded + mixed).unflatten(-1, (HEADS, -1))
         attended = self._attention(LAYERS - 1, rms_norm(c7), values, saved, context)
         x = mu[8] * x + mu[9] * attended + mu[10] * x0
@@ -203,7 +205,7 @@ class Speedrun(LanguageModel):
 
     def _final_mix(self, x: Tensor, saved: SavedActivations) -> Tensor:
         """Add ten saved activations to x, each weighted by one coefficient per group of adjacent channels."""
-        names = ("x0", "c7", "c9", "plane 0", "c3", "plane 1", "plane 3", "plane 2", "b10")
+        names = ("x0", "c7", "c9", "ve 0", "c3", "ve 1", "ve 3", "ve 2", "b10")
         sources = [*(saved[name] for name in names), rms_norm(saved["c7"])]
         shared, hidden = self._coefficients(1, x)
         group_weights = self.mudd_w2g[: len(sources)].flatten(0, 1)
@@ -216,14 +218,14 @@ class Speedrun(LanguageModel):
 
     def _value_embedding(self, layer: int, attention_input: Tensor, saved: SavedActivations) -> Tensor | None:
         """Return the layer's gated value embedding, [..., T, 6, value size], or None if it has none."""
-        plane = ATTENTION[layer].plane
-        if plane is None:
+        table = ATTENTION[layer].plane
+        if table is None:
             return None
-        embedded = saved[f"plane {plane}"]
+        embedded = saved[f"ve {table}"]
         gate_input = torch.cat([x[..., : GATE_CHANNELS // 2] for x in (attention_input, embedded)], dim=-1)
-        gate = 2 * torch.sigmoid(precise_linear(gate_input, self.ve_gate_bank[plane]))  # [..., T, 6]
-        size = head_sizes(self.config, layer)[1]
-        return gate.unsqueeze(-1) * embedded.unflatten(-1, (HEADS, -1))[..., :size]
+        gate = 2 * torch.sigmoid(precise_linear(gate_input, self.ve_gate_bank[table]))  # [..., T, 6]
+        value_size = head_sizes(self.config, layer)[1]
+        return gate.unsqueeze(-1) * embedded.unflatten(-1, (HEADS, -1))[..., :value_size]
 
     def _attention(
         self, layer: int, x: Tensor, value_embedding: Tensor | None, saved: SavedActivations, context: ForwardContext
@@ -276,10 +278,10 @@ def build_speedrun(
 
 def _init_parameter(name: str, shape: tuple[int, ...], config: SpeedrunConfig, rng: torch.Generator) -> Tensor:
     """Return the initial value of a parameter."""
-    size = config.hidden_size
+    hidden_size = config.hidden_size
     normal_std = {"lm_head": 0.005, "value_embeds": 0.01}
-    bounds = dict.fromkeys(("qk_bank", "vo_bank", "mlp_bank"), 0.5 * math.sqrt(3 / size))
-    bounds |= dict.fromkeys(("mudd_w1", "mudd_gate_w1"), 1 / math.sqrt(size))
+    bounds = dict.fromkeys(("qk_bank", "vo_bank", "mlp_bank"), 0.5 * math.sqrt(3 / hidden_size))
+    bounds |= dict.fromkeys(("mudd_w1", "mudd_gate_w1"), 1 / math.sqrt(hidden_size))
     if name in normal_std:
         return torch.empty(shape, dtype=torch.float32).normal_(0.0, normal_std[name], generator=rng)
     if name in bounds:

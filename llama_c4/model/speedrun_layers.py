@@ -1,6 +1,7 @@
 """Building blocks of the NanoGPT speedrun model: attention, MLP, norm and gates. `speedrun` wires them together.
 
-These are functions rather than modules, because the weights of all layers are stacked in the model's banks.
+These are functions rather than modules, because the weights of all layers are stacked into a few parameters ("banks").
+See `speedrun_layout.AttentionLayer` for the three kinds of attention layer: narrow, wide and paired.
 
 Notation: T sequence length, C hidden size, D default head size (C/6), H heads, K a layer's head size, F MLP width.
 """
@@ -29,7 +30,10 @@ NORM_EPS = 2.0**-23
 ROPE_BASE = 1024
 """Ratio of the highest to the lowest RoPE frequency."""
 XSA_GATES = {1: (0, 0), 3: (0, 6)}
-"""Layer → (gate network, first output index) of the per-head XSA gates. XSA subtracts a position's own value."""
+"""Layer → (gate network, first output index) of the per-head XSA gates.
+
+XSA (exclusive self-attention) removes from each attention output its component along the position's own value vector.
+"""
 OUTPUT_GATES = {3: (0, 12), 10: (1, 0)}
 """Layer → (gate network, first output index) of the per-head attention output gates."""
 
@@ -59,9 +63,9 @@ class ForwardContext(NamedTuple):
         keys: Query and key weights of each attention layer, [6, C/3, C].
         values: Alternating value and output weights, [C, C].
         mlps: Alternating up and down projections, [F, C].
-        scalars: Elements of `scalars`.
-        resid: Elements of `resid_lambdas`.
-        post: Elements of `post_lambdas`.
+        scalars: Two attention scales per layer (QKV, output), then the smearing weight and the skip connection's logit.
+        resid: Two scales of the residual stream per layer, applied before adding the attention and the MLP output.
+        post: Two scales per layer, for the attention output and the MLP output.
     """
 
     attention_inputs: dict[str, AttentionInputs]
@@ -74,10 +78,13 @@ class ForwardContext(NamedTuple):
 
 
 SavedActivations = dict[str, Tensor]
-"""Activations that later layers read.
+"""Activations that later layers read, by key.
 
-Keys: `x0`; `c3`, `c7` and `c9` (residual stream after that layer); `b10` (input of the last MLP); `gates 0` and `gates
-1` (outputs of the gate networks); `plane 0` to `plane 3` (value embeddings).
+* `x0`: the normalized token embedding.
+* `c3`, `c7`, `c9`: the residual stream after that layer.
+* `b10`: the input of the last MLP.
+* `gates 0`, `gates 1`: the outputs of the gate networks.
+* `ve 0` to `ve 3`: the value embeddings.
 """
 
 
@@ -92,12 +99,12 @@ def apply_attention(
     attend: CausalAttention,
 ) -> Tensor:
     """Apply a layer's attention to its normalized input: [..., T, C] → [..., T, C]."""
-    slot, kind, _ = ATTENTION[layer]
+    bank_index, kind, _ = ATTENTION[layer]
     inputs, (key_size, value_size) = context.attention_inputs[kind], head_sizes(config, layer)
 
     # Fused QKV projection. Layers with small heads use only part of each head's rows in the bank.
-    w_qk = context.keys[slot].view(2 * HEADS, -1, x.shape[-1])[:, :key_size].flatten(0, 1)
-    w_v, w_out = context.values[2 * slot : 2 * slot + 2]
+    w_qk = context.keys[bank_index].view(2 * HEADS, -1, x.shape[-1])[:, :key_size].flatten(0, 1)
+    w_v, w_out = context.values[2 * bank_index : 2 * bank_index + 2]
     w_v = w_v.view(HEADS, -1, x.shape[-1])[:, :value_size].flatten(0, 1)
     qkv = linear(x, torch.cat((w_qk, w_v))) * context.scalars[2 * layer]
     qk = qkv[..., : len(w_qk)].unflatten(-1, (-1, key_size))  # [..., T, 12, K]
@@ -148,14 +155,14 @@ def build_attention_inputs(
     starts = find_segment_starts(tokens == config.document_begin, cap=cap)
     position = torch.arange(length, device=tokens.device, dtype=torch.float64).unsqueeze(-1)
     partner = torch.arange(HEADS, device=tokens.device).remainder_(2).repeat(2)
-    pairs = config.hidden_size // HEADS // 4
+    num_pairs = config.hidden_size // HEADS // 4
     inputs = {}
     for kind, window, positions in (
         ("narrow", config.short_window, position),
         ("wide", config.long_window, position),
         ("paired", config.short_window, 2 * position + partner),
     ):
-        frequencies, scale = compute_frequencies_and_scale(window, pairs, device=tokens.device)
+        frequencies, scale = compute_frequencies_and_scale(window, num_pairs, device=tokens.device)
         phases = positions.unsqueeze(-1) * frequencies
         # Pairing doubles the sequence length, and with it each segment. The window is not doubled.
         key_starts = (2 * starts).repeat_interleave(2, dim=-1) if kind == "paired" else starts
@@ -197,8 +204,8 @@ def apply_mlp(index: int, x: Tensor, context: ForwardContext) -> Tensor:
 def precise_linear(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
     """Compute x Wᵀ + b without autocast. Gates and mixing coefficients are cheap and sensitive to rounding."""
     with torch.autocast(x.device.type, enabled=False):
-        product = F.linear(x.to(weight.dtype), weight)
-        return product if bias is None else product + bias
+        output = F.linear(x.to(weight.dtype), weight)
+        return output if bias is None else output + bias
 
 
 def select_gates(saved: SavedActivations, location: tuple[int, int], count: int = 1) -> Tensor:

@@ -1,4 +1,6 @@
-"""Shapes, layer layout and per-token costs of the NanoGPT speedrun model. Does not import torch.
+"""Shapes, layer layout and per-token costs of the NanoGPT speedrun model (modded-nanogpt record 360).
+
+A bank is a parameter that stacks the matrices of several layers. Does not import torch.
 
 Notation: C hidden size, D head size (C/6), F MLP width, V vocabulary size.
 """
@@ -13,12 +15,12 @@ from llama_c4.config.schema import SpeedrunConfig
 HEADS, LAYERS, GROUPS, GATE_CHANNELS = 6, 11, 12, 12
 """Attention heads, layers, channel groups in the final mixing, and input channels of the small gates."""
 PLANES = 4
-"""Number of value embedding tables ("planes")."""
+"""Number of value embedding tables."""
 REMOVED_MLP = 7
 """Unused index of `mlp_bank`: layer 7 has no MLP, and layer 8 uses indices 8 and 11."""
 
 
-ACTIVATIONS = {
+ACTIVATION_MULTIPLES = {
     (False, False): (151.0, 25.0),
     (False, True): (46.0, 6.5),
     (True, False): (123.0, 12.5),
@@ -36,7 +38,7 @@ class AttentionLayer(NamedTuple):
     Attributes:
         slot: Index into `qk_bank` and `vo_bank`.
         kind: "narrow" has head size D/2. "wide" has head size D and the long window. "paired" has queries and keys of
-            size D/2 and values of size D, and pairs of heads share their keys.
+            size D/2 and values of size D, and each head also attends to the keys of a partner head.
         plane: Index of the value embedding that is added to the values, or None.
     """
 
@@ -59,36 +61,36 @@ ATTENTION = {
 
 def parameter_shapes(config: SpeedrunConfig) -> dict[str, tuple[int, ...]]:
     """Return the shape of each named parameter, in initialization order."""
-    size, intermediate, gate, vocabulary = (
+    hidden_size, intermediate_size, gate_size, vocab_size = (
         config.hidden_size,
         config.intermediate_size,
         config.gate_size,
         config.vocab_size,
     )
     return {
-        "qk_bank": (6 * len(ATTENTION), size // 3, size),
-        "vo_bank": (2 * len(ATTENTION), size, size),
-        "mlp_bank": (LAYERS + 1, 2, intermediate, size),
-        "lm_head": (size, vocabulary),
-        "value_embeds": (PLANES * vocabulary, size),
+        "qk_bank": (6 * len(ATTENTION), hidden_size // 3, hidden_size),
+        "vo_bank": (2 * len(ATTENTION), hidden_size, hidden_size),
+        "mlp_bank": (LAYERS + 1, 2, intermediate_size, hidden_size),
+        "lm_head": (hidden_size, vocab_size),
+        "value_embeds": (PLANES * vocab_size, hidden_size),
         "smear_gate": (1, GATE_CHANNELS),
         "ve_gate_bank": (3, HEADS, GATE_CHANNELS),
         "scalars": (2 * LAYERS + 2,),
         "post_lambdas": (LAYERS, 2),
         "resid_lambdas": (LAYERS, 2),
-        "mudd_w1": (2, gate, size),
-        "mudd_w2": (2, 14, gate),
+        "mudd_w1": (2, gate_size, hidden_size),
+        "mudd_w2": (2, 14, gate_size),
         "mudd_b2": (2, 14),
-        "mudd_w2g": (14, GROUPS, gate),
-        "mudd_gate_w1": (2, gate, size),
-        "mudd_gate_w2": (2, 23, gate),
+        "mudd_w2g": (14, GROUPS, gate_size),
+        "mudd_gate_w1": (2, gate_size, hidden_size),
+        "mudd_gate_w2": (2, 23, gate_size),
         "mudd_gate_b2": (2, 23),
         "_mudd_gate_scale": (),
     }
 
 
 def bank_lr_multipliers() -> dict[str, tuple[float, ...]]:
-    """Return the published learning-rate multiplier of each matrix: 2 for down projections, 0 for the unused MLP."""
+    """Return each matrix's learning-rate multiplier in modded-nanogpt: 2 for down projections, 0 if unused, else 1."""
     mlp = [(0.0, 0.0) if index == REMOVED_MLP else (1.0, 2.0) for index in range(LAYERS + 1)]
     return {
         "qk_bank": (1.0,) * 6 * len(ATTENTION),
@@ -116,11 +118,12 @@ def head_sizes(config: SpeedrunConfig, layer: int) -> tuple[int, int]:
 
 def matmul_macs_per_token(config: SpeedrunConfig) -> int:
     """Count the multiply-accumulates with weights in the forward pass of one token."""
-    size, gate = config.hidden_size, config.gate_size
-    attention = sum(2 * HEADS * size * sum(head_sizes(config, layer)) for layer in ATTENTION)
-    mlp = 2 * LAYERS * config.intermediate_size * size
-    mixing = gate * (4 * size + 13 + 10 + 10 * GROUPS + 21 + 10)  # rows in use, out of 14, 14, 14, 23 and 23
-    return attention + mlp + size * config.vocab_size + mixing
+    hidden_size, gate_size = config.hidden_size, config.gate_size
+    attention = sum(2 * HEADS * hidden_size * sum(head_sizes(config, layer)) for layer in ATTENTION)
+    mlp = 2 * LAYERS * config.intermediate_size * hidden_size
+    # Count only the rows of mudd_w2, mudd_w2g and mudd_gate_w2 whose outputs the model uses.
+    mixing = gate_size * (4 * hidden_size + 13 + 10 + 10 * GROUPS + 21 + 10)
+    return attention + mlp + hidden_size * config.vocab_size + mixing
 
 
 def attention_macs_per_token(config: SpeedrunConfig) -> int:
@@ -133,10 +136,10 @@ def attention_macs_per_token(config: SpeedrunConfig) -> int:
 def activations_per_token(config: SpeedrunConfig, *, is_bfloat16: bool, recompute: bool) -> float:
     """Estimate the peak activation memory per token during training, in float32 values.
 
-    Fused attention converts masks to floats and saves them: two windows of columns per query, and twice as many rows in
-    paired layers.
+    The estimate includes the attention masks, which fused attention converts to floats and saves for backward. Each
+    layer's mask has 2 · window entries per token, or 4 · window in paired layers, which double the sequence length.
     """
-    hidden_multiple, intermediate_multiple = ACTIVATIONS[is_bfloat16, recompute]
+    hidden_multiple, intermediate_multiple = ACTIVATION_MULTIPLES[is_bfloat16, recompute]
     short, long = config.short_window.positions, config.long_window.positions
     masks = (6 * short + 2 * long) / 4 + 2 * long if recompute else 16 * short + 4 * long
     return hidden_multiple * config.hidden_size + intermediate_multiple * config.intermediate_size + masks
@@ -152,11 +155,12 @@ def receptive_field(config: SpeedrunConfig) -> int:
 
 
 def piece_length(config: SpeedrunConfig, length: int) -> int:
-    """Return the length of the overlapping pieces in which a row is computed; `length` if it is not split.
+    """Return the length of the overlapping subsequences that a long sequence is split into, or `length` if not split.
 
-    Pieces overlap by the receptive field, which adds at most a quarter to the work. They are longer than
-    `context_length`, so `segment_cap` applies to them no more than to the whole row.
+    Subsequences overlap by the receptive field, which adds at most 25% to the work. `segment_cap` affects only inputs
+    of at most `context_length` tokens. Subsequences are always longer, so it affects neither them nor the full
+    sequence.
     """
     overlap = receptive_field(config)
-    count = (length - overlap) // max(config.context_length, 4 * overlap)
-    return length if count < 2 else overlap + -(-(length - overlap) // count)
+    num_subsequences = (length - overlap) // max(config.context_length, 4 * overlap)
+    return length if num_subsequences < 2 else overlap + -(-(length - overlap) // num_subsequences)

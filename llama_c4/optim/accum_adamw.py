@@ -22,7 +22,7 @@ from llama_c4.config.errors import CheckpointError
 from llama_c4.optim.base import check_optimizer_state, group_for_foreach
 
 SEMANTICS = "accum_adamw/1"
-"""Name and version of the update rule. State saved under a different value is rejected."""
+"""Name and version of the update rule. Loading a state that was saved with a different value raises an error."""
 STATE_KEYS = ("exp_avg", "exp_avg_sq", "window_mean")
 """Per-parameter state tensors, each of the parameter's shape."""
 
@@ -93,7 +93,7 @@ class AccumAdamW(torch.optim.Optimizer):
             state["step"] = step + 1
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
+        """Validate and load a saved state. If validation fails, the optimizer is left unchanged."""
         _check_state_dict(state_dict, self.param_groups)
         super().load_state_dict(state_dict)
 

@@ -50,7 +50,8 @@ def check_optimizer_state(saved: Mapping[str, Any], groups: Sequence[Mapping[str
 
     Args:
         saved: Result of `torch.optim.Optimizer.state_dict`.
-        groups: Parameter groups of the loading optimizer. Each names its update rule in `semantics`.
+        groups: Parameter groups of the loading optimizer. Their `semantics` option holds the name and version of the
+            update rule.
         shapes: Returns the expected state shapes of a parameter.
 
     Raises:

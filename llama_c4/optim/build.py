@@ -46,7 +46,8 @@ def build_optimizer(
         optim: Hyperparameters. The groups start with the peak learning rate, until `set_lr` is called.
         model: Its parameters must be float32 or float64. In bfloat16, updates below half an ulp would be lost.
         kernel: `auto` (the fastest available), `foreach`, `plain`, or `fused` (AdamW only).
-        num_updates: Length of the run, for `optim.rescaled_from`. None disables rescaling.
+        num_updates: Length of the run. If `optim.rescaled_from` is set, the momentum schedule is rescaled to this
+            length. None disables rescaling.
 
     Raises:
         ConfigError: A parameter is not float32 or float64.
@@ -68,8 +69,8 @@ def build_optimizer(
 def set_lr(optimizer: torch.optim.Optimizer, lr: float | Tensor) -> None:
     """Set the learning rate of every group.
 
-    Normally `lr` is a float that each step reads again, so changing it causes no recompilation. A step captured in a
-    CUDA graph needs a float32 scalar tensor on the device instead.
+    Normally `lr` is a Python float. The optimizer step is not compiled, so changing the value causes no recompilation.
+    For a step that is captured in a CUDA graph, `lr` must be a float32 scalar tensor on the device.
     """
     for group in optimizer.param_groups:
         group["lr"] = lr

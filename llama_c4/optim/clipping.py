@@ -1,6 +1,7 @@
 """Gradient clipping by global norm, folded into the optimizer step where possible.
 
-Packed workers store their gradients in the rows of one matrix, and each worker is clipped by its row's norm.
+In simulated decentralized training, the gradients of N workers are the rows of one [N, D] matrix, and each row is
+clipped separately.
 """
 
 from __future__ import annotations
@@ -10,16 +11,17 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-CPU_CHUNK = 2**12
-CUDA_CHUNK = 2**16
+CPU_CHUNK_ELEMENTS = 2**12
+CUDA_CHUNK_ELEMENTS = 2**16
 CLIP_EPS = 1e-6
 
 
 def gradient_norm(gradients: Sequence[Tensor]) -> Tensor:
     """Compute the global L2 norm of the gradients, sqrt(Σ g²).
 
-    Norms of short chunks are computed in the gradients' dtype and combined in float64. For ten million elements, the
-    error is 2e-7 in a single pass over memory. torch 2.13's total norm sums in float32 on CPU and has an error of 2e-4.
+    Norms of short chunks are computed in the gradients' dtype and combined in float64. This reads the gradients only
+    once, and has a relative error of 2e-7 for ten million elements. For comparison, torch 2.13's total norm sums in
+    float32 on CPU and has a relative error of 2e-4.
 
     Args:
         gradients: Contiguous tensors of any shape, on one device.
@@ -28,10 +30,10 @@ def gradient_norm(gradients: Sequence[Tensor]) -> Tensor:
         A float64 scalar on the same device, without host synchronization.
     """
     if gradients[0].is_cuda:  # one kernel launch covers hundreds of chunks
-        chunks = [chunk for g in gradients for chunk in g.view(-1).split(CUDA_CHUNK)]
+        chunks = [chunk for g in gradients for chunk in g.view(-1).split(CUDA_CHUNK_ELEMENTS)]
         norms = torch.stack(torch._foreach_norm(chunks))
     else:  # one call covers all chunks of a tensor
-        norms = torch.cat([part for g in gradients for part in _chunk_norms(g.view(-1))])
+        norms = torch.cat([chunk_norms for g in gradients for chunk_norms in _chunk_norms(g.view(-1))])
     return torch.linalg.vector_norm(norms.double())
 
 
@@ -42,12 +44,12 @@ def gradient_norms(gradients: Tensor) -> Tensor:
 
 def _chunk_norms(flat: Tensor) -> list[Tensor]:
     """Compute the norms of consecutive 4,096-element chunks and of the remainder."""
-    remainder = flat.numel() % CPU_CHUNK
+    remainder = flat.numel() % CPU_CHUNK_ELEMENTS
     rows, tail = flat.split((flat.numel() - remainder, remainder))
-    parts = [rows.view(-1, CPU_CHUNK)] if rows.numel() else []
+    chunk_matrices = [rows.view(-1, CPU_CHUNK_ELEMENTS)] if rows.numel() else []
     if remainder:
-        parts.append(tail.view(1, -1))
-    return [torch.linalg.vector_norm(part, dim=1) for part in parts]
+        chunk_matrices.append(tail.view(1, -1))
+    return [torch.linalg.vector_norm(chunks, dim=1) for chunks in chunk_matrices]
 
 
 def clip_scale(norm: Tensor, threshold: float | Tensor) -> Tensor:

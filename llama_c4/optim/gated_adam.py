@@ -1,4 +1,4 @@
-"""The Adam variant of the NanoGPT speedrun, with cautious weight decay that is proportional to lr².
+"""The Adam variant of modded-nanogpt record 360, with cautious weight decay that is proportional to lr².
 
 Weight decay applies only to elements that the update moves towards zero. For one-based update n:
 

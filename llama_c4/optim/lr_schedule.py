@@ -1,11 +1,11 @@
 """Learning-rate schedules: cosine, warmup-stable-decay (WSD), linear and constant. Does not import torch.
 
-A schedule maps the position c to a multiplier of the peak learning rate. c is the number of targets consumed after the
-update, or the update number if the schedule counts updates. Every schedule starts with a linear warm-up, c/warmup for
-c <= warmup. Schedules are pure functions, so checkpoints need no scheduler state.
+A schedule maps the position c to a multiplier of the peak learning rate. c is the number of targets (training tokens)
+consumed by the end of the update, or the update number if the schedule counts updates. Every schedule starts with a
+linear warm-up, c/warmup for c <= warmup. Schedules are pure functions, so checkpoints need no scheduler state.
 
-Notation: `total` is the rounded budget and `warmup` the warm-up length, both in targets; d is `decay_fraction` and r is
-`min_lr_ratio`.
+Notation: `total` is the length of the run and `warmup` the warm-up length, both in targets; d is `decay_fraction`, r is
+`min_lr_ratio`, and q in [0, 1] is the progress through the decay.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from llama_c4.training_plan import TrainingPlan, Update
 
 Multiplier = Callable[[int], float]
 WorkerLrs = Callable[[float, Update], Sequence[float]]
-"""Maps (the run's learning rate, update) to the learning rate of each worker."""
+"""Maps (the run's learning rate, update) to the learning rate of each worker in simulated decentralized training."""
 
 
 def build_lr_function(optim: OptimConfig, schedule: LrScheduleConfig, plan: TrainingPlan) -> Callable[[Update], float]:
     """Build the function from an update to its learning rate. With per-worker peaks, it uses the largest peak."""
     peak, batch_tokens = _peak_lr(optim), plan.batch_blocks * plan.context_length
     if isinstance(schedule, LinearConfig) and schedule.counts == "updates":
-        by_number = build_schedule(schedule, batch_tokens=1, total_targets=plan.num_updates)
-        return lambda update: peak * by_number(update.number)
+        multiplier_by_update = build_schedule(schedule, batch_tokens=1, total_targets=plan.num_updates)
+        return lambda update: peak * multiplier_by_update(update.number)
     multiplier = build_schedule(schedule, batch_tokens=batch_tokens, total_targets=plan.total_targets)
     return lambda update: peak * multiplier(update.end_targets)
 
@@ -49,7 +49,7 @@ def build_schedule(config: LrScheduleConfig, *, batch_tokens: int, total_targets
 
     Args:
         batch_tokens: Targets per full update, the unit of `warmup_steps`.
-        total_targets: The plan's rounded budget.
+        total_targets: Length of the run, `TrainingPlan.total_targets`.
     """
     warmup = warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return SCHEDULES[type(config)](config, warmup, total_targets)
@@ -67,14 +67,14 @@ def with_warmup(consumed: int, *, warmup: Fraction, after: Callable[[int], float
     return float(consumed / warmup) if consumed <= warmup and warmup > 0 else after(consumed)
 
 
-def decay_progress(consumed: int, *, start: Fraction, end: int) -> float:
+def compute_decay_progress(consumed: int, *, start: Fraction, end: int) -> float:
     """Compute q = (c − start) / (end − start), clamped to [0, 1]. An empty interval gives 1."""
     if start >= end:
         return 1.0
     return float(min(max((consumed - start) / (end - start), Fraction(0)), Fraction(1)))
 
 
-def decay_start(decay_fraction: float, *, warmup: Fraction, total_targets: int) -> Fraction:
+def compute_decay_start(decay_fraction: float, *, warmup: Fraction, total_targets: int) -> Fraction:
     """Return the start of the decay, (1 − d) · total, or the end of the warm-up if that is later."""
     return max((1 - Fraction(str(decay_fraction))) * total_targets, warmup)
 
@@ -86,40 +86,41 @@ def build_cosine(config: CosineConfig, warmup: Fraction, total: int) -> Multipli
     """
     r = config.min_lr_ratio
 
-    def after(c: int) -> float:
-        return r + (1 - r) * (1 + math.cos(math.pi * decay_progress(c, start=warmup, end=total))) / 2
+    def after_warmup(c: int) -> float:
+        return r + (1 - r) * (1 + math.cos(math.pi * compute_decay_progress(c, start=warmup, end=total))) / 2
 
-    return lambda c: with_warmup(c, warmup=warmup, after=after)
+    return lambda c: with_warmup(c, warmup=warmup, after=after_warmup)
 
 
 def build_wsd(config: WsdConfig, warmup: Fraction, total: int) -> Multiplier:
-    """Build the WSD schedule: 1 until `decay_start`, then 1 − sqrt(q) down to 0. With d = 0, it stays at 1."""
-    start = decay_start(config.decay_fraction, warmup=warmup, total_targets=total)
+    """Build the WSD schedule: 1 until the decay starts, then 1 − sqrt(q) down to 0. With d = 0, it stays at 1."""
+    start = compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total)
 
-    def after(c: int) -> float:
+    def after_warmup(c: int) -> float:
         if config.decay_fraction == 0:
             return 1.0
-        return 1 - math.sqrt(decay_progress(c, start=start, end=total))
+        return 1 - math.sqrt(compute_decay_progress(c, start=start, end=total))
 
-    return lambda c: with_warmup(c, warmup=warmup, after=after)
+    return lambda c: with_warmup(c, warmup=warmup, after=after_warmup)
 
 
 def build_linear(config: LinearConfig, warmup: Fraction, total: int) -> Multiplier:
-    """Build the linear schedule: p = `peak_ratio` until `decay_start`, then p(1 − (1 − r)q). With d = 0, it stays at p.
+    """Build the linear schedule: p = `peak_ratio` until the decay starts, then p(1 − (1 − r)q).
 
-    With `counts=updates`, it follows the NanoGPT speedrun: q is the progress before the update, and the decay starts at
-    ⌊total · (1 − d)⌋ computed in floating point. For 350 updates and d = 0.8, that is 69.
+    With d = 0, the multiplier stays at p. With `counts=updates`, the schedule matches modded-nanogpt: q is the progress
+    before the update, and the decay starts at ⌊total · (1 − d)⌋ computed in floating point. For example, with 350
+    updates and d = 0.8, rounding makes the decay start at 69 instead of 70.
     """
-    start, offset = decay_start(config.decay_fraction, warmup=warmup, total_targets=total), 0
+    start, offset = compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total), 0
     if config.counts == "updates":
         start, offset = max(Fraction(math.floor(total * (1 - config.decay_fraction))), warmup), 1
 
-    def after(c: int) -> float:
+    def after_warmup(c: int) -> float:
         if config.decay_fraction == 0:
             return 1.0
-        return 1 - (1 - config.min_lr_ratio) * decay_progress(c - offset, start=start, end=total)
+        return 1 - (1 - config.min_lr_ratio) * compute_decay_progress(c - offset, start=start, end=total)
 
-    return lambda c: config.peak_ratio * with_warmup(c, warmup=warmup, after=after)
+    return lambda c: config.peak_ratio * with_warmup(c, warmup=warmup, after=after_warmup)
 
 
 def build_constant(config: ConstantConfig, warmup: Fraction, total: int) -> Multiplier:
@@ -136,9 +137,9 @@ SCHEDULES: dict[type, Callable[..., Multiplier]] = {
 
 
 def last_extensible_target(config: LrScheduleConfig, *, batch_tokens: int, total_targets: int) -> int | None:
-    """Return the last position up to which the schedule does not depend on the budget.
+    """Return the last position up to which the learning rate does not depend on the length of the run.
 
-    A run can be extended to a larger budget from any checkpoint up to this position.
+    A run can be extended to a larger token budget from any checkpoint up to this position.
 
     Returns:
         The total for `constant`, and the last target before the decay for `wsd`. None for `cosine`, for `linear` and
@@ -150,5 +151,6 @@ def last_extensible_target(config: LrScheduleConfig, *, batch_tokens: int, total
         return total_targets
     warmup = warmup_targets(config, batch_tokens=batch_tokens, total_targets=total_targets)
     return min(
-        math.floor(decay_start(config.decay_fraction, warmup=warmup, total_targets=total_targets)), total_targets
+        math.floor(compute_decay_start(config.decay_fraction, warmup=warmup, total_targets=total_targets)),
+        total_targets,
     )

@@ -7,6 +7,8 @@
 
 with the step size η = lr · m · r. m is the matrix's `lr_ratio`, and m = 0 freezes it. The shape factor r is
 sqrt(max(1, rows/columns)) for `adjust_lr=original`, or 0.2 sqrt(max(rows, columns)) for `match_rms_adamw`.
+
+A bank is a parameter that stacks several matrices, [..., rows, columns]. Each of its matrices is updated separately.
 """
 
 from __future__ import annotations
@@ -53,10 +55,10 @@ class MatrixOptimizer(torch.optim.Optimizer):
             adamw_kernel: "fused", "foreach" or "plain", for the AdamW groups.
         """
         self._rule, self._adjust_lr, self._is_batched = rule, adjust_lr, is_batched
-        flags = {"fused": adamw_kernel == "fused", "foreach": adamw_kernel == "foreach"}
+        kernel_flags = {"fused": adamw_kernel == "fused", "foreach": adamw_kernel == "foreach"}
         adamw_roles = {"embedding", "norm"}
         annotated_groups = [
-            group | {"semantics": rule.semantics} | (flags if group["role"] in adamw_roles else {"fused": False})
+            group | {"semantics": rule.semantics} | (kernel_flags if group["role"] in adamw_roles else {"fused": False})
             for group in groups
         ]
         super().__init__(annotated_groups, {"lr": lr})
@@ -73,7 +75,10 @@ class MatrixOptimizer(torch.optim.Optimizer):
                 self._step_adamw(group)
 
     def _group_matrices(self) -> list[list[GroupedParameter]]:
-        """Group matrices and banks by shape (up to transposition) and step if batched, else return them one by one."""
+        """Group the parameters that are orthogonalized together: same step, and same shape up to transposition.
+
+        Without batching, every parameter forms a separate group.
+        """
         buckets: dict[Any, list[GroupedParameter]] = {}
         for group in self.param_groups:
             for p in group["params"] if group["role"] == "matrix" else ():
@@ -94,14 +99,14 @@ class MatrixOptimizer(torch.optim.Optimizer):
         directions = self._rule.directions(states[0]["step"], grads, states)
         for entry, state, direction in zip(matrices, states, directions, strict=True):
             p, group = entry.parameter, entry.group
-            lr, m = group["lr"], group["lr_ratio"]
-            eta = lr * m * self._shape_factor(p)
+            lr, lr_ratio = group["lr"], group["lr_ratio"]
+            eta = lr * lr_ratio * self._shape_factor(p)
             mask = self._rule.decay_mask(p, direction, state)
             decay = lr * group["weight_decay"]
             if self._rule.scales_decay_by_step_size:
                 decay = decay * eta
-            elif isinstance(m, Tensor):
-                decay = decay * m.sign()
+            elif isinstance(lr_ratio, Tensor):
+                decay = decay * lr_ratio.sign()
             if mask is None:
                 p.mul_(1 - decay)
             else:
@@ -110,7 +115,10 @@ class MatrixOptimizer(torch.optim.Optimizer):
             state["step"] += 1
 
     def step_sizes(self) -> dict[Tensor, float | Tensor]:
-        """Return η / lr for each matrix, the spectral norm of a Muon update at lr = 1. A bank has one per matrix."""
+        """Return η / lr for each matrix, which is the spectral norm of a Muon update at lr = 1.
+
+        For a bank, the value is a tensor with one entry per matrix.
+        """
         groups = [group for group in self.param_groups if group["role"] == "matrix"]
         return {p: group["lr_ratio"] * self._shape_factor(p) for group in groups for p in group["params"]}
 
@@ -164,7 +172,7 @@ class MatrixOptimizer(torch.optim.Optimizer):
         )
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
+        """Validate and load a saved state. If validation fails, the optimizer is left unchanged."""
         check_optimizer_state(state_dict, self.param_groups, self._state_shapes)
         super().load_state_dict(state_dict)
 

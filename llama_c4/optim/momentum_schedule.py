@@ -41,6 +41,8 @@ def momentum_at(step: int, config: ScheduledMomentumConfig) -> float:
 def check_scheduled_steps(optim: OptimConfig, *, num_updates: int) -> None:
     """Reject events that are scheduled after the end of the run, because they would silently never happen.
 
+    The events are the start of the momentum cool-down and `engage_step`, from which ANVIL blends in its slow momentum.
+
     Raises:
         ConfigError: `momentum_cooldown_start` or `engage_step` is never reached. The message suggests a value.
     """
@@ -48,11 +50,11 @@ def check_scheduled_steps(optim: OptimConfig, *, num_updates: int) -> None:
         return
     length, reason = num_updates, f"the run has {format_count(num_updates, 'update')}"
     if optim.rescaled_from is not None:
-        length, reason = optim.rescaled_from, f"steps refer to optim.rescaled_from={optim.rescaled_from} updates"
+        length, reason = optim.rescaled_from, f"the schedule spans optim.rescaled_from={optim.rescaled_from} updates"
     for key in ("momentum_cooldown_start", "engage_step"):
         step = getattr(optim, key, None)
         if step is not None and step >= length:
-            note = " (the same fraction of the run as in the speedrun record)" if key == "engage_step" else ""
+            note = " (the same fraction of the run as in modded-nanogpt record 360)" if key == "engage_step" else ""
             suggested = int(length * 0.43) if key == "engage_step" else max(length - 50, 0)
             raise ConfigError(
                 f"optim.{key}={step}: this step is never reached, because {reason}. "

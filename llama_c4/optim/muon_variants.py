@@ -1,7 +1,8 @@
 """Update directions of Muon, NorMuon and ANVIL.
 
-A rule takes the gradients g of equally shaped matrices or banks, [..., rows, columns], updates their state in place and
-returns the directions. `matrix_optimizer` applies the update.
+A rule takes the gradients g of equally shaped matrices, updates their optimizer state in place and returns the update
+directions. `matrix_optimizer` applies the update. A parameter can also be a bank: a stack of matrices, [..., rows,
+columns].
 
 Notation: k matrices, each with a shorter side s and a longer side l.
 """
@@ -30,14 +31,18 @@ from llama_c4.optim.orthogonalization import (
 MatrixState = dict[str, Any]
 MIN_SECOND_MOMENT = 1e-10
 ANVIL_MARGINS = {"float32": 1.05, "bfloat16": 1.06}
-"""Norm margins. The iteration diverges above σ = 1/1.05, which a rank-one matrix reaches; bfloat16 needs more room."""
+"""ANVIL divides each matrix by this multiple of its Frobenius norm, by matmul dtype.
+
+The iteration diverges for singular values above 1/1.05, and a rank-one matrix has σ = 1/margin. bfloat16 needs a larger
+margin because of rounding.
+"""
 
 
 class MatrixRule(Protocol):
     """A rule that computes update directions for matrices.
 
     Attributes:
-        semantics: Name and version of the rule. State saved under a different value is rejected.
+        semantics: Name and version of the rule. A state that was saved with a different value cannot be loaded.
         scales_decay_by_step_size: If True, weight decay is lr · η · wd with step size η, instead of lr · wd.
     """
 
@@ -89,9 +94,9 @@ class Muon:
 class NorMuon:
     """NorMuon: Muon with Polar Express, followed by second-moment normalization along the longer side.
 
-    The rows of a tall matrix, or the columns of a wide matrix, are normalized. Weight decay is cautious: it applies
-    only to elements whose sign agrees with the direction. Source: Li et al. 2025 (arXiv 2510.05491), in the variant of
-    the NanoGPT speedrun.
+    The rows of a tall matrix, or the columns of a wide matrix, are normalized. Their second moments are stored under
+    the state key `lane_energy`. Weight decay is cautious: it applies only to elements whose sign agrees with the
+    direction. Source: Li et al. 2025 (arXiv 2510.05491), as implemented in the NanoGPT speedrun (modded-nanogpt).
     """
 
     def __init__(self, config: NorMuonConfig) -> None:
@@ -117,7 +122,8 @@ class Anvil:
 
     v = (1−μ)g + μ(w · fast + (1−w) slow), where `fast` and `slow` are exponential moving averages of g with separate β.
     Before `engage_step`, w = 1 and `fast` uses β = μ. Weight decay applies only to elements whose sign agrees with
-    `slow`. Version 2 keeps its second moments along the shorter side. Source: NanoGPT speedrun record #360.
+    `slow`. With `optim.version=2`, the second moments are indexed by the shorter side instead of the longer side.
+    Source: modded-nanogpt record 360.
     """
 
     def __init__(self, config: AnvilConfig | SpeedrunOptimConfig) -> None:
@@ -204,10 +210,10 @@ def _stack(tensors: Sequence[Tensor], matrices: Sequence[Tensor] | None = None) 
 
 def _unstack(stack: Tensor, matrices: Sequence[Tensor]) -> list[Tensor]:
     """Invert `_stack`, restoring the original matrices and banks."""
-    parts = stack.split([math.prod(matrix.shape[:-2]) for matrix in matrices])
+    per_parameter = stack.split([math.prod(matrix.shape[:-2]) for matrix in matrices])
     return [
         transpose_if_tall(x.reshape(*matrix.shape[:-2], *x.shape[-2:]), matrix)
-        for x, matrix in zip(parts, matrices, strict=True)
+        for x, matrix in zip(per_parameter, matrices, strict=True)
     ]
 
 

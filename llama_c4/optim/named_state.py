@@ -1,8 +1,9 @@
 """Optimizer state keyed by parameter name: the checkpoint format, which is independent of the optimizer kernel.
 
-Hyperparameters are not saved. They come from the config, whose identity is stored in the checkpoint, and the learning
-rate follows from the position. torch's `load_state_dict` would instead restore the kernel flags of the machine that
-saved the state. Group options of custom optimizers are saved, because some optimizers keep counters there.
+Parameter group options are not saved, because torch's `load_state_dict` would restore the `fused` and `foreach` flags
+of the machine that saved them. Hyperparameters come from the config instead, which the checkpoint identifies, and the
+learning rate comes from the schedule. Custom optimizers are an exception: their group options are saved, because some
+optimizers keep counters there.
 """
 
 from __future__ import annotations
@@ -15,18 +16,18 @@ from torch import Tensor, nn
 from llama_c4.config.errors import CheckpointError
 
 RULE_KEYS = ("semantics", "window")
-"""Group options that define the meaning of the state, for the optimizers that have them."""
+"""Group options that a saved state must match: the update rule's name and version, and AccumAdamW's window length."""
 UNSAVED_GROUP_KEYS = ("params", "lr", "foreach")
-"""Group options that come from the model, the schedule and the machine."""
+"""Group options that are never saved, because they come from the model, the schedule and the machine."""
 
 
 def is_built_in(optimizer: torch.optim.Optimizer) -> bool:
-    """Check whether the update rule is known: torch's AdamW, or an optimizer with `semantics` in its groups."""
+    """Check whether llama_c4 knows the update rule: torch's AdamW, or an optimizer with a `semantics` group option."""
     return isinstance(optimizer, torch.optim.AdamW) or "semantics" in optimizer.param_groups[0]
 
 
 def named_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module) -> dict[str, Any]:
-    """Return the class name, rule settings and per-parameter state. Steps move to CPU; nothing else is copied."""
+    """Return the class name, rule settings and per-parameter state. Only step counts are copied, to the CPU."""
     parameters = {
         name: {key: _to_cpu(value) if key == "step" else value for key, value in optimizer.state[p].items()}
         for name, p in model.named_parameters()
@@ -66,9 +67,8 @@ def load_optimizer_state(optimizer: torch.optim.Optimizer, model: nn.Module, sav
     for name, state in saved["parameters"].items():
         loaded = optimizer.state[parameters[name]]
         for key, value in state.items():
-            if (
-                isinstance(value, Tensor) and loaded[key].dtype != value.dtype
-            ):  # undo torch's cast to the parameter dtype
+            # Undo torch's cast to the parameter dtype.
+            if isinstance(value, Tensor) and loaded[key].dtype != value.dtype:
                 loaded[key] = value.to(loaded[key].device, copy=True)
 
 

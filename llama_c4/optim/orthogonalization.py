@@ -9,8 +9,8 @@ The matrix is first divided by its Frobenius norm, which bounds its singular val
 | iteration, steps | input σ ≥ | output range | slope at 0 | source |
 |---|---|---|---|---|
 | Newton-Schulz, 5 | 3e-3 | [0.682, 1.202] | 485 | Jordan et al. 2024, Muon |
-| Polar Express, 5 | 3e-3 | [0.859, 1.141] | 989 | Amsel et al. 2025 (arXiv 2505.16932), as in the speedrun record |
-| ANVIL, 6 | 3e-3 | [0.99507, 1.00040] | 643 | the speedrun record |
+| Polar Express, 5 | 3e-3 | [0.859, 1.141] | 989 | Amsel et al. 2025 (arXiv 2505.16932), as in modded-nanogpt |
+| ANVIL, 6 | 3e-3 | [0.99507, 1.00040] | 643 | Record 360 of github.com/KellerJordan/modded-nanogpt |
 
 Notation: k matrices of equal shape, each with a shorter side s and a longer side l.
 """
@@ -48,7 +48,7 @@ def transpose_if_tall(x: Tensor, like: Tensor) -> Tensor:
 
     Args:
         x: A matrix, its update direction, or one value per row or column.
-        like: The matrix whose shape decides.
+        like: The matrix whose shape determines whether x is transposed.
     """
     return x.mT if like.shape[-2] >= like.shape[-1] else x
 

@@ -1,8 +1,9 @@
-"""Local optimizers of N packed workers. Each updates one row of the arena and may have different hyperparameters.
+"""Local optimizers of N packed workers (simulated decentralized training). Hyperparameters may differ per worker.
 
-A row is treated as two flat parameters, with and without weight decay, so a step takes two tensor updates per worker
-regardless of the model's structure. The optimizer classes are the same as for a single model. Their moments are views
-of [N, D] storages with the arena's layout, and are never mixed between workers.
+Each optimizer updates one row of the arena, the workers' flat [N, D] parameter buffer. A row is treated as two flat
+parameters, with and without weight decay, so a step takes two tensor updates per worker regardless of the model's
+structure. The optimizer classes are the same as for a single model. Their moments are views of separate [N, D] buffers
+("storages") with the arena's layout, and are never averaged between workers.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class LocalOptimizers:
         """Step every worker's optimizer. Gradients may be scaled in place.
 
         Args:
-            scales: Factor for each worker's gradient, [N]. It causes no host synchronization.
+            scales: Factor for each worker's gradient, [N] on the device.
             frozen: Indices of workers to leave unchanged.
             skip: Device flag that skips the step for all workers; see `step_with_scaled_gradients`.
         """
@@ -156,15 +157,17 @@ class LocalOptimizers:
         rows = {moment: split_row(storage, worker) for moment, storage in self.storages.items()}
         expected_shapes = {(moment, name): tensor.shape for moment, row in rows.items() for name, tensor in row.items()}
         saved_shapes = {(key, name): t.shape for name, s in states.items() for key, t in s.items() if key != "step"}
-        counts = {int(state["step"]) for state in states.values()}
-        if states and (saved_shapes != expected_shapes or len(counts) != 1):
-            raise CheckpointError("the checkpoint's optimizer state must cover all parameters at the same step")
+        step_counts = {int(state["step"]) for state in states.values()}
+        if states and (saved_shapes != expected_shapes or len(step_counts) != 1):
+            raise CheckpointError(
+                "the checkpoint's optimizer state does not match this model's parameters, or its step counts differ"
+            )
         for (moment, name), tensor in ((key, rows[key[0]][key[1]]) for key in expected_shapes):
             if states:
                 tensor.copy_(states[name][moment])
             else:
                 tensor.zero_()
-        self._set_count(worker, counts.pop() if counts else 0)
+        self._set_count(worker, step_counts.pop() if step_counts else 0)
 
     def _set_count(self, worker: int, count: int) -> None:
         for state in _group_states(self._optimizers[worker]):

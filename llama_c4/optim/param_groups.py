@@ -36,14 +36,17 @@ ADAM_TABLE_ENTRIES = {
     "embedding.weight": "lm_head",
     "norm.weight": "post_lambdas",
 }
-"""Entry of `optim.adam` for each parameter name suffix. Other parameters use the entry with their name."""
+"""Maps a parameter name suffix to the entry of `optim.adam` that holds the parameter's Adam settings.
+
+A parameter without a listed suffix uses the entry that has the same name as the parameter.
+"""
 
 
 def build_param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[str, Any]]:
     """Split the parameters into groups with and without weight decay, preserving their order.
 
     Parameters with two or more dimensions get weight decay. A tied tensor is a single parameter, so it decays once.
-    Packed workers use the same rule through `ArenaLayout`, not counting the worker axis.
+    `ArenaLayout` applies the same rule to each worker in simulated decentralized training.
 
     Returns:
         The non-empty groups, in the format of `torch.optim`.
@@ -58,12 +61,12 @@ def build_param_groups(model: nn.Module, *, weight_decay: float) -> list[dict[st
 def build_matrix_groups(model: nn.Module, optim: MatrixConfig) -> list[dict[str, Any]]:
     """Build the parameter groups of a Muon-style optimizer.
 
-    Layer matrices and `model.banks` are orthogonalized; banks use the model's per-matrix learning-rate ratios. The
-    other parameters use AdamW, or the per-parameter Adam settings in `optim.adam`. Every group has a `role` (matrix,
-    embedding, norm or adam), an `lr_ratio` and a `weight_decay`.
+    Layer matrices and `model.banks` (parameters that stack several matrices) are orthogonalized. Banks use the model's
+    per-matrix learning-rate ratios. The other parameters use AdamW, or the per-parameter Adam settings in `optim.adam`.
+    Every group has a `role` (matrix, embedding, norm or adam), an `lr_ratio` and a `weight_decay`.
 
     Raises:
-        ConfigError: A parameter has more than two dimensions and is not a bank, the model has no matrices, or
+        ConfigError: A model without banks has a parameter with more than two dimensions, the model has no matrices, or
             `optim.adam` has no entry for a parameter.
     """
     banks: Mapping[str, Sequence[float]] = getattr(model, "banks", {})

@@ -92,7 +92,7 @@ class Descent(torch.optim.Optimizer):
             self.state[p]["step"] += 1
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Validate and load a saved state. A rejected state leaves the optimizer unchanged."""
+        """Validate and load a saved state. If validation fails, the optimizer is left unchanged."""
         check_optimizer_state(state_dict, self.param_groups, self._shapes)
         super().load_state_dict(state_dict)
 

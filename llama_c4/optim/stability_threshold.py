@@ -11,15 +11,15 @@ threshold. Above it, x oscillates with growing amplitude. The threshold depends 
 | AdamW after t updates | 2 (1 + β1) / (1 - β1) | (1 - β1^t) (sqrt(v / (1 - β2^t)) + eps) |
 
 The critical curvature is thus 2/lr for gradient descent, and 38/lr for AdamW with β1 = 0.9 (Cohen et al. 2021, 2022:
-arXiv 2103.00065, 2207.14484). AdamW's preconditioner changes during training. The Adam of `optim=speedrun` uses the
-AdamW row. Decoupled weight decay lowers the threshold by the fraction lr·wd/2.
+arXiv 2103.00065, 2207.14484). AdamW's preconditioner changes during training. The Adam variant of `optim=speedrun` has
+the same threshold as AdamW. Decoupled weight decay lowers the threshold by the fraction lr·wd/2.
 
 In higher dimensions, the edge is reached when the largest eigenvalue of S H S is 1, with the diagonal matrix
 
     S = sqrt(lr / (threshold · preconditioner)).
 
-Orthogonalized parameters have no such preconditioner. Neither does sign descent, which never converges and keeps taking
-steps of size lr. See `dynamics.estimators.norm_sharpness` for both.
+This analysis does not apply to orthogonalized (Muon-style) updates, which have no such preconditioner, or to sign
+descent, which never converges and keeps taking steps of size lr. See `dynamics.estimators.norm_sharpness` for both.
 """
 
 from __future__ import annotations
@@ -44,11 +44,12 @@ THRESHOLDS: dict[str, Callable[[float], float]] = {
 
 
 def stability_scale(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]) -> Tensor:
-    """Compute the diagonal of S for the current optimizer state, [D], in parameter order.
+    """Compute the diagonal of S for the current optimizer state, flattened and concatenated in parameter order, [D].
 
-    An entry is 0, which holds that element fixed, if AdamW's v is still 0 (e.g. an unseen token), or if the parameter
-    is orthogonalized or in no group. AdamW entries are NaN before the second update: until then v is missing or is the
-    square of a single gradient, whose smallest elements would make any curvature look huge.
+    An entry is 0 if AdamW's v is still 0 (e.g. for an unseen token), or if the parameter is orthogonalized or not
+    optimized. A zero excludes that element from S H S. AdamW entries are NaN until two updates are complete. Before
+    that, v is missing or is the square of a single gradient, whose smallest elements would make any curvature look
+    huge.
 
     Raises:
         ValueError: No stability threshold is known for the optimizer.
@@ -67,19 +68,19 @@ def preconditioner(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Par
     """
     if not isinstance(optimizer, MatrixOptimizer | torch.optim.AdamW):
         return None
-    parts = list(_iter_scale_factors(optimizer, parameters))
-    ratios = {ratio for ratio, _ in parts if ratio is not None}
+    factors = list(_iter_scale_factors(optimizer, parameters))
+    ratios = {ratio for ratio, _ in factors if ratio is not None}
     if not ratios:
         return None
     if len(ratios) == 1 and (shared := ratios.pop()):  # falsy if the learning rate is 0
         return shared
-    return torch.cat([inverse.flatten() for _, inverse in parts]).sqrt_()
+    return torch.cat([inverse.flatten() for _, inverse in factors]).sqrt_()
 
 
 def _iter_scale_factors(
     optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parameter]
 ) -> Iterator[tuple[float | None, Tensor]]:
-    """Yield (lr / threshold, 1 / preconditioner) for each parameter, or (None, 0) if it is held fixed."""
+    """Yield (lr / threshold, 1 / preconditioner) for each parameter, or (None, 0) if it is excluded from S."""
     groups = {id(p): group for group in optimizer.param_groups for p in group["params"]}
     for p in parameters:
         group = groups.get(id(p))

@@ -15,7 +15,7 @@ def decay_rates(optimizer: torch.optim.Optimizer, parameters: Sequence[nn.Parame
     """Return the fraction r by which the last step decayed each parameter, x ← (1 - r) x - …
 
     Returns:
-        One rate per parameter. None if weight decay is masked element-wise (NorMuon, ANVIL, the speedrun's Adam) or is
+        One rate per parameter. None if weight decay is masked element-wise (NorMuon, ANVIL, `optim=speedrun`) or is
         applied by a custom optimizer.
     """
     if not is_built_in(optimizer) and any(group["weight_decay"] for group in optimizer.param_groups):

@@ -5,7 +5,7 @@ For zero-based update t and start = ceil(start_frac · number of updates),
     γ_t = 1                                    t < start
     γ_t = (lr_t / max_{u ≥ start} lr_u)^p      t ≥ start
 
-and the workers mix with γ_t W + (1 - γ_t) I.
+and the workers use γ_t W + (1 - γ_t) I instead of the topology's mixing matrix W.
 """
 
 from __future__ import annotations
@@ -23,7 +23,8 @@ class AdaptiveConsensus:
     """Maps an update index t to the mixing strength γ_t. It is a pure function, so checkpoints need no state for it.
 
     Attributes:
-        start: First update of the adaptive window. Equals the number of updates if the window is empty.
+        start: First update of the adaptive window, which lasts until the end of the run. Equals the number of updates
+            if the window is empty.
     """
 
     def __init__(self, config: AdaptiveConsensusConfig, *, num_updates: int, lr: Callable[[int], float]) -> None:
@@ -38,7 +39,7 @@ class AdaptiveConsensus:
         """
         self.start = math.ceil(Fraction(str(config.start_frac)) * num_updates)
         self._p, self._num_updates, self._lr = config.p, num_updates, lr
-        if self._p > 0 and self._window and not any(lr(t) > 0 for t in self._window):  # usually stops at the first
+        if self._p > 0 and self._window and not any(lr(t) > 0 for t in self._window):
             raise ConfigError(
                 f"topology.adaptive_consensus={{start_frac:{config.start_frac},p:{config.p}}}: the learning rate is 0 "
                 f"in the entire window (updates {self.start + 1} to {num_updates}), so the mixing strength, a ratio of "

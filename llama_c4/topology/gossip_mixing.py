@@ -1,11 +1,11 @@
-"""In-place gossip averaging of an arena, x ← γ W x + (1 - γ) x, and the consensus distance.
+"""In-place gossip averaging, x ← γ W x + (1 - γ) x, and the consensus distance.
 
-Every implementation interpolates towards a target, x ← x + weight · (target - x). The target is a mean of workers, or
-one worker plus weighted differences. Identical workers therefore stay unchanged (up to the rounding of a global mean),
-and rounding errors in the row sums of W cannot shrink or inflate the parameters over thousands of updates. Columns are
-processed in slices to bound temporary memory.
+x is the arena: the flat parameter buffer [N, D], with one row for each of the N workers. W is the mixing matrix.
 
-Notation: N workers, D arena columns.
+Every implementation interpolates towards a target value, x ← x + weight · (target - x). The target is a mean of
+workers, or one worker plus weighted differences. Identical workers therefore stay unchanged (up to the rounding of a
+global mean), and rounding errors in the row sums of W cannot shrink or inflate the parameters over thousands of
+updates. Columns are processed in slices to bound temporary memory.
 """
 
 from __future__ import annotations
@@ -60,12 +60,12 @@ def consensus_distance(arena: Tensor, columns: slice | None = None) -> Tensor:
     Returns:
         A float64 scalar on the arena's device, without host synchronization.
     """
-    squares = torch.zeros((), dtype=torch.float64, device=arena.device)
+    sum_of_squares = torch.zeros((), dtype=torch.float64, device=arena.device)
     for chunk in _column_slices(arena if columns is None else arena[:, columns]):
         deviations = chunk.to(torch.float64, copy=True)
         deviations.sub_(deviations.mean(dim=0))
-        squares += torch.linalg.vector_norm(deviations).square()
-    return (squares / arena.shape[0]).sqrt()
+        sum_of_squares += torch.linalg.vector_norm(deviations).square()
+    return (sum_of_squares / arena.shape[0]).sqrt()
 
 
 def _column_slices(arena: Tensor) -> tuple[Tensor, ...]:

@@ -1,5 +1,6 @@
-"""Communication graphs: which workers mix in zero-based update t. Does not import torch.
+"""Communication graphs of decentralized training. Does not import torch.
 
+A topology defines a round for each zero-based update t: the mixing matrix with which workers average their parameters.
 Topologies are pure functions of (N, t, seed), so checkpoints need no topology state. Worker indices are taken modulo
 the number of workers N, and a single worker never mixes. Exponential graphs use the offsets 1, 2, 4, … below N.
 """
@@ -86,7 +87,7 @@ class RandomMatching:
 
 
 def build_topology(config: PackedConfig) -> Topology:
-    """Build the topology of a packed run from a validated config."""
+    """Build the topology of a decentralized (packed) run from a validated config."""
     return CyclicTopology(1, (NoMixing(),)) if config.num_workers == 1 else TOPOLOGIES[config.name](config)
 
 

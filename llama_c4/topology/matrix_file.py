@@ -3,7 +3,7 @@
 A matrix is a list of N rows of N finite numbers. Each row must sum to 1, so that identical workers stay unchanged.
 Weights may be negative, which the fastest averaging on a graph can require (Xiao and Boyd 2004, Fast linear iterations
 for distributed averaging, Systems & Control Letters 53). Nothing else is checked: if the columns do not sum to 1,
-mixing shifts the workers' mean, and an eigenvalue beyond 1 drives the workers apart.
+mixing shifts the workers' mean, and an eigenvalue of magnitude above 1 drives the workers apart.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import numpy as np
 from llama_c4.config.errors import ConfigError
 
 ROW_SUM_TOLERANCE = 1e-9
-"""Far above decimal rounding (1e-16 per weight) and far below a typo."""
+"""Allowed deviation of a row sum from 1. Far above decimal rounding (1e-16 per weight), but any typo exceeds it."""
 
 
 def read_matrices(file: str, num_workers: int) -> list[np.ndarray]:
@@ -47,7 +47,7 @@ def read_matrices(file: str, num_workers: int) -> list[np.ndarray]:
 
 
 def _read_json(file: str) -> Any:
-    if Path(file).exists() and not Path(file).is_file() and not Path(file).is_dir():  # e.g. an endless device
+    if Path(file).exists() and not Path(file).is_file() and not Path(file).is_dir():  # e.g. /dev/zero
         raise ConfigError(
             f"topology.matrix_file={file}: not a regular file. Set topology.matrix_file to a JSON file with a mixing "
             "matrix, or choose another topology.name."

@@ -17,8 +17,8 @@ def format_divergence_error(update: Update, loss: float, norm: float, lr: float,
     quantity = "loss" if not math.isfinite(loss) else "gradient norm"
     return (
         f"the {quantity} of update {update.number} is not finite (worker {worker}, loss {loss:g}, "
-        f"gradient norm {norm:g}, lr {lr:g}). The parameters are unchanged since update {update.index}. "
-        "Try a smaller optim.lr, a longer warm-up or runtime.precision=float32."
+        f"gradient norm {norm:g}, lr {lr:g}). The update was not applied, so the parameters are unchanged since "
+        f"update {update.index}. Try a smaller optim.lr, a longer warm-up or runtime.precision=float32."
     )
 
 
@@ -44,4 +44,6 @@ def check_tensors(label: str, saved: Mapping[str, Tensor], current: Mapping[str,
     for name, tensor in saved.items():
         actual, expected = (tuple(tensor.shape), tensor.dtype), (tuple(current[name].shape), current[name].dtype)
         if actual != expected:
-            raise CheckpointError(f"{label} in the checkpoint: {name} is {actual}, expected {expected}")
+            raise CheckpointError(
+                f"{label} in the checkpoint: {name} is a tensor with shape and dtype {actual}, expected {expected}"
+            )

@@ -2,11 +2,13 @@
 
 Small models are bound by kernel launch overhead, which a graph reduces to a single launch. A graph has static shapes
 and static memory, so batches, learning rates and results are copied in and out. Nearly all updates can be replayed. An
-update runs without the graph if it is shorter than usual, has ignored targets, is observed, or was interrupted midway.
+update runs without the graph if it has a smaller batch, contains ignored labels or was interrupted midway. It also does
+so if an `UpdateObserver` is active for it and the graph contains the optimizer step.
 
-A graph contains all micro-steps of an update. It also contains clipping, gossip mixing and the optimizer step if these
-need no host synchronization. That requires torch's fused AdamW and a short topology cycle, since each mixing round gets
-a separate graph. A full-batch update may have thousands of micro-batches, so its graph covers one micro-batch gradient.
+A graph contains all micro-steps of an update. It also contains clipping, gossip averaging and the optimizer step if
+these need no host synchronization, which requires torch's fused AdamW. In decentralized training, the topology must
+also repeat after a few updates, because each mixing matrix needs a separate graph. A full-batch update may have
+thousands of micro-batches, so its graph covers only the gradient of one micro-batch.
 """
 
 from __future__ import annotations
@@ -35,8 +37,8 @@ Capture = Callable[[Callable[[], None], Any], Callable[[], None]]
 """Maps (function, memory pool shared between graphs) to a replay function. Capturing does not run the kernels."""
 
 
-def capture_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None]:
-    """Capture `work` in a `torch.cuda.CUDAGraph` and return the replay function."""
+def capture_cuda_graph(fn: Callable[[], None], pool: Any) -> Callable[[], None]:
+    """Capture `fn` in a `torch.cuda.CUDAGraph` and return the replay function."""
     gc.collect()  # uncollected garbage keeps autograd nodes alive; see `GraphRunner.side_stream`
     graph = torch.cuda.CUDAGraph()
     # The outer context restores the current stream, which a failed capture would leave switched.
@@ -45,7 +47,7 @@ def capture_cuda_graph(work: Callable[[], None], pool: Any) -> Callable[[], None
         torch.cuda.stream(torch.cuda.current_stream()),
         torch.cuda.graph(graph, pool=pool, capture_error_mode="thread_local"),
     ):
-        work()
+        fn()
     return graph.replay
 
 
@@ -53,13 +55,13 @@ class GraphRunner:
     """Captures a function on batches of one shape and replays it. The caller runs all other batches eagerly.
 
     Attributes:
-        log: Receives the reason for a failed capture, after which the run continues without graphs. If None, as in
+        log: Receives a warning if a capture fails, after which the run continues without graphs. If None, as in
             benchmarks, a failed capture is an error.
         has_failed: True after a failed capture.
     """
 
-    def __init__(self, device: torch.device, record: Capture) -> None:
-        self._capture, self.has_failed = record, False
+    def __init__(self, device: torch.device, capture_fn: Capture) -> None:
+        self._capture, self.has_failed = capture_fn, False
         self.log: Callable[[str], None] | None = None
         self._side_stream = torch.cuda.Stream(device) if device.type == "cuda" else None
         self.reset()
@@ -74,14 +76,15 @@ class GraphRunner:
         self._warmup_calls: defaultdict[tuple[torch.Size, ...], list[int | None]] = defaultdict(list)
         self._replays: dict[int | None, Callable[[], None]] = {}
 
-    def replay(self, batches: Sequence[Batch], work: Callable[[Sequence[Batch]], Any], key: int | None = 0) -> Any:
-        """Run `work` on the batches by replaying its graph, capturing the graph first if it is warmed up.
+    def replay(self, batches: Sequence[Batch], fn: Callable[[Sequence[Batch]], Any], key: int | None = 0) -> Any:
+        """Run `fn` on the batches by replaying its graph. The graph is captured after `WARMUP_RUNS` eager calls.
 
         Args:
-            key: Selects the graph if there are several variants of `work`.
+            key: Selects the graph if there are several variants of `fn`.
 
         Returns:
-            The result of `work`, valid until the next replay. None if the caller must run it eagerly in `side_stream`.
+            The result of `fn`, valid until the next replay. None if nothing was replayed; the caller must then run `fn`
+            eagerly inside `side_stream`.
 
         Raises:
             ConfigError: Capture failed and `log` is None.
@@ -101,7 +104,7 @@ class GraphRunner:
             ]
 
             def run_on_static_inputs() -> None:
-                self._results[key] = work(self._static_inputs)
+                self._results[key] = fn(self._static_inputs)
 
             try:
                 self._replays[key] = self._capture(run_on_static_inputs, self._pool)
@@ -121,7 +124,7 @@ class GraphRunner:
         message = f"runtime.cuda_graph: cannot capture the update in a CUDA graph ({_format_root_cause(error)})"
         if self.log is None:
             raise ConfigError(f"{message}. Set runtime.cuda_graph=false.") from error
-        self.log(f"{message}; continuing without a graph")
+        self.log(f"warning: {message}; continuing without a graph")
         self.has_failed = True
         self.reset()
 
@@ -129,13 +132,14 @@ class GraphRunner:
     def side_stream(self) -> Iterator[None]:
         """Run the enclosed code on a side stream that is synchronized with the current stream on entry and exit.
 
-        torch requires this of code that runs before a capture: surviving autograd nodes would pull their stream into
-        the capture, and the default stream cannot be captured. Has no effect on CPU or after a failed capture.
+        torch requires warm-up runs to use a side stream. Autograd nodes that survive the warm-up remember their stream
+        and would use it during capture, and the default stream cannot be captured. This context has no effect on CPU or
+        after a failed capture.
         """
         if self._side_stream is None or self.has_failed:
             yield
             return
-        # An eager run needs as much memory again as the graphs hold. If memory is short, drop and recapture them.
+        # An eager run cannot use the graphs' pool. If its memory would not fit, drop the graphs and recapture later.
         if self._replays and torch.cuda.mem_get_info()[0] + self._cached_bytes() < 2 * self._pool_bytes:
             self.reset()
         self._side_stream.wait_stream(torch.cuda.current_stream())
@@ -152,15 +156,21 @@ class GraphedEngine(AccumulatingEngine):
     """
 
     def __init__(self, *args: Any, record: Capture = capture_cuda_graph, **kwargs: Any) -> None:
-        """Wrap `record` to capture the optimizer step, and pass all other arguments to the engine."""
+        """Set up the engine and its graph runner.
+
+        Args:
+            record: The function that captures a graph.
+            *args: Passed to the engine.
+            **kwargs: Passed to the engine.
+        """
         super().__init__(*args, **kwargs)
 
-        def capture_with_optimizer(work: Callable[[], None], pool: Any) -> Callable[[], None]:
+        def capture_with_optimizer(fn: Callable[[], None], pool: Any) -> Callable[[], None]:
             groups = list(self.param_groups())
             for group in groups:
                 group["capturable"] = True
             try:
-                return record(work, pool)
+                return record(fn, pool)
             finally:
                 for group in groups:
                     group["capturable"] = False
@@ -219,7 +229,7 @@ class GraphedEngine(AccumulatingEngine):
             host_scalars = torch.tensor(scalars, dtype=torch.float32, pin_memory=device.type == "cuda")
             self._scalars.copy_(host_scalars, non_blocking=True)
 
-        def work(batches: Sequence[Batch]) -> Any:
+        def run_update(batches: Sequence[Batch]) -> Any:
             self.clear()
             for batch in batches:
                 super(GraphedEngine, self).accumulate(batch, update)
@@ -229,7 +239,7 @@ class GraphedEngine(AccumulatingEngine):
                 outcome = super(GraphedEngine, self).step(self._scalars.unbind(), update)
             return outcome.loss, outcome.grad_norm, outcome.clipped
 
-        return self.graph_runner.replay([batch for batch, _ in self._pending], work, key)
+        return self.graph_runner.replay([batch for batch, _ in self._pending], run_update, key)
 
     def state_dict(self) -> dict[str, Any]:
         """Run the queued micro-steps, then return the engine's state."""
@@ -252,7 +262,7 @@ class GraphedSyncEngine(GraphedEngine, SyncEngine):
 
 
 class GraphedPackedEngine(GraphedEngine, PackedEngine):
-    """Packed engine that replays updates from one CUDA graph per mixing round."""
+    """Decentralized (packed) engine that replays updates from one CUDA graph per mixing matrix."""
 
 
 class GraphedFullBatchEngine(FullBatchEngine):
@@ -263,7 +273,7 @@ class GraphedFullBatchEngine(FullBatchEngine):
     """
 
     def __init__(self, *args: Any, record: Capture = capture_cuda_graph, **kwargs: Any) -> None:
-        """Capture graphs with `record`, and pass all other arguments to the engine."""
+        """Set up the engine. `record` is the function that captures a graph; other arguments go to the engine."""
         super().__init__(*args, **kwargs)
         self.graph_runner = GraphRunner(self._runtime.device, record)
 

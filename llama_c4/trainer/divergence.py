@@ -16,10 +16,10 @@ from llama_c4.trainer.checks import format_divergence_error
 from llama_c4.training_plan import Update
 
 MAX_PENDING_UPDATES = 1000
-"""Deferred checks are resolved after this many updates at the latest, to bound their memory."""
+"""Maximum number of deferred checks. When it is reached, they are resolved, which bounds their memory."""
 
 PendingUpdate = tuple[Update, Sequence[float | Tensor], Tensor]
-"""(update, learning rate of each worker, losses and gradient norms [2, N])."""
+"""(update, learning rates, losses and gradient norms [2, N]) for N decentralized workers; N = 1 for a single model."""
 
 
 class DivergenceCheck:
@@ -29,8 +29,8 @@ class DivergenceCheck:
     or saved. In the meantime the device skips the optimizer step of the diverged update and of all later updates.
 
     Attributes:
-        skip: The optimizer's `found_inf` flag, a float32 scalar that is 1 from the first diverged update on. None if
-            the check is not deferred.
+        skip: The optimizer's `found_inf` flag, a float32 scalar. It becomes 1 when an update diverges, and stays 1.
+            None if the check is not deferred.
     """
 
     def __init__(self, runtime: Runtime, optimizer: torch.optim.Optimizer) -> None:
@@ -79,8 +79,8 @@ class DivergenceCheck:
         """Resolve all deferred checks.
 
         Raises:
-            DivergedError: An update diverged. Parameters and optimizer state are unchanged since the update before
-                it. Every later call raises again.
+            DivergedError: An update diverged. Parameters and optimizer state still have their values from before that
+                update. Every later call raises the error again.
         """
         if self._pending:
             _raise_if_diverged(self._pending)

@@ -1,6 +1,10 @@
 """Interfaces between the training loop, engines, probes and observers.
 
-All built-in engines derive from `AccumulatingEngine`. Engines that train a single model also share
+An engine implements one update (optimizer step) from micro-batches. Probes are callbacks between updates, and observers
+are hooks within an update. Packed workers are the model replicas of simulated decentralized training, and targets are
+the tokens to predict.
+
+All built-in engines derive from `AccumulatingEngine`. Engines that train a single model also derive from
 `optimizer_step.SingleModelEngine`.
 """
 
@@ -52,7 +56,10 @@ class Engine(Protocol):
         """
 
     def state_dict(self) -> dict[str, Any]:
-        """Return everything needed to resume, including the accumulated gradient mid-update. Tensors are not copied."""
+        """Return everything needed to resume. Tensors are not copied.
+
+        If an update is in progress, the state includes the accumulated gradient.
+        """
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a saved state. On a mismatch, raise CheckpointError and leave the engine unchanged."""
@@ -90,7 +97,8 @@ class UpdateObserver(Protocol):
         """Observe one micro-batch. Called only by engines that compute its gradient separately (trainer=full_batch).
 
         Args:
-            index: Zero-based index within the update. An index repeats only if a killed run lost that micro-batch.
+            index: Zero-based index within the update. The same index is observed twice only if the run was killed
+                and resumed from a checkpoint that was saved before this micro-batch.
             gradients: Gradients of the summed loss, valid only during the call.
             loss_sum: Loss summed over targets, a scalar.
             num_targets: Number of non-ignored targets.
@@ -115,19 +123,21 @@ class Recorder(UpdateObserver, Probe, Protocol):
     """
 
     rows: int
-    """Number of measured updates written so far, over all attempts of the run."""
+    """Number of rows written so far, one per measured update. The count continues when the run is resumed."""
 
     def begin(self, progress: Progress, log: Callable[[str], None], show: Callable[[Record], None]) -> None:
-        """Discard rows and files newer than the restored position. Called once per attempt, before the first update.
+        """Discard rows and files newer than the restored position.
+
+        Called before the first update, whenever the run starts or resumes.
 
         Args:
             progress: The restored position, or the start of the run.
             log: Receives status messages during long measurements.
-            show: Receives each row after it is written and counted.
+            show: Receives each row after it has been written and `rows` has been incremented.
         """
 
     def seconds(self) -> dict[str, float]:
-        """Return the seconds spent on each statistic, over all attempts of the run."""
+        """Return the seconds spent on each statistic, including the time before the run was last resumed."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that is kept between updates."""
@@ -142,8 +152,8 @@ class AccumulatingEngine:
     Attributes:
         divergence_check: Checks the loss and gradient norm of every update.
         observer: Optional hooks. Set it before the first update.
-        sums: The tensors and Python values accumulated in the current update. Assign it to continue from the result
-            of a graph replay.
+        sums: The tensors and Python values accumulated in the current update. After a CUDA graph replay, the
+            replay's result is assigned to it.
     """
 
     _runtime: Runtime

@@ -1,14 +1,15 @@
-"""Full-batch engine: every update uses the exact gradient of the mean loss over a fixed set.
+"""Full-batch engine: every update uses the exact gradient of the mean loss over a fixed set of training data.
 
 The set is always split into the same micro-batches. The gradient of each micro-batch's summed loss is computed
-separately, passed to the observer and added to the accumulator. The total is divided once by the number of non-ignored
-targets, so ragged micro-batches are weighted correctly. The optimizer step is the same as in the synchronous engine.
+separately, passed to the `UpdateObserver` if one is active, and added to the accumulator. The total is divided once by
+the number of targets (non-ignored labels), so micro-batches of different sizes are weighted correctly. The optimizer
+step is the same as in the synchronous engine.
 
 With data parallelism, micro-batches are distributed over the ranks and the sums are all-reduced once per update. With
 the fixed-point accumulator, the result is bitwise independent of the number of ranks.
 
-A checkpoint can be saved between any two micro-batches. It holds the unrounded sum, the completed micro-batches and
-their losses, and a digest of the weights at which they were computed.
+A checkpoint can be saved between any two micro-batches. It holds the gradient sum in the accumulator's precision, the
+losses of the completed micro-batches, and a digest of the weights at which they were computed.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class FullBatchEngine(SingleModelEngine):
 
     @property
     def calibration(self) -> list[int] | None:
-        """The accumulator's calibration, which must be equal on all ranks."""
+        """The scaling exponents of the fixed-point accumulator, or None. They must be equal on all ranks."""
         return self._accumulator.calibration
 
     @calibration.setter
@@ -114,9 +115,9 @@ class FullBatchEngine(SingleModelEngine):
     def step(self, scalars: Sequence[float | Tensor], update: Update) -> StepOutcome:
         """All-reduce the sums, then take one optimizer step."""
         self._all_reduce()
-        missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
-        if missing:
-            raise RuntimeError(f"update {update.number} is missing {missing} micro-batches of the fixed set")
+        num_missing = len(self.micro_batches.num_targets) - len(self.micro_batches.done)
+        if num_missing:
+            raise RuntimeError(f"update {update.number} is missing {num_missing} micro-batches of the fixed set")
         for p, g in zip(self._parameters, self._accumulator.total(), strict=True):
             p.grad = g
         return self._optimizer_step(
@@ -149,9 +150,10 @@ class FullBatchEngine(SingleModelEngine):
         return self._names
 
     def state_dict(self) -> dict[str, Any]:
-        """Return model, optimizer and micro-batch records. Mid-update, add the gradient sum and a weights digest.
+        """Return the model, the optimizer state and the micro-batch records.
 
-        Mid-update, this is a collective call: the sums move to rank 0, and the other ranks continue from zero.
+        If an update is in progress, the state also holds the gradient sum and a digest of the weights. All ranks must
+        then call this method: the sums are moved to rank 0, and the other ranks continue from zero.
         """
         self.divergence_check.raise_if_diverged()
         accumulated = None

@@ -29,8 +29,8 @@ class Accumulator(Protocol):
     """Sums gradients. Every call must pass gradients of the same parameters in the same order.
 
     Attributes:
-        calibration: Scale information that must be known before an update's first gradient. It is also saved in
-            checkpoints between updates.
+        calibration: The per-tensor exponents of `FixedPointSum`, or None for the other accumulators. They must be known
+            before an update's first gradient, so every checkpoint stores them.
     """
 
     calibration: list[int] | None
@@ -57,7 +57,7 @@ class Accumulator(Protocol):
         """Reset the sums to zero."""
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the unrounded sums. Tensors are not copied."""
+        """Return the sums in the accumulator's precision. Tensors are not copied."""
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Copy in a state that was saved by the same kind of accumulator for the same parameters."""
@@ -95,10 +95,10 @@ class PlainSum:
 
 
 class CompensatedSum:
-    """Kahan summation: the rounding error of each addition is carried over to the next term.
+    """Kahan summation: the rounding error c of each addition is subtracted from the next term.
 
-    y = g − lost, s' = s + y, lost ← (s' − s) − y, s ← s'. The error does not grow with the number of terms.
-    Source: Kahan, Further remarks on reducing truncation errors, 1965.
+    y = g − c, s' = s + y, c ← (s' − s) − y, s ← s'. The error does not grow with the number of terms. Checkpoints store
+    c under the key `lost`. Source: Kahan, Further remarks on reducing truncation errors, 1965.
     """
 
     def __init__(self, parameters: Sequence[Tensor]) -> None:
@@ -110,10 +110,10 @@ class CompensatedSum:
         """Do nothing: this accumulator needs no calibration."""
 
     def add(self, gradients: Sequence[Tensor]) -> None:
-        for s, lost, g in zip(self._sums, self._lost, gradients, strict=True):
-            y = g - lost
+        for s, compensation, g in zip(self._sums, self._lost, gradients, strict=True):
+            y = g - compensation
             t = s + y
-            torch.sub(t, s, out=lost).sub_(y)
+            torch.sub(t, s, out=compensation).sub_(y)
             s.copy_(t)
 
     def all_reduce(self, ranks: Ranks) -> None:
@@ -137,15 +137,16 @@ class CompensatedSum:
 class FixedPointSum:
     """Fixed-point summation, s ← s + rint(2^k g) in int64. The result is bitwise independent of the order of terms.
 
-    Each tensor has an exponent k, which leaves headroom for `max_terms` gradients that are `GROWTH` times as large as
-    the previous update's largest gradient (in the first update, the calibration gradient). A larger gradient raises an
-    error. With 16,272 micro-batches, the resolution is about 2^-37 of that largest gradient. The exponents are stored
-    in `calibration`. They depend only on maxima, so they are order-independent too.
+    Each tensor has an exponent k, which is chosen from the tensor's peak: its largest absolute gradient entry in the
+    previous update, or in the calibration gradient for the first update. The exponent leaves headroom for `max_terms`
+    gradients that are `GROWTH` times as large as the peak. A larger gradient raises an error. With 16,272
+    micro-batches, the resolution is about 2^-37 of the peak. The exponents are stored in `calibration`. They depend
+    only on maxima, so they are order-independent too.
     """
 
     GROWTH = 2**10
     FLOOR = 2**-8
-    """Lower bound on a tensor's peak relative to the largest peak, so that a zero gradient has room to grow."""
+    """Each tensor's peak is raised to at least this fraction of the largest peak, so a zero gradient can grow."""
 
     def __init__(self, parameters: Sequence[Tensor], *, max_terms: int) -> None:
         self._dtypes = [p.dtype for p in parameters]
@@ -188,7 +189,7 @@ class FixedPointSum:
             raise TrainingError(
                 f"trainer.accumulator=int64: a gradient is more than {self.GROWTH} times as large as the previous "
                 "update's largest, which overflows the fixed-point range. If the run is not diverging, set "
-                "trainer.accumulator=float64, which has no such limit (this changes the recipe)."
+                "trainer.accumulator=float64, which has no such limit (the run must then start over)."
             )
         if any(peaks):
             self.calibration = self._fit_exponents(peaks)
@@ -226,4 +227,4 @@ ACCUMULATORS: dict[str, Callable[[Sequence[Tensor], int], Accumulator]] = {
     "float64": lambda parameters, terms: PlainSum(parameters, dtype=torch.float64),
     "int64": lambda parameters, terms: FixedPointSum(parameters, max_terms=terms),
 }
-"""Factory for each value of `trainer.accumulator`. It takes the parameters and the micro-batches per update."""
+"""Factory for each value of `trainer.accumulator`: (parameters, number of micro-batches per update) → accumulator."""

@@ -1,6 +1,7 @@
-"""Lanes: views that present each worker of a non-mixing packed engine as an independent run.
+"""Lanes: independent runs that are trained together in one process (a pack).
 
-A lane's state dict has the same format as the synchronous engine's, so a run can be resumed in a pack or standalone,
+A pack uses a `PackedEngine` without gossip averaging, with one worker per run. A lane presents one of these workers as
+a run. Its state dict has the same format as the synchronous engine's, so a run can be resumed in a pack or standalone,
 regardless of how it started.
 """
 

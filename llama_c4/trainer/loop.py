@@ -1,7 +1,7 @@
 """The training loop, shared by all engines.
 
 The loop knows nothing about models, optimizers or devices. It feeds micro-batches to an `Engine`, runs the probes
-(e.g. validation) between updates, and triggers logging and checkpointing.
+(callbacks such as validation) between updates, and triggers logging and checkpointing.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def train(
 
     try:
         with treat_compiler_error_as_stop(lambda: stop.requested):
-            if progress.observed < progress.update:  # the previous attempt stopped before its probes finished
+            if progress.observed < progress.update:  # the run was stopped before this update's probes finished
                 run_probes_and_save(plan.update(progress.update - 1))
             for update in plan.remaining(progress):
                 # Gradient accumulation.
@@ -117,8 +117,8 @@ def train(
                 if stop.requested:
                     raise Stopped
     except Stopped:
-        # Ranks fall out of sync only if the stop interrupts compilation, which happens in an attempt's first
-        # micro-step. The previous checkpoint is then still up to date.
+        # Ranks fall out of sync only if the stop interrupts compilation, which happens in the first micro-step after
+        # starting or resuming. The previous checkpoint is then still up to date.
         with suppress(RanksOutOfSync):
             checkpoints.save_recovery(progress)
         return False

@@ -23,7 +23,7 @@ from llama_c4.runtime.distributed import Ranks
 
 
 class MicroBatchRecords:
-    """The loss sum and the number of non-ignored targets for each of an update's n micro-batches.
+    """The loss sum and the number of targets (non-ignored labels) for each of an update's n micro-batches.
 
     Attributes:
         loss_sums: float64 [n] on the device; NaN for pending micro-batches.
@@ -63,10 +63,10 @@ class MicroBatchRecords:
         """Merge the records of all ranks. Each micro-batch must have been recorded by at most one rank."""
         is_done = self.num_targets >= 0
         losses = torch.where(is_done.to(self.loss_sums.device), self.loss_sums, 0.0)
-        filled = self.num_targets + 1
+        counts_plus_one = self.num_targets + 1  # pending entries become 0, so they do not affect the sum
         ranks.all_reduce([losses])
-        ranks.all_reduce([filled])
-        self.num_targets = filled - 1
+        ranks.all_reduce([counts_plus_one])
+        self.num_targets = counts_plus_one - 1
         is_done = self.num_targets >= 0
         self.loss_sums = torch.where(is_done.to(self.loss_sums.device), losses, math.nan)
 

@@ -61,24 +61,24 @@ class SingleModelEngine(AccumulatingEngine):
         return [p.grad for p in self._model.parameters() if p.grad is not None]
 
     def _optimizer_step(
-        self, loss_sum: Tensor, num_targets: int, scalars: Sequence[float | Tensor], update: Update
+        self, loss_sum: Tensor, num_targets: int, lrs: Sequence[float | Tensor], update: Update
     ) -> StepOutcome:
         """Average the accumulated gradient, check for divergence, clip, step the optimizer and clear the sums.
 
         For the mean gradient g, the optimizer receives g · min(1, grad_clip / (|g| + 1e-6)).
 
         Args:
-            loss_sum: Loss summed over the update's targets, a float64 scalar.
+            loss_sum: Loss summed over the update's targets (predicted tokens), a float64 scalar.
             num_targets: Number of non-ignored targets in the update.
-            scalars: The learning rate, as a sequence of length 1.
+            lrs: The learning rate, as a sequence of length 1 (see `step_scalars`).
         """
-        (lr,) = scalars
+        (lr,) = lrs
         if num_targets == 0:
             raise TrainingError(f"update {update.number} has no targets to train on: every label is ignored")
         observer, gradients = get_active_observer(self.observer, update), self._gradients()
         loss = loss_sum / num_targets
         norm = gradient_norm(gradients) / num_targets
-        self.divergence_check.check(update, loss, norm, scalars)
+        self.divergence_check.check(update, loss, norm, lrs)
         if observer is not None:
             self.divergence_check.raise_if_diverged()
             observer.before_step(update, torch._foreach_div(gradients, num_targets), float(lr), float(loss))
@@ -107,7 +107,7 @@ class SingleModelEngine(AccumulatingEngine):
         return self._model
 
     def worker_models(self) -> Iterator[tuple[int, nn.Module]]:
-        """Yield nothing: this engine has no packed workers."""
+        """Yield nothing: only decentralized training has per-worker models."""
         return iter(())
 
     def _build_state_dict(self, accumulated: dict[str, Any] | None) -> dict[str, Any]:

@@ -1,14 +1,17 @@
 """Packed engine: simulates decentralized training of N workers in one process, with gossip averaging of parameters.
 
-Worker i has parameters x_i and a local optimizer. The optimizer's direction u_i is computed from the mean gradient over
-the worker's targets, clipped per worker. With learning rate η, weight decay λ and mixing matrix W, an update is
+The workers are "packed" into one model with a leading worker axis, whose parameters are views of a flat [N, D] buffer
+(the arena). Worker i has parameters x_i and a local optimizer. The optimizer's direction u_i is computed from the mean
+gradient over the worker's targets (predicted tokens), clipped per worker. With learning rate η, weight decay λ and
+mixing matrix W, an update is
 
     awc   x_i ← (1 - ηλ) Σ_j W_ij x_j - η u_i        mix, then step with the gradient computed before mixing
     atc   x_i ← Σ_j W_ij [(1 - ηλ) x_j - η u_j]      step, then mix
 
-Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass.
-No worker's loss depends on another worker's parameters, so row i of the gradient of the summed losses is worker i's
-gradient. On a CPU, which a single worker saturates, workers run sequentially and only one set of activations is live.
+Optimizer moments and step counts are never mixed. On a GPU, all workers share one batched forward and backward pass. No
+worker's loss depends on another worker's parameters, so row i of the gradient of the summed losses is worker i's
+gradient. One worker already saturates a CPU, so workers run sequentially there, and only one worker's activations are
+in memory at a time.
 
 With the `identity` topology nothing is mixed, so a diverged worker is frozen while the others continue. With gossip,
 the non-finite values would spread, so the run ends.
@@ -45,7 +48,10 @@ from llama_c4.trainer.engine import AccumulatingEngine, Record, StepOutcome
 from llama_c4.training_plan import Update
 
 MAX_GRAPHED_ROUNDS = 8
-"""Longest topology cycle that is captured, one CUDA graph per round. Covers exponential graphs of 256 workers."""
+"""Longest topology period for which mixing and the optimizer step are captured, in one CUDA graph per mixing matrix.
+
+This covers exponential topologies of up to 256 workers.
+"""
 
 
 class PackedEngine(AccumulatingEngine):
@@ -81,7 +87,7 @@ class PackedEngine(AccumulatingEngine):
         Args:
             gamma: Maps a zero-based update index to the mixing strength γ. Workers mix with γW + (1-γ)I.
             scheme: Mix before (awc) or after (atc) the local optimizer step.
-            is_mixing: False for independent runs, which may diverge individually.
+            is_mixing: False if the workers are independent runs. A diverged worker then does not stop the others.
             grad_clips: Maximum gradient norm of each worker; None disables clipping.
             micro_batch_shape: [N, B, T] of a full micro-batch. With torch.compile, only this shape is compiled.
             snapshot: Builds a single-worker model for evaluation. Called once, on first use.
@@ -133,7 +139,11 @@ class PackedEngine(AccumulatingEngine):
         return *self._lrs(lr, update), self._gamma(update.index)
 
     def graph_key(self, update: Update) -> int | None:
-        """Return the topology phase if the cycle is short. Independent runs need a host sync in every update."""
+        """Return the position in the topology's cycle, or None if the step cannot be captured in a CUDA graph.
+
+        Capture requires a short cycle and a deferred divergence check. Independent runs are never captured, because
+        they synchronize with the host in every update to find diverged workers.
+        """
         cycle = self._topology.cycle
         is_capturable = (
             self._is_mixing
@@ -160,7 +170,8 @@ class PackedEngine(AccumulatingEngine):
         else:
             newly_diverged = self._find_diverged(loss, norm, lrs, update)
         scales = clip_scale(norm, self._max_norms) / self.counts
-        # After a deferred divergence, steps are skipped but mixing is not. That is safe: these weights are never read.
+        # After a divergence whose check is deferred, optimizer steps are skipped but mixing continues. That is safe,
+        # because any later access to the weights raises the divergence error.
         mixing = self._topology.round(update.index)
         if self._scheme == "awc":
             mix_(self.arena.parameters, mixing, gamma)
@@ -176,7 +187,10 @@ class PackedEngine(AccumulatingEngine):
         return replace(self.build_outcome(update, loss, norm, clipped), diverged=newly_diverged)
 
     def _check_counts(self, update: Update) -> None:
-        """Check that every worker has a target. Needs a host sync only if every micro-batch ignored targets."""
+        """Check that every worker has at least one target.
+
+        This synchronizes with the host only if every micro-batch of the update contained an ignored label.
+        """
         counts = [] if self._all_have_targets else self.counts.tolist()
         if 0 in counts:
             raise TrainingError(
@@ -201,7 +215,7 @@ class PackedEngine(AccumulatingEngine):
         return newly_diverged
 
     def build_outcome(self, update: Update, loss: Tensor, norm: Tensor, clipped: Tensor) -> StepOutcome:
-        """Add the mixing strength, topology phase and consensus distance to the outcome."""
+        """Add the mixing strength, the position in the topology's cycle and the consensus distance to the outcome."""
 
         def details() -> Record:
             mixing = {

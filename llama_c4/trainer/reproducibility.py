@@ -1,10 +1,11 @@
-"""Reproducibility checks that a full-batch run performs at the start of every attempt.
+"""Reproducibility checks that a full-batch run performs whenever it starts or resumes.
 
 Determinism: the gradient of the first micro-batch is computed twice. If any bit differs, some operation on this device
 is nondeterministic, and an interrupted run will not match an uninterrupted run.
 
-Recorded losses: micro-batch losses at the restored weights are on record if the checkpoint was saved mid-update, or if
-the previous attempt finished the update after the checkpoint. Some of these losses are recomputed and compared.
+Recorded losses: some micro-batch losses are recomputed with the restored weights and compared with the recorded values.
+Such values exist if the checkpoint was saved in the middle of an update, or if the run completed another update after
+saving the checkpoint.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ MAX_DRIFT = 1e-3
 
 
 class MicroBatchWriter:
-    """Probe that writes every update's micro-batch losses to the run folder. It logs no record."""
+    """Callback (`Probe`) that writes every update's micro-batch losses to the run folder. It logs no record."""
 
     def __init__(self, run_dir: Path, engine: FullBatchEngine) -> None:
         self._run_dir, self._engine = run_dir, engine
@@ -76,7 +77,7 @@ def check_reproducibility(
     Raises:
         TrainingError: `is_deterministic` is set, but the gradients are not reproducible.
         CheckpointError: The recomputed losses differ from the recorded losses by more than `MAX_DRIFT`.
-        Stopped: A stop was requested. No file has changed, and the next attempt repeats the check.
+        Stopped: A stop was requested. No file has changed, and the check is repeated on resume.
     """
     if progress.update == plan.num_updates:
         return
@@ -87,22 +88,26 @@ def check_reproducibility(
         return stream.batch(first, min(micro_batch_size, update.end_block - first))
 
     with treat_compiler_error_as_stop(stop_requested):
-        differing = find_nondeterministic_gradients(engine, load_micro_batch(0))
-    if differing:
+        nondeterministic_names = find_nondeterministic_gradients(engine, load_micro_batch(0))
+    if nondeterministic_names:
         problem = (
-            f"computing the same gradient twice gives different results in {len(differing)} of "
+            f"computing the same gradient twice gives different results in {len(nondeterministic_names)} of "
             f"{len(engine.parameter_names)} tensors: "
-            f"{', '.join(differing[:8])}{', …' if len(differing) > 8 else ''}"
+            f"{', '.join(nondeterministic_names[:8])}{', …' if len(nondeterministic_names) > 8 else ''}"
         )
         if is_deterministic:
             raise TrainingError(
-                f"runtime.deterministic=true, but {problem}. This device has no deterministic implementation."
+                f"runtime.deterministic=true, but {problem}. "
+                "An operation has no deterministic implementation on this device."
             )
-        log(f"{problem}. A resumed run will differ in the last digits; use runtime=deterministic to avoid this.")
+        log(
+            f"warning: {problem}. A resumed run will differ from an uninterrupted run in the last digits; use "
+            "runtime=deterministic to avoid this."
+        )
     if (recorded_losses := read_recorded_losses(engine, progress, run_dir)) is not None:
-        chosen = select_evenly_spaced(np.flatnonzero(np.isfinite(recorded_losses)).tolist(), max_rechecked)
+        indices = select_evenly_spaced(np.flatnonzero(np.isfinite(recorded_losses)).tolist(), max_rechecked)
         compare_recorded_losses(
-            engine, load_micro_batch, recorded_losses, chosen, update=update, stop_requested=stop_requested, log=log
+            engine, load_micro_batch, recorded_losses, indices, update=update, stop_requested=stop_requested, log=log
         )
     elif progress.update:
         log(f"no losses were recorded at the weights after update {progress.update}; skipping the comparison")
@@ -111,16 +116,16 @@ def check_reproducibility(
 
 def find_nondeterministic_gradients(engine: FullBatchEngine, batch: Batch) -> list[str]:
     """Compute the gradient twice and return the names of the parameters whose gradients are not bitwise equal."""
-    first = [g.cpu() for g in engine.compute_gradients(batch)[1]]  # offload, to stay within training's device memory
-    engine.calibrate(first)
-    pairs = zip(engine.parameter_names, first, engine.compute_gradients(batch)[1], strict=True)
+    first_gradients = [g.cpu() for g in engine.compute_gradients(batch)[1]]  # offload to save device memory
+    engine.calibrate(first_gradients)
+    pairs = zip(engine.parameter_names, first_gradients, engine.compute_gradients(batch)[1], strict=True)
     return [name for name, a, b in pairs if not torch.equal(a.nan_to_num(), b.cpu().nan_to_num())]
 
 
 def read_recorded_losses(engine: FullBatchEngine, progress: Progress, run_dir: Path) -> np.ndarray | None:
     """Return the recorded micro-batch losses at the current weights, [n] with NaN for missing entries, or None.
 
-    If a previous attempt finished the next update after the checkpoint was saved, that update's file has all losses.
+    If the run completed the next update after saving the checkpoint, that update's file has all losses.
     """
     if (arrays := read_micro_batches(run_dir, progress.update + 1)) is not None:
         losses: np.ndarray = arrays["loss_sum"]
@@ -157,18 +162,21 @@ def compare_recorded_losses(
         if stop_requested():
             raise Stopped
         losses.append(float(engine.compute_loss(load_micro_batch(index)).detach()))
-    differing = [index for index, loss in zip(indices, losses, strict=True) if loss != recorded_losses[index]]
-    if not differing:
+    mismatched_indices = [index for index, loss in zip(indices, losses, strict=True) if loss != recorded_losses[index]]
+    if not mismatched_indices:
         log(f"the recomputed losses of {len(indices)} micro-batches match the recorded losses bitwise")
         return
     recorded_sum, recomputed_sum = math.fsum(recorded_losses[index] for index in indices), math.fsum(losses)
     problem = (
         f"the loss over {len(indices)} micro-batches of update {update.number} is {recomputed_sum:.9g}, but "
-        f"{recorded_sum:.9g} was recorded (first difference: micro-batch {differing[0]})"
+        f"{recorded_sum:.9g} was recorded (first difference: micro-batch {mismatched_indices[0]})"
     )
     if not abs(recomputed_sum - recorded_sum) <= MAX_DRIFT * abs(recorded_sum):
         raise CheckpointError(
             f"{problem}. The weights, data or model have changed. Resume from an older checkpoint, or set "
             "trainer.rechecked_micro_batches=0 to skip this check."
         )
-    log(f"{problem}. This machine, thread count or library version rounds differently; resuming, but not bit-exactly.")
+    log(
+        f"warning: {problem}. The difference is small enough to come from rounding on another machine, thread count "
+        "or library version. The run resumes, but not bit-exactly."
+    )

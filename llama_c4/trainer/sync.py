@@ -1,8 +1,8 @@
 """Synchronous engine: standard training of one model, with gradient accumulation and data parallelism.
 
-Gradients are accumulated as sums over targets, not as micro-batch means. The total is divided once, together with
-clipping, by the number of non-ignored targets. An update therefore does not depend on the micro-batch size or on how
-ignored targets are distributed over micro-batches.
+Gradients are accumulated as sums over targets (predicted tokens), not as micro-batch means. The total is divided by the
+number of non-ignored targets once per update, in the same multiplication that applies clipping. An update therefore
+does not depend on the micro-batch size or on how ignored targets are distributed over micro-batches.
 
 With data parallelism, each rank accumulates over its share of the micro-batches. Gradients, loss sums and target counts
 are all-reduced once per update, which matches single-process training up to the order of summation.
@@ -23,7 +23,7 @@ from llama_c4.trainer.optimizer_step import SingleModelEngine
 from llama_c4.training_plan import Update
 
 CUDA_GRAPH_MODES = ("reduce-overhead", "max-autotune")
-"""torch.compile modes whose outputs are overwritten by the next replay, so gradients need separate buffers."""
+"""torch.compile modes that use CUDA graphs. Each replay overwrites its outputs, so gradients need separate buffers."""
 
 
 class SyncEngine(SingleModelEngine):
@@ -63,9 +63,10 @@ class SyncEngine(SingleModelEngine):
             p.grad = gradient
 
     def state_dict(self) -> dict[str, Any]:
-        """Return model and optimizer state. Mid-update, add the accumulated gradients, loss sum and target count.
+        """Return the model and the optimizer state.
 
-        Mid-update, this is a collective call: the sums move to rank 0, and the other ranks continue from zero.
+        If an update is in progress, the state also holds the accumulated gradients, loss sum and target count. All
+        ranks must then call this method: the sums are moved to rank 0, and the other ranks continue from zero.
         """
         self.divergence_check.raise_if_diverged()
         accumulated = None

@@ -11,8 +11,8 @@ The double backward maps the cotangents (a, b, e) of (dq, dk, dv) to the gradien
 
     g: Y v + P e,   q: s (D b + S k),   k: s (D'a + S'q),   v: Y'g.
 
-Queries are processed in slices, each with only the keys up to its last position. This skips part of the score matrix
-and keeps temporaries in cache.
+Queries are processed in slices, and each slice reads only the keys up to its last position. This skips part of the
+masked half of the score matrix and keeps temporaries in cache.
 
 Notation: H heads, T sequence length, K head size; ' is the transpose and · the element-wise product.
 """
@@ -34,7 +34,7 @@ QUERIES_PER_SLICE = {"cpu": 128, "cuda": 4096}
 
 def double_backward_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None = None, /) -> Tensor:
     """Compute `reference_attention` on [..., H, T, K] tensors. Differentiable exactly twice."""
-    # The inputs are transposed views of [..., T, H, K], which every matmul would copy again.
+    # The inputs are transposed views of [..., T, H, K], which every matmul would otherwise copy.
     return _Attention.apply(q.contiguous(), k.contiguous(), v.contiguous(), mask)
 
 

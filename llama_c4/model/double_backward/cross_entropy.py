@@ -8,7 +8,7 @@ logits (the residual). A perturbation dz of the logits changes a by
 Autograd would save about six tensors of shape [rows, V] and make many passes over them. This implementation saves only
 a, and materializes dz one chunk of rows at a time.
 
-Notation: C hidden size, V vocabulary size.
+Notation: C hidden size, V vocabulary size, one row per token; ' is the transpose and · the element-wise product.
 """
 
 from __future__ import annotations
@@ -72,16 +72,16 @@ class _CrossEntropyBackward(torch.autograd.Function):
         grad, hidden, weight, residual, labels, residual_times_weight = ctx.saved_tensors
         grad_hidden, grad_weight = residual @ weight_cotangent, torch.zeros_like(weight)
         # Compute a'dz per row without a pass over dz = E dh + dE h.
-        slopes = (
+        a_dot_dz = (
             (grad_hidden * hidden).add_(residual_times_weight * hidden_cotangent).sum(dim=1, keepdim=True)
         )  # [rows, 1]
         for rows in _row_chunks(hidden):
             a, h, dh = residual[rows], hidden[rows], hidden_cotangent[rows]
             dz = torch.mm(dh, weight.mT).addmm_(h, weight_cotangent.mT)
-            _apply_softmax_hessian_(dz, a, slopes[rows], labels[rows])
+            _apply_softmax_hessian_(dz, a, a_dot_dz[rows], labels[rows])
             grad_hidden[rows].addmm_(dz, weight)
             grad_weight.addmm_(a.mT, dh).addmm_(dz.mT, h)
-        return slopes.sum(), grad_hidden.mul_(grad), grad_weight.mul_(grad), None, None, None
+        return a_dot_dz.sum(), grad_hidden.mul_(grad), grad_weight.mul_(grad), None, None, None
 
 
 def _row_chunks(hidden: Tensor) -> list[slice]:
@@ -104,11 +104,11 @@ def _logits_to_residual_(logits: Tensor, labels: Tensor) -> Tensor:
     return losses.masked_fill_(ignored, 0).sum()
 
 
-def _apply_softmax_hessian_(dz: Tensor, residual: Tensor, slopes: Tensor, labels: Tensor) -> None:
-    """Overwrite dz with Λ dz, which is 0 in ignored rows. `slopes` holds a'dz.
+def _apply_softmax_hessian_(dz: Tensor, residual: Tensor, a_dot_dz: Tensor, labels: Tensor) -> None:
+    """Overwrite dz with Λ dz, which is 0 in ignored rows.
 
     With p = a + onehot: p'dz = a'dz + dz_y, and Λ dz = a · (dz - p'dz) - onehot · a'dz.
     """
     label = labels.clamp_min(0).unsqueeze(1)
-    dz.sub_(slopes + dz.gather(1, label)).mul_(residual)
-    dz.scatter_add_(1, label, -slopes)  # in ignored rows, a = 0 and therefore a'dz = 0
+    dz.sub_(a_dot_dz + dz.gather(1, label)).mul_(residual)
+    dz.scatter_add_(1, label, -a_dot_dz)  # in ignored rows, a = 0 and therefore a'dz = 0

@@ -1,8 +1,9 @@
 """Linear layers and embeddings that skip computing the weight gradient, for Hessian-vector products (HVPs).
 
 H v = ∇ <∇L, v> needs the autograd graph of the gradient, but not its value. Inside `graph_only_gradients`, the weight
-gradient g'x is therefore a differentiable NaN placeholder, which saves one ninth of an HVP's FLOPs. Weights must be
-linear in the parameters. Any derivative that does read the placeholder becomes NaN.
+gradient gᵀx (for output gradient g and input x) is therefore replaced by a differentiable placeholder filled with NaN.
+This saves one ninth of an HVP's FLOPs. It is valid only if each weight is a linear function of the parameters.
+Otherwise the second derivative depends on the placeholder's value, and the result is NaN.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ _GRAPH_ONLY = ContextVar("graph_only", default=False)
 
 @contextmanager
 def graph_only_gradients() -> Iterator[None]:
-    """Make weight gradients of the enclosed forward pass NaN placeholders with the correct autograd graph."""
+    """Replace the weight gradients of the enclosed forward pass by NaN placeholders that can be differentiated."""
     token = _GRAPH_ONLY.set(True)
     try:
         with _GraphOnlyMode():
@@ -75,7 +76,7 @@ class _Linear(torch.autograd.Function):
 
 
 class _LinearBackward(torch.autograd.Function):
-    """The backward pass as a differentiable function: (g · weight, a placeholder for g'x)."""
+    """The backward pass as a differentiable function: (g · weight, a placeholder for gᵀx)."""
 
     @staticmethod
     def forward(ctx: Any, grad: Tensor, x: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:

@@ -52,9 +52,9 @@ def build_attention(
 ) -> CausalAttention:
     """Return the attention implementation named by `runtime.attention`.
 
-    A forced kernel applies only to training-style calls: inputs of `dtype`, with as many queries as keys. Otherwise
-    torch chooses the kernel, because measurements also run in full precision, which CUDA's bfloat16 kernels do not
-    support, and generation has fewer queries than keys.
+    A forced kernel is used only for inputs of `dtype` with as many queries as keys, as in training. For other inputs,
+    torch chooses the kernel. Such inputs come from measurements in full precision, which CUDA's bfloat16 kernels do not
+    support, and from generation, which has fewer queries than keys.
 
     Args:
         name: auto, reference, flex, or a key of `BACKENDS`.
@@ -104,7 +104,7 @@ def _causal_flex_attention(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None 
 
 
 def _batched_sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tensor:
-    """Run SDPA with all leading dimensions, including workers, folded into its single batch dimension."""
+    """Run SDPA after flattening all leading dimensions into its single batch dimension."""
     if q.dim() == 3:
         return _batched_sdpa(q.unsqueeze(0), k.unsqueeze(0), v.unsqueeze(0), mask).squeeze(0)
     leading = q.shape[:-3]
@@ -112,7 +112,7 @@ def _batched_sdpa(q: Tensor, k: Tensor, v: Tensor, mask: Tensor | None) -> Tenso
         if mask is not None and mask.dim() > 4:
             mask = mask.flatten(0, -4)
         return _batched_sdpa(q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), mask).unflatten(0, leading)
-    if emulates_bfloat16(q.device):  # inputs are already rounded, and the bfloat16 kernel is slow on this CPU
+    if emulates_bfloat16(q.device):  # the bfloat16 kernel is slow on this CPU, so run the float32 kernel
         with torch.autocast("cpu", enabled=False):
             return _sdpa(q.float(), k.float(), v.float(), mask)
     return _sdpa(q, k, v, mask)

@@ -5,8 +5,9 @@ attends to position j if
 
     max(begin(i), i - 128 w) <= j <= i,
 
-where begin(i) is the first position of i's segment, and w is the layer's window in units of 128. A window covers the
-query and the 128 w positions before it, as in the kernels of the NanoGPT speedrun. RoPE positions are not reset at
+where begin(i) is the first position of i's segment, and w is the layer's window in units of 128. A segment is a
+document, or a part of a document that is longer than `model.segment_cap`. A window covers the query and the 128 w
+positions before it, as in the kernels of the NanoGPT speedrun (modded-nanogpt). RoPE positions are not reset at
 document boundaries. Scores depend only on relative positions, so a document gives the same outputs as in isolation.
 
 Notation: T sequence length.
@@ -41,7 +42,7 @@ def build_layer_masks(
 
     Args:
         tokens: Input ids, [..., T].
-        config: Provides the document-end token, the segment cap and the window sizes.
+        config: Provides the end-of-document token, the maximum segment length and the window sizes.
         first_query: Only the Q = T - first_query positions from this index on are queries. All positions are keys.
         use_block_mask: Return FlexAttention block masks. Requires `first_query` to be 0.
 
@@ -56,17 +57,19 @@ def build_layer_masks(
         starts = find_segment_starts(find_document_starts(tokens, config.document_end), cap=config.segment_cap)
     windows = config.window_blocks or (None,)
     masks = {}
-    for blocks in dict.fromkeys(windows):
-        earliest = find_earliest_keys(starts, window=None if blocks is None else WINDOW_UNIT * blocks)
-        masks[blocks] = build_block_mask(earliest) if use_block_mask else _dense_mask(earliest, first_query=first_query)
-    return tuple(masks[blocks] for blocks in windows)
+    for window_units in dict.fromkeys(windows):
+        earliest = find_earliest_keys(starts, window=None if window_units is None else WINDOW_UNIT * window_units)
+        masks[window_units] = (
+            build_block_mask(earliest) if use_block_mask else _dense_mask(earliest, first_query=first_query)
+        )
+    return tuple(masks[window_units] for window_units in windows)
 
 
 def find_earliest_keys(starts: Tensor, *, window: int | None) -> Tensor:
-    """Return the first key that each position attends to. It attends to all keys from there up to itself.
+    """Return the index of the first key that each query attends to. A query attends to all keys from there to itself.
 
     Args:
-        starts: First position of each position's segment, [..., T].
+        starts: For each position, the index at which its segment starts, [..., T].
         window: Number of earlier positions in the sliding window; None is unlimited.
     """
     if window is None:
@@ -86,7 +89,7 @@ def find_document_starts(tokens: Tensor, document_end: int) -> Tensor:
 
 
 def find_segment_starts(is_start: Tensor, *, cap: int | None) -> Tensor:
-    """Return the first position of each position's segment, int64 [..., T].
+    """Return, for each position, the index at which its segment starts, int64 [..., T].
 
     Args:
         is_start: True where a document starts, bool [..., T]. Position 0 is always a start.

@@ -1,4 +1,4 @@
-"""Output head and cross-entropy, summed over the non-ignored targets.
+"""Output head and cross-entropy, summed over the non-ignored targets (next-token labels).
 
 The loss is the sum of logsumexp(z) - z_y over targets y ≠ -100, with logits z = E h and output head E. It is computed
 in float32 (float64 for float64 models). Three implementations give the same values and gradients:
@@ -11,11 +11,12 @@ in float32 (float64 for float64 models). Three implementations give the same val
       dz = softmax(z) - onehot(y),   dh = dz E,   dE = sum over chunks of dzᵀ h
 
 * *double_backward* has closed-form first and second derivatives, for Hessian-vector products (see
-  `double_backward.cross_entropy`). It does not support workers, and falls back to *plain* for soft-capped logits.
+  `double_backward.cross_entropy`). It supports no worker axis, and falls back to *plain* for soft-capped logits.
 
-With a worker axis (hidden [N, ..., T, C], weight [N, V, C]), the result is one sum per worker, [N].
+In simulated decentralized training, the inputs have a worker axis (hidden [N, ..., T, C], weight [N, V, C]), and the
+result is one sum per worker, [N].
 
-Notation: N workers, T sequence length, C hidden size, V vocabulary size.
+Notation: N workers, T sequence length, C hidden size, V vocabulary size. A row is one token position.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ EAGER_KERNELS = ChunkKernels()
 
 
 class Softcap(NamedTuple):
-    """Logit soft-capping: z = height · sigmoid((l + shift) / width), dz/dl = z (height - z) / (height · width)."""
+    """Soft cap on logits l: z = height · sigmoid((l + shift) / width), dz/dl = z (height - z) / (height · width)."""
 
     height: float
     shift: float
@@ -243,8 +244,8 @@ def _iter_row_losses(
     for rows, targets in zip(states.split(chunk_rows), labels.split(chunk_rows), strict=True):
         z = torch.mm(rows, head.mT, out=logits[: len(rows)])
         softmax_rows = SOFTMAX_ROWS[z.device.type]
-        for part, label in zip(z.split(softmax_rows), targets.split(softmax_rows), strict=True):
-            yield kernels.losses(part, label)
+        for logit_slice, label_slice in zip(z.split(softmax_rows), targets.split(softmax_rows), strict=True):
+            yield kernels.losses(logit_slice, label_slice)
 
 
 def _sum_and_gradients(
@@ -275,7 +276,7 @@ def _sum_and_gradients(
 
 
 def _cast_operands(hidden: Tensor, weight: Tensor, dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Cast hidden states and head to the matmul dtype. Emulated bfloat16 is rounded, then upcast to float32."""
+    """Cast hidden states and head to the matmul dtype. On CPUs without bfloat16, round to it, then use float32."""
     states, head = hidden.to(dtype), weight.to(dtype)
     if dtype == torch.bfloat16 and hidden.device.type == "cpu" and not cpu_supports_bfloat16():
         return states.float(), head.float()

@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.nn.attention.flex_attention import BlockMask, flex_attention
 
 BLOCK_SIZE = 128
-"""Tokens per block."""
+"""Number of queries and of keys in one block (tile) of the attention matrix."""
 MIN_HEAD_SIZE = 16
 """Smallest head size that the Triton kernel accepts."""
 
@@ -37,11 +37,11 @@ def build_block_mask(earliest: Tensor) -> BlockMask:
     def mask_mod(sequence: Tensor, head: Tensor, query: Tensor, key: Tensor) -> Tensor:
         return (key <= query) & (key >= (earliest[query] if earliest.dim() == 1 else earliest[sequence, query]))
 
-    rows = F.pad(earliest.view(-1, length), (0, -length % BLOCK_SIZE), value=length).unflatten(-1, (-1, BLOCK_SIZE))
-    keys = torch.arange(rows.shape[1], device=earliest.device)
-    queries = keys.unsqueeze(-1)
-    is_active = (keys <= queries) & ((keys + 1) * BLOCK_SIZE > rows[..., :1])  # [B, blocks, blocks]
-    is_full = (keys < queries) & (keys * BLOCK_SIZE >= rows[..., -1:])
+    bounds = F.pad(earliest.view(-1, length), (0, -length % BLOCK_SIZE), value=length).unflatten(-1, (-1, BLOCK_SIZE))
+    key_blocks = torch.arange(bounds.shape[1], device=earliest.device)
+    query_blocks = key_blocks.unsqueeze(-1)
+    is_active = (key_blocks <= query_blocks) & ((key_blocks + 1) * BLOCK_SIZE > bounds[..., :1])  # [B, blocks, blocks]
+    is_full = (key_blocks < query_blocks) & (key_blocks * BLOCK_SIZE >= bounds[..., -1:])
     return BlockMask.from_kv_blocks(
         *_to_counts_and_indices(is_active & ~is_full),
         *_to_counts_and_indices(is_full),
@@ -52,15 +52,20 @@ def build_block_mask(earliest: Tensor) -> BlockMask:
 
 
 def _to_counts_and_indices(blocks: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the number of selected key blocks per query block, [B, 1, blocks], and indices that list them first."""
+    """Convert a boolean block matrix to the format of `BlockMask.from_kv_blocks`.
+
+    Returns:
+        The number of selected key blocks per query block, [B, 1, blocks], and the key block indices with the selected
+        blocks first, [B, 1, blocks, blocks].
+    """
     blocks = blocks.unsqueeze(1).to(torch.int32)
     return blocks.sum(-1, dtype=torch.int32), blocks.argsort(dim=-1, descending=True, stable=True).to(torch.int32)
 
 
 def run_flex_attention(q: Tensor, k: Tensor, v: Tensor, mask: BlockMask) -> Tensor:
-    """Run FlexAttention on [..., H, T, K] tensors, folding workers into the batch dimension."""
+    """Run FlexAttention on [..., H, T, K] tensors, flattening all leading dimensions into the batch dimension."""
     key_size, value_size = q.shape[-1], v.shape[-1]
-    # Zero channels change neither the scores nor the other output channels.
+    # Pad small heads with zeros, which changes neither the scores nor the original output channels.
     q, k, v = (F.pad(x, (0, MIN_HEAD_SIZE - x.shape[-1])) if x.shape[-1] < MIN_HEAD_SIZE else x for x in (q, k, v))
     output = flex_attention(
         q.flatten(0, -4), k.flatten(0, -4), v.flatten(0, -4), block_mask=mask, scale=1 / math.sqrt(key_size)

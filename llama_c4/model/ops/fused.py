@@ -1,9 +1,9 @@
 """RMSNorm and the SwiGLU activation with hand-written backward passes, for training.
 
-Element-wise operations are bound by memory bandwidth. These backward passes make fewer passes over memory than autograd
+Element-wise operations are bound by memory bandwidth. These implementations read and write less memory than autograd
 and save fewer activations: a norm saves its input or its output, and SwiGLU saves only its input.
 
-Notation: N workers, C hidden size, F intermediate size.
+Notation: N workers (in simulated decentralized training), C hidden size, F intermediate size.
 """
 
 from __future__ import annotations

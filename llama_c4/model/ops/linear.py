@@ -5,7 +5,8 @@ bfloat16. On CPUs without bfloat16 instructions, torch's fallback is 4 to 70 tim
 therefore emulates bfloat16 there: it rounds the inputs, multiplies them in float32 and rounds the result. The emulation
 does not round weight gradients, nor the logits and their gradient in the chunked loss.
 
-A weight may have a leading worker axis, [N, m, n]. A batched matmul then applies worker i's matrix to x[i].
+In simulated decentralized training, a weight has a leading worker axis, [N, m, n]. A batched matmul then applies
+worker i's matrix to x[i].
 
 Notation: N workers, n input features, m output features.
 """
@@ -31,7 +32,7 @@ def _detect_native_bfloat16() -> bool:
         # oneDNN reports support on every AVX-512 CPU, but without the instructions it is 4x slower than float32.
         is_emulated = torch.cpu._is_avx512_supported() and not torch.cpu._is_avx512_bf16_supported()
         return torch.ops.mkldnn._is_mkldnn_bf16_supported() and not is_emulated
-    except (AttributeError, RuntimeError):  # these queries are private; fall back to the kernel's CPU flags
+    except (AttributeError, RuntimeError):  # these queries are private; fall back to /proc/cpuinfo
         flags = CPUINFO.read_text(errors="replace").split() if CPUINFO.exists() else []
         return not {"avx512_bf16", "amx_bf16", "bf16"}.isdisjoint(flags)
 

@@ -1,8 +1,8 @@
 """Sliding-window attention with document masking, for sequences that are too long for a dense T × T mask.
 
-Queries are processed in slices of the window length. Each slice attends to its keys and to the keys of the previous
-slice, which covers the window. The masks therefore have 2 T w entries instead of T². Any attention implementation can
-be used per slice, and the result is twice differentiable if that implementation is.
+The sequence is split into slices of the window length. The queries of a slice attend to the keys of the same slice and
+of the previous slice, which together cover the window. The masks therefore have 2 T w entries instead of T². Any
+attention implementation can be used per slice, and the result is twice differentiable if that implementation is.
 
 Notation: T sequence length, w window size, S slices of Q positions, H heads, K head size.
 """
