@@ -2,7 +2,7 @@
 
 Each argument is a Hydra override: a config group choice (`model=50m`) or a value (`optim.lr=1e-3`). See
 docs/configuration.md. With `-m`, comma-separated values define a sweep with one run per combination. `--help`,
-`--cfg job` and `--info` work as with `@hydra.main`. (Hydra's fish completion looks for that name in this file.)
+`--cfg job` and `--info` work as with `@hydra.main`. (Hydra's fish completion requires this file to mention it.)
 
 Exit codes: 0 finished, 1 the run failed, 2 invalid arguments or data, 75 stopped by SIGTERM, SIGUSR2 or a time limit,
 130 stopped by SIGINT. A stopped run saves a checkpoint; run the same command to resume.

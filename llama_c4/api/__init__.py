@@ -1,1 +1,1 @@
-"""Compose, prepare and train. `llama_c4` exports the public functions, and the command line calls this package."""
+"""The Python API: compose a config, prepare its data and train. The command line calls the same package."""

@@ -44,9 +44,11 @@ def compose(*words: str) -> RunConfig:
     reject_hydra_overrides(overrides, "compose()", allowed=RUN_DIRS)
     config = apply_legacy_presets(compose_config(overrides), overrides)
     files = merge_defaults(read_overrides(overrides))[0].files
-    keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
-    if unused := sorted(key for key in keys - {*RUN_DIRS} if key.startswith("hydra.")):
-        logger.warning(f"{', '.join(unused)}: applied by `llama-c4 train`, not by compose()")
+    file_keys = {key for file in files if file.group not in ("_cli", "sweep") for key in file.settings}
+    if ignored_keys := sorted(key for key in file_keys - {*RUN_DIRS} if key.startswith("hydra.")):
+        logger.warning(
+            f"{', '.join(ignored_keys)}: ignored by compose(). Only `llama-c4 train` applies Hydra settings."
+        )
     return config
 
 

@@ -46,7 +46,8 @@ def run_preparation(
     Args:
         config: The run's configuration.
         verify: Verify the checksum of every shard.
-        fixed_set: Folder in which to save the run's fixed set. If it already contains the set, that is verified.
+        fixed_set: Folder in which to save the run's fixed set (the training subset selected by `data.fixed_tokens`). If
+            the folder already contains the set, it is verified instead.
         overrides: The overrides that produced `config`, used in error messages.
 
     Raises:
@@ -60,7 +61,7 @@ def run_preparation(
     if isinstance(config.data, TokenFilesConfig) and config.data.files is not None:
         check_segments(Path(config.data.files).expanduser(), config.model)
     context_length = config.model.context_length
-    # Plan only the budget: the other checks of a run should not prevent preparing its tokens.
+    # Compute only the token budget. Errors that matter only for training should not prevent preparing the data.
     plan = build_plan(config.training, num_parameters=num_parameters(config.model), context_length=context_length)
     cache = prepare_cache(
         config.data,
@@ -87,7 +88,7 @@ def run_preparation(
         if error is not None:
             raise DataError(error)
     if fixed_set is not None and fixed_tokens is not None:
-        rule = FixedSetSpec.from_model(config.model, fixed_tokens=fixed_tokens)
-        digest = make_fixed_set(fixed_set, cache, rule)
-        logger.info(f"{fixed_set}: {rule.num_rows} rows of {rule.context_length} targets, digest {digest}")
+        spec = FixedSetSpec.from_model(config.model, fixed_tokens=fixed_tokens)
+        digest = make_fixed_set(fixed_set, cache, spec)
+        logger.info(f"{fixed_set}: {spec.num_rows} rows of {spec.context_length} targets, digest {digest}")
     return 0

@@ -28,7 +28,7 @@ from llama_c4.runtime.torchrun_env import report_errors_on_rank_zero
 
 @library_call()
 def train(config: RunConfig | DictConfig) -> Path:
-    """Train until the budget is used, resuming a stopped run if there is one, and return the run folder.
+    """Train a run until its token budget is used up, and return the run folder. A stopped run is resumed.
 
     Ctrl-C or a notebook's stop button saves a checkpoint and stops training; repeat the call to resume. Only the main
     thread receives signals, so use `training.stop_after_minutes` in other threads.
@@ -36,19 +36,19 @@ def train(config: RunConfig | DictConfig) -> Path:
     Raises:
         KeyboardInterrupt: Training was stopped by Ctrl-C.
         UserError: Training cannot start, for example because the token cache is missing.
-        TrainingError: Training failed, or was stopped in another way (`StoppedError`). The run folder records the
-            reason.
+        TrainingError: Training failed, or was stopped by a time limit or another signal (`StoppedError`). The run
+            folder records the reason.
     """
     from llama_c4.run.wandb_agent import is_standalone_call, is_sweep_point, train_point
 
     config, standalone = to_run_config("train", config), is_standalone_call()
     if standalone and is_sweep_point(config):
-        code, folder = train_point(config, lambda point: _train_config(point, standalone=True))
+        exit_code, folder = train_point(config, lambda trial_config: _train_config(trial_config, standalone=True))
     else:
-        code, folder = _train_config(config, standalone=standalone), run_folder(config)
-    if code == EXIT_INTERRUPTED:
+        exit_code, folder = _train_config(config, standalone=standalone), run_folder(config)
+    if exit_code == EXIT_INTERRUPTED:
         raise KeyboardInterrupt(f"{folder}: stopped; repeat the call to resume")
-    if code:
+    if exit_code:
         raise StoppedError(f"{folder}: stopped; repeat the call to resume")
     return folder
 
@@ -57,19 +57,19 @@ def _train_config(config: RunConfig, *, standalone: bool) -> int:
     from llama_c4.run.data_checks import is_done, open_run_inputs
     from llama_c4.run.hydra.job import describe_job, run_hydra_job
 
-    work = overrides = None
+    inputs = overrides = None
     if not is_done(config):
         try:
             overrides = to_overrides(config)
         except ConfigError:  # not expressible as overrides, so messages cannot suggest a command
             overrides = None
-        work = None if overrides is None else open_run_inputs(config, overrides)
+        inputs = None if overrides is None else open_run_inputs(config, overrides)
     with defer_interrupts():
         run_training = _import_run_training()
         from llama_c4.runtime.torch_modes import default_torch_modes
     with default_torch_modes():
         return run_hydra_job(
-            describe_job(config, overrides or []), lambda: run_training(config, inputs=work, standalone=standalone)
+            describe_job(config, overrides or []), lambda: run_training(config, inputs=inputs, standalone=standalone)
         )
 
 
@@ -83,9 +83,9 @@ def train_single_run(overrides: Sequence[str]) -> int:
         from llama_c4.run.wandb_agent import is_sweep_point, run_agent_command
 
         def train(config: RunConfig) -> int:
-            work = open_run_inputs(config, overrides)  # missing tokens are reported before torch is imported
+            inputs = open_run_inputs(config, overrides)  # missing tokens are reported before torch is imported
             job = describe_job(config, overrides)
-            return run_hydra_job(job, lambda: _import_run_training()(config, inputs=work, standalone=True))
+            return run_hydra_job(job, lambda: _import_run_training()(config, inputs=inputs, standalone=True))
 
         return run_agent_command(config, train) if is_sweep_point(config) else train(config)
 
@@ -99,12 +99,13 @@ def train_sweep(overrides: Sequence[str]) -> int:
 
 
 def resume_run(folder: Path, overrides: Sequence[str]) -> int:
-    """Resume a run folder or a published run from its latest checkpoint, and return the exit code.
+    """Resume a run from its latest checkpoint, and return the exit code. `folder` may also hold a published run.
 
     A finished run is left unchanged unless `overrides` sets `run.on_finished`. The saved value of that key is ignored.
 
     Raises:
-        CheckpointError: The path is a checkpoint instead of a run folder, or the overrides change the recipe.
+        CheckpointError: The path is a checkpoint instead of a run folder, or the overrides change a setting that
+            affects the results.
     """
     from llama_c4.checkpoint.run_folder import log_already_finished
     from llama_c4.run.data_checks import is_finished

@@ -64,9 +64,9 @@ def run(args: Namespace) -> int:
     from llama_c4.analysis.settings import ANALYSIS_KEYS, GROUP, parse_analysis_config, parse_at
     from llama_c4.run.published.import_run import resolve_weights_path
 
-    paths, rest = split_paths_and_overrides(args)
-    launch, rest = read_job_settings(args, rest)
-    analysis_overrides, overrides = GROUP.split(rest)
+    paths, all_overrides = split_paths_and_overrides(args)
+    launch, all_overrides = read_job_settings(args, all_overrides)
+    analysis_overrides, overrides = GROUP.split(all_overrides)
     check_keys(args.command, overrides, ANALYSIS_KEYS, "analysis.*")
     settings, at = parse_analysis_config(analysis_overrides), parse_at(args.at)
     paths = [resolve_checkpoint(resolve_weights_path(path, at=at), args.worker) for path in paths]
@@ -89,7 +89,7 @@ def _run_as_jobs(
     at: UpdateSelection,
     launch: LaunchConfig,
 ) -> int:
-    """Submit jobs that measure the parts of each analysis, and dependent jobs that merge them per checkpoint."""
+    """Submit jobs that each measure part of an analysis, and dependent jobs that merge the parts per checkpoint."""
     with fast_torch_import():
         from llama_c4.analysis.shares import shares
         from llama_c4.launch.clusters import load_cluster
@@ -97,20 +97,20 @@ def _run_as_jobs(
         from llama_c4.run.inference import INSPECTION_OVERRIDES
 
     local_overrides = () if load_cluster(args.on).is_local else INSPECTION_OVERRIDES
-    parts: list[WorkUnit] = []
-    results: list[WorkUnit] = []
+    measure_units: list[WorkUnit] = []
+    merge_units: list[WorkUnit] = []
     for path in paths:
         for checkpoint, arguments, checkpoint_parts in shares(
             path, settings, overrides, at=at, worker=args.worker, local_overrides=local_overrides
         ):
-            if any(unit.reads == checkpoint for unit in results):  # given both as a run and as a checkpoint
+            if any(unit.reads == checkpoint for unit in merge_units):  # already listed through another path
                 continue
-            results.append(
+            merge_units.append(
                 WorkUnit(
                     label=str(checkpoint), call=f"{SHARES_MODULE}:state_result", arguments=arguments, reads=checkpoint
                 )
             )
-            parts += [
+            measure_units += [
                 WorkUnit(
                     label=f"{checkpoint}, {part['study']}, {part['part']}",
                     call=f"{SHARES_MODULE}:measure_part",
@@ -119,8 +119,10 @@ def _run_as_jobs(
                 )
                 for part in checkpoint_parts
             ]
-    work = {"analyse": parts, "results": results}
-    return run_work(work, num_jobs=args.jobs or len(results), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR)
+    stages = {"analyse": measure_units, "results": merge_units}
+    return run_work(
+        stages, num_jobs=args.jobs or len(merge_units), on=args.on, launch=launch, outputs=DEFAULT_OUTPUT_DIR
+    )
 
 
 COMMANDS = [

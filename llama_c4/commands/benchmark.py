@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 def add_arguments(parser: ArgumentParser) -> None:
     add_overrides(parser)
     add_config_dir(parser)
-    text = "also tune the attention backend, loss implementation, CUDA graphs, thread count and other settings"
-    parser.add_argument("--tune", action="store_true", help=text)
-    text = "time limit for the whole search, in minutes; default: 20"
-    parser.add_argument("--budget-minutes", type=float, default=20.0, metavar="M", help=text)
+    help_text = "also tune the attention backend, loss implementation, CUDA graphs, thread count and other settings"
+    parser.add_argument("--tune", action="store_true", help=help_text)
+    help_text = "time limit for the whole search, in minutes; default: 20"
+    parser.add_argument("--budget-minutes", type=float, default=20.0, metavar="M", help=help_text)
     _add_timing_options(parser, profiled="the fastest candidate")
 
 
@@ -82,17 +82,20 @@ def run_throughput(args: Namespace) -> int:
 
 
 def _add_timing_options(parser: ArgumentParser, *, profiled: str = "") -> None:
-    """Add the options that control how each candidate is timed."""
+    """Add the options that control how each candidate configuration is timed.
+
+    If `profiled` is given, also add `--profile`. It describes the profiled candidates in that option's help.
+    """
     parser.add_argument("--real", action="store_true", help="use the prepared token cache instead of random tokens")
-    text = "time limit per candidate, in minutes; default: 10"
-    parser.add_argument("--limit-minutes", type=float, default=10.0, metavar="M", help=text)
+    help_text = "time limit per candidate, in minutes; default: 10"
+    parser.add_argument("--limit-minutes", type=float, default=10.0, metavar="M", help=help_text)
     parser.add_argument("--warmup", type=int, default=20, metavar="N", help="untimed warm-up updates; default: 20")
-    text = "number of timed windows, of which the median is reported; default: 3"
-    parser.add_argument("--windows", type=int, default=3, metavar="N", help=text)
+    help_text = "number of timed windows, of which the median is reported; default: 3"
+    parser.add_argument("--windows", type=int, default=3, metavar="N", help=help_text)
     parser.add_argument("--updates", type=int, default=100, metavar="N", help="updates per timed window; default: 100")
     if profiled:
-        text = f"write a profiler trace and an operator table for {profiled} to this folder"
-        parser.add_argument("--profile", type=Path, metavar="FOLDER", help=text)
+        help_text = f"write a profiler trace and an operator table for {profiled} to this folder"
+        parser.add_argument("--profile", type=Path, metavar="FOLDER", help=help_text)
 
 
 def _build_protocol(args: Namespace, extra_options: Mapping[str, float] | None = None) -> TimingProtocol:
@@ -128,7 +131,7 @@ COMMANDS = [
     ),
     Command(
         "benchmark-packed",
-        "time packed workers against sequential workers and a single model",
+        "time simulated decentralized workers: batched, sequential and a single model",
         [
             "llama-c4 benchmark-packed model=20m",
             "llama-c4 benchmark-packed model=20m runtime=gpu --profile trace",

@@ -1,4 +1,7 @@
-"""`llama-c4 campaign`, and the commands that manage a campaign: `status`, `collect`, `cancel` and `resume`."""
+"""`llama-c4 campaign`, and the commands that manage a campaign: `status`, `collect`, `cancel` and `resume`.
+
+A campaign is a multi-stage sweep in which the best configurations of each stage are promoted to the next.
+"""
 
 from __future__ import annotations
 
@@ -46,11 +49,11 @@ def run(args: Namespace) -> int:
     )
 
 
-def add_folder(parser: ArgumentParser) -> None:
+def add_folder_argument(parser: ArgumentParser) -> None:
     parser.add_argument("path", type=Path, metavar="CAMPAIGN_FOLDER", help="output folder of the campaign")
 
 
-def run_in_folder(args: Namespace) -> int:
+def run_management_command(args: Namespace) -> int:
     from llama_c4.campaign.commands import cancel, collect, resume, show_status
 
     return {"status": show_status, "collect": collect, "cancel": cancel, "resume": resume}[args.command](args.path)
@@ -68,7 +71,7 @@ COMMANDS = [
         run,
     ),
     *(
-        Command(name, summary, [f"llama-c4 {name} outputs/campaigns/demo"], add_folder, run_in_folder)
+        Command(name, summary, [f"llama-c4 {name} outputs/campaigns/demo"], add_folder_argument, run_management_command)
         for name, summary in {
             "status": "show the status of a campaign's jobs and runs",
             "collect": "rank a campaign's results, and write comparison.json and presets",

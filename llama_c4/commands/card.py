@@ -1,4 +1,4 @@
-"""`llama-c4 card`: summarize a study on one page."""
+"""`llama-c4 card`: summarize a study (a set of runs that are compared with each other) on one page."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def run(args: Namespace) -> int:
     table = load_table(args, [args.folder])
     if args.ask is not None:
         if table is not None:
-            raise ConfigError(f"--ask: {args.folder} is a table of finished runs. Name the folder of a future study.")
+            raise ConfigError(f"--ask: {args.folder} is a table of finished runs. Pass the folder of a planned study.")
         if args.format or args.noise or args.paired is not None:
             raise ConfigError("--ask: only records the question. Remove --format, --noise, --paired and --unpaired.")
         write_question(args.folder, args.ask)
@@ -62,7 +62,7 @@ def run(args: Namespace) -> int:
 COMMANDS = [
     Command(
         "card",
-        "summarize a study's results and limits on one page",
+        "summarize a study's results and limitations on one page",
         [
             "llama-c4 card outputs/short --ask 'Does beta2 0.999 beat 0.98?'",
             "llama-c4 card outputs/short > card.md",

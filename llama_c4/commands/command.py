@@ -24,7 +24,7 @@ CHECKPOINT_HELP = (
     "a run folder (uses its latest checkpoint), an epoch checkpoint such as RUN/checkpoints/epoch-0004, or a "
     "checkpoint file (.pt)"
 )
-WORKER_HELP = "for packed runs, use worker K (counted from 0) instead of the workers' mean"
+WORKER_HELP = "in packed (decentralized) runs, use worker K (counted from 0) instead of the workers' mean"
 RATE_HELP = (
     "throughput in targets per second, used to estimate the run time; default: the median of finished runs of the same "
     "model size"
@@ -39,11 +39,11 @@ class Command(NamedTuple):
     """A subcommand of `llama-c4`.
 
     Attributes:
-        name: Its name on the command line.
+        name: The name on the command line.
         summary: One-line summary for `--help`, starting with a verb.
         examples: Complete command lines.
-        add_arguments: Adds its arguments to a parser. A positional named `rest` also collects the positional arguments
-            that follow an option.
+        add_arguments: Adds the command's arguments to a parser. If it adds a positional named `rest`, positional
+            arguments that follow an option are appended to that list.
         run: Runs the command and returns the exit code. Raises `UserError` for invalid input.
     """
 
@@ -99,7 +99,7 @@ def add_statistics_options(parser: ArgumentParser) -> None:
     """Add `--tie`, `--noise` and `--json`, for commands that compare losses statistically."""
     text = "equivalence margin: smaller loss differences count as ties, in nats per target; default: 0.005"
     parser.add_argument("--tie", type=parse_positive_nats, default=0.005, metavar="NATS", help=text)
-    text = "known standard deviation of a recipe's loss across seeds, in nats; default: estimated from the runs"
+    text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
     parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
     parser.add_argument("--json", action="store_true", help="print the result as JSON")
 
@@ -122,10 +122,12 @@ def split_paths_and_overrides(args: Namespace) -> tuple[list[Path], list[str]]:
 
 
 def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[LaunchConfig | None, list[str]]:
-    """Select the launcher and store its back end in `args.on`.
+    """Select the launcher from the overrides, and store the name of its backend in `args.on`.
 
     Returns:
-        The jobs' resources, or None if this process does the work, and the overrides that are not about the launcher.
+        The launch settings, or None if no launcher is selected and this process does the work; and the remaining
+        overrides.
+
     Raises:
         ConfigError: A launcher setting is invalid or given without a launcher.
     """
@@ -133,15 +135,15 @@ def read_job_settings(args: Namespace, overrides: Sequence[str]) -> tuple[Launch
 
     if args.jobs is not None and args.jobs < 1:
         raise ConfigError(f"--jobs={args.jobs}: expected 1 or more.")
-    launcher, others = split_launcher_overrides(overrides, args.on)
-    args.on, resources = select_work_launcher(launcher, args.on) if launcher else (None, None)
+    launcher_overrides, other_overrides = split_launcher_overrides(overrides, args.on)
+    args.on, resources = select_work_launcher(launcher_overrides, args.on) if launcher_overrides else (None, None)
     if resources is None and args.jobs is not None:
         raise ConfigError(f"--jobs={args.jobs}: needs a launcher. {LAUNCHER_HINT}.")
-    return resources, others
+    return resources, other_overrides
 
 
 def resolve_run_path(name: str) -> Path:
-    """Return the path as given if it exists, or else the run of that name under `outputs`, as `llama-c4 runs` lists it.
+    """Resolve a path or a run name. If the path does not exist, look for a run of that name under `outputs`.
 
     Raises:
         CheckpointError: Several runs have that name.
@@ -185,7 +187,9 @@ def check_keys(command: str, overrides: Sequence[str], keys: tuple[str, ...], *o
 
 
 def resolve_checkpoint(path: Path, worker: int | None) -> Path:
-    """Validate a run or checkpoint path and return the path to read. A published run resolves to its linked run folder.
+    """Validate a run or checkpoint path and return the path to read.
+
+    For a published run (a dataset export), return the run folder that links to its files.
 
     Raises:
         CheckpointError: The checkpoint does not exist.
@@ -204,6 +208,6 @@ def resolve_checkpoint(path: Path, worker: int | None) -> Path:
     from llama_c4.config.yaml_io import read_tree
 
     if "topology" not in read_tree(run_dir / "config.yaml"):
-        return path  # another program's settings; the worker is checked when the weights are loaded
+        return path  # another program wrote this config.yaml; the worker is checked when the weights are loaded
     workers.check_worker(load_config(run_dir).topology, worker, source=path)
     return path

@@ -1,4 +1,4 @@
-"""`llama-c4 compare`: test loss differences between recipes."""
+"""`llama-c4 compare`: test loss differences between recipes (configurations, each run with one or more seeds)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Options shared by the statistics commands: loss tables, output format and pairing."""
+"""Options shared by the statistics commands: loss tables, output format and pairing.
+
+A loss table is a file with one final loss per run. A recipe is a configuration apart from its seeds.
+"""
 
 from __future__ import annotations
 
@@ -37,21 +40,21 @@ def load_table(args: Namespace, paths: Sequence[Path], *, over: str | None = Non
     Args:
         args: Parsed arguments, including those of `add_table_options`.
         paths: Run folders, or one table.
-        over: A hyperparameter. If it is a column, recipe names include it as `over=VALUE`.
+        over: The name of a hyperparameter. If the table has such a column, recipe names include `NAME=VALUE`.
 
     Raises:
         DataError: The table is invalid or not the only path, or a table option was given without a table.
     """
     from llama_c4.studies.loss_table.reader import read_table
 
-    given = {field.name: value for field in fields(TableOptions) if (value := getattr(args, field.name)) is not None}
+    options = {field.name: value for field in fields(TableOptions) if (value := getattr(args, field.name)) is not None}
     files = [path for path in paths if path.exists() and not path.is_dir()]  # includes pipes, such as /dev/stdin
     if files and len(paths) > 1:
         raise DataError(f"{files[0]}: a table cannot be combined with other paths. Pass one table, or only folders.")
     if files:
-        return read_table(files[0], TableOptions(**given), over=over)
-    if given:
-        flags = ", ".join(f"--{name.replace('_', '-')}" for name in given)
+        return read_table(files[0], TableOptions(**options), over=over)
+    if options:
+        flags = ", ".join(f"--{name.replace('_', '-')}" for name in options)
         raise DataError(f"{flags}: applies only to a loss table, but {paths[0]} is not a file. Remove the option.")
     return None
 
@@ -64,7 +67,7 @@ def _parse_positive_int(text: str) -> int:
 
 def add_format(parser: ArgumentParser) -> None:
     """Add `--format` to a command that also has `--json`."""
-    text = "print the results as a table with a methods sentence, for a paper or a spreadsheet"
+    text = "print the results as a table for a paper or spreadsheet, with a description of the method"
     parser.add_argument("--format", choices=("markdown", "csv", "latex"), help=text)
 
 

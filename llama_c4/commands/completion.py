@@ -24,8 +24,8 @@ def run(args: Namespace) -> int:
 def print_completions(shell: str) -> None:
     """Print the completions of the command line in `COMP_LINE`, for Hydra's completion script."""
     line = os.environ.get("COMP_LINE", "")
-    *before, last = [*line.split(), *([] if line and not line[-1].isspace() else [""])]
-    print(*complete_override(last, join_config_dir_args(before)), sep="\n" if shell == "fish" else " ")
+    *previous_args, current_arg = [*line.split(), *([] if line and not line[-1].isspace() else [""])]
+    print(*complete_override(current_arg, join_config_dir_args(previous_args)), sep="\n" if shell == "fish" else " ")
 
 
 COMMANDS = [

@@ -15,9 +15,9 @@ from llama_c4.runtime.stop_signals import EXIT_INTERRUPTED
 def run_with_error_handling(command: Callable[..., int], *arguments: Any) -> int:
     """Run a command and return its exit code. Expected errors print a message; only bugs show a traceback."""
     try:
-        code = command(*arguments)
+        exit_code = command(*arguments)
         sys.stdout.flush()
-        return code
+        return exit_code
     except (UserError, TrainingError) as error:
         print(error, file=sys.stderr)
         return error.exit_code
@@ -32,5 +32,5 @@ def run_with_error_handling(command: Callable[..., int], *arguments: Any) -> int
             raise
         print(describe_disk_error(error), file=sys.stderr)
         return 1
-    except SystemExit as stop:
-        return stop.code if isinstance(stop.code, int) else 0 if stop.code is None else 1
+    except SystemExit as exit_request:
+        return exit_request.code if isinstance(exit_request.code, int) else 0 if exit_request.code is None else 1

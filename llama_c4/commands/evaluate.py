@@ -45,7 +45,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     text = "evaluate only the validation subset that is used after each epoch, instead of the whole split"
     parser.add_argument("--subset", action="store_true", help=text)
-    text = "for packed runs, evaluate only worker K (counted from 0); default: the weights that the run evaluates"
+    text = "in packed (decentralized) runs, evaluate only worker K (counted from 0); default: as during training"
     parser.add_argument("--worker", type=int, metavar="K", help=text)
     add_launcher_options(parser)
 
@@ -58,8 +58,8 @@ def run(args: Namespace) -> int:
         DataError: The cache is missing or corrupt.
         ConfigError: An override is invalid.
     """
-    paths, rest = split_paths_and_overrides(args)
-    launch, overrides = read_job_settings(args, rest)
+    paths, all_overrides = split_paths_and_overrides(args)
+    launch, overrides = read_job_settings(args, all_overrides)
     check_keys(args.command, overrides, EVALUATION_KEYS)
     paths = [resolve_checkpoint(path, args.worker) for path in paths]
     if launch is not None:
@@ -116,22 +116,22 @@ def evaluate(path: str, overrides: list[str], *, is_subset: bool, worker: int | 
     evaluations_file = None if checkpoint is None else _find_evaluations_file(checkpoint.path)
     selection = ValidationScope() if checkpoint is None else select_validated_models(config.topology, config.evaluation)
     workers = [(i, i) for i in run.weights.workers] if selection.workers and worker is None else []
-    batches = count()
+    batch_counter = count()
 
     def begin_batch() -> bool:
-        """Update the progress display before each batch. As the validator's stop callback, always return False."""
+        """Update the progress display before each batch. This is the validator's stop callback; it never stops."""
         length = validator.context_length
         total = len(validator.subset_indices) * length if is_subset else cache.validation.num_tokens - 1
         total *= len(workers) + (selection.mean or worker is not None)
-        tokens = min(total, next(batches) * config.evaluation.batch_size * length)
+        tokens = min(total, next(batch_counter) * config.evaluation.batch_size * length)
         display.update(tokens=tokens, fraction=tokens / total)
         return False
 
     validator = _build_validator(run, begin_batch)
-    measure = validator.subset if is_subset else validator.full
+    validate = validator.subset if is_subset else validator.full
 
     def compute_loss(worker_index: int | None) -> ValidationResult:
-        return measure(run.take(worker_index), update=None if checkpoint is None else checkpoint.position.update)
+        return validate(run.take(worker_index), update=None if checkpoint is None else checkpoint.position.update)
 
     with PreparationDisplay(enabled=True) as display:
         display.start("evaluation")

@@ -36,7 +36,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         dest="form",
         choices=["transformers", "safetensors", "dataset"],
         help="output format: Hugging Face transformers (default for a Llama), plain safetensors (default for other "
-        "models), or a dataset to publish (a whole run with its fixed set, or tables of all runs in a folder)",
+        "models), or a dataset to publish (one run with its fixed training subset, or tables of all runs in a folder)",
     )
     parser.add_argument("--worker", type=int, metavar="K", help=WORKER_HELP)
 
@@ -68,8 +68,8 @@ def _export_weights(
     """Write model.safetensors, the configuration and optionally the tokenizer.
 
     Raises:
-        CheckpointError: The checkpoint does not exist, the workers are independent and none is selected, the
-            destination exists, or the tokenizer is requested from a different cache than the run's.
+        CheckpointError: The checkpoint does not exist, the run has independent workers and none is selected, the
+            destination exists, or the tokenizer is requested but the run was trained on a different token cache.
         ConfigError: The update is negative, or the worker does not exist.
         DataError: The tokenizer is requested, but the cache is missing or has no tokenizer.
     """
@@ -110,8 +110,8 @@ def _export_weights(
     else:
         if saved_tokenizer and saved_tokenizer.is_whole is False:
             logger.info(
-                f"{config.data.cache_dir}: prepared without the tokenizer's added tokens, so the model has never seen "
-                "them. transformers does use them, for example for runs of spaces."
+                f"{config.data.cache_dir} was prepared without the tokenizer's added tokens, so the model has never "
+                "seen them. The transformers tokenizer does produce them, for example for runs of spaces."
             )
         export_hugging_face(
             dict(stored.select(worker)),

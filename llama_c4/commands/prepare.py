@@ -27,7 +27,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--fixed-set",
         type=Path,
         metavar="FOLDER",
-        help="save the fixed set (the first data.fixed_tokens targets) as checksummed arrays, or verify a saved set",
+        help="save the fixed training subset (data.fixed_tokens) as checksummed arrays, or verify a saved one",
     )
 
 
@@ -40,15 +40,15 @@ def run(args: Namespace) -> int:
     from llama_c4.data.preparation.prepare import exit_on_sigterm
 
     with exit_on_sigterm(owns_process=True):
-        code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
+        exit_code = run_preparation(config, verify=args.verify, fixed_set=args.fixed_set, overrides=args.rest)
     if not args.verify:
         train_overrides = _fit_budget_to_cache(minimize_overrides(args.rest))
         logger.info(f"train on it: {shlex.join(['llama-c4', 'train', *train_overrides])}")
-    return code
+    return exit_code
 
 
 def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
-    """Reject a shard size that differs from the existing cache's. Training accepts any size, but we cannot reshard."""
+    """Reject a `data.shard_tokens` override that differs from the existing cache, which cannot be resharded."""
     from llama_c4.config.compose import read_values
     from llama_c4.config.overrides.parser import read_overrides
 
@@ -62,11 +62,11 @@ def _check_shard_size(overrides: list[str], config: RunConfig) -> None:
 
 
 def minimize_overrides(overrides: list[str]) -> list[str]:
-    """Return the shortest override list that trains the same recipe on the cache prepared by `overrides`."""
+    """Shorten the overrides as far as possible without changing the token cache or the training results."""
     from llama_c4.config.compose import compose_config
     from llama_c4.config.identity import recipe_identity
 
-    def identify(candidate: list[str]) -> object:
+    def compute_identity(candidate: list[str]) -> object:
         try:
             config = compose_config(candidate)
         except ConfigError:
@@ -75,20 +75,21 @@ def minimize_overrides(overrides: list[str]) -> list[str]:
 
     cache_override = f"data.cache_dir={to_hydra_value(compose_config(overrides).data.cache_dir)}"
     data_overrides = [arg for arg in overrides if arg.startswith(("data=", "data.", "model.vocab_size="))]
-    others = [arg for arg in overrides if arg not in data_overrides]
-    expected, candidates = identify(overrides), []
-    for prefix in ([cache_override], []):  # name the cache, which supplies the data settings, or use the default path
+    other_overrides = [arg for arg in overrides if arg not in data_overrides]
+    expected, candidates = compute_identity(overrides), []
+    # Try both with an explicit data.cache_dir, which supplies the data settings, and with the default path.
+    for prefix in ([cache_override], []):
         candidate = [
-            *others,
+            *other_overrides,
             *prefix,
             *(arg for arg in data_overrides if not (prefix and arg.startswith("data.cache_dir="))),
         ]
         for arg in data_overrides:
-            fewer = [other for other in candidate if other != arg]
-            candidate = fewer if identify(fewer) == expected else candidate
+            shorter = [other for other in candidate if other != arg]
+            candidate = shorter if compute_identity(shorter) == expected else candidate
         candidates.append(candidate)
     return min(
-        (candidate for candidate in candidates if identify(candidate) == expected),
+        (candidate for candidate in candidates if compute_identity(candidate) == expected),
         key=lambda candidate: len(" ".join(candidate)),
     )
 
@@ -106,27 +107,31 @@ def _fit_budget_to_cache(overrides: list[str]) -> list[str]:
         return overrides
     cache, length = TokenCache.open(Path(config.data.cache_dir)), config.model.context_length
     workers = num_data_shards(config.topology)
-    usable = count_usable_blocks(cache, config.data, length)
-    if not usable and cache.train.num_blocks(length):  # smaller than one shuffle group of loader v2
+    usable_blocks = count_usable_blocks(cache, config.data, length)
+    if not usable_blocks and cache.train.num_blocks(length):  # smaller than one shuffle group of loader v2
         overrides = [*overrides, "loader=v1"]
         config = compose_config(overrides)
-        usable = count_usable_blocks(cache, config.data, length)
-    usable -= usable % workers
+        usable_blocks = count_usable_blocks(cache, config.data, length)
+    usable_blocks -= usable_blocks % workers
     try:
-        if not usable or build_run_plan(config).total_blocks <= usable:
+        if not usable_blocks or build_run_plan(config).total_blocks <= usable_blocks:
             return overrides
     except ConfigError:  # `train` will report it
         return overrides
-    others = [arg for arg in overrides if arg.partition("=")[0] not in ALTERNATIVES["the budget"]]
-    fitting = [*others, f"training.total_tokens={usable * length}"]
+    other_overrides = [arg for arg in overrides if arg.partition("=")[0] not in ALTERNATIVES["the budget"]]
+    fitted_overrides = [*other_overrides, f"training.total_tokens={usable_blocks * length}"]
     batch, warmup = config.training.batch_tokens // length, config.lr_schedule.warmup_steps
-    if warmup is None or warmup * batch <= usable // 2:
-        return fitting
-    # For so little text, shorten the warm-up and shrink the batch to allow about 100 updates.
-    smaller_batch = min(batch, max(1, usable // 100 // workers) * workers) * length
-    recipe = {"training.batch_tokens": smaller_batch, "lr_schedule.warmup_fraction": 0.05}
-    conflicts = {arg.partition("=")[0] for arg in others} & {*recipe, "lr_schedule.warmup_steps"}
-    return fitting if conflicts else [*fitting, *(f"{key}={value}" for key, value in recipe.items())]
+    if warmup is None or warmup * batch <= usable_blocks // 2:
+        return fitted_overrides
+    # The warm-up would take over half of the data. Shorten it, and shrink the batch to allow about 100 updates.
+    smaller_batch = min(batch, max(1, usable_blocks // 100 // workers) * workers) * length
+    small_data_settings = {"training.batch_tokens": smaller_batch, "lr_schedule.warmup_fraction": 0.05}
+    conflicts = {arg.partition("=")[0] for arg in other_overrides} & {*small_data_settings, "lr_schedule.warmup_steps"}
+    return (
+        fitted_overrides
+        if conflicts
+        else [*fitted_overrides, *(f"{key}={value}" for key, value in small_data_settings.items())]
+    )
 
 
 COMMANDS = [

@@ -37,20 +37,23 @@ INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "plugins", "searchp
 
 def print_config(overrides: Sequence[str], kind: str, *, package: str | None, resolve: bool) -> None:
     """Print the `job`, `hydra` or `all` config. For a single run, print the resolved settings that training uses."""
-    config, run = compose_hydra(overrides), {}
+    config, run_settings = compose_hydra(overrides), {}
     if _is_sweep(overrides):
         logger.warning("swept keys show their defaults. Check each job with `llama-c4 preflight -m`.")
     else:
         run_config = apply_legacy_presets(compose_config(overrides), overrides)
         config.hydra.runtime.output_dir = str(run_folder(run_config).absolute())
-        run = dataclasses.asdict(cast("Any", run_config))
+        run_settings = dataclasses.asdict(cast("Any", run_config))
     package = "" if package in (None, "_global_") else str(package)
     names = [str(name) for name in config if kind in ("all", "hydra" if name == "hydra" else "job")]
     if package:
         names = [name for name in names if name == package.split(".")[0]]
-    elif run:
-        names = [name for name in ("hydra", *run, FREE_FORM, *list_extra_nodes(config)) if name in names]
-    tree = {name: run[name] if name in run else _convert_node(config, name, resolve=resolve) for name in names}
+    elif run_settings:
+        names = [name for name in ("hydra", *run_settings, FREE_FORM, *list_extra_nodes(config)) if name in names]
+    tree = {
+        name: run_settings[name] if name in run_settings else _convert_node(config, name, resolve=resolve)
+        for name in names
+    }
     if not package:
         if kind == "hydra":
             del tree["hydra"]["help"], tree["hydra"]["hydra_help"]
@@ -84,7 +87,8 @@ def print_info(overrides: Sequence[str], topic: str) -> None:
     """Print how Hydra composes a command."""
     if topic not in INFO_TOPICS:
         raise ConfigError(f"--info {topic}: expected one of {', '.join(INFO_TOPICS)}")
-    if topic in ("all", "config") and not _is_sweep(overrides):  # Hydra would show a mistyped key like a setting
+    # Composing here also validates the overrides. Hydra would display a mistyped key as if it were a setting.
+    if topic in ("all", "config") and not _is_sweep(overrides):
         overrides = [*overrides, *list_cache_overrides(overrides)]
     with _open_hydra(overrides) as (hydra, arguments):
         hydra.show_info(topic, config_name="train", overrides=arguments)

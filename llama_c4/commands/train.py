@@ -53,8 +53,8 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--resume",
         type=resolve_run_path,
         metavar="RUN_FOLDER",
-        help="resume the run in this folder with its config.yaml; overrides may change machine and observation "
-        "settings but not its recipe, except for a larger budget with training.extend=true",
+        help="resume the run in this folder with its config.yaml; overrides may change only settings that do not "
+        "affect the results, or raise the budget with training.extend=true",
     )
     for flags, alternative in UNSUPPORTED_FLAGS.items():
         parser.add_argument(*flags, action=_RejectFlag, nargs="?", const=alternative, help=SUPPRESS)
@@ -95,12 +95,13 @@ def run(args: Namespace) -> int:
         is_sweep, warning = _read_mode(args)
         if warning:
             logger.warning(warning)
-        code = None
+        exit_code = None
         try:
-            code = (train_sweep if is_sweep else train_single_run)(args.rest)
-            return code
-        finally:  # warn again, because a stopped or detached command advises running the same command to resume
-            if warning and (is_sweep or code != 0) and not isinstance(sys.exception(), UserError):
+            exit_code = (train_sweep if is_sweep else train_single_run)(args.rest)
+            return exit_code
+        finally:
+            # Repeat the warning: a stopped or detached command advises rerunning it, which would start from scratch.
+            if warning and (is_sweep or exit_code != 0) and not isinstance(sys.exception(), UserError):
                 logger.warning(warning)
 
 
@@ -131,7 +132,7 @@ def _print_config_or_info(args: Namespace) -> None:
     if args.resume:
         raise ConfigError(f"--resume uses the run's saved configuration. See {args.resume}/config.yaml")
     if legacy := [override for override in args.rest if override.startswith("launch.")]:
-        raise ConfigError(f"{legacy[0]}: --cfg and --info show only hydra.launcher.* settings. Use that form.")
+        raise ConfigError(f"{legacy[0]}: --cfg and --info do not support launch.*. Use hydra.launcher.* instead.")
     if args.info:
         print_info(args.rest, args.info)
     else:
@@ -158,9 +159,8 @@ def _train_py(argv: Sequence[str]) -> int:
         "--shell-completion", "-sc", action="store_true", help="with install=SHELL, print a completion script"
     )
     args, extra = parser.parse_known_args(translate_flags(argv))
-    parser._actions[:] = [
-        action for action in parser._actions if action.help != SUPPRESS
-    ]  # Hydra would list hidden flags
+    # Remove the hidden flags, which Hydra's help would list.
+    parser._actions[:] = [action for action in parser._actions if action.help != SUPPRESS]
     if unknown := [argument for argument in extra if argument.startswith("-")]:
         options = "train.py accepts " + ", ".join(action.option_strings[0] for action in parser._actions[1:])
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""`llama-c4 trial`: decide with a sequential test whether a change beats a baseline."""
+"""`llama-c4 trial`: decide with a sequential test whether a changed configuration beats a baseline."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ VERDICT_EXIT_CODES = {"keep": 10, "again": 11, "drop": 12}
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "folder with the baseline's runs: one recipe, several seeds"
+    text = "folder with the baseline's runs: one configuration, several seeds"
     parser.add_argument("baseline", type=resolve_run_path, metavar="BASELINE", help=text)
     parser.add_argument(
         "change", type=resolve_run_path, metavar="CHANGE", help="folder with the change's runs, next to BASELINE"
     )
-    text = "known standard deviation of a recipe's loss across seeds, in nats; default: estimated from the runs"
+    text = "known standard deviation of the loss across seeds, in nats; default: estimated from the runs"
     parser.add_argument("--noise", type=parse_positive_nats, metavar="NATS", help=text)
-    text = "degrees of freedom of --noise: number of runs minus number of recipes; default: infinite"
+    text = "degrees of freedom of --noise: number of runs minus number of configurations; default: infinite"
     parser.add_argument("--freedom", type=float, default=math.inf, metavar="F", help=text)
     text = "maximum runs per change before confirmation (a multiple of 4); more runs detect smaller gains; default: 4"
     parser.add_argument("--runs", type=int, default=4, metavar="N", help=text)
@@ -42,7 +42,7 @@ def run(args: Namespace) -> int:
         The verdict's exit code.
 
     Raises:
-        UserError: The runs cannot be compared, or the series of trials has ended.
+        UserError: The runs cannot be compared, or the maximum number of changes has already been tested.
     """
     from llama_c4.studies.table_formats import print_table
     from llama_c4.studies.trials.output import tabulate_trial

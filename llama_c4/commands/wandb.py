@@ -28,7 +28,7 @@ def sync(args: Namespace) -> int:
     from llama_c4.metrics.wandb.sink import rebuild_wandb
     from llama_c4.studies.recipes import build_study_records
 
-    failed: list[str] = []
+    errors: list[str] = []
     runs = _find_runs(args.rest)
     inherited_mode = None if args.online or args.offline else read_mode()
     if inherited_mode == "off":
@@ -41,9 +41,9 @@ def sync(args: Namespace) -> int:
         try:
             print(f"{run}: W&B run {rebuild_wandb(run, mode=mode, study=studies.get(run))}", flush=True)
         except (UserError, TrainingError) as error:
-            failed.append(str(error))
-    if failed:
-        raise TrainingError("\n".join(failed))
+            errors.append(str(error))
+    if errors:
+        raise TrainingError("\n".join(errors))
     return 0
 
 
@@ -65,7 +65,7 @@ def add_workspace_arguments(parser: ArgumentParser) -> None:
     )
 
 
-def make_workspace(args: Namespace) -> int:
+def run_workspace(args: Namespace) -> int:
     from llama_c4.metrics.wandb.environment import read_variable
     from llama_c4.metrics.wandb.run_identity import DEFAULT_PROJECT, read_run
 
@@ -101,6 +101,6 @@ COMMANDS = [
         "create a W&B workspace with charts of the logged metrics",
         ["llama-c4 wandb-workspace my-lab/llama-c4", "llama-c4 wandb-workspace my-lab/llama-c4 outputs/campaigns/demo"],
         add_workspace_arguments,
-        make_workspace,
+        run_workspace,
     ),
 ]

@@ -26,9 +26,9 @@ class AuxiliaryGroup(Generic[C]):
     """A flat group of settings that is not part of a run's configuration.
 
     Attributes:
-        schema: Its frozen dataclass.
+        schema: The group's frozen dataclass.
         name: The group's name, which is the prefix of its overrides.
-        subject: The thing that it configures, such as `an analysis`, for messages.
+        subject: The thing that the group configures, such as `an analysis`, for messages.
         sweep_hint: A clause that explains why an override cannot have several values, for messages.
     """
 
@@ -59,7 +59,7 @@ class AuxiliaryGroup(Generic[C]):
             defaults: Setting name → value.
 
         Raises:
-            ConfigError: With all errors.
+            ConfigError: An override is invalid. The message lists every error.
         """
         parsed: dict[str, Override] = {}
         errors: list[str] = []
@@ -87,11 +87,11 @@ class AuxiliaryGroup(Generic[C]):
         Args:
             settings: Setting name → value.
             defaults: Setting name → default value.
-            key: The dotted key of the settings in their source, for messages.
+            key: The prefix under which the user wrote the settings, such as `analysis`, for messages.
             errors: Earlier errors to report together with the new ones.
 
         Raises:
-            ConfigError: With all errors.
+            ConfigError: A setting is invalid, or `errors` is not empty. The message lists every error.
         """
         settings = {name: self.leaves[name].coerce(value) for name, value in settings.items()}
         tree = {**dict.fromkeys(self.leaves), **defaults, **settings}

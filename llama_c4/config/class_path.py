@@ -28,7 +28,7 @@ def load_custom_class(
     Args:
         config: The section that has `class_path` and `init_args`.
         base: The required base class.
-        reserved: Arguments that `init_args` may not set, each mapped to the source of its value.
+        reserved: Argument that `init_args` may not set → a description of what sets it instead, for messages.
 
     Raises:
         ConfigError: The module or class does not exist, or the arguments do not match its constructor. Lists all
@@ -37,27 +37,27 @@ def load_custom_class(
     group = "optim" if isinstance(config, CustomOptimConfig) else "data"
     cls = _import_class(group, config.class_path, base)
     parameters = _read_signature(cls).parameters.values()
-    accepted = {
+    keyword_parameters = {
         parameter.name: parameter
         for parameter in parameters
         if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
     }
-    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
+    has_var_kwargs = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters)
     key, errors, arguments = f"{group}.init_args", [], {}
     for name, value in config.init_args.items():
         text = f"{key}.{name}={format_value(value)}"
         if name in reserved:
             errors.append(f"{text}: this argument is set by {reserved[name]}. Remove it.")
-        elif name in accepted:
+        elif name in keyword_parameters:
             try:
-                arguments[name] = _convert_argument(value, accepted[name].annotation)
+                arguments[name] = _convert_argument(value, keyword_parameters[name].annotation)
             except ValidationError:
-                expected = inspect.formatannotation(accepted[name].annotation)
+                expected = inspect.formatannotation(keyword_parameters[name].annotation)
                 errors.append(f"{text}: expected {expected}.")
-        elif takes_any:
+        elif has_var_kwargs:
             arguments[name] = value
         else:
-            valid_names = [candidate for candidate in accepted if candidate not in reserved]
+            valid_names = [candidate for candidate in keyword_parameters if candidate not in reserved]
             similar = get_close_matches(name, valid_names, n=1)
             hint = (
                 f"did you mean {key}.{similar[0]}?"
@@ -65,7 +65,7 @@ def load_custom_class(
                 else f"valid arguments: {', '.join(valid_names) or 'none'}"
             )
             errors.append(f"{text}: {cls.__name__} has no argument {name}; {hint}")
-    for name, parameter in accepted.items():
+    for name, parameter in keyword_parameters.items():
         if parameter.default is parameter.empty and name not in (*reserved, *config.init_args):
             errors.append(f"{key}.{name} has no value, but {cls.__name__} requires it. Set {key}.{name}=VALUE.")
     if errors:
@@ -95,7 +95,7 @@ def _import_class(group: str, class_path: str, base: type) -> type:
 
 
 def _read_signature(cls: type) -> inspect.Signature:
-    """Return a class's signature, with evaluated annotations unless some exist only for type checkers."""
+    """Return a class's signature. Annotations are evaluated, unless some use names that are undefined at run time."""
     try:
         return inspect.signature(cls, eval_str=True)
     except (NameError, AttributeError, TypeError):

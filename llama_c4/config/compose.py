@@ -1,8 +1,8 @@
 """Turn overrides into a `RunConfig` in three steps.
 
-1. Compose the config with Hydra (`hydra_compose.py`) and resolve its interpolations.
-2. Apply the defaults of the token cache and the settings that presets derive from others.
-3. Validate the result against the schema and the rules, and report all errors together (`validate.py`).
+1. Compose the config with Hydra (`composition/hydra_compose.py`) and resolve its interpolations.
+2. Fill in the settings that come from the token cache or are derived from other settings.
+3. Validate the result, and report all errors together (`validation/validate.py`).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
 from llama_c4.config.dotted_keys import flatten_keys, get_dotted, set_dotted
 from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import added_settings, find_leaf, get_fields, leaves, nullable_branches
-from llama_c4.config.formatting import to_hydra_value as typed_value
+from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.hints import explain_sweep
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, read_overrides
@@ -53,7 +53,7 @@ PATH_KEYS = (
     "topology.matrix_file",
     "run.output_dir",
 )
-# Key prefixes that a group's files can set, for groups that reach beyond their own section.
+# Config group → prefixes of the keys that its files can set. Any other group sets only keys of its own section.
 _GROUP_PREFIXES = {
     "loader": ("data.",),
     "experiment": ("",),
@@ -71,13 +71,14 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
         overrides: Group choices (`model=50m`) and values (`optim.lr=1e-3`).
         follows_cache: Whether the token cache in an explicit `data.cache_dir` provides defaults.
         job_num: `hydra.job.num` for a job of a sweep; None for a single run.
+
     Raises:
-        ConfigError: With all errors in the overrides, files and resulting settings.
+        ConfigError: An override, a config file or a resulting setting is invalid. The message lists every error.
     """
     composition = compose_command(overrides, job_num=job_num)
     config, request, applied = composition.config, composition.request, composition.applied
     unknown_nodes, node_errors = check_extra_nodes(composition)
-    errors = [*composition.errors, *node_errors, *_check_one_run(composition, is_job=job_num is not None)]
+    errors = [*composition.errors, *node_errors, *_check_unexpanded_axes(composition, is_job=job_num is not None)]
     with current_config(config):
         tree, unresolved = resolve_settings(config, [*get_fields(RunConfig), *unknown_nodes])
         try:
@@ -100,16 +101,16 @@ def compose_config(overrides: Sequence[str], *, follows_cache: bool = True, job_
     return TreeValidator(tree, applied, fallback, is_saved=False, errors=errors, invalid_keys=invalid_keys).validate()
 
 
-def _check_one_run(composition: Composition, *, is_job: bool) -> list[str]:
-    """List errors for sweep axes that still have several values."""
+def _check_unexpanded_axes(composition: Composition, *, is_job: bool) -> list[str]:
+    """List errors for keys that still have several values, although the config must describe a single run."""
     request, has_workers = composition.request, "num_workers" in composition.defaults.settings["topology"]
     errors = [explain_sweep(o.key, o.value, has_workers=has_workers) for o in request.task if o.is_sweep]
     if is_job:
         errors += check_mode(request, is_sweep=True)
         if axes := ", ".join(read_sweep_axes(composition)):
             errors.append(
-                f"a swept file also sweeps {axes} in {SWEEP_PARAMS}. Sweep one such file at a time, or override those "
-                "keys."
+                f"a config file selected by this sweep also sweeps {axes} in {SWEEP_PARAMS}. Select one such file per "
+                "sweep, or override those keys."
             )
     elif "sweep" in request.choices and (axes := ", ".join(read_sweep_axes(composition))):
         errors.append(f"{request.choices['sweep'].text}: sweeps {axes}. Add -m, or give each key a single value.")
@@ -117,26 +118,34 @@ def _check_one_run(composition: Composition, *, is_job: bool) -> list[str]:
 
 
 def check_single_run(overrides: Sequence[str]) -> None:
-    """Reject overrides that apply only to sweeps. Only warn about such settings in files, which serve both modes."""
+    """Reject overrides that apply only to sweeps.
+
+    Sweep settings in config files cause only a warning, because the same file may be used with and without `-m`.
+    """
     composition = compose_command(overrides)
     if errors := check_mode(composition.request, is_sweep=False):
         raise ConfigError(*errors)
     choices = composition.defaults.choices
-    unused = [f"{group}={choices[group]}" for group in ("hydra/launcher", "hydra/sweeper") if choices[group] != "basic"]
+    ignored = [
+        f"{group}={choices[group]}" for group in ("hydra/launcher", "hydra/sweeper") if choices[group] != "basic"
+    ]
     if "sweep" not in composition.request.choices and read_sweep_axes(composition):
-        unused.append(SWEEP_PARAMS)
+        ignored.append(SWEEP_PARAMS)
     if composition.config.get(LAUNCH):
-        unused.append(f"{LAUNCH}.*")
-    if unused:
-        logger.warning(f"ignoring {' and '.join(unused)} in a single run. Add -m to run a sweep.")
+        ignored.append(f"{LAUNCH}.*")
+    if ignored:
+        logger.warning(f"ignoring {' and '.join(ignored)} in a single run. Add -m to run a sweep.")
 
 
 def _list_explicit_keys(composition: Composition) -> set[str]:
-    """List the keys and groups that take precedence over the token cache: overrides, and the file that names it."""
+    """List the keys and groups whose values the token cache must not replace.
+
+    These are the overrides and, if a config file sets `data.cache_dir`, the other settings and groups in that file.
+    """
     keys = {*composition.applied, *composition.request.choices}
     for file in () if "data.cache_dir" in keys else composition.defaults.files:
         cache_dir = file.settings.get("data.cache_dir")
-        # Default cache folders are named after the settings that a cache would provide.
+        # A folder name that interpolates data.* or model.* depends on those settings, so it cannot also provide them.
         if cache_dir is not None and not re.search(r"\$\{(data|model)\.", str(cache_dir)):
             groups = [str(key) for entry in file.defaults if isinstance(entry, dict) for key in entry]
             keys.update(file.settings, (group.split()[-1].strip("/") for group in groups))
@@ -144,10 +153,11 @@ def _list_explicit_keys(composition: Composition) -> set[str]:
 
 
 def apply_cache_defaults(tree: Tree, unresolved: dict[str, str], explicit: Collection[str]) -> str | None:
-    """Take the settings that are not explicit from the token cache's manifest, in place.
+    """Fill in settings from the token cache's manifest, in place. Keys in `explicit` keep their values.
 
     Returns:
-        A choice of the `data` group to compose with instead, if the cache holds another corpus.
+        The `data` choice with which the caller must compose again, if the cache holds a different corpus and the user
+        did not select `data`. Otherwise None.
     """
     defaults = read_cache_defaults(tree, explicit)
     corpus = defaults.pop("data.name", None)
@@ -171,7 +181,7 @@ def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], cho
         choices: Config group → selected file.
     """
     errors = []
-    if get_dotted(tree, "optim.name") == "normuon":  # custom optimizer files may predate this key
+    if get_dotted(tree, "optim.name") == "normuon":  # users' files written for older versions lack this key
         tree["optim"].setdefault("decay_version", 2)
     if config.get(CONTROL):
         errors = apply_control(choices[CONTROL], resolve_settings(config[CONTROL])[0], tree, explicit)
@@ -185,7 +195,7 @@ def apply_presets(config: DictConfig, tree: Tree, explicit: Collection[str], cho
 
 
 def list_cache_overrides(overrides: Sequence[str]) -> list[str]:
-    """Return the settings that the token cache supplies as overrides, because Hydra does not know about the cache.
+    """Return the settings that come from the token cache in the form of overrides, so that Hydra can display them.
 
     Raises:
         ConfigError: The configuration is invalid.
@@ -196,10 +206,13 @@ def list_cache_overrides(overrides: Sequence[str]) -> list[str]:
             return []
     request = read_overrides(overrides)
     settings = {**flatten_keys(tree["data"], "data."), "model.vocab_size": get_dotted(tree, "model.vocab_size")}
-    if tree["data"].get("longest_document") is not None:  # packed rows fix the context length
+    if tree["data"].get("longest_document") is not None:  # with sequence packing, the cache fixes the context length
         settings["model.context_length"] = get_dotted(tree, "model.context_length")
     choice = [] if "data" in request.choices else [f"data={settings['data.name']}"]
-    return [*choice, *(f"++{key}={typed_value(value)}" for key, value in settings.items() if key not in request.values)]
+    return [
+        *choice,
+        *(f"++{key}={to_hydra_value(value)}" for key, value in settings.items() if key not in request.values),
+    ]
 
 
 def compose_defaults(choices: Sequence[str]) -> Tree:
@@ -217,7 +230,7 @@ def get_selected_choices(overrides: Sequence[str]) -> Mapping[str, str]:
 
 
 def read_widen(overrides: Sequence[str]) -> object:
-    """Return the unchecked `widen` setting of a job's config files, or None."""
+    """Return the unvalidated `widen` setting (maximum number of grid extensions) from the config files, or None."""
     return merge_defaults(read_overrides(overrides))[0].copy().get(WIDEN)
 
 
@@ -246,7 +259,7 @@ def parse_config(text: str, overrides: Sequence[str] = (), *, source: Path) -> R
 
 
 def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
-    """Validate the resolved settings of a run, possibly from an earlier version, with value overrides."""
+    """Apply value overrides to a run's saved settings, which may come from an older version, and validate them."""
     request = read_overrides(overrides)
     errors = list(request.errors)
     for text in (*split_config_dirs(overrides)[0], *(o.text for o in (*request.choices.values(), *request.hydra))):
@@ -264,7 +277,7 @@ def restore_config(saved: Tree, overrides: Sequence[str] = ()) -> RunConfig:
 
 
 def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
-    """Resolve overrides that have no config to refer to; return dotted key → value, and the errors."""
+    """Parse and resolve overrides without a base config. Return dotted key → value, and the error messages."""
     values, errors = {}, []
     for override in overrides:
         try:
@@ -280,7 +293,7 @@ def read_values(overrides: Collection[Override]) -> tuple[Tree, list[str]]:
 
 
 def with_sweep_axes(overrides: Sequence[str]) -> list[str]:
-    """Prepend the axes of `hydra.sweeper.params` to a command's overrides; raises ConfigError for an invalid file."""
+    """Prepend the axes in `hydra.sweeper.params` to a command's overrides. Raise ConfigError for an invalid file."""
     return [*(f"{key}={value}" for key, value in read_sweep_axes(compose_command(overrides)).items()), *overrides]
 
 

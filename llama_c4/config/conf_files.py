@@ -24,7 +24,7 @@ def conf_dir() -> Path:
 
 @lru_cache(maxsize=1)
 def sweeps_dir() -> Path:
-    """Return the directory of the campaign files, whose `sweep/` has the choices of `sweep=NAME`. See `conf_dir`."""
+    """Return `sweeps/`, which holds the campaign files and the `sweep` config group. It is next to `conf_dir()`."""
     return _find_data_dir("sweeps", "sweep")
 
 
@@ -40,12 +40,15 @@ def _find_data_dir(name: str, marker: str) -> Path:
 
 
 LAUNCH = "launch"
-"""The directory of the launcher settings. It is not a config group, because they are not part of a run's config."""
+"""The directory of the launcher settings. It is not a config group: launcher settings are not in a run's config."""
 WIDEN = "widen"
-"""The key that limits how often a sweep's grid may grow. It is set with -m or in a sweep file, and not in a run."""
+"""The key for the maximum number of automatic extensions of a sweep's grid. Valid only in a multirun."""
 
 CONTROL = "control"
-"""The group that turns a full-batch run into a control run. Its files' keys are not part of a run's config."""
+"""The config group that derives a mini-batch or fresh-data baseline from a full-batch run.
+
+Its keys are used only during composition (see `composition/full_batch_controls.py`) and are not stored with the run.
+"""
 
 
 TUNED = "runtime/tuned"

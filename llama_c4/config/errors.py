@@ -39,16 +39,20 @@ class CheckpointError(UserError):
 
 
 class TrainingError(_ExpectedError):
-    """Training cannot continue: a non-finite loss, a full disk, or a loss below the entropy floor. Exit code 1."""
+    """Training cannot continue. Exit code 1.
+
+    Causes include a non-finite loss, a full disk, and a loss below the known entropy of synthetic data.
+    """
 
     exit_code = 1
 
 
 class DivergedError(TrainingError):
-    """The loss or gradient is not finite. This is a failure of the recipe, not of the machine.
+    """The loss or gradient is not finite. The cause is the training settings, not the machine.
 
     Attributes:
-        workers: Worker index → reason, for the last remaining independent workers if they diverged together.
+        workers: Worker index → reason. Set when several independent models train in one process and all the remaining
+            ones diverge at the same time.
     """
 
     def __init__(self, message: str, *, workers: Mapping[int, str] | None = None) -> None:

@@ -1,4 +1,8 @@
-"""Schema introspection: the kind, type, documentation and variants of every dotted key."""
+"""Schema introspection: the kind, type, documentation and variants of every dotted key.
+
+A *section* is a key that contains other keys, such as `optim`. A *leaf* is a key that holds a value, such as
+`optim.lr`. A *variant* is one of the dataclasses between which a section's `name` selects, such as `AdamWConfig`.
+"""
 
 from __future__ import annotations
 
@@ -37,16 +41,18 @@ BOUNDS = {
 
 @dataclasses.dataclass(frozen=True)
 class Leaf:
-    """One setting of one variant. A variant is one of the dataclasses that a group's `name` selects between.
+    """One setting of one variant.
 
     Attributes:
         key: Dotted key, such as `optim.lr`.
-        variants: The names of the variant that has the setting; empty in a group without variants.
-        kind: recipe, machine or observation.
+        variants: The `name` values that select this variant; empty in a section without variants.
+        kind: `recipe` (affects the results), `machine` (hardware and speed) or `observation` (logging, evaluation and
+            checkpoints).
         info: Pydantic's description of the field.
-        types: The members of its union type: one for `int`, two for `int | None`.
+        types: The members of the field's union type: one for `int`, two for `int | None`.
         owner: The dataclass that has the field.
-        before: The value that reproduces the behavior before the setting was added; `...` if it has always existed.
+        legacy_default: The value that reproduces the behavior of versions without this setting; `...` if the setting
+            has always existed.
     """
 
     key: str
@@ -82,7 +88,7 @@ class Leaf:
 
     @property
     def is_per_worker(self) -> bool:
-        """True if the setting takes either a single value or a list with one entry per packed worker."""
+        """True if the setting takes a single value or a list with one entry per simulated decentralized worker."""
         return not self.is_list and any(get_origin(t) is tuple for t in self.types)
 
     def coerce(self, value: Any) -> Any:
@@ -221,8 +227,8 @@ def _walk(
     """Yield (dotted key, variant names, owning dataclass, field info) for every field, recursively."""
     for name, info in get_fields(cls).items():
         yield prefix + name, variants, cls, info
-        for branch in dict.fromkeys(get_variants(info).values()):
-            yield from _walk(branch, f"{prefix}{name}.", _get_variant_names(branch) or variants)
+        for section_class in dict.fromkeys(get_variants(info).values()):
+            yield from _walk(section_class, f"{prefix}{name}.", _get_variant_names(section_class) or variants)
 
 
 def _build_leaf(key: str, variants: tuple[str, ...], cls: Any, info: FieldInfo) -> Leaf:
@@ -246,9 +252,9 @@ def _describe_type(annotation: Any, bounds: Iterable[Any] = ()) -> str:
         return f"{'one of ' if len(arguments) > 1 else ''}{', '.join(map(str, arguments))}"
     if len(get_union_members(annotation)) > 1:
         lists = [member for member in arguments if get_origin(member) is tuple]
-        single = [member for member in arguments if member not in lists]
-        description = " or ".join(_describe_type(member, bounds) for member in single)
-        if lists and set(get_union_members(get_args(lists[0])[0])) == set(single):
+        scalars = [member for member in arguments if member not in lists]
+        description = " or ".join(_describe_type(member, bounds) for member in scalars)
+        if lists and set(get_union_members(get_args(lists[0])[0])) == set(scalars):
             return f"{description}, or a list with one per worker"
         return ", or ".join([*map(_describe_type, lists), description])
     if annotation in (bool, type(None)):

@@ -1,4 +1,7 @@
-"""Recipe identity (a hash of the settings that determine results), config diffs and run names."""
+"""Recipe identity, config diffs and run names.
+
+A run's *recipe* consists of the settings that determine its results, and the recipe identity is their hash.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ Kind = Literal["recipe", "machine", "observation"]
 
 
 def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
-    """Return dotted key → value for the selected variants' settings of one kind, sorted by key."""
+    """Return dotted key → value for the settings of one kind, sorted by key.
+
+    A recipe setting is omitted while it has its legacy default, so that adding a setting changes no existing identity.
+    """
     settings: dict[str, Any] = {}
     for group, section in dataclasses.asdict(cast("Any", config)).items():
         for key, value in flatten_keys(section, f"{group}.").items():
@@ -42,9 +48,9 @@ def select_settings(config: RunConfig, kind: Kind) -> dict[str, Any]:
 
 
 def _get_kind(leaf: Leaf, trainer: TrainerConfig) -> str:
-    """Return a setting's kind. The micro-batch size is a recipe setting in full-batch runs, which are bit-exact."""
-    is_exact = isinstance(trainer, FullBatchConfig)
-    return "recipe" if is_exact and leaf.key == "training.micro_batch_size" else leaf.kind
+    """Return a setting's kind. In bit-exact full-batch training, the micro-batch size affects the results."""
+    is_full_batch = isinstance(trainer, FullBatchConfig)
+    return "recipe" if is_full_batch and leaf.key == "training.micro_batch_size" else leaf.kind
 
 
 def recipe_identity(config: RunConfig) -> str:
@@ -65,9 +71,11 @@ def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, s
     """Map each key whose value differs to `key: old → new`. A key that one side lacks is shown as `absent`."""
     changes = {}
     for key in sorted({*old, *new}):
-        x, y = old.get(key, ...), new.get(key, ...)
-        if type(x) is not type(y) or x != y:  # True equals 1 for Python, and `compile: true` is not `compile: 1`
-            values = ["absent" if value is ... else format_value(value) for value in (x, y)]
+        old_value, new_value = old.get(key, ...), new.get(key, ...)
+        if (
+            type(old_value) is not type(new_value) or old_value != new_value
+        ):  # True equals 1 for Python, and `compile: true` is not `compile: 1`
+            values = ["absent" if value is ... else format_value(value) for value in (old_value, new_value)]
             changes[key] = f"{key}: {values[0]} → {values[1]}"
     return changes
 
@@ -75,10 +83,10 @@ def diff_settings(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, s
 def run_label(config: RunConfig) -> str:
     """Build a readable run name from the recipe, such as `20m-adamw-lr0.0056-b2_0.98-wd0.1-s42-1a2b3c4d`.
 
-    The name ends in the first eight digits of the recipe identity, so different recipes get different names and the
-    same
-    command finds its run again. Packed runs include their topology, and the first and last entry of per-worker lists:
-    `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. The name contains only letters, digits and `-._`.
+    The name ends in the first eight digits of the recipe identity, so different recipes get different names and
+    repeating a command finds the same run. Packed (simulated decentralized) runs include their topology, and the first
+    and last entry of per-worker lists: `20m-packed4-awc-one_peer_exponential-adamw-lr0.001..0.004-…`. The name contains
+    only letters, digits and `-._`.
     """
     optim = config.optim
     window = f"-w{optim.window}" if isinstance(optim, AccumAdamWConfig) else ""

@@ -1,4 +1,9 @@
-"""Presets that changed between releases: a command resumes its existing run with the values it started with."""
+"""Resume runs that an older release started with different preset values.
+
+The default run folder is named after a hash of the recipe (the settings that determine the results). If a preset has
+changed since a run started, the same command would compose a new recipe and train from scratch. This module finds the
+existing run and restores the old values.
+"""
 
 from __future__ import annotations
 
@@ -35,17 +40,17 @@ LEGACY_PRESETS = {
     "lr_schedule=full_batch": ("lr_schedule.min_lr_ratio=0.3", "lr_schedule.counts=targets"),
     "optim=anvil": ("optim.version=2",),
 }
-"""Choice of a config group → its values in the first release, where they have changed since."""
-_NORMUON = "optim.decay_version=1"
-_SMALL_BATCH = "topology=packed4_awc"
-CORRECTIONS = {_NORMUON: "optim.decay_version=2", _SMALL_BATCH: "topology=packed4_awc_reciprocal"}
+"""Config group choice → overrides that restore the values it had in the first release."""
+_OLD_NORMUON_DECAY = "optim.decay_version=1"
+_OLD_PACKED_TOPOLOGY = "topology=packed4_awc"
+CORRECTIONS = {_OLD_NORMUON_DECAY: "optim.decay_version=2", _OLD_PACKED_TOPOLOGY: "topology=packed4_awc_reciprocal"}
 """Override that restores an incorrect default of earlier releases → override for the published behavior."""
 
 
 def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConfig:
-    """Return the configuration of an existing run that an earlier release started with this command, or `config`."""
-    if unset := keep_legacy_directories([overrides], is_sweep=False):
-        overrides = [*overrides, *unset]
+    """Return the config of a run that an older release started with these overrides, or `config` if none exists."""
+    if unset_overrides := keep_legacy_directories([overrides], is_sweep=False):
+        overrides = [*overrides, *unset_overrides]
         config = compose_config(overrides)
     legacy = find_legacy_run(config, overrides)
     warn_uncorrected(uncorrected_defaults(legacy, overrides) if legacy else ())
@@ -53,9 +58,15 @@ def apply_legacy_presets(config: RunConfig, overrides: Sequence[str]) -> RunConf
 
 
 def keep_legacy_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) -> list[str]:
-    """Return overrides that unset a file's `hydra.*.dir`, if a job was started by a version that ignored that key."""
+    """Keep existing runs in the folders where an older release put them.
+
+    Older releases ignored `hydra.run.dir` and `hydra.sweep.dir` in config files.
+
+    Returns:
+        Overrides that unset those keys if such a release started any of the jobs, or else an empty list.
+    """
     keys = SWEEP_DIRS if is_sweep else RUN_DIRS
-    unset = [f"{key}={UNSET_DIR}" for key in keys]
+    unset_overrides = [f"{key}={UNSET_DIR}" for key in keys]
     for overrides in jobs:
         request = read_overrides(overrides)
         with suppress(ConfigError):  # the caller reports invalid jobs
@@ -63,21 +74,24 @@ def keep_legacy_directories(jobs: Sequence[Sequence[str]], *, is_sweep: bool) ->
             is_in_file = any(file.settings.get(key, UNSET_DIR) != UNSET_DIR for file in files for key in keys)
             if not is_in_file or any(override.key in keys for override in request.hydra):
                 continue
-            config = compose_config([*overrides, *unset], job_num=0 if is_sweep else None)
+            config = compose_config([*overrides, *unset_overrides], job_num=0 if is_sweep else None)
             folder = run_folder(config)
             if (has_run(config) and _started_without_hydra_dirs(folder)) or (
-                is_sweep and _was_submitted_earlier(folder)
+                is_sweep and _was_submitted_by_old_version(folder)
             ):
                 logger.warning(
                     f"keeping {folder}, which was started by a version that ignored {keys[0]}. "
                     f"Set {keys[0]} on the command line to train there from scratch."
                 )
-                return unset
+                return unset_overrides
     return []
 
 
-def _was_submitted_earlier(folder: Path) -> bool:
-    """Check whether a version before 0.3, whose manifests have no `gres`, submitted a run that may not have started."""
+def _was_submitted_by_old_version(folder: Path) -> bool:
+    """Check whether a version before 0.3 submitted this run in a sweep. The run may still be queued.
+
+    The manifests of those versions have no `gres` key.
+    """
     for manifest in folder.parent.glob("sweeps/*/manifest.jsonl"):
         with suppress(OSError, ValueError, KeyError):
             if "gres" not in json.loads(manifest.read_text().partition("\n")[0])["resources"]:
@@ -101,16 +115,17 @@ def find_legacy_run(
     """Find the configuration of a run that an earlier release started with the same overrides, apart from the seeds.
 
     Args:
-        config: The configuration that this release composes from the overrides.
+        config: The configuration that the current release composes from the overrides.
         overrides: The command's overrides.
         suffix: Text that a sweep may have appended to the generated run name.
         job_num: `hydra.job.num` for a job of a sweep.
     """
-    recent = superseded_defaults(config, overrides)
+    superseded = list_superseded_defaults(config, overrides)
     is_small_full_batch = isinstance(config.trainer, FullBatchConfig) and config.training.micro_batch_size < 4
     if is_small_full_batch and get_selected_choices(overrides)["runtime"] == "cpu":
-        recent.append("training.micro_batch_size=4")  # runtime=cpu used to raise it, and it is part of this recipe
-    for defaults in filter(None, dict.fromkeys([(*list_legacy_overrides(overrides), *recent), tuple(recent)])):
+        # runtime=cpu used to raise the micro-batch size to 4, and that size is part of a full-batch run's recipe.
+        superseded.append("training.micro_batch_size=4")
+    for defaults in filter(None, dict.fromkeys([(*list_legacy_overrides(overrides), *superseded), tuple(superseded)])):
         try:
             legacy = compose_config([*defaults, *overrides], job_num=job_num)
         except ConfigError:  # these overrides were invalid with the earlier defaults
@@ -118,9 +133,11 @@ def find_legacy_run(
         if legacy != config and has_run(legacy, suffix=suffix):
             if set(defaults) - CORRECTIONS.keys():  # `warn_uncorrected` reports the corrections, once per sweep
                 changes = "; ".join(recipe_differences(legacy, config))
-                logger.warning(f"{run_folder(legacy)} keeps the earlier preset that it started with ({changes})")
+                logger.warning(
+                    f"{run_folder(legacy)} was started with an earlier preset and keeps its values ({changes})"
+                )
             return legacy
-        # A new seed must not split an existing recipe in two, for example in a `trial` loop.
+        # If other seeds were trained with the old default, a new seed uses it too, so that the runs remain comparable.
         is_correction = set(defaults) <= CORRECTIONS.keys()
         if (
             is_correction
@@ -151,7 +168,7 @@ def _drop_seeds(config: RunConfig) -> dict[str, Any]:
 
 
 def has_run(config: RunConfig, *, suffix: str = "") -> bool:
-    """Check whether a run of this recipe exists, other than a finished one that is to be restarted."""
+    """Check whether a run of this recipe exists. A finished run does not count with `run.on_finished=restart`."""
     folder = run_folder(config)
     for path in {folder, folder if config.run.name else Path(f"{folder}{suffix}")}:
         try:
@@ -163,30 +180,30 @@ def has_run(config: RunConfig, *, suffix: str = "") -> bool:
     return False
 
 
-def superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
-    """List the keys of `CORRECTIONS` that apply to a command; overrides that the user gave take precedence."""
+def list_superseded_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
+    """List the old defaults (keys of `CORRECTIONS`) that apply to a command, omitting keys that it overrides."""
     applies = {
-        _NORMUON: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
-        _SMALL_BATCH: get_selected_choices(overrides)["topology"] == "packed4_awc_reciprocal",
+        _OLD_NORMUON_DECAY: config.optim.name == "normuon",  # also through a custom file that extends optim=normuon
+        _OLD_PACKED_TOPOLOGY: get_selected_choices(overrides)["topology"] == "packed4_awc_reciprocal",
     }
-    given = {override.key for override in read_overrides(overrides).task}
-    return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in given]
+    overridden = {override.key for override in read_overrides(overrides).task}
+    return [default for default in CORRECTIONS if applies[default] and default.partition("=")[0] not in overridden]
 
 
 def uncorrected_defaults(config: RunConfig, overrides: Sequence[str]) -> list[str]:
     """List the superseded defaults that a resumed configuration still uses."""
     is_used = {
-        _NORMUON: getattr(config.optim, "decay_version", None) == 1,
-        _SMALL_BATCH: config.topology.name == "one_peer_exponential",
+        _OLD_NORMUON_DECAY: getattr(config.optim, "decay_version", None) == 1,
+        _OLD_PACKED_TOPOLOGY: config.topology.name == "one_peer_exponential",
     }
-    return [default for default in superseded_defaults(config, overrides) if is_used[default]]
+    return [default for default in list_superseded_defaults(config, overrides) if is_used[default]]
 
 
 def with_defaults(
     config: RunConfig, overrides: Sequence[str], defaults: Collection[str], *, job_num: int | None = None
 ) -> RunConfig:
     """Recompose a command with each superseded default in `defaults` that applies to it."""
-    applied = [default for default in superseded_defaults(config, overrides) if default in defaults]
+    applied = [default for default in list_superseded_defaults(config, overrides) if default in defaults]
     return compose_config([*applied, *overrides], job_num=job_num) if applied else config
 
 
@@ -194,7 +211,7 @@ def warn_uncorrected(defaults: Iterable[str]) -> None:
     """Warn that superseded defaults stay in effect."""
     for default in sorted(defaults):
         logger.warning(
-            f"keeping {default}, with which existing runs of this command started. It differs from the "
+            f"keeping {default}, because existing runs of this command were started with it. It differs from the "
             f"published method; add {CORRECTIONS[default]} to train new runs with the correction."
         )
 

@@ -1,4 +1,8 @@
-"""Decide which runs can be packed into one process, and build the configuration that trains them together."""
+"""Decide which runs of a sweep can be trained together in one process, and build their combined configuration.
+
+Such a group of runs is a *pack*. It uses the engine for simulated decentralized training, with one worker per run and
+no mixing between the workers.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +16,17 @@ from llama_c4.config.schema import ElementwiseConfig, FullBatchConfig, PackedCon
 from llama_c4.config.validation.rules import measured_dynamics
 from llama_c4.config.workers import num_workers, require_scalar
 
-LANE_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
-"""The `optim` settings that may differ between the runs (lanes) of a pack, if the optimizer has them."""
+PER_RUN_OPTIM_KEYS = ("lr", "beta1", "beta2", "momentum", "eps", "weight_decay", "grad_clip")
+"""The `optim` settings that may differ between the runs of a pack, if the optimizer has them."""
 _PER_RUN_PREFIXES = (
     "lr_schedule.",
     "run.",
     "logging.",
     "runtime.seed",
     "runtime.data_seed",
-    *(f"optim.{key}" for key in LANE_KEYS),
+    *(f"optim.{key}" for key in PER_RUN_OPTIM_KEYS),
 )
-"""Keys that may differ within a pack, because they affect only one worker's update or only its logging."""
+"""Keys that may differ within a pack, because they affect only one run's updates or logging."""
 _SHARED_KEYS = ("logging.progress",)
 """Exceptions to `_PER_RUN_PREFIXES`: the runs of a pack share one console."""
 
@@ -30,8 +34,8 @@ _SHARED_KEYS = ("logging.progress",)
 def pack_key(config: RunConfig) -> str | None:
     """Return a key that is equal for runs that can share a process: same shapes, batch, data, budget and machine.
 
-    Return None for a run that cannot be packed: one with a packed topology, a matrix or custom optimizer, full-batch
-    training, dynamics measurements or data parallelism.
+    Return None if the run cannot share a process, because it already simulates several workers or uses a matrix or
+    custom optimizer, full-batch training, dynamics measurements or data parallelism.
     """
     is_unpackable = not isinstance(config.optim, ElementwiseConfig) or isinstance(config.trainer, FullBatchConfig)
     is_parallel = num_workers(config.topology) is not None or config.runtime.processes > 1
@@ -55,7 +59,7 @@ def pack_config(configs: Sequence[RunConfig]) -> RunConfig:
         raise ValueError("the runs cannot be packed: they differ in settings that a pack must share")
     per_worker = {
         key: tuple(require_scalar(getattr(config.optim, key)) for config in configs)
-        for key in LANE_KEYS
+        for key in PER_RUN_OPTIM_KEYS
         if hasattr(first.optim, key)
     }
     topology = cast("Any", PackedConfig)(

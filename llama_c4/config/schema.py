@@ -5,10 +5,14 @@ three kinds:
 
 * *recipe*: determines the run's results. The hash of these fields is the recipe identity, and a run cannot resume
   with a different recipe.
-* *machine*: determines how fast the results are computed. It may change on resume and is recorded in the lineage.
+* *machine*: determines how fast the results are computed. It may change on resume; changes are logged in
+  `lineage.jsonl`.
 * *observation*: determines what is measured and saved, and where. It may change at any time.
 
-A *target* is one predicted token. An *update* is one optimizer step.
+`before=VALUE` marks a setting that older versions lack, and gives the value that reproduces their behavior.
+
+A *target* is one predicted token. An *update* is one optimizer step. A *block* of data is one sequence of T targets.
+*Packed* workers simulate decentralized training in one process, which is unrelated to sequence packing.
 """
 
 from __future__ import annotations
@@ -105,7 +109,7 @@ class LlamaConfig:
     """Maximum length of an attention segment, in tokens. The attention mask splits longer documents; the data is
     unchanged. null sets no limit."""
     window_blocks: tuple[PositiveInt, ...] | None = recipe(min_length=1, before=None)
-    """Sliding-window attention: the window of each layer, in blocks of 128 tokens. The list repeats if there are more
+    """Sliding-window attention: the window of each layer, in units of 128 tokens. The list repeats if there are more
     layers than entries. null uses full causal attention."""
 
 
@@ -125,15 +129,15 @@ class WindowConfig:
 
 @frozen
 class SpeedrunConfig:
-    """The architecture of NanoGPT speedrun record 360, without its n-gram table."""
+    """The architecture of modded-nanogpt speedrun record 360, without its n-gram table."""
 
     name: Literal["speedrun"] = recipe()
     """Model architecture. Select it with model=CHOICE."""
     vocab_size: int = recipe(gt=1, le=65_536)
     """Vocabulary size (V). Token ids are stored as uint16."""
     context_length: int = recipe(gt=0)
-    """Sequence length (T): the number of prediction targets per row of packed documents. In longer rows, documents are
-    not split into attention segments."""
+    """Sequence length (T): the number of prediction targets per training sequence of packed documents. segment_cap
+    applies only to sequences up to this length."""
     num_layers: Literal[11] = recipe()
     """Number of transformer layers, fixed by the architecture."""
     num_heads: Literal[6] = recipe()
@@ -149,7 +153,7 @@ class SpeedrunConfig:
     document_begin: int = recipe(ge=0)
     """Document masking: id of the token that begins a document. Attention does not cross this token."""
     segment_cap: int | None = recipe(gt=0)
-    """Maximum length of an attention segment, in tokens, for rows of at most context_length targets. null sets no
+    """Maximum length of an attention segment, in tokens. Ignored for sequences longer than context_length. null sets no
     limit.
     """
 
@@ -307,7 +311,7 @@ class _MatrixConfig:
     lr: NonNegativeFloat = recipe()
     """Peak learning rate of the weight matrices."""
     weight_decay: NonNegativeFloat = recipe()
-    """Decoupled weight decay of the matrices, scaled by lr. ANVIL also scales it by the length of the update."""
+    """Decoupled weight decay of the matrices, scaled by lr. NorMuon and ANVIL also scale it by the step size."""
     adjust_lr: Literal["original", "match_rms_adamw"] = recipe()
     """Learning-rate multiplier for a [rows, columns] matrix: sqrt(max(1, rows / columns)) for original, or 0.2
     sqrt(max(rows, columns)) for match_rms_adamw.
@@ -315,7 +319,7 @@ class _MatrixConfig:
     down_lr_ratio: PositiveFloat = recipe()
     """Additional learning-rate multiplier for the MLP down-projections."""
     orthogonalize_in: Literal["float32", "bfloat16"] = recipe()
-    """Precision of the orthogonalization. Runs in float64 use float64 instead of float32."""
+    """Precision of the orthogonalization. With runtime.precision=float64, float32 here means float64."""
     grad_clip: PositiveFloat | None = recipe()
     """Gradient clipping: maximum global gradient norm. null measures the norm without clipping."""
 
@@ -345,8 +349,8 @@ class ScheduledMomentumConfig(_MatrixConfig):
     """A matrix optimizer with a momentum schedule: linear warm-up and cool-down, counted in updates."""
 
     rescaled_from: int | None = recipe(gt=0, before=None)
-    """Run length, in updates, for which momentum_warmup_steps, momentum_cooldown_start, momentum_cooldown_steps and
-    engage_step are written. They are rescaled to this run's length. null uses them unchanged.
+    """Run length, in updates, that momentum_warmup_steps, momentum_cooldown_start, momentum_cooldown_steps and
+    engage_step refer to. These four are rescaled to the actual length of the run. null uses them unchanged.
     """
     momentum: Beta = recipe()
     """Momentum coefficient between the momentum warm-up and cool-down."""
@@ -369,8 +373,8 @@ class NorMuonConfig(_WithAdamWConfig, ScheduledMomentumConfig):
     name: Literal["normuon"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
     decay_version: Literal[1, 2] = recipe(before=1)
-    """Weight decay formula. 2 is the published one, quadratic in the learning rate. 1 is linear and exists to resume
-    runs that started with it."""
+    """Weight decay formula. 2 is the published formula, quadratic in the learning rate. 1 is a legacy formula, linear
+    in the learning rate, for resuming runs that started with it."""
 
 
 @frozen
@@ -392,8 +396,8 @@ class AnvilConfig(_WithAdamWConfig, _AnvilConfig):
     name: Literal["anvil"] = recipe()
     """Optimizer. Select it with optim=CHOICE."""
     version: Literal[2, 3] = recipe(before=2)
-    """Version of the ANVIL rule. 3 is the published one. 2 exists to resume runs that started with it: it scales weight
-    decay only by lr, and normalizes along the other matrix dimension."""
+    """Version of the ANVIL rule. 3 is the published rule. 2 is a legacy rule for resuming runs that started with it: it
+    scales weight decay only by lr, and normalizes along the other matrix dimension."""
 
 
 @frozen
@@ -539,9 +543,9 @@ class _TextData(_DataBase):
     max_skipped: float = machine(ge=0, le=1, before=0.01)
     """Maximum fraction of a file's rows that may be skipped because they have no usable text. More is an error."""
     longest_document: int | None = recipe(gt=0, before=None)
-    """Sequence packing: maximum tokens kept per document, including its begin token. Training documents are packed into
-    non-overlapping rows that each start with a document. null concatenates them into one stream, which is split
-    anywhere.
+    """Sequence packing: maximum tokens kept per document, including its begin token. If set, training documents are
+    truncated and packed into non-overlapping sequences that each start with a document. null concatenates the documents
+    into one stream, in which a sequence may start anywhere.
     """
 
 
@@ -576,11 +580,12 @@ class HubConfig(_TextData):
     text_field: str = recipe(min_length=1)
     """Name of the column that contains the text."""
     holdout_every: int | None = recipe(gt=1)
-    """Hold out the first of every N documents for validation. null uses the validation split, or else the last file."""
+    """Hold out the first of every N documents for validation. null uses the dataset's validation split, or its last
+    file if it has no such split."""
     split_by_name: bool = recipe(before=True)
     """Exclude files named as validation or test data, and metadata files such as a README, from the training split."""
     max_duplicates: float = machine(ge=0, le=1, before=0.5)
-    """Maximum fraction of validation tokens in documents that also occur in the training split."""
+    """Maximum fraction of validation tokens in documents that also occur in the training split. More is an error."""
 
 
 @frozen
@@ -618,7 +623,7 @@ class FilesConfig(_TextData):
     split_by_name: bool = recipe(before=True)
     """Exclude files named as validation or test data, and metadata files such as a README, from the training split."""
     max_duplicates: float = machine(ge=0, le=1, before=0.5)
-    """Maximum fraction of validation tokens in documents that also occur in the training split."""
+    """Maximum fraction of validation tokens in documents that also occur in the training split. More is an error."""
 
 
 @frozen
@@ -664,11 +669,11 @@ class TokenFilesConfig(_DataBase):
     document_begin: int | None = recipe(ge=0, lt=65536)
     """Id of the token that separates documents. null if there is none."""
     longest_document: int | None = recipe(gt=0)
-    """Sequence packing: maximum tokens kept per document when documents are packed into rows. null concatenates them
-    into one stream.
+    """Sequence packing: maximum tokens kept per document. If set, documents are truncated and packed into sequences.
+    null concatenates them into one stream.
     """
     train_tokens: int | None = machine(gt=0)
-    """Number of training tokens to prepare, rounded up to whole rows. null prepares what the run's budget needs."""
+    """Number of training tokens to prepare, rounded up to whole sequences. null prepares what the budget needs."""
     validation_tokens: int | None = machine(gt=0)
     """Number of validation targets to prepare, taken from the start of the files. null prepares all."""
 
@@ -701,7 +706,7 @@ class AdaptiveConsensusConfig:
     """Weaken gossip mixing in the final phase by the factor (learning rate / its maximum in that phase)^p."""
 
     start_frac: float = recipe(ge=0, le=1)
-    """Fraction of the updates that use full mixing, before adaptive consensus starts."""
+    """Fraction of the run after which adaptive consensus starts. Earlier updates use full mixing."""
     p: float = recipe(ge=0)
     """Exponent p of the mixing strength, (learning rate / its maximum in the adaptive phase)^p. 0 always mixes fully.
     """
@@ -733,9 +738,9 @@ class PackedConfig:
     result. atc (adapt then combine) updates first and then mixes.
     """
     streams: Literal["split", "shared", "separate"] = recipe()
-    """Assignment of data to workers. split shards one stream: worker i reads blocks i, i + N, …. With
-    topology.name=identity, shared gives all workers the same blocks, and separate gives each worker a stream with its
-    own seed.
+    """Assignment of data to workers. split shards one stream: worker i reads sequences i, i + N, …. shared gives all
+    workers the same sequences. separate gives each worker a stream with its own seed. shared and separate require
+    topology.name=identity.
     """
     adaptive_consensus: AdaptiveConsensusConfig | None = recipe()
     """Adaptive consensus: weaken mixing toward the end of training. null mixes fully in every update."""
@@ -771,9 +776,9 @@ class FullBatchConfig:
     name: Literal["full_batch"] = recipe()
     """Training mode: mini-batch (stochastic) or full-batch. Select it with trainer=CHOICE."""
     accumulator: Literal["float32", "compensated", "float64", "int64"] = recipe()
-    """Summation method for gradient accumulation. float32 sums in the gradients' precision. compensated carries the
-    rounding errors along. float64 sums in double precision. int64 uses fixed point and is bit-identical for any order
-    of the micro-batches.
+    """Summation method for gradient accumulation. float32 sums in the gradients' precision. compensated also tracks the
+    rounding errors (compensated summation). float64 sums in double precision. int64 uses fixed point and is
+    bit-identical for any order of the micro-batches.
     """
     rechecked_micro_batches: int | None = observation(ge=0)
     """Maximum number of micro-batches whose loss is recomputed on resume and compared with the recorded value. null
@@ -814,7 +819,7 @@ class TrainingConfig:
     epoch_updates: int | None = recipe(gt=0, before=None)
     """Length of a virtual epoch (the interval between validations), in updates of batch_tokens each."""
     epoch_boundary: Literal["exact", "whole_updates"] = recipe()
-    """Placement of epoch ends. exact shortens the last update of each epoch. whole_updates rounds to full updates."""
+    """Where virtual epochs end. exact shortens the last update of each epoch. whole_updates rounds to full updates."""
     batch_tokens: int = recipe(gt=0)
     """Global batch size (B): targets per update, summed over all workers and ranks."""
     micro_batch_size: int = machine(gt=0)
@@ -840,23 +845,26 @@ class EvaluationConfig:
     subset_seed: Seed = observation()
     """Seed that selects the blocks of the validation subset."""
     sampled_train_tokens: int | None = observation(gt=0, before=None)
-    """Also measure the training loss after every epoch, on a fixed sample of at most subset_blocks blocks spread over
-    this many targets at the start of the cache. null disables it.
+    """Also measure the loss on a fixed sample of training data after every epoch. The sample is spread over this many
+    targets at the start of the cache, and sample_blocks sets its size. null disables the measurement.
     """
     sample_blocks: int | None = observation(gt=0, before=None)
-    """Size n of the training-loss sample, in blocks: block i · M / n of the first M blocks, for i = 0, 1, …. null uses
-    as many blocks as the validation subset, from the midpoints of equal intervals.
+    """Size n of the training-loss sample, in blocks (sequences). If sampled_train_tokens covers M blocks, the sample is
+    block i · M / n for i = 0, …, n - 1. null uses as many blocks as the validation subset, from the midpoints of equal
+    intervals.
     """
     context_length: int | None = observation(gt=0, before=None)
     """Validation sequence length in targets, for models that accept longer sequences than they are trained on. null
     uses model.context_length.
     """
     batch_size: int = observation(gt=0)
-    """Sequences per forward pass during evaluation, regardless of their length."""
+    """Sequences per forward pass during evaluation. Longer sequences need more memory."""
     full_at_end: bool = observation()
     """Evaluate the whole validation split after the last update."""
     per_worker: bool | Literal["auto"] = observation(before="auto")
-    """In packed runs, evaluate each worker's weights as well as their mean. auto does so for topology.name=identity."""
+    """In packed (decentralized) runs, also evaluate each worker's weights, not only their mean. auto enables this for
+    topology.name=identity.
+    """
     forward_tolerance: float | None = observation(gt=0, before=None)
     """Warn if the training and evaluation forward passes differ by more than this many nats per target on the same
     tokens. null disables the check.
@@ -889,8 +897,8 @@ class DynamicsConfig:
     stability ratio along the previous update.
     """
     noise: Cadence = observation()
-    """How often to measure the gradient noise scale, from the micro-batches of a full-batch run or else of the probe
-    set.
+    """How often to measure the gradient noise scale. Full-batch runs use their own micro-batches, and other runs use
+    the probe set (see probe_sequences).
     """
     line: Cadence = observation()
     """How often to measure the loss at seven points along the update direction."""
@@ -913,8 +921,8 @@ class DynamicsConfig:
     token_losses: Cadence = observation()
     """How often to save the per-token losses of the fixed set to a file."""
     on_event: tuple[DynamicsName, ...] = observation()
-    """Measurements that also run after an event: a loss spike (see loss_spike), a gradient that points against the
-    previous one, or a stability ratio above 1 in full-batch runs.
+    """Measurements that also run after an event: a loss spike (see loss_spike), a gradient reversal (the gradient
+    points against the previous one), or a stability ratio above 1 in full-batch runs.
     """
     loss_spike: float = observation(gt=0)
     """Threshold for a loss spike, in nats above the moving average of the loss."""
@@ -931,7 +939,7 @@ class DynamicsConfig:
     stored_dtype: Literal["float32", "bfloat16"] = observation()
     """Data type of saved gradients and updates. bfloat16 keeps 8 significant bits."""
     files_without: tuple[str, ...] = observation(before=())
-    """Parameters to omit from the saved gradients and updates, to save disk space."""
+    """Names of the model parameters to exclude from the saved gradients and updates, to save disk space."""
 
 
 @frozen
@@ -968,8 +976,8 @@ class RuntimeConfig:
     optimizer_kernel: Literal["auto", "fused", "foreach", "plain"] = machine()
     """Optimizer implementation: fused (AdamW only), foreach (multi-tensor operations) or plain (a per-tensor loop)."""
     fit_micro_batch: bool = machine(before=False)
-    """Reduce training.micro_batch_size automatically if it does not fit in GPU memory. Setting a micro-batch size turns
-    this off, unless fit_micro_batch is also given on the command line.
+    """Reduce training.micro_batch_size automatically if it does not fit in GPU memory. Setting the micro-batch size
+    explicitly turns this off, unless fit_micro_batch is also given on the command line.
     """
     recompute: bool = machine(before=False)
     """Activation checkpointing: store only the activations between layers and recompute the rest in the backward pass.
@@ -977,17 +985,17 @@ class RuntimeConfig:
     """
     batch_workers: bool | Literal["auto"] = machine(before=True)
     """Run all packed workers in one pass with batched matmuls, which keeps all their activations in memory. false runs
-    them one after another, as auto does on CPUs and on GPUs with too little memory.
+    them one after another. auto batches them only on a GPU with enough memory.
     """
     processes: int = machine(gt=0, le=1024, before=1)
     """Number of data-parallel processes to start on this machine, each with one GPU or a share of the CPU cores. Not
-    needed with torchrun, which starts the processes itself, also on several nodes.
+    needed with torchrun, which starts the processes itself and also supports multi-node training.
     """
     threads: int | None = machine(gt=0, le=1024)
     """Number of PyTorch CPU threads. null uses all cores available to the process."""
     tuned_for: str | None = machine(min_length=1, before=None)
-    """The machine and recipe for which `llama-c4 benchmark` tuned these settings. Other machines and recipes reject
-    them.
+    """The machine and recipe for which `llama-c4 benchmark` tuned these settings. Using the settings on another machine
+    or with another recipe is an error.
     """
     allocator: Literal["auto", "retain", "default"] = machine()
     """CPU memory allocator policy. retain keeps freed heap pages, which avoids page faults. auto selects retain on
@@ -995,7 +1003,7 @@ class RuntimeConfig:
     """
     mkl: Literal["auto", "avx512", "default"] = machine(before="default")
     """MKL kernels for float32 matmuls on AVX-512 CPUs. By default, MKL uses its fast kernels only on Intel processors.
-    avx512 patches MKL in memory to use them on any processor. auto does so only to resume a run that used them.
+    avx512 patches MKL in memory to use them on any processor. auto patches MKL only to resume a run that used avx512.
     """
 
 

@@ -41,8 +41,8 @@ class Job:
     """One job of a sweep.
 
     Attributes:
-        number: Its index in the batch that the launcher receives.
-        label: The overrides that distinguish it from the other jobs.
+        number: The job's index in the batch that the launcher receives.
+        label: The overrides that distinguish this job from the others.
         hydra_job_num: `hydra.job.num`, which counts across all batches.
     """
 
@@ -56,9 +56,9 @@ class Job:
 def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object] = lambda config: None) -> list[Job]:
     """Compose and validate all jobs of a sweep, each with a separate run folder.
 
-    `run.on_finished=refuse` becomes `skip`, so that repeating a sweep resumes it. Jobs that share a recipe (only
-    machine or
-    observation settings vary) get a name suffix. Every other job uses the same folder as the equivalent single run.
+    `run.on_finished=refuse` becomes `skip`, so that repeating a sweep resumes it. Jobs with the same recipe (the
+    settings that determine the results) would get the same run name, so their names get a suffix. Every other job uses
+    the same folder as the equivalent single run.
 
     Args:
         overrides: Hydra overrides; comma-separated values are swept.
@@ -71,7 +71,10 @@ def plan_sweep(overrides: Sequence[str], *, check: Callable[[RunConfig], object]
 
 
 def check_first_job(overrides: Sequence[str]) -> None:
-    """Raise the errors of `plan_sweep` if the first job of a grid is invalid; cheap for a valid sweep."""
+    """Report an invalid sweep early, before the launch package is imported.
+
+    Only the first job is composed. If it is invalid, all jobs are planned, which raises the errors of `plan_sweep`.
+    """
     if read_overrides(overrides).errors or get_selected_choices(overrides)["hydra/sweeper"] != "basic":
         return  # `launch.*`, `widen` and sweeper plugins need the launch package
     try:
@@ -135,27 +138,27 @@ def plan_jobs(
     earlier: Sequence[Job] = (),
     job_nums: Sequence[int] | None = None,
 ) -> list[Job]:
-    """Plan jobs from their overrides, which have the same keys; see `plan_sweep`.
+    """Plan jobs from one override list per job. All lists must have the same keys. See `plan_sweep`.
 
-    If an earlier release started the sweep with a default that has since been corrected, jobs that have not started
-    get that default too. The seeds of a recipe and the points of a grid then remain comparable.
+    If an older release started the sweep with a default that has since been corrected, jobs that have not started use
+    the old default too, so that all runs of the sweep remain comparable.
 
     Args:
-        earlier: Jobs of the same sweep that these jobs extend.
-        job_nums: Each job's `hydra.job.num`; by default they continue after `earlier`.
+        earlier: Previously planned jobs of the same sweep, which these jobs extend.
+        job_nums: Each job's `hydra.job.num`; by default the numbering continues after `earlier`.
     """
-    unset = keep_legacy_directories(expanded, is_sweep=True)
-    expanded = [[*job, *unset] for job in expanded]
+    unset_overrides = keep_legacy_directories(expanded, is_sweep=True)
+    expanded = [[*job, *unset_overrides] for job in expanded]
     labels = _build_labels(expanded)
     job_nums = job_nums or range(len(earlier), len(earlier) + len(expanded))
     jobs, errors = [], []
-    inherited = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
+    old_defaults = {default for job in earlier for default in uncorrected_defaults(job.config, job.overrides)}
     for number, (job, label) in enumerate(zip(expanded, labels, strict=True)):
         try:
             config = compose_config(job, job_num=job_nums[number])
             if legacy := find_legacy_run(config, job, suffix=_format_name_suffix(label), job_num=job_nums[number]):
                 config = legacy
-                inherited.update(uncorrected_defaults(legacy, job))
+                old_defaults.update(uncorrected_defaults(legacy, job))
             if config.run.on_finished == "refuse":
                 config = _replace_run_settings(config, on_finished="skip")
             check(config)
@@ -164,10 +167,10 @@ def plan_jobs(
             errors += [(f"job {number} ({label})", message) for message in error.messages]
     if errors:
         raise ConfigError(*merge_job_errors(errors, len(expanded), all_jobs_label="every job"))
-    warn_uncorrected(inherited)
+    warn_uncorrected(old_defaults)
     for index, planned in enumerate(jobs):
-        if inherited and not has_run(planned.config, suffix=_format_name_suffix(planned.label)):
-            config = with_defaults(planned.config, planned.overrides, inherited, job_num=planned.hydra_job_num)
+        if old_defaults and not has_run(planned.config, suffix=_format_name_suffix(planned.label)):
+            config = with_defaults(planned.config, planned.overrides, old_defaults, job_num=planned.hydra_job_num)
             config = _replace_run_settings(config, on_finished=planned.config.run.on_finished)
             jobs[index] = dataclasses.replace(planned, config=config)
     return _assign_unique_folders(jobs)
@@ -246,7 +249,10 @@ def _explain_shared_folder(a: Job, b: Job, jobs: Sequence[Job]) -> str:
 
 
 def _find_distinguishing_keys(jobs: Sequence[Job]) -> list[str]:
-    """Find one setting per sweep axis. For a group, pick a varying key that all its choices have, preferably `name`."""
+    """Find one setting per sweep axis whose value distinguishes the jobs.
+
+    For an axis over a config group, use a key that all jobs have and whose value varies, preferably `GROUP.name`.
+    """
     recipes = [select_settings(job.config, "recipe") for job in jobs]
     axes = [override.split("=")[0] for override in jobs[0].label.split(" ") if not override.startswith("run.name=")]
     common = set[str]().union(*recipes).intersection(*recipes).difference(axes)

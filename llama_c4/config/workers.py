@@ -1,4 +1,4 @@
-"""Queries about a configuration's packed workers and its per-worker settings."""
+"""Queries about packed workers (simulated decentralized training in one process) and per-worker settings."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def check_worker(topology: TopologyConfig, worker: int, *, source: object) -> No
 
 
 def check_single_model(topology: TopologyConfig, worker: int | None, *, source: object) -> None:
-    """Check that the selection is one model: an unpacked run, the mean of workers that mix, or a specific worker.
+    """Check that the selection is one model: an ordinary run, the mean of gossiping workers, or a specific worker.
 
     Raises:
         CheckpointError: The workers are independent and none is selected.

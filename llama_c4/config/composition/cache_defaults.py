@@ -21,20 +21,22 @@ SOURCE_PATHS_FILE = "places.json"
 SOURCE_PATH_KEYS = ("data.files", "data.validation_files", "data.tokenizer")
 """Settings that hold paths on the machine that prepared the cache."""
 SHARD_TOKENS = "data.shard_tokens"
-"""A property of the cache's files, so the cache's value takes precedence even over an override."""
+"""The shard size describes the cache's files, so the cache's value takes precedence even over an override."""
 
 
 def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict[str, Any]:
     """Read the settings that the cache in `data.cache_dir` determines.
 
+    A missing or corrupt cache provides no settings. That error is reported later, when the cache is opened.
+
     Args:
-        tree: The nested settings. A missing or corrupt cache gives no defaults here and is reported when it is opened.
-        explicit: Keys set by an override or by the file that names the cache. These keep the user's value, which is
-            checked against the cache later.
+        tree: The nested settings.
+        explicit: Keys set by an override or by the config file that sets `data.cache_dir`. These keep the user's value,
+            which is checked against the cache later.
 
     Returns:
-        Dotted key → value: all settings, including `data.name`, if `data.cache_dir` is explicit, and otherwise only the
-        shard size.
+        Dotted key → value. If `data.cache_dir` is in `explicit`, this includes every setting that the cache records,
+        such as `data.name`. Otherwise it includes only the shard size.
     """
     try:
         folder = Path(get_dotted(tree, "data.cache_dir"))
@@ -44,12 +46,11 @@ def read_cache_defaults(tree: dict[str, Any], explicit: Collection[str]) -> dict
         return {}
     if "data.cache_dir" not in explicit:
         settings = {key: value for key, value in settings.items() if key == SHARD_TOKENS}
-    kept = {key for key in SOURCE_PATH_KEYS if _is_local_path(key, get_dotted(tree, key))} | set(explicit) - {
-        SHARD_TOKENS
-    }
-    if "data.tokenizer" in kept:  # a revision belongs to its tokenizer
-        kept.add("data.tokenizer_revision")
-    return {key: value for key, value in settings.items() if key not in kept}
+    user_keys = {key for key in SOURCE_PATH_KEYS if _is_local_path(key, get_dotted(tree, key))}
+    user_keys |= set(explicit) - {SHARD_TOKENS}
+    if "data.tokenizer" in user_keys:  # the cached revision applies only to the cached tokenizer
+        user_keys.add("data.tokenizer_revision")
+    return {key: value for key, value in settings.items() if key not in user_keys}
 
 
 def _is_local_path(key: str, value: Any) -> bool:

@@ -1,8 +1,8 @@
 """Turn a `DictConfig` that the user's own Hydra application composed into a `RunConfig`.
 
-Some defaults yield to explicit values: `training.total_tokens` replaces the default budget, for example. A merged
-config does not record where its values came from, so a value counts as explicit if the running application overrides
-its key or if no built-in file contains it.
+Some explicit values replace the default of another key. For example, setting `training.total_tokens` unsets the default
+`training.tokens_per_parameter`. A merged config does not record where its values came from, so a value counts as
+explicit if the running application overrides its key or if no built-in file sets the key to that value.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ logger = get_logger(__name__)
 
 
 def convert_dict_config(config: DictConfig) -> RunConfig:
-    """Validate a config without modifying it. Top-level keys other than our sections belong to the application.
+    """Convert and validate a config without modifying it. Top-level keys that the application adds are ignored.
 
     Raises:
-        ConfigError: With all errors.
+        ConfigError: The config is invalid. The message lists every error.
     """
     sections = [name for name in get_fields(RunConfig) if isinstance(OmegaConf.select(config, name), DictConfig)]
     if "preset" not in config and {"model", "optim", "run"} <= {*sections}:  # a run's resolved config.yaml
         tree, unresolved = resolve_settings(config, sections)
         if not unresolved:
             return restore_config(tree)
-    if absent := [name for name in get_fields(RunConfig) if name not in sections]:
+    if missing := [name for name in get_fields(RunConfig) if name not in sections]:
         raise ConfigError(
-            f"the config lacks the sections {', '.join(absent)}. Add `train` to its defaults list and "
+            f"the config lacks the sections {', '.join(missing)}. Add `train` to its defaults list and "
             "pkg://llama_c4.conf to hydra.searchpath; see docs/hydra.md."
         )
     config = copy.deepcopy(config)
@@ -61,7 +61,7 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     explicit = overridden | {
         key for key, value in values.items() if (key, format_value(value)) not in _list_built_in_values()
     }
-    _choose_alternatives(config, values, explicit)
+    _unset_replaced_defaults(config, values, explicit)
 
     names = [*sections, *filter(resembles_section, list_extra_nodes(config))]
     tree, unresolved = resolve_settings(config, names)
@@ -69,10 +69,10 @@ def convert_dict_config(config: DictConfig) -> RunConfig:
     if values.get("data.name") != "c4":  # not the default corpus
         explicit.add("data")
     if corpus := apply_cache_defaults(tree, unresolved, explicit):
-        default = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
-        kept = {name: value for name, value in container["data"].items() if value != default.get(name)}
+        default_data = flatten_keys(cast("Any", OmegaConf.to_container(compose_hydra([]).data)))
+        changed_data = {name: value for name, value in container["data"].items() if value != default_data.get(name)}
         data: Any = OmegaConf.to_container(compose_hydra([f"data={corpus}"]).data)
-        config.data = data | kept
+        config.data = data | changed_data
         return convert_dict_config(config)
     is_archive = tree["dynamics"].get("gradients") is not None  # no other choice of `dynamics` stores gradients
     choices = {CONTROL: "NAME", "dynamics": "archive" if is_archive else "", **(hydra.runtime.choices if hydra else {})}
@@ -88,17 +88,20 @@ def is_multirun_job() -> bool:
     return HydraConfig.initialized() and HydraConfig.get().mode == RunMode.MULTIRUN
 
 
-def _choose_alternatives(config: DictConfig, values: dict[str, Any], explicit: Collection[str]) -> None:
-    """Set defaults that explicit settings replace to null, and warn: the user may have chosen the default's value."""
+def _unset_replaced_defaults(config: DictConfig, values: dict[str, Any], explicit: Collection[str]) -> None:
+    """Set a default to null if an explicit setting is mutually exclusive with it.
+
+    This logs a warning, because the user may have set that key deliberately, to a value that equals a built-in one.
+    """
     values = {key: value for key, value in values.items() if value is not None}
     for key in sorted(values.keys() & explicit):
         for default in list_displaced_keys({key: values[key]}):
             if default in values and default not in explicit:
                 logger.warning(f"{key}={values[key]} replaces {default}={values.pop(default)}")
                 OmegaConf.update(config, default, None)
-    for meaning, keys in ALTERNATIVES.items():
+    for quantity, keys in ALTERNATIVES.items():
         if len(given := [f"{key}={values[key]}" for key in keys if key in values]) > 1:
-            raise ConfigError(f"{' and '.join(given)} each set {meaning}. Set all but one to null.")
+            raise ConfigError(f"{' and '.join(given)} each set {quantity}. Set all but one to null.")
 
 
 @cache

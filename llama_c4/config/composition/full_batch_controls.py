@@ -1,8 +1,9 @@
 """Control runs: mini-batch or fresh-data baselines whose settings are derived from a full-batch run.
 
-`control=NAME` is applied last. The overrides describe the full-batch run, and the control then changes its trainer,
-data, batch size and budget. The learning rate and schedule stay the same. Epoch length and logging interval scale with
-the budget, so all runs have the same number of evaluations and records.
+A full-batch run computes every gradient on the same training subset, the fixed set. The overrides describe that run.
+`control=NAME` is applied last and changes its trainer, data, batch size and budget. The learning rate and schedule stay
+the same. The epoch length and logging interval scale with the budget, so all runs have the same number of evaluations
+and log records.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class Control:
     data: Literal["fixed", "fresh"]
     """fixed repeats the fixed set; fresh makes one pass over the cache."""
     batch_tokens: PositiveInt | None
-    """Targets per update, unless training.batch_tokens is overridden. null uses the size of the fixed set."""
+    """Targets (predicted tokens) per update, unless training.batch_tokens is overridden. null uses the whole set."""
     match: Literal["targets", "updates"]
     """The quantity to match with the full-batch run: its number of targets or of updates."""
     budget: PositiveInt
@@ -58,32 +59,35 @@ def apply_control(
         messages = translate_validation_error(error, Control, settings)
         return [f"conf/control/{name}.yaml: {message}" for message in messages.values()]
     data, training = tree["data"], tree["training"]
-    full_batch = data.get("fixed_tokens")
-    if full_batch is None:
+    fixed_tokens = data.get("fixed_tokens")
+    if fixed_tokens is None:
         return [
             f"control={name}: needs a run on a fixed set, but data.fixed_tokens=null. "
             "Select experiment=full_batch or trainer=full_batch, or set data.fixed_tokens=NUMBER."
         ]
-    batch = training["batch_tokens"] if "training.batch_tokens" in overridden else control.batch_tokens or full_batch
-    if all(type(value) is int and value > 0 for value in (full_batch, batch)):
-        update_ratio = _scale_budget(training, control, batch_ratio=Fraction(batch, full_batch))
-        if "logging.log_every" not in overridden and type(every := tree["logging"]["log_every"]) is int:
-            tree["logging"]["log_every"] = math.ceil(every * update_ratio)
-        training["batch_tokens"] = batch
-        data["fixed_tokens"] = full_batch if control.data == "fixed" else None
+    batch_tokens = (
+        training["batch_tokens"] if "training.batch_tokens" in overridden else control.batch_tokens or fixed_tokens
+    )
+    if all(type(value) is int and value > 0 for value in (fixed_tokens, batch_tokens)):
+        update_ratio = _scale_budget(training, control, batch_ratio=Fraction(batch_tokens, fixed_tokens))
+        if "logging.log_every" not in overridden and type(log_every := tree["logging"]["log_every"]) is int:
+            tree["logging"]["log_every"] = math.ceil(log_every * update_ratio)
+        training["batch_tokens"] = batch_tokens
+        data["fixed_tokens"] = fixed_tokens if control.data == "fixed" else None
         tree["trainer"] = {"name": "stochastic"}
-        if control.data == "fresh" and "dynamics.token_losses" not in overridden:  # these need a fixed set
+        if control.data == "fresh" and "dynamics.token_losses" not in overridden:  # it needs a fixed set
             tree["dynamics"]["token_losses"] = None
     return []
 
 
 def drop_archive(tree: dict[str, Any], overridden: Collection[str], *, dynamics: str) -> None:
-    """Turn off the dynamics archive and epoch checkpoints that a control inherits, in place.
+    """Stop a control run from saving the gradients, updates and epoch checkpoints that its full-batch run saves.
 
-    A control can have many times the updates of its full-batch run, so its archive would take terabytes.
+    A control can have many times more updates than its full-batch run, so these files would take terabytes.
 
     Args:
-        overridden: Keys and config groups given on the command line; these are kept.
+        tree: Nested settings; modified in place.
+        overridden: Keys and config groups given on the command line, which keep their values.
         dynamics: The selected file of the `dynamics` group.
     """
     if dynamics == "archive" and "dynamics" not in overridden:
@@ -104,12 +108,12 @@ def _scale_budget(training: dict[str, Any], control: Control, *, batch_ratio: Fr
     Returns:
         The ratio of the control's number of updates to the full-batch run's.
     """
-    targets = control.budget * (batch_ratio if control.match == "updates" else Fraction(1))
-    for keys, factor in ((_TARGET_KEYS, targets), (_UPDATE_KEYS, targets / batch_ratio)):
+    target_ratio = control.budget * (batch_ratio if control.match == "updates" else Fraction(1))
+    for keys, factor in ((_TARGET_KEYS, target_ratio), (_UPDATE_KEYS, target_ratio / batch_ratio)):
         for key in keys:
             if type(training[key]) is int:
                 training[key] = math.ceil(training[key] * factor)
     for key in _PER_PARAMETER_KEYS:
         if type(training[key]) in (int, float):
-            training[key] = float(training[key] * targets)
-    return targets / batch_ratio
+            training[key] = float(training[key] * target_ratio)
+    return target_ratio / batch_ratio

@@ -1,7 +1,7 @@
-"""Compose a command's config with Hydra: its defaults list, then its value overrides.
+"""Compose a command's config with Hydra: first its defaults list, then its value overrides.
 
-Hydra merges the defaults list once per set of group choices, and each job applies its values to a copy. Merging takes
-over ten times as long as everything else that planning does for a job.
+The merged defaults list is cached per set of group choices, and each job of a sweep applies its values to a copy.
+Merging takes over ten times as long as the rest of planning a job.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class MergedDefaults:
         return {path: path.stat().st_mtime_ns for path in self._user_paths if path.exists()}
 
 
-_merged: dict[tuple[object, ...], MergedDefaults] = {}
+_merge_cache: dict[tuple[object, ...], MergedDefaults] = {}
 
 
 @dataclass
@@ -76,9 +76,12 @@ class Composition:
     """A command's config, composed from its valid overrides so that all errors can be reported together.
 
     Attributes:
-        config: Unresolved, with the `hydra` node.
+        request: The parsed overrides.
+        defaults: The merged defaults list, without value overrides.
+        config: The unresolved config, including the `hydra` node.
         applied: Dotted key → the unparsed value, for the task overrides that were applied.
         missing_groups: Groups that keep their default because the requested file does not exist.
+        errors: A message for each override that could not be applied.
     """
 
     request: Request
@@ -97,7 +100,7 @@ class Composition:
 
 
 def compose_hydra(overrides: Sequence[str], *, job_num: int | None = None) -> DictConfig:
-    """Return the config of `compose_command`, or raise ConfigError with all its errors."""
+    """Compose a config as `compose_command` does, but raise ConfigError if there are any errors."""
     composition = compose_command(overrides, job_num=job_num)
     if composition.errors:
         raise ConfigError(*composition.errors)
@@ -108,7 +111,9 @@ def compose_command(overrides: Sequence[str], *, job_num: int | None = None) -> 
     """Compose a new config. Overrides with several values are skipped, as in the config that Hydra gives a sweeper.
 
     Args:
+        overrides: The command's overrides.
         job_num: `hydra.job.num` for a job of a sweep; None otherwise.
+
     Raises:
         ConfigError: A config file is invalid.
     """
@@ -157,8 +162,8 @@ def merge_defaults(request: Request) -> tuple[MergedDefaults, dict[str, str]]:
 def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaults:
     overrides = [choice.for_hydra for choice in choices]
     key, source = (*overrides, *folders), " ".join(overrides)
-    if key in _merged and not _merged[key].is_stale():
-        return _merged[key]
+    if key in _merge_cache and not _merge_cache[key].is_stale():
+        return _merge_cache[key]
     with initialize_hydra(folders) as log:
         try:
             config = compose("train", overrides=overrides, return_hydra_config=True)
@@ -174,21 +179,24 @@ def _merge(choices: Iterable[Override], folders: Sequence[Path]) -> MergedDefaul
             raise ConfigError(*hints or [_explain_failure(source, error)]) from error
     if any(re.search("=_", override) for override in overrides if override.split("=")[0] in group_choices()):
         raise ConfigError(f"{source}: a file whose name starts with _ can only be included by other files")
-    absent = [name for name in get_fields(RunConfig) if name not in config.keys()]  # noqa: SIM118
+    missing_groups = [name for name in get_fields(RunConfig) if name not in config.keys()]  # noqa: SIM118
     unset = [f"hydra/{name}" for name in config.hydra if OmegaConf.is_missing(config.hydra, name)]
-    absent += [group for group in unset if not config.hydra.runtime.choices.get(group)]
-    if errors := [*check_files(log.loaded), *(f"{source}: {name} is required. Select {name}=NAME." for name in absent)]:
+    missing_groups += [group for group in unset if not config.hydra.runtime.choices.get(group)]
+    if errors := [
+        *check_files(log.loaded),
+        *(f"{source}: {name} is required. Select {name}=NAME." for name in missing_groups),
+    ]:
         raise ConfigError(*errors)
     _reapply_plugin_files(config, log)
-    _merged[key] = MergedDefaults(config, log)
-    return _merged[key]
+    _merge_cache[key] = MergedDefaults(config, log)
+    return _merge_cache[key]
 
 
 def _reapply_plugin_files(config: DictConfig, log: FileLog) -> None:
-    """Let `# @package _global_` files of Hydra's groups, such as a lab's launcher, override the built-in defaults.
+    """Let `# @package _global_` files in Hydra's groups, such as a custom launcher, override the built-in defaults.
 
-    Hydra merges them before train.yaml, which would silently reset keys such as `hydra.sweep.dir`. Experiments, sweeps
-    and the user's other files still take precedence.
+    Hydra merges these files before train.yaml, which would silently reset keys such as `hydra.sweep.dir`. Experiments,
+    sweeps and the user's other files still take precedence.
     """
     defaults, explicit = set[str](), set[str]()
     for file in (file for file in log.loaded if file.group != "hydra"):

@@ -45,9 +45,9 @@ class LoadedFile:
     """A YAML file that Hydra has read.
 
     Attributes:
-        group: Its top-level config group.
+        group: The file's top-level config group.
         package: The dotted key under which its settings are merged; empty for `_global_`.
-        defaults: Its defaults list, unchecked.
+        defaults: The file's defaults list, not validated.
         settings: Full dotted key → unresolved value.
     """
 
@@ -74,7 +74,7 @@ class _SchemaFreeResult(ConfigResult):
     """A file that Hydra must not validate against an installed plugin's schema of the same name."""
 
     def __setattr__(self, name: str, value: Any) -> None:
-        # Hydra skips that validation for a schema source, but resets the flag after loading.
+        # Hydra skips schema validation if is_schema_source is true, but resets the flag after loading, so force it.
         super().__setattr__(name, True if name == "is_schema_source" else value)
 
 
@@ -137,7 +137,7 @@ class YamlFolder(ConfigSource):
         for entry in defaults if isinstance(defaults, list) else ():
             if isinstance(entry, dict):  # YAML reads the choice `off` as false
                 entry.update({key: "off" for key, value in entry.items() if value is False})
-        # A file that sets the budget in one unit replaces the unit of the files it extends.
+        # Unset mutually exclusive keys, so that a file can give the budget in a different unit than a file it extends.
         for key in list_displaced_keys(
             {key: value for key, value in flatten_keys(tree, prefix).items() if value is not None}
         ):
@@ -147,12 +147,12 @@ class YamlFolder(ConfigSource):
             log.loaded.append(LoadedFile(path, group, package, defaults, settings))
         if tree != OmegaConf.to_container(config, resolve=False):
             config = OmegaConf.create(tree)
-        result = _SchemaFreeResult if config_path.startswith("hydra/launcher/submitit_") else ConfigResult
-        return result(self.provider, self.full_path(), config, {"package": header})
+        result_class = _SchemaFreeResult if config_path.startswith("hydra/launcher/submitit_") else ConfigResult
+        return result_class(self.provider, self.full_path(), config, {"package": header})
 
     def _find(self, config_path: str) -> Path:
         name = config_path.removesuffix(".yaml")
-        # Many labs already have a hydra/launcher/slurm.yaml, which replaces the built-in file.
+        # A user's launcher file, such as an existing hydra/launcher/slurm.yaml, replaces a built-in file of that name.
         replacements = [folder / f"{name}.yaml" for folder in self.folders if name.startswith("hydra/launcher/")]
         return next(filter(Path.is_file, replacements), None) or find_choice_file(Path(self.path), name)
 
@@ -160,9 +160,9 @@ class YamlFolder(ConfigSource):
         """Reject a user's file that is shadowed by a built-in file of the same name, unless the two are identical."""
         if Path(self.path) in self.folders or config_path.rpartition("/")[0].split("/")[0] not in group_choices():
             return
-        for other in (folder / f"{config_path.removesuffix('.yaml')}.yaml" for folder in self.folders):
-            if other.is_file() and other.read_bytes() != path.read_bytes():
-                raise ConfigError(f"{other} would never be read, because a built-in file has that name. Rename it.")
+        for user_file in (folder / f"{config_path.removesuffix('.yaml')}.yaml" for folder in self.folders):
+            if user_file.is_file() and user_file.read_bytes() != path.read_bytes():
+                raise ConfigError(f"{user_file} would never be read, because a built-in file has that name. Rename it.")
 
 
 @lru_cache(maxsize=256)  # a sweep over config groups reads most files once per combination
@@ -193,7 +193,7 @@ def read_package(text: str) -> str | None:
 
 
 class SearchPath(SearchPathPlugin):
-    """Extend the search path of any Hydra application whose primary config folder is ours."""
+    """Extend the search path of any Hydra application whose primary config folder is this package's `conf/`."""
 
     def manipulate_search_path(self, search_path: ConfigSearchPath) -> None:
         log = _log.get()
@@ -215,7 +215,8 @@ def get_version_base_kwargs() -> dict[str, str]:
 @contextmanager
 def initialize_hydra(folders: Sequence[Path]) -> Iterator[FileLog]:
     """Initialize Hydra with the built-in and the user's config folders, and restore the caller's Hydra afterwards."""
-    for plugin in (YamlFolder, SearchPath):  # each time: launchers call Singleton.set_state, which forgets them
+    # Register on every call: launchers call Singleton.set_state, which discards registered plugins.
+    for plugin in (YamlFolder, SearchPath):
         Plugins.instance().register(plugin)
     instances = Singleton._instances  # Hydra has no public way to nest applications
 

@@ -18,16 +18,16 @@ from llama_c4.config.composition.hydra_files import LoadedFile
 from llama_c4.config.composition.interpolation import explain_unresolved, read_unresolved
 from llama_c4.config.dotted_keys import flatten_keys
 from llama_c4.config.errors import ConfigError
-from llama_c4.config.formatting import to_hydra_value as typed_value
+from llama_c4.config.formatting import to_hydra_value
 from llama_c4.config.overrides.parser import SWEEP_PARAMS, Override, Request, read_overrides
 
 UNSET_DIR = "."
-"""Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`: `run.*` determines the run folder."""
+"""Default of `hydra.run.dir`, `hydra.sweep.dir` and `hydra.sweep.subdir`. It leaves the run folder to `run.*`."""
 RUN_DIRS, SWEEP_DIRS = ("hydra.run.dir",), ("hydra.sweep.dir", "hydra.sweep.subdir")
 _READ_ONLY = re.compile(r"hydra\.(runtime|overrides|defaults|aliases|job\.(id|num|config_name|override_dirname))\b")
 _READ_ONLY_REASON = "is set by Hydra and cannot be changed. Remove it."
 _PLUGINS = ("hydra.launcher", "hydra.sweeper")
-"""Nodes whose keys the selected plugin validates."""
+"""Nodes whose keys are validated by the selected plugin."""
 
 
 def check_files(files: Iterable[LoadedFile]) -> list[str]:
@@ -46,7 +46,7 @@ def _check_environment(names: Iterable[object]) -> list[str]:
 
 
 def apply_hydra_override(config: DictConfig, override: Override) -> None:
-    """Apply an override of a `hydra.*` setting; raises ConfigError unless Hydra's schema accepts it."""
+    """Apply an override of a `hydra.*` setting. Raise ConfigError if Hydra's schema rejects it."""
     key, text = override.key, override.text
     if override.is_sweep:
         fix = "Choose one value." if override.is_group else f"Quote text with commas: {key}='\"{override.value}\"'"
@@ -63,12 +63,12 @@ def apply_hydra_override(config: DictConfig, override: Override) -> None:
         raise ConfigError(f"{text}: this is a config group. Use {key.replace('.', '/')}={override.value}.")
     if key.startswith(f"{SWEEP_PARAMS}."):  # the keys of this dictionary contain dots
         key, value = SWEEP_PARAMS, {key.removeprefix(f"{SWEEP_PARAMS}."): value}
-    is_open = key.startswith(tuple(f"{node}." for node in (*_PLUGINS, "hydra.job.env_set")))
+    allows_new_keys = key.startswith(tuple(f"{node}." for node in (*_PLUGINS, "hydra.job.env_set")))
     OmegaConf.set_struct(config.hydra, not override.prefix)  # `+` extends dictionaries, but not Hydra's dataclasses
     try:
         if key == SWEEP_PARAMS and config.hydra.sweeper.get("params") is None:
             config.hydra.sweeper.params = {}  # OmegaConf cannot merge into a null dictionary
-        OmegaConf.update(config, key, value, force_add=is_open)
+        OmegaConf.update(config, key, value, force_add=allows_new_keys)
     except (ConfigAttributeError, ConfigKeyError) as error:
         hydra_settings = flatten_keys({"hydra": OmegaConf.to_container(config.hydra)})
         similar = get_close_matches(key, hydra_settings, n=1, cutoff=0.8)
@@ -113,7 +113,8 @@ def fill_runtime(config: DictConfig, request: Request, job_num: int | None) -> l
     except OmegaConfBaseException as error:
         return [f"{error.full_key}: {str(error).splitlines()[0]}"]
     if keys := _find_set_dirs(config, is_sweep=job_num is not None):
-        with suppress(ConfigError):  # `apply_directories` reports it; a sweeper's config may lack the swept values
+        # `apply_directories` reports this error for jobs. A sweeper's config may lack the swept values.
+        with suppress(ConfigError):
             hydra.runtime.output_dir = str(Path(*(_resolve_dir(config, key) for key in keys)).absolute())
     return errors
 
@@ -129,13 +130,15 @@ def format_override_dirname(style: DictConfig, task: Iterable[str]) -> str:
 def apply_directories(
     config: DictConfig, run: dict[str, Any], request: Request, applied: Mapping[str, str], *, is_sweep: bool
 ) -> None:
-    """Set `run.output_dir` and `run.name` from Hydra's directories, where those are set.
+    """Set `run.output_dir` and `run.name` from `hydra.run.dir`, or from `hydra.sweep.*` in a sweep, if those are set.
 
-    An override of `run.*` takes precedence over a directory from a file, unless one interpolates the other.
+    A command-line override of `run.*` takes precedence over a Hydra directory from a config file, unless either value
+    interpolates the other.
 
     Args:
         run: The resolved `run` section; changed in place.
         applied: Dotted key → unparsed value of the task overrides.
+
     Raises:
         ConfigError: A directory cannot be resolved, or two overrides contradict each other.
     """
@@ -167,15 +170,15 @@ def apply_directories(
 
 
 def pin_timestamps(config: DictConfig, *, is_sweep: bool) -> list[str]:
-    """Return overrides that replace `${now:...}` in Hydra's directories, so that a later command finds the runs."""
+    """Return overrides that replace `${now:...}` in Hydra's directories by its value, so that the runs can resume."""
     timestamps, pinned = OmegaConf.get_cache(config)["now"], []
     for key, template in _find_set_dirs(config, is_sweep=is_sweep).items():
         with suppress(ConfigError):
             resolved, value = str(_resolve_dir(config, key)), template
             for arguments, text in timestamps.items():
                 value = value.replace(f"${{now:{arguments[0]}}}", text)
-            if any(text in resolved for text in timestamps.values()):  # also through another key
-                pinned.append(f"{key}={typed_value(resolved if value == template else value)}")
+            if any(text in resolved for text in timestamps.values()):  # the timestamp may come from another key
+                pinned.append(f"{key}={to_hydra_value(resolved if value == template else value)}")
     return pinned
 
 
@@ -195,7 +198,7 @@ def _resolve_dir(config: DictConfig, key: str) -> Path:
 
 
 def check_mode(request: Request, *, is_sweep: bool) -> list[str]:
-    """List errors for `hydra` overrides that have no effect when training a single run or a sweep."""
+    """List errors for `hydra` overrides that do not apply to the current mode (single run or sweep)."""
     errors = []
     for override in request.hydra:
         node = override.key.replace("/", ".").split(".")[:2][-1]

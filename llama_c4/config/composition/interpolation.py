@@ -21,8 +21,9 @@ def resolve_settings(
     Args:
         names: The top-level keys to convert; None for all.
         prefix: The config's own dotted key, with a trailing dot.
+
     Returns:
-        The resolved settings, and dotted key → reason for those that have no value.
+        The resolved settings, and dotted key → reason for each setting that could not be resolved.
     """
     tree: dict[str, Any] = {}
     unresolved: dict[str, str] = {}
@@ -30,14 +31,15 @@ def resolve_settings(
     for name in map(str, raw_values) if names is None else names:
         key, value = f"{prefix}{name}", raw_values.get(name, MISSING)
         if isinstance(value, int | float | str | None) and value != MISSING and "${" not in str(value):
-            tree[name] = coerce_value(key, value)  # most values; OmegaConf's lookup would dominate planning a sweep
+            # Fast path for plain values: OmegaConf's lookup would dominate the time to plan a sweep.
+            tree[name] = coerce_value(key, value)
             continue
         try:
             is_interpolation = name in raw_values and OmegaConf.is_interpolation(config, name)
             value = _resolve_interpolation(config, name) if is_interpolation else config[name]
             if isinstance(value, DictConfig):
-                tree[name], inner = resolve_settings(value, prefix=f"{key}.")
-                unresolved |= inner
+                tree[name], nested_unresolved = resolve_settings(value, prefix=f"{key}.")
+                unresolved |= nested_unresolved
             elif value is None and is_interpolation and (source := _find_null_source(config, name, key)):
                 unresolved[key] = f"it interpolates {source}, which is null. Set {source}=VALUE."
             else:
@@ -76,7 +78,10 @@ def read_unresolved(config: DictConfig, name: str) -> Any:
 
 
 def _find_null_source(config: DictConfig, name: str, key: str) -> str | None:
-    """Return the key that a null setting interpolates, or None if the setting may get null from a user's variable."""
+    """Return the key that a setting interpolates, to report that the interpolation resolved to null.
+
+    Return None if null is acceptable: the setting is nullable and the value comes from a user-defined variable.
+    """
     source = str(read_unresolved(config, name)).strip("${}")
     is_nullable = key not in leaves() or any(type(None) in leaf.types for leaf in leaves()[key])
     if is_nullable and source not in leaves() and not source.startswith(("preset.", "hydra:")):
@@ -90,7 +95,7 @@ def explain_unresolved(key: str, error: OmegaConfBaseException) -> str:
     if reason.endswith("interpolation type env"):
         return f"{reason}. Write ${{oc.env:NAME}} instead of ${{env:NAME}}."
     if "preset." in reason:
-        return f"the selected model has no default recipe. Select model=SIZE, or set {key}=VALUE."
+        return f"the selected model has no default hyperparameters. Select model=SIZE, or set {key}=VALUE."
     if isinstance(error, InterpolationToMissingValueError):
         source = reason.split()[-1]
         return f"it interpolates {source}, which is missing. Set {source}=VALUE."

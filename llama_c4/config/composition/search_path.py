@@ -1,7 +1,7 @@
-"""User config directories, given among the overrides as `--config-dir=DIR` or Hydra's `hydra.searchpath`.
+"""The user's config directories, which are passed in the override list as `--config-dir=DIR` or `hydra.searchpath`.
 
 Such a directory is laid out like `conf/`: `experiment=mine` selects `DIR/experiment/mine.yaml`, and `sweep=mine`
-selects `DIR/sweep/mine.yaml`. Campaign files are in `DIR` itself.
+selects `DIR/sweep/mine.yaml`. Campaign (multi-stage sweep) files are in `DIR` itself.
 """
 
 from __future__ import annotations

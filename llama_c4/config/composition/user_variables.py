@@ -28,19 +28,24 @@ def list_extra_nodes(config: DictConfig) -> list[str]:
 
 
 def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
-    """Accept extra nodes that are interpolated somewhere, come from a custom group, or were added with `+`.
+    """Check the top-level keys that this package does not define.
+
+    Such a node is accepted if it is interpolated somewhere. It is also accepted if it comes from a custom config group
+    or was added with `+`, unless its name resembles a built-in setting.
 
     Returns:
-        The other nodes, which validation reports as unknown settings, and errors in the accepted ones.
+        The names of the rejected nodes, which validation reports as unknown settings, and the error messages for the
+        accepted nodes.
     """
     names = list_extra_nodes(composition.config)
     if not names:
         return [], []
     files, request = composition.defaults.files, composition.request
-    # Files count even where an override replaces the interpolation.
+    # An interpolation in a config file counts as a use even if it is overridden.
     settings = [item for file in files for item in file.settings.items()]
     settings += [(override.key, override.value) for override in (*request.task, *request.hydra)]
-    # `seed`, used only in a folder name, would label runs with a seed that they do not have.
+    # A variable named like a setting that affects results does not count as used if only run names or logging refer to
+    # it. For example, a top-level `seed` would label the runs without setting runtime.seed.
     recipe_names = {key.rpartition(".")[2] for key, (leaf, *_) in leaves().items() if leaf.kind == "recipe"}
     referenced = {
         name
@@ -71,7 +76,8 @@ def check_extra_nodes(composition: Composition) -> tuple[list[str], list[str]]:
             f"{file.path}: {key} has no effect. Start the file with `# @package _global_`."
             for file in group_files
             for key in file.settings
-            if (inner := key.removeprefix(f"{file.package}.")) in leaves() or inner.startswith(("hydra.", "launch."))
+            if (relative_key := key.removeprefix(f"{file.package}.")) in leaves()
+            or relative_key.startswith(("hydra.", "launch."))
         ]
         errors += misplaced[:1]
         if not misplaced:
@@ -89,6 +95,6 @@ def _resembles_setting(name: str) -> bool:
     return name in reserved or resembles_section(name)
 
 
-@cache  # once, not for each job
+@cache  # warn once per sweep instead of once per job
 def _warn_unused(name: str) -> None:
     logger.warning(f"no setting refers to `{name}`, so it is recorded but does not affect training")

@@ -11,8 +11,8 @@ from llama_c4.config.errors import ConfigError
 from llama_c4.config.fields import branches, leaves, nullable_branches
 
 
-def complete_override(prefix: str, before: Sequence[str] = ()) -> list[str]:
-    """List the completions of a partial override. The arguments in `before` may name user config directories.
+def complete_override(prefix: str, previous_args: Sequence[str] = ()) -> list[str]:
+    """List the completions of a partial override. The arguments in `previous_args` may name user config directories.
 
     `mo` → `model=`, `model.`; `model=5` → `model=50m`, `model=500m`; `lr_schedule.w` → the matching keys with `=`;
     `runtime.compile=` → its valid values.
@@ -20,14 +20,14 @@ def complete_override(prefix: str, before: Sequence[str] = ()) -> list[str]:
     plus = prefix[: len(prefix) - len(prefix.lstrip("+"))]
     partial = prefix.removeprefix(plus)
     key, equals, _ = partial.partition("=")
-    candidates = [f"{key}={value}" for value in _list_values(key, before)] if equals else _list_keys(key)
+    candidates = [f"{key}={value}" for value in _list_values(key, previous_args)] if equals else _list_keys(key)
     return [plus + candidate for candidate in candidates if candidate.startswith(partial)]
 
 
-def _list_values(key: str, before: Sequence[str]) -> list[str]:
+def _list_values(key: str, previous_args: Sequence[str]) -> list[str]:
     if key in group_choices():
         folders = []
-        for argument in split_config_dirs(before)[0]:
+        for argument in split_config_dirs(previous_args)[0]:
             with suppress(ConfigError):
                 folders += parse_config_dirs(argument)
         return list(list_choices(key, folders))

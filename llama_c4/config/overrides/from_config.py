@@ -30,13 +30,13 @@ def to_overrides(config: RunConfig) -> list[str]:
     choices = _infer_choices(config)
     defaults, settings = flatten_keys(compose_defaults(choices)), flatten_keys(dataclasses.asdict(cast("Any", config)))
     if defaults.get("training.micro_batch_size") != config.training.micro_batch_size:
-        defaults[FIT_MICRO_BATCH] = False  # the default once the size is an override
+        defaults[FIT_MICRO_BATCH] = False  # overriding micro_batch_size turns off automatic fitting
     if _LEGACY_WANDB_DEFAULTS.items() <= settings.items():  # stored by an earlier release, not chosen by the user
         settings |= {key: defaults[key] for key in _LEGACY_WANDB_DEFAULTS}
     changed = [key for key, value in settings.items() if key not in defaults or not _is_same(defaults[key], value)]
-    implied = list_displaced_keys({key: settings[key] for key in changed if settings[key] is not None})
-    kept = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in implied]
-    overrides = [*choices, *(format_override(key, settings[key]) for key in kept)]
+    unset_implicitly = list_displaced_keys({key: settings[key] for key in changed if settings[key] is not None})
+    override_keys = [key for key in changed if not key.startswith(_FOLDER_KEYS) and key not in unset_implicitly]
+    overrides = [*choices, *(format_override(key, settings[key]) for key in override_keys)]
     composed = flatten_keys(dataclasses.asdict(cast("Any", compose_config(overrides, follows_cache=False))))
     mismatched = [
         key for key, value in settings.items() if not key.startswith(_FOLDER_KEYS) and composed.get(key) != value

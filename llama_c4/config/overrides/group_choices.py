@@ -16,7 +16,7 @@ from llama_c4.config.overrides.aliases import resolve_alias
 from llama_c4.config.overrides.parser import Override
 from llama_c4.config.schema import RunConfig
 
-# For variant names without a file: the choice to select before overriding `GROUP.name`.
+# Group → the choice to select for variants that have no file of their own and are set with `GROUP.name`.
 STARTING_CHOICES = {"topology": "packed4_awc"}
 PLUGIN_PACKAGES = {
     "optuna": "'llama-c4[optuna]'",
@@ -30,10 +30,10 @@ _ENTRY = re.compile(r"(override )?\s*/?(\w+)\s*[:=]\s*([^\s_/$\[][^/.]*)")
 
 
 def explain_choice(choice: Override, folders: Sequence[Path] = ()) -> str | None:
-    """Explain an invalid choice of a built-in group; None if it is valid or Hydra's own message is sufficient."""
+    """Explain an invalid choice of a built-in group. Return None if it is valid or Hydra's message is sufficient."""
     group, value = choice.key, choice.value.strip().strip("'\"")
     if (name := group.partition("@")[0]) != group and name in group_choices():
-        return f"{choice.text}: the package of this group is fixed. Use {name}={value}."
+        return f"{choice.text}: a built-in group cannot be moved to another package. Use {name}={value}."
     if "/" in group and not choice.is_hydra and not any((folder / name).is_dir() for folder in folders):
         return f"{choice.text}: unknown config group {name}. Available: {', '.join(sorted(group_choices()))}."
     if group not in group_choices() or value.startswith("["):
@@ -125,8 +125,12 @@ def _suggest_choice(group: str, value: str, choices: Sequence[str]) -> str:
         return f"; use {format_variant_overrides(group, value)}"
     if similar := _find_nearest_sizes(value, choices) or get_close_matches(value, [*choices, *names], n=1):
         return f"; did you mean {' or '.join(format_variant_overrides(group, name) for name in similar)}?"
-    name_only = [name for name in names if name not in choices]
-    return f"; with {group}={STARTING_CHOICES[group]}, also {group}.name={'|'.join(name_only)}" if name_only else ""
+    variants_without_file = [name for name in names if name not in choices]
+    return (
+        f"; with {group}={STARTING_CHOICES[group]}, also {group}.name={'|'.join(variants_without_file)}"
+        if variants_without_file
+        else ""
+    )
 
 
 def _find_nearest_sizes(value: str, choices: Sequence[str]) -> list[str]:

@@ -10,7 +10,7 @@ from llama_c4.config.conf_files import CONTROL, LAUNCH, WIDEN, group_choices
 from llama_c4.config.fields import branches, is_text_key, leaves, nullable_branches, to_schema_key
 from llama_c4.config.formatting import find_confusable_characters, reveal_confusable_characters
 
-# Key of `preset` → the setting that interpolates it.
+# Key of the `preset` node (defaults of a model size or topology) → the setting that interpolates it.
 PRESET_KEYS = {
     "lr": "optim.lr",
     "beta1": "optim.beta1",
@@ -33,7 +33,7 @@ def explain_spaces(arguments: Sequence[str]) -> list[str]:
 def explain_syntax(text: str, key: str, error: Exception) -> str:
     """Explain why Hydra or OmegaConf could not parse an override."""
     if "=" not in text:
-        return f"{text}: expected KEY=VALUE. Use {_complete_bare(text)}."
+        return f"{text}: expected KEY=VALUE. Use {_suggest_full_override(text)}."
     if not re.fullmatch(r"[\w-]+([./@][\w-]+)*", key, re.ASCII):
         return f"{text}: {key!r} is not a valid key. Use GROUP=CHOICE or a dotted key such as optim.lr=0.001."
     if text.endswith("\r"):
@@ -53,7 +53,7 @@ def explain_syntax(text: str, key: str, error: Exception) -> str:
     return f"{text}: cannot parse the value ({reason}). Use {fix}."
 
 
-def _complete_bare(argument: str) -> str:
+def _suggest_full_override(argument: str) -> str:
     for group, names in group_choices().items():
         if argument in (group, *names):
             return f"{group}={argument if argument in names else '|'.join(names)}"
@@ -61,7 +61,7 @@ def _complete_bare(argument: str) -> str:
 
 
 def explain_unassignable(key: str) -> str | None:
-    """Explain why a key takes no value, or return None. Unknown keys are left to validation against the schema."""
+    """Explain why a key cannot be overridden, or return None. Unknown keys are left to schema validation."""
     root, _, name = key.partition(".")
     if root == LAUNCH:
         return "launch.* applies only to sweeps. Add -m hydra/launcher=submitit_slurm, or remove the override."
@@ -81,16 +81,19 @@ def explain_unassignable(key: str) -> str | None:
 def suggest_keys(key: str) -> str:
     """Suggest settings for a mistyped key, joined by `or`; empty if none is similar."""
     candidates = [*leaves(), *group_choices()]
-    last = key.rsplit(".", 1)[-1]
-    same_name = [k for k in candidates if k.rsplit(".", 1)[-1] == last]
+    name = key.rsplit(".", 1)[-1]
+    same_name = [k for k in candidates if k.rsplit(".", 1)[-1] == name]
     keys_by_name = {k.rsplit(".", 1)[-1]: k for k in candidates}
-    similar_name = [keys_by_name[e] for e in get_close_matches(last, keys_by_name, n=2, cutoff=0.75)]
+    similar_name = [keys_by_name[e] for e in get_close_matches(name, keys_by_name, n=2, cutoff=0.75)]
     nearest = get_close_matches(key, same_name, n=1, cutoff=0.85)  # Adam's parameter groups share their key names
     return " or ".join(nearest or same_name[:3] or get_close_matches(key, candidates, n=2, cutoff=0.75) or similar_name)
 
 
 def explain_sweep(key: str, value: str, *, has_workers: bool = False) -> str:
-    """Explain an override with several values in a single run, which may have packed workers."""
+    """Explain that an override has several values in a single run.
+
+    If `has_workers` is true, the run simulates several workers, so the user may have meant a per-worker list.
+    """
     variants = leaves().get(key, ())
     fixes = ["add -m to run one job per value"]
     if any(int in leaf.types for leaf in variants) and re.fullmatch(r"\d{1,3}(,\d{3})+", value):

@@ -117,7 +117,7 @@ class Request:
 
     @property
     def displaced(self) -> list[str]:
-        """The keys that become null because an alternative is set, such as another unit of the budget."""
+        """The keys that become null because a mutually exclusive key is set, such as the budget in another unit."""
         values = {key: o.value.strip() for key, o in self.values.items()}
         return list_displaced_keys({key: None if value.lower() == "null" else value for key, value in values.items()})
 
@@ -140,8 +140,10 @@ def read_overrides(arguments: Iterable[str]) -> Request:
     if errors:
         request.errors += explain_spaces(texts) or errors
     for section in sorted(nullable_branches() & request.values.keys()):
-        inside = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
-        request.errors += [f"{text}: {request.values[section].text} also sets it. Remove one." for text in inside]
+        nested_overrides = [override.text for key, override in request.values.items() if key.startswith(f"{section}.")]
+        request.errors += [
+            f"{text}: conflicts with {request.values[section].text}. Remove one of them." for text in nested_overrides
+        ]
     return request
 
 
@@ -170,7 +172,7 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     prefix, key = head.removesuffix(key), key.strip()
     if prefix == "~" and equals:
         raise ConfigError(f"{text}: a deletion takes no value. Use ~{key}.")
-    # Hydra accepts an empty key, and a carriage return inside the quotes that text gets.
+    # Check these here: Hydra would accept an empty key, and a carriage return inside a value that we have quoted.
     if not key or (prefix != "~" and not equals) or text.endswith("\r"):
         raise ConfigError(explain_syntax(text, key, ValueError()))
 
@@ -183,7 +185,9 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
     if value[:1] != "{" and (is_built_in or re.search("[/@]", key) or any(map(Path.is_dir, group_dirs))):
         prefix = "~" if prefix == "~" or value == "null" else "" if is_built_in else prefix[:1]
         return Override(text, key, value.removesuffix(".yaml"), prefix, is_group=True)
-    if prefix == "~" and (key in leaves() or key in nullable_branches()):  # every setting exists, so it becomes null
+    if prefix == "~" and (
+        key in leaves() or key in nullable_branches()
+    ):  # schema keys cannot be deleted, so set it to null
         return Override(text, key, "null")
     if key.startswith(f"{SWEEP_PARAMS}.") and value[:1] not in "'\"":
         value = to_hydra_value(value)
@@ -191,11 +195,10 @@ def _normalize(text: str, folders: Sequence[Path]) -> Override:
 
 
 def quote_text(raw: str, *, lists: bool = True) -> str:
-    """Quote every bare string in the value of a text setting, including those inside sweeps, lists and `choice(…)`.
+    """Quote every bare string in the value of a text setting, including strings in sweeps, lists and `choice(…)`.
 
     `null`, quoted strings, interpolations (`${…}`) and strings with Hydra's backslash escapes are unchanged. If `lists`
-    is
-    false, a value in brackets is a string, such as the token `[SEP]`.
+    is false, a value in brackets is treated as a string, such as the token `[SEP]`.
     """
     parts = split_top_level(raw)
     if len(parts) > 1:

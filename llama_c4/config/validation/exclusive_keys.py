@@ -19,10 +19,12 @@ REVISION = "data.tokenizer_revision"
 
 
 def list_displaced_keys(given: Mapping[str, Any]) -> list[str]:
-    """List the keys that become null because an alternative to them is given.
+    """List the keys that become null because a mutually exclusive key is set.
+
+    A tokenizer that is not on the Hugging Face Hub also unsets `data.tokenizer_revision`.
 
     Args:
-        given: Dotted key → value. A null value displaces nothing. Conflicts are left to `check_exactly_one`.
+        given: Dotted key → value. A null value unsets nothing. Conflicts are reported by `check_exactly_one`.
     """
     tokenizer = given.get(TOKENIZER)
     is_unversioned = isinstance(tokenizer, str) and not is_on_hub(tokenizer.strip("'\""))
@@ -49,14 +51,14 @@ def check_exactly_one(config: RunConfig, overridden: Collection[str]) -> Iterato
     """Yield an error for each quantity that is set by no key or by several."""
     for quantity, keys in ALTERNATIVES.items():
         values = {key: attrgetter(key)(config) for key in keys}
-        given = [key for key in keys if values[key] is not None]
-        if not given:
+        set_keys = [key for key in keys if values[key] is not None]
+        if not set_keys:
             settings = " and ".join(f"{key}=null" for key in keys)
             options = " or ".join(f"{key}=NUMBER" for key in keys)
             yield f"{settings}: exactly one of them must set {quantity}. Set {options}."
-        elif len(given) > 1:
-            settings = " and ".join(f"{key}={values[key]}" for key in given)
-            options = " or ".join(f"{key}=NUMBER" for key in given)
-            is_overridden = sum(key in overridden for key in given) > 1
+        elif len(set_keys) > 1:
+            settings = " and ".join(f"{key}={values[key]}" for key in set_keys)
+            options = " or ".join(f"{key}=NUMBER" for key in set_keys)
+            is_overridden = sum(key in overridden for key in set_keys) > 1
             hint = "Remove all but one." if is_overridden else f"Set only {options}."
             yield f"{settings}: only one of them can set {quantity}. {hint}"

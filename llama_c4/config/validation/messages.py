@@ -70,9 +70,11 @@ def format_invalid_value(leaf: Leaf, value: Any, *, raw: str | None = None, deta
 
 
 def _suggest_fix(leaf: Leaf, value: Any, *, is_override: bool) -> str:
-    """Return a sentence that fixes a common mistake, or "" if the expectation is the only advice."""
-    if int in leaf.types and (short := re.fullmatch(r"(\d{1,18}(?:\.\d{0,18})?)([KMGBT])", str(value), re.IGNORECASE)):
-        value = float(Fraction(short[1]) * _SUFFIXES[short[2].upper()])
+    """Return a sentence that suggests a fix for a common mistake, or "" if none applies."""
+    if int in leaf.types and (
+        abbreviated := re.fullmatch(r"(\d{1,18}(?:\.\d{0,18})?)([KMGBT])", str(value), re.IGNORECASE)
+    ):
+        value = float(Fraction(abbreviated[1]) * _SUFFIXES[abbreviated[2].upper()])
     if isinstance(value, float) and value.is_integer() and int in leaf.types and abs(value) < 1e18:
         return f"Write it in digits: {leaf.key}={int(value)}"
     if isinstance(value, str) and (similar := get_close_matches(value, leaf.choices, n=1)):

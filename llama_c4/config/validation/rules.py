@@ -1,8 +1,11 @@
 """Validation rules that involve several keys.
 
 Each function covers one subject and yields a message per violated rule. A message must name every key that its rule
-depends on, with its value, and end with a fix. A setting that would have no effect is an error. `auto` never is,
-because it resolves to a value that the other settings allow.
+depends on, with its value, and end with a fix. A setting that would have no effect is an error. The value `auto` is
+always accepted, because it resolves to a value that the other settings allow.
+
+The *fixed set* is the training subset that a run repeats if `data.fixed_tokens` is set. *Packed workers* simulate
+decentralized training in one process.
 """
 
 from __future__ import annotations
@@ -43,8 +46,8 @@ from llama_c4.config.validation.worker_rules import (
 )
 
 MAX_NAME_BYTES = 200
-# Key → the setting and value that it depends on, and an example value if it is then required.
-ONLY_WITH = {
+# Key → (controlling key, its value that enables the key, an example value if the key is then required or else None).
+DEPENDENT_KEYS = {
     "topology.matching_seed": ("topology.name", "random_matching", "NUMBER"),
     "topology.matrix_file": ("topology.name", "matrix", "FILE.json"),
     "training.checkpoint_every_epochs": ("training.checkpoint_policy", "interval", None),
@@ -60,7 +63,7 @@ def check_rules(
     Args:
         config: A configuration that satisfies the schema.
         overridden: Keys given on the command line, which determine the suggested fix.
-        invalid_keys: Keys that do not hold the value the user intended. Messages that mention them are dropped.
+        invalid_keys: Keys whose invalid values were replaced by defaults. Messages that mention them are dropped.
     """
     messages = [*check_exactly_one(config, overridden), *(message for rule in RULES for message in rule(config))]
     return [message for message in messages if not _find_keys(message) & set(invalid_keys)]
@@ -74,15 +77,15 @@ def _find_keys(message: str) -> set[str]:
 
 
 def check_dependent_keys(config: RunConfig) -> Iterator[str]:
-    for key, (switch, required, example) in ONLY_WITH.items():
+    for key, (controlling_key, enabling_value, example) in DEPENDENT_KEYS.items():
         group, name = key.split(".")
-        value, actual = getattr(getattr(config, group), name, None), attrgetter(switch)(config)
-        if actual == required and example is not None and value in (None, ()):
-            yield f"{key}={format_value(value)}: {switch}={actual} requires a value. Set {key}={example}."
-        elif actual != required and value is not None:
+        value, actual = getattr(getattr(config, group), name, None), attrgetter(controlling_key)(config)
+        if actual == enabling_value and example is not None and value in (None, ()):
+            yield f"{key}={format_value(value)}: {controlling_key}={actual} requires a value. Set {key}={example}."
+        elif actual != enabling_value and value is not None:
             yield (
-                f"{key}={format_value(value)} has no effect with {switch}={actual}. "
-                f"Set {key}=null or {switch}={required}."
+                f"{key}={format_value(value)} has no effect with {controlling_key}={actual}. "
+                f"Set {key}=null or {controlling_key}={enabling_value}."
             )
 
 
@@ -138,12 +141,12 @@ def check_attention(config: RunConfig) -> Iterator[str]:
 
 
 def check_fixed_set(config: RunConfig) -> Iterator[str]:
-    fixed, batch, length = config.data.fixed_tokens, config.training.batch_tokens, config.model.context_length
-    sampled, topology = config.evaluation.sampled_train_tokens, config.topology
-    if sampled is not None and sampled < length:
+    fixed_tokens, batch, length = config.data.fixed_tokens, config.training.batch_tokens, config.model.context_length
+    sampled_tokens, topology = config.evaluation.sampled_train_tokens, config.topology
+    if sampled_tokens is not None and sampled_tokens < length:
         yield (
-            f"evaluation.sampled_train_tokens={sampled}: less than one block of model.context_length={length}. Set "
-            f"evaluation.sampled_train_tokens={length} or more, or null."
+            f"evaluation.sampled_train_tokens={sampled_tokens}: less than one sequence of "
+            f"model.context_length={length}. Set evaluation.sampled_train_tokens={length} or more, or null."
         )
     eval_length = config.evaluation.context_length
     if eval_length is not None and eval_length > length and isinstance(config.model, LlamaConfig):
@@ -151,25 +154,25 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
             f"evaluation.context_length={eval_length} exceeds model.context_length={length}, but a Llama cannot "
             "process longer sequences than it is trained on. Use a smaller length, or null."
         )
-    if sampled is None and config.evaluation.sample_blocks is not None:
+    if sampled_tokens is None and config.evaluation.sample_blocks is not None:
         yield (
             f"evaluation.sample_blocks={config.evaluation.sample_blocks} has no effect with "
             "evaluation.sampled_train_tokens=null. Set that key, or evaluation.sample_blocks=null."
         )
-    if fixed is not None and fixed % length:
+    if fixed_tokens is not None and fixed_tokens % length:
         yield (
-            f"data.fixed_tokens={fixed}: must be a multiple of model.context_length={length}. "
-            f"Set data.fixed_tokens={max(1, round(fixed / length)) * length}."
+            f"data.fixed_tokens={fixed_tokens}: must be a multiple of model.context_length={length}. "
+            f"Set data.fixed_tokens={max(1, round(fixed_tokens / length)) * length}."
         )
-    elif fixed is not None and batch > fixed and not isinstance(config.trainer, FullBatchConfig):
+    elif fixed_tokens is not None and batch > fixed_tokens and not isinstance(config.trainer, FullBatchConfig):
         yield (
-            f"training.batch_tokens={batch} exceeds data.fixed_tokens={fixed}, so an update would repeat targets. "
-            f"Set training.batch_tokens={fixed} (the full batch) or less."
+            f"training.batch_tokens={batch} exceeds data.fixed_tokens={fixed_tokens}, so an update would repeat "
+            f"targets. Set training.batch_tokens={fixed_tokens} (the full batch) or less."
         )
-    if fixed is not None and config.data.passes > 1:
+    if fixed_tokens is not None and config.data.passes > 1:
         yield (
-            f"data.passes={config.data.passes} has no effect with data.fixed_tokens={fixed}, because the fixed set "
-            "repeats until the budget is used. Set data.passes=1."
+            f"data.passes={config.data.passes} has no effect with data.fixed_tokens={fixed_tokens}, because the fixed "
+            "set repeats until the budget is used. Set data.passes=1."
         )
     if not isinstance(config.trainer, FullBatchConfig):
         return
@@ -178,15 +181,15 @@ def check_fixed_set(config: RunConfig) -> Iterator[str]:
             f"trainer=full_batch trains one model, but topology.name={topology.name} has {topology.num_workers} "
             "workers. Select topology=sync or trainer=stochastic."
         )
-    elif fixed is None:
+    elif fixed_tokens is None:
         yield (
             "data.fixed_tokens=null: trainer=full_batch needs a fixed set. Set data.fixed_tokens=NUMBER, "
             "or select trainer=stochastic."
         )
-    elif batch != fixed:
+    elif batch != fixed_tokens:
         yield (
-            f"training.batch_tokens={batch}: trainer=full_batch uses all of data.fixed_tokens={fixed} in every "
-            f"update. Set training.batch_tokens={fixed}, or select trainer=stochastic."
+            f"training.batch_tokens={batch}: trainer=full_batch uses all of data.fixed_tokens={fixed_tokens} in every "
+            f"update. Set training.batch_tokens={fixed_tokens}, or select trainer=stochastic."
         )
 
 
@@ -218,13 +221,16 @@ def measured_dynamics(dynamics: DynamicsConfig) -> list[str]:
 
 
 def check_extension(config: RunConfig) -> Iterator[str]:
-    """Allow `training.extend` only if the updates so far do not depend on the budget."""
+    """Allow `training.extend` only if the updates already trained would be the same with a larger budget."""
     schedule, topology, optim = config.lr_schedule, config.topology, config.optim
     if not config.training.extend:
         return
     prefix = "training.extend=true changes the budget, but"
     if not isinstance(schedule, (ConstantConfig, WsdConfig)):
-        yield f"{prefix} lr_schedule={schedule.name} depends on it throughout. Select lr_schedule=wsd or constant."
+        yield (
+            f"{prefix} the decay of lr_schedule={schedule.name} depends on the budget. "
+            "Select lr_schedule=wsd or constant."
+        )
     if schedule.warmup_fraction is not None:
         yield (
             f"{prefix} lr_schedule.warmup_fraction={schedule.warmup_fraction} is relative to the budget. "
@@ -317,7 +323,7 @@ def list_cuda_graph_obstacles(config: RunConfig) -> Iterator[str]:
         f"CUDA graphs need a single process, but runtime.processes={runtime.processes}": runtime.processes > 1,
         f"runtime.compile_mode={runtime.compile_mode} already uses CUDA graphs": has_compiler_graphs,
     }
-    return (reason for reason, is_broken in reasons.items() if is_broken)
+    return (reason for reason, applies in reasons.items() if applies)
 
 
 def check_cuda_graph(config: RunConfig) -> Iterator[str]:
@@ -371,11 +377,11 @@ def check_matrix_optimizer(config: RunConfig) -> Iterator[str]:
 
 def check_loader(config: RunConfig) -> Iterator[str]:
     data = config.data
-    groups, ranges = "shuffle_group_size", "buffer_size_mib"
-    needed, unused = (groups, ranges) if data.loader == "v2" else (ranges, groups)
+    v2_key, v1_key = "shuffle_group_size", "buffer_size_mib"
+    required_key, unused_key = (v2_key, v1_key) if data.loader == "v2" else (v1_key, v2_key)
     fixes = {
-        **({needed: "NUMBER"} if getattr(data, needed) is None else {}),
-        **({unused: "null"} if getattr(data, unused) is not None else {}),
+        **({required_key: "NUMBER"} if getattr(data, required_key) is None else {}),
+        **({unused_key: "null"} if getattr(data, unused_key) is not None else {}),
         **({"prefetch": "false"} if data.prefetch and data.loader == "v1" else {}),
     }
     if fixes:

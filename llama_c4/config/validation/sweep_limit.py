@@ -6,17 +6,17 @@ import os
 
 from llama_c4.config.errors import ConfigError
 
-VARIABLE = "LLAMA_C4_MAX_JOBS"
+MAX_JOBS_ENV_VAR = "LLAMA_C4_MAX_JOBS"
 DEFAULT_MAX_JOBS = 10_000
 
 
 def check_sweep_size(num_jobs: int, source: str) -> None:
     """Raise ConfigError if `source`, such as a sweep's axes, expands to more jobs than the limit."""
-    limit = os.environ.get(VARIABLE) or str(DEFAULT_MAX_JOBS)
+    limit = os.environ.get(MAX_JOBS_ENV_VAR) or str(DEFAULT_MAX_JOBS)
     if not limit.isdecimal() or int(limit) < 1:
-        raise ConfigError(f"{VARIABLE}={limit}: expected a positive integer (default: {DEFAULT_MAX_JOBS}).")
+        raise ConfigError(f"{MAX_JOBS_ENV_VAR}={limit}: expected a positive integer (default: {DEFAULT_MAX_JOBS}).")
     if num_jobs > int(limit):
         raise ConfigError(
             f"{source}: {num_jobs:,} jobs exceed the limit of {int(limit):,}. Use fewer values, or set the environment "
-            f"variable {VARIABLE}={num_jobs}."
+            f"variable {MAX_JOBS_ENV_VAR}={num_jobs}."
         )

@@ -36,7 +36,7 @@ from llama_c4.config.yaml_io import read_tree
 
 Tree = dict[str, Any]
 FREE_FORM = "vars"
-"""The top-level node that may hold anything, such as notes."""
+"""The top-level node under which users may record arbitrary values, such as notes."""
 
 _DTYPE_HINT = (
     "Parameters are float32, or float64 with runtime.precision=float64. For mixed precision, set "
@@ -104,7 +104,8 @@ class TreeValidator:
         fallback: The tree without the overrides.
         is_saved: Whether the tree is a run's saved configuration, possibly from an older version.
         errors: The error messages so far.
-        invalid_keys: Keys that do not hold the value the user intended. Rules that mention them are not reported.
+        invalid_keys: Keys that already have an error and hold a fallback value. Rule violations that mention them are
+            not reported.
     """
 
     tree: Tree
@@ -118,7 +119,7 @@ class TreeValidator:
         """Return the validated configuration.
 
         Raises:
-            ConfigError: With all errors in structure, types, bounds and combinations of settings.
+            ConfigError: The tree is invalid. The message lists every error in structure, types, bounds and rules.
         """
         _fill_missing(self.tree, self.fallback)
         reported = self._check_variants()
@@ -204,8 +205,8 @@ class TreeValidator:
             return f"{text}: aliases work only on the command line. In files, write {resolve_alias(key)}."
         if hint := FOREIGN_KEY_HINTS.get(key.rsplit(".", 1)[-1]):
             return f"{text}: unknown setting. {hint}"
-        is_resource = key in read_tree(conf_dir() / LAUNCH / "slurm.yaml")
-        if similar := f"hydra.launcher.{key}" if is_resource else suggest_keys(key):
+        is_launcher_key = key in read_tree(conf_dir() / LAUNCH / "slurm.yaml")
+        if similar := f"hydra.launcher.{key}" if is_launcher_key else suggest_keys(key):
             return f"{text}: unknown setting; did you mean {similar}?"
         if group in get_fields(RunConfig):
             return f"{text}: unknown setting. Remove it."

@@ -1,4 +1,7 @@
-"""Cross-key rules for packed workers: batch size, data streams, seeds, per-worker lists and topology. See `rules`."""
+"""Cross-key rules for packed workers (simulated decentralized training in one process).
+
+They cover the batch size, data streams, seeds, per-worker lists and topology. See `rules` for the conventions.
+"""
 
 from __future__ import annotations
 
@@ -42,20 +45,20 @@ def check_batch_size(config: RunConfig) -> Iterator[str]:
                 f"Set training.batch_tokens={' or '.join(map(str, nearest_sizes))}."
             )
         return
-    micro_batch, targets_per_round = config.training.micro_batch_size, topology.num_workers * length
-    if batch != micro_batch * targets_per_round:
-        nearest = max(1, round(batch / targets_per_round))
-        if batch % targets_per_round == 0:
-            hint = f"training.micro_batch_size={nearest}, or training.batch_tokens={micro_batch * targets_per_round}"
+    micro_batch, batch_granularity = config.training.micro_batch_size, topology.num_workers * length
+    if batch != micro_batch * batch_granularity:
+        nearest = max(1, round(batch / batch_granularity))
+        if batch % batch_granularity == 0:
+            hint = f"training.micro_batch_size={nearest}, or training.batch_tokens={micro_batch * batch_granularity}"
         elif nearest == micro_batch:
-            hint = f"training.batch_tokens={micro_batch * targets_per_round}"
+            hint = f"training.batch_tokens={micro_batch * batch_granularity}"
         else:
-            alternative = f"training.batch_tokens={nearest * targets_per_round} training.micro_batch_size={nearest}"
-            hint = f"training.batch_tokens={micro_batch * targets_per_round}, or {alternative}"
+            alternative = f"training.batch_tokens={nearest * batch_granularity} training.micro_batch_size={nearest}"
+            hint = f"training.batch_tokens={micro_batch * batch_granularity}, or {alternative}"
         yield (
             f"training.batch_tokens={batch}: must equal topology.num_workers ({topology.num_workers}) x "
             f"training.micro_batch_size ({micro_batch}) x model.context_length ({length}) = "
-            f"{micro_batch * targets_per_round}, because packed workers do not use gradient accumulation. Set {hint}."
+            f"{micro_batch * batch_granularity}, because packed workers do not use gradient accumulation. Set {hint}."
         )
     if config.data.fixed_tokens == batch and topology.num_workers > 1:  # no worker would compute the full gradient
         yield (
