@@ -181,7 +181,7 @@ def test_best_candidate_must_also_win_the_rerun(monkeypatch: pytest.MonkeyPatch)
     overrides = [*SMALLEST, "training.batch_tokens=128"]
     assert tuner.find_baseline([fastest, tried(8, True, 11.0), baseline], compose_config(overrides)) is baseline
     for windows, expected in (([9.0, 11.0, 9.0], baseline), ([11.0, 11.0, 9.0], fastest)):
-        again = {"best": {"windows": windows}, "usual": {"windows": [10.0] * 3}}
+        again = {"best": {"windows": windows}, "baseline": {"windows": [10.0] * 3}}
         results = {name: {"status": "measured", **result} for name, result in again.items()}
         monkeypatch.setattr(tuner, "measure_runs", lambda runs, protocol, results=results: results)
         written: list[CandidateResult] = []

@@ -266,7 +266,7 @@ class OutOfSyncRanks:
     def __init__(self) -> None:
         self.micro_steps: list[int] = []
 
-    def agree(self, micro_step: int) -> bool:
+    def all_equal(self, micro_step: int) -> bool:
         self.micro_steps.append(micro_step)
         return False
 

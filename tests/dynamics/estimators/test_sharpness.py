@@ -103,7 +103,7 @@ def test_descent_diverges_just_above_one(form: str) -> None:
     matrix = torch.tensor([[3.0, 1.0], [1.0, 2.0]], dtype=torch.float64)
     for factor, settles in ((0.97, True), (1.03, False)):
         model = Quadratic(matrix)
-        options = {"form": form, "momentum": 0.0 if form == "sgd" else 0.8, "weight_decay": 0.0, "foreach": False}
+        options = {"variant": form, "momentum": 0.0 if form == "sgd" else 0.8, "weight_decay": 0.0, "foreach": False}
         optimizer = Descent([model.x], lr=1.0, **options)  # type: ignore[arg-type]
         ratio = relative_sharpness(Dense(matrix), stability_scale(optimizer, [model.x]), tolerance=1e-12)[0]
         optimizer.param_groups[0]["lr"] = factor / ratio.top[0].value
